@@ -54,7 +54,10 @@ pub struct Record {
 }
 
 impl Record {
+    /// Parses the `struct btf_type` at offset `at` of the type section. Returns `None` if it is truncated.
     fn read(types: &[u8], at: usize) -> Option<Self> {
+        // The struct has three 32-bit words: name, info, and size or type. `info` packs the count (bits 0 to 15), the
+        // kind (bits 24 to 28) and the kind flag (bit 31).
         let info = word(types, at + 4)?;
         Some(Self {
             name: word(types, at)?,
@@ -66,12 +69,15 @@ impl Record {
         })
     }
 
+    /// Returns the size in bytes of the kind-specific data that follows this record, such as the members of a struct.
     fn data_length(&self) -> usize {
+        const WORD: usize = size_of::<u32>();
+
         match self.kind {
-            kind::INT | kind::VAR | kind::DECL_TAG => 4,
-            kind::ARRAY => 12,
-            kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 12 * self.count,
-            kind::ENUM | kind::FUNC_PROTO => 8 * self.count,
+            kind::INT | kind::VAR | kind::DECL_TAG => WORD,
+            kind::ARRAY => 3 * WORD,
+            kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 3 * WORD * self.count,
+            kind::ENUM | kind::FUNC_PROTO => 2 * WORD * self.count,
             _ => 0,
         }
     }
@@ -122,11 +128,12 @@ impl<'a> Btf<'a> {
     }
 
     pub fn name(&self, at: u32) -> Option<&'a str> {
-        str::from_utf8(terminated(self.names, at)?).ok()
+        str::from_utf8(nul_terminated(self.names, at)?).ok()
     }
 }
 
-/// Replaces an object's BTF. The new section is appended, so that nothing else moves.
+/// Returns a copy of the ELF `object` whose `.BTF` section consists of `types` and `names`, or `None` if it has no such
+/// section. The new section is appended, so that nothing else moves.
 pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
     let header = section_header(object)?;
     let mut new = object.to_vec();
@@ -141,6 +148,7 @@ pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
     new.extend(btf_header.map(u32::to_ne_bytes).concat());
     new.extend([types, names].concat());
 
+    // Point the ELF section header at the appended data.
     let size = new.len() - start;
     for (field, value) in [(SECTION_OFFSET, start), (SECTION_SIZE, size)] {
         let bytes = new.get_mut(header + field..)?.first_chunk_mut()?;
@@ -149,12 +157,13 @@ pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
     Some(new)
 }
 
-/// The offset of the header of the `.BTF` section (`Elf64_Ehdr`, elf(5)).
+/// Finds the `.BTF` section of an ELF object by name, and returns the offset of its section header (`Elf64_Ehdr`,
+/// elf(5)).
 fn section_header(object: &[u8]) -> Option<usize> {
-    let first_header = long(object, E_SHOFF)?;
-    let header_size = half(object, E_SHENTSIZE)?;
-    let section_count = half(object, E_SHNUM)?;
-    let names_index = half(object, E_SHSTRNDX)?;
+    let first_header = read_u64(object, E_SHOFF)?;
+    let header_size = read_u16(object, E_SHENTSIZE)?;
+    let section_count = read_u16(object, E_SHNUM)?;
+    let names_index = read_u16(object, E_SHSTRNDX)?;
 
     let header_at = |index: usize| {
         first_header.checked_add(index * header_size).filter(|at| *at < object.len())
@@ -162,7 +171,7 @@ fn section_header(object: &[u8]) -> Option<usize> {
     let names = content(object, header_at(names_index)?)?;
 
     for header in (1..section_count).filter_map(header_at) {
-        let name = word(object, header).and_then(|at| terminated(names, at));
+        let name = word(object, header).and_then(|at| nul_terminated(names, at));
         if name == Some(b".BTF") {
             return Some(header);
         }
@@ -170,9 +179,10 @@ fn section_header(object: &[u8]) -> Option<usize> {
     None
 }
 
+/// Returns the bytes of the ELF section whose section header is at offset `header`.
 fn content(object: &[u8], header: usize) -> Option<&[u8]> {
-    let offset = long(object, header + SECTION_OFFSET)?;
-    let size = long(object, header + SECTION_SIZE)?;
+    let offset = read_u64(object, header + SECTION_OFFSET)?;
+    let size = read_u64(object, header + SECTION_SIZE)?;
     slice(object, offset, size)
 }
 
@@ -180,11 +190,11 @@ fn slice(bytes: &[u8], at: usize, length: usize) -> Option<&[u8]> {
     bytes.get(at..)?.get(..length)
 }
 
-fn terminated(names: &[u8], at: u32) -> Option<&[u8]> {
+fn nul_terminated(names: &[u8], at: u32) -> Option<&[u8]> {
     names.get(at as usize..)?.split(|byte| *byte == 0).next()
 }
 
-fn half(bytes: &[u8], at: usize) -> Option<usize> {
+fn read_u16(bytes: &[u8], at: usize) -> Option<usize> {
     Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).into())
 }
 
@@ -192,6 +202,6 @@ fn word(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-fn long(bytes: &[u8], at: usize) -> Option<usize> {
+fn read_u64(bytes: &[u8], at: usize) -> Option<usize> {
     u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).try_into().ok()
 }

@@ -36,7 +36,8 @@ pub const fn rounds(count: f64) -> Duration {
     Duration::from_millis((ROUND.as_secs_f64() * count * 1000.0) as u64)
 }
 
-/// The last time up to `time` on a grid that the whole process shares, so that periodic work wakes it together.
+/// Rounds `time` down to a multiple of `step`, counted from an origin that the whole process shares. Periodic tasks
+/// that round their deadlines like this wake the process together.
 pub fn round_down(time: Instant, step: Duration) -> Instant {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 

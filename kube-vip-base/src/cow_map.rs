@@ -251,6 +251,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         self.entries.first().or_else(|| self.pages.first()?.first()).map(|(key, _)| key)
     }
 
+    /// Returns the next entry, and moves on to the next page when the current one is used up.
     fn next(&mut self) -> Option<&'a (K, V)> {
         if self.entries.is_empty() {
             self.entries = self.pages.split_off_first()?;
@@ -261,6 +262,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
 
 /// For duplicate keys, the last entry wins.
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
+    /// Builds a map from entries in any order. Of entries with equal keys, the last one wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
         entries.sort_by(|(one, _), (other, _)| one.cmp(other));

@@ -27,8 +27,9 @@ pub fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
         return Ok(vec![address]);
     }
 
+    // This static program cannot load NSS modules. If `/etc/nsswitch.conf` names one, the host's `getent` asks it.
     let sources = sources("hosts");
-    if !needs_modules(&sources) {
+    if !needs_shared_library(&sources) {
         return built_in_addresses(name);
     }
 
@@ -42,21 +43,26 @@ pub fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-/// The primary group of a user whom only a module knows, such as LDAP.
+/// Looks up the primary group ID of a user whom only an NSS module such as LDAP knows. Returns `None` if the host uses
+/// no such module, or the lookup fails.
 pub fn group_from_modules(user: &str) -> Option<u32> {
-    if !needs_modules(&sources("passwd")) {
+    if !needs_shared_library(&sources("passwd")) {
         return None;
     }
 
+    // An entry has the form `name:password:UID:GID:...`.
     let entry = getent("passwd", user).ok()??;
     let group = entry.split(':').nth(3)?;
     group.parse().ok()
 }
 
-/// The sources of a database that the program may use itself, in the host's order.
+/// The NSS sources, such as `files` and `dns`, in which this static program can look up a database such as `hosts`.
+///
+/// These are the sources in `/etc/nsswitch.conf`, in its order, if glibc has all of them built in. If it lists none, or
+/// one that is a shared library, they are all built-in sources.
 pub fn built_in_sources(database: &str) -> Vec<String> {
     let mut sources = sources(database);
-    if sources.is_empty() || needs_modules(&sources) {
+    if sources.is_empty() || needs_shared_library(&sources) {
         sources = BUILT_IN.map(String::from).into();
     }
     sources
@@ -66,7 +72,7 @@ fn built_in_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
     Ok((name, 0).to_socket_addrs()?.map(|address| address.ip().to_canonical()).collect())
 }
 
-fn needs_modules(sources: &[String]) -> bool {
+fn needs_shared_library(sources: &[String]) -> bool {
     sources.iter().any(|source| !BUILT_IN.contains(&source.as_str()))
 }
 
@@ -75,9 +81,11 @@ fn sources(database: &str) -> Vec<String> {
     parse_sources(&String::from_utf8_lossy(&bytes), database)
 }
 
-/// Leaves out actions such as `[NOTFOUND=return]`; see nsswitch.conf(5).
+/// Returns the sources that the text of an `nsswitch.conf` lists for `database`, such as `files` and `dns` for `hosts`.
+/// The last line for the database counts. Actions such as `[NOTFOUND=return]` are left out; see nsswitch.conf(5).
 fn parse_sources(text: &str, database: &str) -> Vec<String> {
-    let mut entries = text.lines().filter_map(|line| line.split('#').next()?.split_once(':'));
+    let without_comments = text.lines().filter_map(|line| line.split('#').next());
+    let mut entries = without_comments.filter_map(|line| line.split_once(':'));
     let Some((_, entry)) = entries.rfind(|(name, _)| name.trim() == database) else {
         return Vec::new();
     };
@@ -86,15 +94,16 @@ fn parse_sources(text: &str, database: &str) -> Vec<String> {
     outside_brackets.flat_map(str::split_whitespace).map(String::from).collect()
 }
 
-/// `getent ahosts` prints each address once for every socket type.
+/// Parses the output of `getent ahosts`, whose lines start with an address and perhaps a `%zone`. It prints each
+/// address once for every socket type, so repeats are removed.
 fn parse_addresses(text: &str) -> Vec<IpAddr> {
-    let words = text.lines().filter_map(|line| line.split([' ', '%']).next());
-    let mut addresses: Vec<IpAddr> = words.filter_map(|word| word.parse().ok()).collect();
+    let first_words = text.lines().filter_map(|line| line.split([' ', '%']).next());
+    let mut addresses: Vec<IpAddr> = first_words.filter_map(|word| word.parse().ok()).collect();
     addresses.dedup();
     addresses.iter().map(IpAddr::to_canonical).collect()
 }
 
-/// `None` if the key is unknown.
+/// Runs `getent` to look up `key` in an NSS database. Returns its output, or `None` if the key is unknown.
 fn getent(database: &str, key: &str) -> io::Result<Option<String>> {
     let mut command = Command::new("getent");
     command.args(["--", database, key]);
@@ -114,6 +123,7 @@ fn run_lookup(command: &mut Command, timeout: Duration) -> io::Result<Option<Str
             child.wait()?;
             return Err(io::ErrorKind::TimedOut.into());
         }
+        // Poll often at first, and less often the longer the command runs.
         sleep(started.elapsed() / 4 + Duration::from_millis(1));
     }
 

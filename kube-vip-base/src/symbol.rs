@@ -29,10 +29,11 @@ struct Interner {
 struct NamespaceQuota {
     symbols: Vec<Symbol>,
     /// The number of known Nodes when Node names were last removed from this quota.
-    nodes: usize,
+    node_count_at_cleanup: usize,
 }
 
 impl Interner {
+    /// Returns the symbol for `text`. A new string is leaked, and gets the next number, counting from 1.
     fn add(&mut self, text: &str) -> Symbol {
         // Another thread may have added the string before this one got the write lock.
         if let Some(known) = self.known.get(text) {
@@ -61,7 +62,8 @@ impl Symbol {
         interner().all[self.0.get() as usize - 1]
     }
 
-    /// Interns the name of an existing Node, exempt from quotas.
+    /// Interns the name of an existing Kubernetes Node. Such names do not count against the limit on how many strings a
+    /// namespace may intern.
     pub fn of_node(name: &str) -> Self {
         let symbol = Self::from(name);
         if !interner().nodes.contains(&symbol) {
@@ -70,7 +72,10 @@ impl Symbol {
         symbol
     }
 
-    /// Interns untrusted text from `namespace`. `None` if the text is new and the namespace's quota is used up.
+    /// Interns untrusted text that comes from an object in `namespace`.
+    ///
+    /// Interned strings are never freed, so each namespace may add only a limited number. Returns `None` if the text is
+    /// new and that quota is used up.
     pub fn heard(text: &str, namespace: &str) -> Option<Self> {
         if let Some(known) = interner().known.get(text) {
             return Some(*known);
@@ -79,12 +84,13 @@ impl Symbol {
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
 
-        // A full quota regains the strings that have since turned out to be Node names.
+        // Node names are exempt, but a string may have been counted before its Node was known. Remove those from a
+        // full quota. The set of Nodes only grows, so that can help only if it has grown since the last time.
         let is_full = quota.symbols.len() >= MAX_PER_NAMESPACE;
-        let has_new_nodes = quota.nodes < interner.nodes.len();
+        let has_new_nodes = quota.node_count_at_cleanup < interner.nodes.len();
         if is_full && has_new_nodes {
             quota.symbols.retain(|symbol| !interner.nodes.contains(symbol));
-            quota.nodes = interner.nodes.len();
+            quota.node_count_at_cleanup = interner.nodes.len();
         }
 
         let has_room = quota.symbols.len() < MAX_PER_NAMESPACE;

@@ -15,7 +15,8 @@ pub struct Attributes {
 }
 
 impl Attributes {
-    /// Merges the communities of both. For other attributes, `self` takes precedence.
+    /// Combines two sets of route attributes. The result has the communities of both; for other attributes, `self`
+    /// takes precedence over `other`.
     #[must_use]
     pub fn over(&self, other: &Self) -> Self {
         Self {
@@ -57,7 +58,9 @@ impl Community {
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let words =
             text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
-        let all = sorted(words.map(str::parse).collect::<Result<_, _>>()?);
+        let parsed = words.map(str::parse).collect::<Result<Vec<Self>, String>>()?;
+
+        let all = sorted(parsed);
         if all.len() > Self::MOST {
             return Err(format!("too many communities: {} (maximum {})", all.len(), Self::MOST));
         }
@@ -65,6 +68,7 @@ impl Community {
     }
 }
 
+/// Sorts communities and removes duplicates.
 fn sorted(mut communities: Vec<Community>) -> Vec<Community> {
     communities.sort_unstable();
     communities.dedup();
@@ -90,6 +94,7 @@ impl FromStr for Community {
     }
 }
 
+/// Parses a standard community such as `65000:100`, or a large one such as `65000:1:100`.
 fn parse_numeric(text: &str) -> Option<Community> {
     // MetalLB writes large communities with this prefix.
     let parts = text.strip_prefix("large:").unwrap_or(text).split(':');

@@ -24,6 +24,9 @@ pub(crate) fn settings() -> Settings {
 
 /// Feeds `bytes` to a BGP session, and checks that it replies with complete messages.
 pub fn bgp(bytes: &[u8]) {
+    /// Short pieces split most messages across several reads.
+    const PIECE_LENGTH: usize = 23;
+
     let mut now = Instant::now();
     let next_hops = NextHops { v6: Some(Ipv6Addr::LOCALHOST), ..NextHops::default() };
     let mut session = Session::new(settings(), next_hops, now);
@@ -32,7 +35,7 @@ pub fn bgp(bytes: &[u8]) {
     let routes = Arc::new(addresses.map(|address| (address, Attributes::default())).into());
     session.offer(Offer { routes, shutting_down: false });
 
-    for piece in bytes.chunks(23) {
+    for piece in bytes.chunks(PIECE_LENGTH) {
         now += Duration::from_millis(100);
         session.receive(piece, now);
         session.tick(now);
@@ -41,15 +44,20 @@ pub fn bgp(bytes: &[u8]) {
             let (_, length) = decoded.ok().flatten().expect("a whole message");
             session.sent(length, now);
         }
+
+        // A route is either announced or has a reason why it is not, but never both.
         assert!(session.announced() + session.obstacles().len() <= addresses.len());
     }
 }
 
-/// BFD datagrams, of 24 bytes each.
+/// Feeds `bytes` to a BFD session as a series of datagrams, and checks that each packet that it sends survives encoding
+/// and decoding.
 pub fn bfd(bytes: &[u8]) {
+    const DATAGRAM_LENGTH: usize = 24;
+
     let mut now = Instant::now();
     let mut session = bfd::Session::new(bfd::Timers::default(), NonZeroU32::MIN);
-    for packet in bytes.chunks(24).filter_map(bfd::Packet::decode) {
+    for packet in bytes.chunks(DATAGRAM_LENGTH).filter_map(bfd::Packet::decode) {
         session.receive(packet, now);
         now = session.deadline(now).unwrap_or(now);
         if let Some(sent) = session.tick(now) {

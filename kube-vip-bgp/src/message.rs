@@ -113,7 +113,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed
     Ok(Some((message, length)))
 }
 
-/// Appends a message that consists of these parts.
+/// Appends a BGP message of type `kind` to `out`: the header, followed by the concatenated `parts`.
 pub(crate) fn frame(out: &mut Vec<u8>, kind: u8, parts: &[&[u8]]) {
     let length = HEADER + parts.iter().map(|part| part.len()).sum::<usize>();
     debug_assert!(length <= MAX_LENGTH);
@@ -157,9 +157,11 @@ impl Open {
         frame(out, OPEN, &parts);
     }
 
+    /// Encodes the capabilities that this OPEN message advertises (RFC 5492).
     fn encode_capabilities(&self, restart: Option<Restart>) -> Vec<u8> {
         let mut out = Vec::new();
         for family in &self.families {
+            // The value is a two-byte AFI, a reserved byte and the SAFI.
             capability(&mut out, MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]);
         }
         capability(&mut out, REFRESHES, &[]);
@@ -195,8 +197,11 @@ impl Open {
 
     /// Parses the body of an OPEN message.
     fn decode(body: &[u8]) -> Result<Self, Malformed> {
-        let (&[version, as0, as1, hold0, hold1, id @ .., length], rest) =
-            body.split_first_chunk::<10>().ok_or_else(bad_open)?;
+        const FIXED_FIELDS_LENGTH: usize = 10;
+
+        let (fixed_fields, rest) =
+            body.split_first_chunk::<FIXED_FIELDS_LENGTH>().ok_or_else(bad_open)?;
+        let [version, as0, as1, hold0, hold1, id @ .., length] = *fixed_fields;
         if version != VERSION {
             return Err((Notification::BAD_VERSION, vec![0, VERSION]));
         }
@@ -211,7 +216,7 @@ impl Open {
         };
 
         // In the extended format (RFC 9072 §2), the total length and each parameter's length have two bytes.
-        let (length, parameters, width) = match rest {
+        let (length, parameters, length_width) = match rest {
             [EXTENDED_LENGTHS, high, low, parameters @ ..] if length != 0 => {
                 (u16::from_be_bytes([*high, *low]), parameters, 2)
             }
@@ -221,18 +226,18 @@ impl Open {
             return Err(bad_open());
         }
 
-        open.decode_parameters(parameters, width)?;
+        open.decode_parameters(parameters, length_width)?;
         Ok(open)
     }
 
     /// Reads the capabilities from optional parameters whose length fields have `width` bytes.
     fn decode_parameters(&mut self, parameters: &[u8], width: usize) -> Result<(), Malformed> {
         let mut is_multiprotocol = false;
-        for (kind, capabilities) in items(parameters, width).ok_or_else(bad_open)? {
+        for (kind, capabilities) in split_tlvs(parameters, width).ok_or_else(bad_open)? {
             if kind != CAPABILITIES {
                 return Err((Notification::BAD_PARAMETER, Vec::new()));
             }
-            for (code, value) in items(capabilities, 1).ok_or_else(bad_open)? {
+            for (code, value) in split_tlvs(capabilities, 1).ok_or_else(bad_open)? {
                 is_multiprotocol |= code == MULTIPROTOCOL;
                 match code {
                     MULTIPROTOCOL => self.families.extend(Family::read(value)),
@@ -270,7 +275,7 @@ fn capability(out: &mut Vec<u8>, code: u8, value: &[u8]) {
 const IPV4_BY_IPV6: [u8; 6] = [0, Family::V4 as u8, 0, UNICAST, 0, Family::V6 as u8];
 
 /// Splits TLVs whose length field has `width` bytes into types and values. `None` if the last is truncated.
-fn items(mut bytes: &[u8], width: usize) -> Option<Vec<(u8, &[u8])>> {
+fn split_tlvs(mut bytes: &[u8], width: usize) -> Option<Vec<(u8, &[u8])>> {
     let mut all = Vec::new();
     while let Some((kind, rest)) = bytes.split_first() {
         let (length, rest) = rest.split_at_checked(width)?;

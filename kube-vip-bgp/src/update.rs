@@ -81,57 +81,62 @@ pub(crate) struct Path {
 
 impl Path {
     /// Appends as few UPDATEs as possible for `networks`, which must be of the path's family.
-    pub(crate) fn announce(&self, out: &mut Vec<u8>, chosen: &Attributes, networks: &[IpNet]) {
-        let attributes = self.attributes(chosen);
-        for routes in prefixes(networks, MAX_LENGTH - OVERHEAD - attributes.len()) {
+    pub(crate) fn announce(&self, out: &mut Vec<u8>, configured: &Attributes, networks: &[IpNet]) {
+        let attributes = self.attributes(configured);
+        for routes in encode_prefixes(networks, MAX_LENGTH - OVERHEAD - attributes.len()) {
             // An IPv4 next hop is among `attributes`. An IPv6 one goes into `MP_REACH_NLRI`, with the routes.
             let NextHop::V6(global, link_local) = self.next_hop else {
-                update(out, &[], &attributes, &routes);
+                append_update(out, &[], &attributes, &routes);
                 continue;
             };
 
-            let mut hops = global.octets().to_vec();
+            let mut next_hops = global.octets().to_vec();
             if let Some(link_local) = link_local {
-                hops.extend(link_local.octets());
+                next_hops.extend(link_local.octets());
             }
-            let head = [0, self.family as u8, UNICAST, hops.len() as u8];
+            // The attribute starts with a two-byte AFI, the SAFI and the length of the next hops (RFC 4760 §3).
+            let head = [0, self.family as u8, UNICAST, next_hops.len() as u8];
             let reserved = [0];
 
             // `MP_REACH_NLRI` must be the first attribute (RFC 7606 §5.1).
-            let mut all = Vec::new();
-            attribute(&mut all, MP_REACH_NLRI, &[&head[..], &hops, &reserved, &routes].concat());
-            all.extend_from_slice(&attributes);
-            update(out, &[], &all, &[]);
+            let mut all_attributes = Vec::new();
+            append_attribute(
+                &mut all_attributes,
+                MP_REACH_NLRI,
+                &[&head[..], &next_hops, &reserved, &routes].concat(),
+            );
+            all_attributes.extend_from_slice(&attributes);
+            append_update(out, &[], &all_attributes, &[]);
         }
     }
 
     /// Encodes the path attributes other than `MP_REACH_NLRI`, in the order of their type codes. Defaults to origin IGP
     /// and no MED like Go kube-vip, because ECMP requires equal attributes.
-    fn attributes(&self, chosen: &Attributes) -> Vec<u8> {
+    fn attributes(&self, configured: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
-        attribute(&mut out, ORIGIN, &[IGP]);
-        attribute(&mut out, AS_PATH, &self.as_path());
+        append_attribute(&mut out, ORIGIN, &[IGP]);
+        append_attribute(&mut out, AS_PATH, &self.as_path());
         if let NextHop::V4(address) = self.next_hop {
-            attribute(&mut out, NEXT_HOP, &address.octets());
+            append_attribute(&mut out, NEXT_HOP, &address.octets());
         }
-        if let Some(med) = chosen.med {
-            attribute(&mut out, MULTI_EXIT_DISC, &med.to_be_bytes());
+        if let Some(med) = configured.med {
+            append_attribute(&mut out, MULTI_EXIT_DISC, &med.to_be_bytes());
         }
         if self.internal {
-            let preference = chosen.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
-            attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
+            let preference = configured.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
+            append_attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
         }
 
-        let CommunityValues { standard, large } = CommunityValues::new(chosen);
+        let CommunityValues { standard, large } = CommunityValues::new(configured);
         if !standard.is_empty() {
-            attribute(&mut out, COMMUNITIES, &standard);
+            append_attribute(&mut out, COMMUNITIES, &standard);
         }
         // `AS_PATH` holds only a placeholder if the number is too large for this router (RFC 6793 §4.2.2).
         if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
-            attribute(&mut out, AS4_PATH, &as_sequence(&self.local_as.to_be_bytes()));
+            append_attribute(&mut out, AS4_PATH, &as_sequence(&self.local_as.to_be_bytes()));
         }
         if !large.is_empty() {
-            attribute(&mut out, LARGE_COMMUNITY, &large);
+            append_attribute(&mut out, LARGE_COMMUNITY, &large);
         }
         out
     }
@@ -155,10 +160,11 @@ struct CommunityValues {
 }
 
 impl CommunityValues {
-    fn new(chosen: &Attributes) -> Self {
+    /// Encodes the standard and the large communities of `attributes`, each as a series of big-endian numbers.
+    fn new(attributes: &Attributes) -> Self {
         let mut standard = Vec::new();
         let mut large = Vec::new();
-        for community in &chosen.communities {
+        for community in &attributes.communities {
             match *community {
                 Community::Standard(a, b) => standard.extend([a, b].map(u16::to_be_bytes).concat()),
                 Community::Large(a, b, c) => large.extend([a, b, c].map(u32::to_be_bytes).concat()),
@@ -175,32 +181,40 @@ fn as_sequence(asn: &[u8]) -> Vec<u8> {
 
 /// Appends the UPDATEs that withdraw `networks`.
 pub(crate) fn withdraw(out: &mut Vec<u8>, family: Family, networks: &[IpNet]) {
-    for routes in prefixes(networks, MAX_LENGTH - OVERHEAD) {
-        unreachable(out, family, &routes);
+    for routes in encode_prefixes(networks, MAX_LENGTH - OVERHEAD) {
+        append_withdrawal(out, family, &routes);
     }
 }
 
 /// Appends the End-of-RIB marker, an empty withdrawal (RFC 4724 §2).
 pub(crate) fn end_of_rib(out: &mut Vec<u8>, family: Family) {
-    unreachable(out, family, &[]);
+    append_withdrawal(out, family, &[]);
 }
 
-fn unreachable(out: &mut Vec<u8>, family: Family, routes: &[u8]) {
+/// Appends one UPDATE that withdraws the encoded `routes`. IPv4 routes have a field of their own, and IPv6 routes go
+/// into an `MP_UNREACH_NLRI` attribute (RFC 4760 §4).
+fn append_withdrawal(out: &mut Vec<u8>, family: Family, routes: &[u8]) {
     if family == Family::V4 {
-        return update(out, routes, &[], &[]);
+        return append_update(out, routes, &[], &[]);
     }
     let mut attributes = Vec::new();
-    attribute(&mut attributes, MP_UNREACH_NLRI, &[&[0, family as u8, UNICAST], routes].concat());
-    update(out, &[], &attributes, &[]);
+    append_attribute(
+        &mut attributes,
+        MP_UNREACH_NLRI,
+        &[&[0, family as u8, UNICAST], routes].concat(),
+    );
+    append_update(out, &[], &attributes, &[]);
 }
 
-fn update(out: &mut Vec<u8>, withdrawn: &[u8], attributes: &[u8], routes: &[u8]) {
+/// Appends an UPDATE message that consists of these three encoded fields (RFC 4271 §4.3).
+fn append_update(out: &mut Vec<u8>, withdrawn: &[u8], attributes: &[u8], routes: &[u8]) {
     let withdrawn_length = (withdrawn.len() as u16).to_be_bytes();
     let attributes_length = (attributes.len() as u16).to_be_bytes();
     frame(out, UPDATE, &[&withdrawn_length, withdrawn, &attributes_length, attributes, routes]);
 }
 
-fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
+/// Appends a path attribute. Its length field has one byte if that suffices, and otherwise two.
+fn append_attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
     match (value.len() as u16).to_be_bytes() {
         [0, low] => out.extend([flags, code, low]),
         [high, low] => out.extend([flags | EXTENDED_LENGTH, code, high, low]),
@@ -209,12 +223,15 @@ fn attribute(out: &mut Vec<u8>, (flags, code): Kind, value: &[u8]) {
 }
 
 /// Encodes prefixes of one family, in pieces of at most `room` bytes.
-fn prefixes(networks: &[IpNet], room: usize) -> impl Iterator<Item = Vec<u8>> {
-    let longest = networks.first().map_or(1, |first| prefix(&first.addr().into()).len());
-    networks.chunks(room / longest).map(|chunk| chunk.iter().flat_map(prefix).collect())
+fn encode_prefixes(networks: &[IpNet], room: usize) -> impl Iterator<Item = Vec<u8>> {
+    // An encoded prefix is a length byte and at most a whole address.
+    let address_bytes = networks.first().map_or(0, |first| usize::from(first.max_prefix_len() / 8));
+    let prefixes_per_piece = room / (1 + address_bytes);
+    networks.chunks(prefixes_per_piece).map(|chunk| chunk.iter().flat_map(encode_prefix).collect())
 }
 
-fn prefix(network: &IpNet) -> Vec<u8> {
+/// Encodes a prefix as its length in bits, followed by only as many address bytes as it needs (RFC 4271 §4.3).
+fn encode_prefix(network: &IpNet) -> Vec<u8> {
     let mut bytes = vec![network.prefix_len()];
     match network.network() {
         IpAddr::V4(address) => bytes.extend(address.octets()),

@@ -34,6 +34,10 @@ impl Past {
     }
 }
 
+/// Computes each slot's history of previous hosts for a new table, and returns whether any slot has one.
+///
+/// `slots` is the new table, whose history flags are set, and `old` is the table that it replaces. The histories are
+/// written to `pasts`. `kept` has the hosts that may stay in a history, and `hops` those that are NAT next hops.
 #[deprecated = "limited to 251 hosts"]
 pub fn follow(
     slots: &mut [Slot],
@@ -42,11 +46,12 @@ pub fn follow(
     kept: &Hosts,
     hops: &Hosts,
 ) -> bool {
-    let has = |hosts: &Hosts, node: u16| hosts.get(usize::from(node)) == Some(&true);
+    let contains = |hosts: &Hosts, node: u16| hosts.get(usize::from(node)) == Some(&true);
     for ((slot, old), past) in slots.iter_mut().zip(old).zip(&mut *pasts) {
         let (history, node) = (old.past.into(), old.node.into());
         let old = PreviousSlot { history, node, was_here: old.was_here };
-        *past = old.follow(slot, slot.node(), |node| has(kept, node), |node| has(hops, node));
+        *past =
+            old.follow(slot, slot.node(), |node| contains(kept, node), |node| contains(hops, node));
     }
     pasts.iter().any(|past| past.is_some())
 }
@@ -56,14 +61,20 @@ pub fn straight(position: u8, reporter: u8) -> Option<(u8, u8)> {
     to_reporter(position, reporter.into()).map(|(node, position)| (node as u8, position))
 }
 
+/// Returns the next host to ask for an unknown connection, and the new attempt number; `None` if there is none.
+///
+/// This is `History::next` for one-byte node indices. `position` is the current attempt number, `own_rank` is this
+/// host's place in the order that all hosts share, and `rank` returns another host's. The candidates are the slot's
+/// `current_host` and its previous hosts in `past`.
 #[deprecated = "limited to 251 hosts"]
 pub fn next(
     position: u8,
-    here: u32,
-    slots: u8,
+    own_rank: u32,
+    current_host: u8,
     past: Past,
-    place: impl Fn(u8) -> Option<u32>,
+    rank: impl Fn(u8) -> Option<u32>,
 ) -> Option<(u8, u8)> {
-    let next = History::from(past).next(position, here, slots.into(), |node| place(node as u8));
+    let next =
+        History::from(past).next(position, own_rank, current_host.into(), |node| rank(node as u8));
     next.map(|(node, position)| (node as u8, position))
 }

@@ -51,11 +51,13 @@ impl Bit {
         Self(self.0 ^ port.wrapping_mul(0x9e37))
     }
 
+    /// Hashes an address of either family to its bit in the filter.
     pub const fn of_ip(ip: core::net::IpAddr) -> Self {
         match ip {
             core::net::IpAddr::V4(v4) => Self::of_v4(u32::from_ne_bytes(v4.octets())),
             core::net::IpAddr::V6(v6) => {
                 let bytes = v6.octets();
+                // Split the address into two halves of eight bytes. A `const fn` cannot use iterators.
                 let mut halves = [[0; 8]; 2];
                 let mut i = 0;
                 while i < 16 {

@@ -81,21 +81,30 @@ pub struct Listed {
 /// Number of elements in `FRONTEND_IDS`.
 pub const CACHE_BUCKETS: usize = 1 << 16;
 
-/// Hashes [`FrontendKey::words`] to an index into `FRONTEND_IDS`, whose elements hold the frontend id plus one.
+/// Hashes a frontend key, given as [`FrontendKey::words`], to a 16-bit index into the lookup cache `FRONTEND_IDS`. Its
+/// elements hold the frontend id plus one.
 #[inline(always)]
-pub const fn place([high, low, rest]: [u64; 3]) -> u32 {
+pub const fn place([high, low, port_and_protocol]: [u64; 3]) -> u32 {
     // For IPv4 the lower half of `low` is constant, so port and protocol can be mixed into it without collisions.
-    let folded = high.rotate_left(23) ^ low ^ rest;
+    let folded = high.rotate_left(23) ^ low ^ port_and_protocol;
+    // Fibonacci hashing: multiply by 2^64 divided by the golden ratio, and keep the top bits.
     (folded.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u32
 }
 
 impl FrontendKey {
-    /// The key as three native-endian words.
+    /// Returns the key's bytes as three native-endian words: two for the address, and one for port, protocol and
+    /// padding.
     pub fn words(&self) -> [u64; 3] {
-        let [a, b, c, d, e, f, g, h, address @ ..] = self.address.octets;
-        let ([p, q], [r, s]) = (self.port.to_ne_bytes(), self.protocol.to_ne_bytes());
-        let [t, u, v, w] = self.pad.to_ne_bytes();
-        [[a, b, c, d, e, f, g, h], address, [p, q, r, s, t, u, v, w]].map(u64::from_ne_bytes)
+        let [a0, a1, a2, a3, a4, a5, a6, a7, address_low @ ..] = self.address.octets;
+        let ([port0, port1], [proto0, proto1]) =
+            (self.port.to_ne_bytes(), self.protocol.to_ne_bytes());
+        let [pad0, pad1, pad2, pad3] = self.pad.to_ne_bytes();
+        [
+            [a0, a1, a2, a3, a4, a5, a6, a7],
+            address_low,
+            [port0, port1, proto0, proto1, pad0, pad1, pad2, pad3],
+        ]
+        .map(u64::from_ne_bytes)
     }
 }
 

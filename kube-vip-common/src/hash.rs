@@ -23,6 +23,7 @@ impl FlowHash {
     #[inline(always)]
     #[must_use]
     pub const fn mix(self, word: u64) -> Self {
+        // Two multiply-shift rounds, with the constants of the MurmurHash3 finaliser.
         let mut h = self.0 ^ word;
         h = h.wrapping_mul(0xff51_afd7_ed55_8ccd);
         h ^= h >> 32;

@@ -60,6 +60,8 @@ impl Past {
 pub struct History(pub [u16; DEPTH]);
 
 impl From<Past> for History {
+    /// Unpacks a slot's previous hosts. The four bytes normally hold one node index each. A large last byte marks the
+    /// wide format instead, in which they hold two indices of `WIDE_BITS` bits.
     #[inline(always)]
     fn from(Past { nodes: [a, b, c, d] }: Past) -> Self {
         if u16::from(d) < FIRST_WIDE {
@@ -71,6 +73,8 @@ impl From<Past> for History {
 }
 
 impl From<History> for Past {
+    /// Packs a slot's previous hosts into four bytes, one for each node index. If an index is too large for that, only
+    /// the two most recent hosts are kept, in `WIDE_BITS` bits each, and `WIDE_TAG` marks this format.
     fn from(History(nodes): History) -> Self {
         if nodes.iter().all(|node| *node < FIRST_WIDE) {
             return Self { nodes: nodes.map(|node| node as u8) };
@@ -85,7 +89,8 @@ impl History {
         node != 0 && self.0.contains(&node)
     }
 
-    /// The history after the slot moves from `old` to `new` (0 for no host). Hosts that `kept` rejects are removed.
+    /// Returns a table slot's list of previous hosts after the slot moves from host `old` to host `new` (0 for no
+    /// host). `old` comes first. Duplicates, `new` and hosts that `kept` rejects are removed.
     #[must_use]
     pub fn after(self, old: u16, new: u16, kept: impl Fn(u16) -> bool) -> Self {
         let mut nodes = [0; DEPTH];
@@ -100,10 +105,12 @@ impl History {
         Self(nodes)
     }
 
-    /// The next host to try for a segment, and the new mark position. `None` if no attempts or candidates remain.
+    /// Chooses the host to which a segment of an unknown connection is forwarded next, among the slot's `current` host
+    /// and its previous ones. Returns that host and the new `position`, which counts the attempts; `None` if no
+    /// attempts or candidates remain.
     ///
-    /// `current` is the slot's host, and `own_rank` this host's rank. `rank` returns another host's, or `None` if it
-    /// is unreachable or sent the segment.
+    /// All hosts try the candidates in the same cyclic order, in which this host has the place `own_rank`. `rank`
+    /// returns another host's place, or `None` if it is unreachable or sent the segment.
     #[inline(always)]
     pub fn next(
         self,
@@ -154,7 +161,9 @@ pub struct PreviousSlot {
 }
 
 impl PreviousSlot {
-    /// Sets the history flags of the new `slot`, whose host is `node`, and returns its history.
+    /// Returns the previous hosts of a table slot when `self` is replaced by `slot`, whose host is `node`. Also sets
+    /// the flags in `slot` that say whether it has previous hosts, and whether this host may still have its
+    /// connections.
     ///
     /// Hosts that `kept` rejects are removed. `is_hop` selects NAT next hops, whose flows are tracked on this host.
     pub fn follow(
@@ -170,8 +179,9 @@ impl PreviousSlot {
         }
 
         let history = self.history.after(self.node, node, kept);
-        // Connections can outlive the history. Peers forward reported strays to this host, which must not forward
-        // them again.
+
+        // Connections can outlive the history. If this host has reported one whose slot has moved, peers forward its
+        // packets here, and this host must not forward them again.
         let had_local_flows = self.was_here || self.node != node && is_hop(self.node);
         // The flag is cleared once the slot maps to this host again.
         let was_here = history.names(THIS_NODE) || had_local_flows && node != THIS_NODE;

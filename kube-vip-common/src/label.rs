@@ -17,7 +17,8 @@ const _: () = assert!(FLAG_BITS & STATE == 0, "a segment must not change the lab
 /// Keeps labels apart from 0, and from the priorities that sockets use.
 const HIGH_BIT: u32 = 1 << 31;
 
-/// A backend's label. It only has to differ from those of the frontend's other backends on this host.
+/// Hashes a backend's address and port to a label, the number that tells netfilter which backend was selected for a
+/// packet. It only has to differ from the labels of the frontend's other backends on this host.
 #[inline(always)]
 pub fn of(address: &Address, port: u16) -> u32 {
     let number = u128::from_le_bytes(address.octets);

@@ -30,7 +30,8 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// A candidate for a table of that seed and size.
+    /// Prepares a backend for a Maglev table of that seed and size. Its address and port are hashed to a permutation of
+    /// the slots, which is the order in which it claims them.
     pub const fn new(
         address: Address,
         port: u16,
@@ -58,10 +59,10 @@ impl Candidate {
     }
 }
 
-/// Sorts `candidates` by address and port, then fills `slots` with indices into them. The length of `slots` must be
-/// the size passed to [`Candidate::new`].
+/// Builds a Maglev lookup table: the candidates take turns to claim the next free slot in their own permutation.
 ///
-/// Without a candidate of positive weight every slot is [`MAX_MEMBERS`].
+/// This sorts `candidates` by address and port, then fills `slots` with indices into them. The length of `slots` must
+/// be the size passed to [`Candidate::new`]. Without a candidate of positive weight every slot is [`MAX_MEMBERS`].
 pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     slots.fill(NO_MEMBER);
     candidates.sort_unstable_by_key(|candidate| (candidate.address, candidate.port));
@@ -80,7 +81,8 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     let mut free_slots = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
-            // The heaviest takes a slot in each round, the others in proportion.
+            // A slot costs `max_weight` credits, so the heaviest candidate takes one in each round, and the others in
+            // proportion to their weight.
             candidate.credit += u32::from(candidate.weight);
             if candidate.credit < max_weight {
                 continue;
@@ -105,7 +107,7 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
                 return;
             }
             if free_count == DIRECT_SEARCH_SLOTS {
-                // From here on, candidates choose from this list of the free slots.
+                // So few slots are left that choosing from a list of them is faster than walking a permutation.
                 let empty = (0..size).filter(|slot| slots[*slot as usize] == NO_MEMBER);
                 free_slots.iter_mut().zip(empty).for_each(|(entry, slot)| *entry = slot);
             }
@@ -113,8 +115,10 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     }
 }
 
-/// Returns the first of `slots` that the permutation reaches from `offset`, and swaps it to the end.
+/// Returns the first of the free `slots` that the sequence `offset`, `offset + skip`, ... reaches modulo `size`. Swaps
+/// that slot to the end, so that the caller can drop it from the list.
 fn take_first(slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
+    // Solving `offset + steps * skip = slot` modulo `size` gives the number of steps to each slot.
     let inverse = inverse(skip, size);
     let steps = |slot: u32| u64::from(slot + size - offset) * inverse % u64::from(size);
     let nearest = (0..slots.len()).min_by_key(|place| steps(slots[*place])).unwrap_or(0);

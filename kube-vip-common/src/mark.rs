@@ -59,7 +59,8 @@ pub const fn ttl(position: u8) -> u8 {
     FIRST + (position & (POSITIONS - 1))
 }
 
-/// Decodes a TTL; `None` if it is outside the mark range.
+/// Decodes the TTL with which a peer marks the packets that it forwards. Returns the offset in the reserved TTL range,
+/// which counts the forwarding attempts, or `None` for an ordinary TTL.
 #[inline(always)]
 pub const fn position(ttl: u8) -> Option<u8> {
     match ttl.wrapping_sub(FIRST) {
@@ -68,17 +69,21 @@ pub const fn position(ttl: u8) -> Option<u8> {
     }
 }
 
-/// The position for first forwarding a packet that has no trusted mark.
+/// Returns the position, an offset in the reserved TTL range, with which to mark a client's packet when it is first
+/// forwarded to a peer. It is normally 0, and counts further forwarding attempts.
 #[inline(always)]
 pub const fn entry(ttl: u8) -> u8 {
     match position(ttl) {
+        // Delivery must not raise a low TTL, so the mark records that it was low.
         None if ttl <= DELIVERED_TTL => LOW_TTL_POSITION,
         None => 0,
+        // The TTL looks like a mark, but its sender is not trusted. Allowing no further attempt prevents loops.
         Some(_) => LAST,
     }
 }
 
-/// The TTL that replaces the mark on delivery. It never exceeds the client's original TTL.
+/// Returns the TTL with which a packet that a peer has forwarded is delivered to its backend. The peer overwrote the
+/// client's TTL with a mark, which only says whether it was low. The result never exceeds that original TTL.
 #[inline(always)]
 pub const fn delivered(ttl: u8) -> u8 {
     match position(ttl) {

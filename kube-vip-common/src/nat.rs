@@ -101,24 +101,25 @@ pub struct TcpFlags {
     pub rst: bool,
 }
 
-/// The state of a connection after a packet.
+/// Returns the state bits of a NAT connection after a packet with `tcp_flags`. `is_reply` is true if the packet comes
+/// from the backend.
 #[inline(always)]
-pub const fn next(state: u16, reply: bool, signs: TcpFlags) -> u16 {
+pub const fn next(state: u16, is_reply: bool, tcp_flags: TcpFlags) -> u16 {
     let mut state = state;
-    if signs.rst {
+    if tcp_flags.rst {
         return state | RESET;
     }
-    if signs.ack {
+    if tcp_flags.ack {
         // The earlier RST was stale or rejected by its receiver (RFC 5961 §3).
         state &= !RESET;
     }
-    if reply {
+    if is_reply {
         state |= REPLIED;
-    } else if state & REPLIED != 0 && !signs.syn {
+    } else if state & REPLIED != 0 && !tcp_flags.syn {
         state |= ESTABLISHED;
     }
-    if signs.fin {
-        state |= if reply { BACKEND_DONE } else { CLIENT_DONE };
+    if tcp_flags.fin {
+        state |= if is_reply { BACKEND_DONE } else { CLIENT_DONE };
     }
     state
 }
@@ -156,7 +157,7 @@ pub const fn is_idle(seen: u32, now: u32, state: u16, tcp: bool) -> bool {
 }
 
 /// Whether both ends have closed, and their last segments have had time to arrive. The backend may still have the
-/// connection in TIME-WAIT.
+/// connection in TIME-WAIT. `seen` is the time of the last packet, in seconds like `now`.
 #[doc(hidden)]
 #[inline(always)]
 pub const fn is_finished(seen: u32, now: u32, state: u16) -> bool {
@@ -202,11 +203,12 @@ impl PortRange {
         self.first == 0 || self.last < self.first
     }
 
-    /// The port for attempt `n`. Successive attempts are far apart, because preserved client ports often form
-    /// consecutive runs.
+    /// Returns the port to try in attempt `n` of the search for a free SNAT port. Successive attempts are far apart,
+    /// because preserved client ports often form consecutive runs.
     #[inline(always)]
     pub const fn nth(self, n: u32) -> u16 {
-        // The golden ratio of 2^32: the fractions of its multiples spread evenly.
+        // The constant is 2^32 divided by the golden ratio, so its multiples spread evenly over the 32-bit range. The
+        // result is then scaled to the length of the port range.
         let fraction = n.wrapping_mul(0x9e37_79b1) as u64;
         self.first.wrapping_add(((fraction * self.len() as u64) >> 32) as u16)
     }

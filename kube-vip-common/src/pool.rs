@@ -54,13 +54,16 @@ impl Default for PooledTable {
 }
 
 impl PooledTable {
-    /// Packs a table by storing each distinct pair of slot and history once. `None` if the table does not fit. `pasts`
-    /// may be empty if no slot has a history.
+    /// Compresses a Maglev table: each distinct pair of slot and history is stored once in `entries`, and each slot
+    /// becomes a one-byte index into them. Returns `None` if the table does not fit.
+    ///
+    /// `locals` are the backends on this host, and `changed` is the time of the table's last change. `pasts` has each
+    /// slot's previous hosts, and may be empty if no slot has any.
     pub fn new(slots: &[Slot], locals: &[Slot], pasts: &[Past], changed: u32) -> Option<Self> {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
 
-        // `hints` has the position of the latest entry with each hash, which saves most searches.
+        // `hints` is a small cache: for each hash, it has the position of the latest entry, which saves most searches.
         let (mut entry_count, mut hints) = (0, [0_u8; 256]);
         for (slot_number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
             let entry = Entry {
@@ -71,7 +74,7 @@ impl PooledTable {
             let hash = entry.slot.backend() as usize + 37 * usize::from(entry.past.nodes[0]);
             let hint = &mut hints[hash % 256];
             if table.entries[..entry_count].get(usize::from(*hint)) != Some(&entry) {
-                // Find the entry, or append it.
+                // The hint is wrong, so search for the entry, and append it if it is new.
                 let position = table.entries[..entry_count]
                     .iter()
                     .position(|stored| *stored == entry)

@@ -110,7 +110,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// Encodes the message.
+    /// Encodes the message in network byte order, as four-byte words.
     #[inline(always)]
     pub const fn words(&self) -> [[u8; 4]; WORDS] {
         let [h0, h1] = self.hash.to_be_bytes();

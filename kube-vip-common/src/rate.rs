@@ -37,7 +37,10 @@ pub const fn interval(rate: u32) -> u32 {
 }
 
 impl Allowance {
-    /// Takes one token and returns the new state; `None` if the bucket is empty.
+    /// Takes one token from a client's token bucket, and returns the new state; `None` if the bucket is empty.
+    ///
+    /// The bucket is stored as `whole`, the time at which it is full again. Each token moves that time on by `interval`
+    /// nanoseconds, and the bucket is empty if that would be more than `BURST_NANOS` ahead.
     #[inline(always)]
     pub const fn take(self, now: u64, interval: u32) -> Option<Self> {
         let from = if self.whole > now { self.whole } else { now };

@@ -29,7 +29,8 @@ pub const fn unrouted_id(is_ipv4: bool) -> u32 {
     if is_ipv4 { u32::MAX } else { u32::MAX - 1 }
 }
 
-/// The trie prefix length for a CIDR prefix length.
+/// Converts the prefix length of a CIDR to that of its key in the `SOURCE_RANGES` trie. A key is a 32-bit id followed
+/// by an IPv6 address, in which IPv4 addresses are mapped.
 #[inline(always)]
 pub const fn bits(v4: bool, prefix: u32) -> u32 {
     /// Length of the IPv4-mapped prefix `::ffff:0:0/96`.

@@ -83,11 +83,12 @@ pub const fn is_settling(changed: u32, now: u32) -> bool {
     has_changed_within(0, changed, now)
 }
 
-/// Whether any host may have applied the table's last change within the last `seconds`.
+/// Whether any host may have applied the table's last change within the last `seconds`. `changed` is the time of that
+/// change in seconds, or 0 for none. Hosts apply it up to `CONVERGENCE_SECONDS` apart.
 #[doc(hidden)]
 #[inline(always)]
 pub const fn has_changed_within(seconds: u32, changed: u32, now: u32) -> bool {
-    // `now` may be earlier than `changed`, so both sides of the comparison include the lag.
+    // The coarse clock `now` may lag behind `changed`, so both sides of the comparison include the maximum lag.
     let age_with_lag = now.wrapping_add(MAX_CLOCK_LAG).wrapping_sub(changed);
     changed != 0 && age_with_lag <= MAX_CLOCK_LAG + CONVERGENCE_SECONDS + seconds
 }
@@ -216,15 +217,17 @@ impl Slot {
         Self { packed: self.packed | bits }
     }
 
-    /// Copies the history flags of `own`, the slot that this affinity entry overrides.
+    /// Returns this slot, which session affinity has selected for a client, with the history flags of `hashed`, the
+    /// slot that the client would otherwise get. The flags say whether other hosts, or this one, may have its
+    /// connections.
     #[inline(always)]
     #[must_use]
-    pub const fn instead_of(self, own: Self) -> Self {
-        if !own.has_history() {
+    pub const fn instead_of(self, hashed: Self) -> Self {
+        if !hashed.has_history() {
             return self;
         }
         // The client may have connections on its hashed slot's host, from before the frontend had affinity.
-        self.with_history(own.was_here() || own.node() == THIS_NODE)
+        self.with_history(hashed.was_here() || hashed.node() == THIS_NODE)
     }
 
     /// Whether the slot previously mapped to this host, which may still have its connections.
@@ -280,8 +283,11 @@ impl Geometry {
         1 + self.slots.div_ceil(SLOTS_PER_LINE)
     }
 
-    /// Writes a table into `lines`, which must have [`lines`](Self::lines) elements. `pasts` are the
-    /// histories of the slots, if any has one.
+    /// Serialises a Maglev table into `lines`, the elements of its eBPF array, of which there must be
+    /// [`lines`](Self::lines).
+    ///
+    /// `locals` are the backends on this host. `pasts` are the previous hosts of each slot, if any slot has some.
+    /// `changed` is the time of the table's last change.
     pub fn write(
         self,
         lines: &mut [Line],
@@ -311,6 +317,7 @@ impl Geometry {
     }
 }
 
+/// Packs `slots` into `lines`, and pads the last line with empty slots.
 fn write_slots(lines: &mut [Line], slots: &[Slot]) {
     for (line, chunk) in lines.iter_mut().zip(slots.chunks(SLOTS_PER_LINE as usize)) {
         let mut slots = [Slot::NONE; SLOTS_PER_LINE as usize];

@@ -2,9 +2,13 @@
 
 /// A stable hash (FNV-1a) of the instance name. It marks kernel objects, so that they can be found after a crash.
 pub fn tag(instance: &str) -> u32 {
-    let hash = instance
-        .bytes()
-        .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+    const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
+    const FNV_PRIME: u32 = 0x0100_0193;
+
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in instance.bytes() {
+        hash = (hash ^ u32::from(byte)).wrapping_mul(FNV_PRIME);
+    }
     // Zero means "unmarked".
     hash.max(1)
 }

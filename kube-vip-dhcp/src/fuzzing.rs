@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use crate::{Client, Identity, Options, Reply, Transmit};
 
-/// Answers a client of each IP version with these messages, which `|||` separates.
+/// Fuzz target: feeds server replies to a DHCPv4 and a DHCPv6 client, and checks that any lease is of the right IP
+/// version and not expired. A new reply starts after each `|||` in the input.
 pub fn dhcp(bytes: &[u8]) {
     let separators = bytes.windows(3).enumerate().filter(|(_, window)| window == b"|||");
     let starts = std::iter::once(0).chain(separators.map(|(index, _)| index + 3)).take(16);

@@ -24,7 +24,10 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A lease counts from when it was requested (RFC 2131 §4.4.1). §4.4.5 has the default timers.
+    /// Computes a lease's renewal (T1), rebinding (T2) and expiry times from the server's offer.
+    ///
+    /// They count from when the lease was requested (RFC 2131 §4.4.1). Without valid timers from the server, T1 is half
+    /// and T2 is 7/8 of the lifetime (§4.4.5).
     pub(crate) fn new(offer: Offer, requested_at: Duration) -> Self {
         let lifetime = seconds(offer.lifetime).min(MAX_LIFETIME);
         let rebind = timer_before(offer.rebind, lifetime).unwrap_or(lifetime * 7 / 8);

@@ -98,7 +98,9 @@ impl Reply {
 /// The transaction ID of a message, even of a malformed one.
 pub fn transaction_id(payload: &[u8], ipv6: bool) -> Option<u32> {
     match (ipv6, payload) {
+        // DHCPv6 has three bytes after the message type.
         (true, &[_, a, b, c, ..]) => Some(u32::from_be_bytes([0, a, b, c])),
+        // DHCPv4 has four bytes after `op`, `htype`, `hlen` and `hops`.
         (false, &[_, _, _, _, a, b, c, d, ..]) => Some(u32::from_be_bytes([a, b, c, d])),
         _ => None,
     }

@@ -93,8 +93,8 @@ fn message_type(kind: Kind) -> MessageType {
     }
 }
 
-/// Parses a reply; `None` if it is for another client or of another type. Interprets only the options that matter, so
-/// an invalid vendor option costs no lease.
+/// Parses a DHCPv4 reply from the MAC address `sender`. Returns `None` if it is for another client or of another type.
+/// Only the needed options are decoded, so that an invalid vendor option cannot cause the loss of a lease.
 pub(crate) fn decode(
     payload: &[u8],
     sender: [u8; 6],

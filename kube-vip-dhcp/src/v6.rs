@@ -72,6 +72,8 @@ fn message_type(kind: Kind) -> MessageType {
     }
 }
 
+/// The options of a DHCPv6 message: the client's identifier, its address association (`IA_NA`), the elapsed time and
+/// the server's identifier. A message that asks for a lease also has an option request (ORO) and the host name.
 fn request_options(request: &Request, identity: &Identity) -> Vec<DhcpOption> {
     let mut association = IANA { id: identity.iaid, t1: 0, t2: 0, opts: DhcpOptions::new() };
     if let Some(IpAddr::V6(addr)) = request.address {
@@ -119,8 +121,9 @@ pub(crate) fn decode(
 
     let server = server(options, sender)?;
 
-    let ours = find(options, OptionCode::IANA).find_map(|value| association(value, identity.iaid));
-    let (renew, rebind, association_options) = ours.unwrap_or_default();
+    let our_association =
+        find(options, OptionCode::IANA).find_map(|value| association(value, identity.iaid));
+    let (renew, rebind, association_options) = our_association.unwrap_or_default();
     // The address with the longest preferred lifetime wins.
     let best = find(association_options, OptionCode::IAAddr).filter_map(address).max();
     let failure_status = failure(options).or(failure(association_options));
@@ -133,6 +136,7 @@ pub(crate) fn decode(
         return Ok(Some(if is_offer { Reply::Offer(offer) } else { Reply::Ack(offer) }));
     }
 
+    // The reply grants no address. A lifetime of zero means that the server takes the address back.
     let is_withdrawn = best.is_some_and(|(_, lifetime, _)| lifetime == 0);
     if !is_offer && (is_withdrawn || failure_status == Some(Status::NotOnLink)) {
         return Ok(Some(Reply::Nak(server)));
@@ -150,8 +154,10 @@ fn server(options: &[u8], sender: [u8; 6]) -> Result<Server, Error> {
     Ok(Server { id: id.into(), next_hop: sender })
 }
 
-/// The values of the options with a code. dhcproto's typed decoder underflows on short options and recurses without
-/// a limit, so it never sees a reply.
+/// The values of all DHCPv6 options with this code.
+///
+/// The options are split here, and not by dhcproto's typed decoder, because that underflows on short options and
+/// recurses without a limit.
 fn find(options: &[u8], code: OptionCode) -> impl Iterator<Item = &[u8]> {
     let mut decoder = Decoder::new(options);
     let all = std::iter::from_fn(move || {
@@ -162,12 +168,16 @@ fn find(options: &[u8], code: OptionCode) -> impl Iterator<Item = &[u8]> {
     all.filter(move |(found, _)| *found == u16::from(code)).map(|(_, value)| value)
 }
 
-/// T1, T2 and the options of an `IA_NA` with this IAID (§21.4).
+/// Parses the value of an `IA_NA` option (RFC 8415 §21.4) into its renewal time, rebinding time and nested options.
+/// Returns `None` if it is truncated, or if its identifier is not `iaid`.
 fn association(value: &[u8], iaid: u32) -> Option<(u32, u32, &[u8])> {
+    /// The identifier and the two times have four bytes each.
+    const HEADER_LENGTH: usize = 12;
+
     let mut decoder = Decoder::new(value.strip_prefix(&iaid.to_be_bytes())?);
     let renew = decoder.read_u32().ok()?;
     let rebind = decoder.read_u32().ok()?;
-    Some((renew, rebind, value.get(12..)?))
+    Some((renew, rebind, value.get(HEADER_LENGTH..)?))
 }
 
 /// The preferred lifetime, valid lifetime and address of an IA Address option (§21.6).
@@ -179,6 +189,7 @@ fn address(value: &[u8]) -> Option<(u32, u32, IpAddr)> {
     (preferred <= valid).then_some((preferred, valid, address))
 }
 
+/// The status in the first Status Code option, unless there is none or it means success.
 fn failure(options: &[u8]) -> Option<Status> {
     let code = find(options, OptionCode::StatusCode).next()?.first_chunk()?;
     let status = Status::from(u16::from_be_bytes(*code));

@@ -36,12 +36,13 @@ const ADDRESSES_GONE: u8 = 2;
 /// `abandoned_after` has passed.
 const ABANDONED: u8 = 3;
 
-/// Seconds since the agent last set the clock; 0 before the first agent.
+/// Returns the seconds since the user-space agent last set `CLOCK`, which it does once a second while it runs. Returns
+/// 0 if no agent has set it yet.
 #[inline(always)]
 fn heartbeat_age() -> u32 {
     match maps::clock() {
         0 => 0,
-        touched => ((boot_time() / NANOSECONDS) as u32).saturating_sub(touched),
+        last_heartbeat => ((boot_time() / NANOSECONDS) as u32).saturating_sub(last_heartbeat),
     }
 }
 
@@ -65,8 +66,10 @@ extern "C" fn abandoned() -> u32 {
     update_agent_state().into()
 }
 
-/// Returns the state of the agent, such as [`AGENT_RUNNING`]. Once the agent has timed out, this also sets
-/// [`UNATTENDED`], and after `abandoned_after` it stops balancing.
+/// Derives the state of the user-space agent, such as [`AGENT_RUNNING`], from the age of its last heartbeat.
+///
+/// The programs outlive the agent. Once it has timed out, this sets the flag [`UNATTENDED`], and after
+/// `abandoned_after` seconds it stops balancing.
 #[inline(always)]
 fn update_agent_state() -> u8 {
     let age = heartbeat_age();
@@ -76,6 +79,7 @@ fn update_agent_state() -> u8 {
     // SAFETY: the element stays allocated. Only a returning agent writes it concurrently, and does so repeatedly.
     let settings = unsafe { &mut *settings };
 
+    // An agent that exits cleanly sets this flag to say that it has left no VIP address behind.
     let is_vacated = settings.flags & VACATED != 0;
     if age < AGENT_TIMEOUT_SECONDS {
         return if is_vacated { ADDRESSES_GONE } else { AGENT_RUNNING };
@@ -89,6 +93,8 @@ fn update_agent_state() -> u8 {
     if settings.flags & UNATTENDED == 0 {
         settings.flags |= UNATTENDED;
     }
+
+    // The addresses of a killed agent are gone too, once their lifetime has expired.
     if is_vacated || settings.flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY {
         return ADDRESSES_GONE;
     }
@@ -102,7 +108,9 @@ extern "C" fn stop_balancing() -> u32 {
     0
 }
 
-/// Whether local sockets are still redirected to a frontend's backends.
+/// Whether local sockets are still redirected to a frontend's backends. They are while the user-space agent runs.
+/// Without it, they are only if it has asked for that, and until the kernel removes the expired VIP. A frontend on one
+/// of the host's own addresses (`is_host_address`) does not expire.
 #[inline(always)]
 pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
     let (age, flags) = (heartbeat_age(), flags());
@@ -117,11 +125,13 @@ pub(crate) fn watches_routes(is_syn: bool) -> bool {
     flags & ROUTED_VIPS != 0 && (is_syn || flags & (VACATED | UNATTENDED) != 0)
 }
 
-/// Stops balancing and returns 1 if the agent's routes are gone: new flows then follow a successor's route.
+/// Stops balancing and returns 1 if the user-space agent is gone and routers no longer have its routes; otherwise
+/// returns 0. New flows that still arrive then follow the route of a program that has replaced kube-vip.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn yield_routes() -> u32 {
     let (age, flags) = (heartbeat_age(), flags());
+    // An agent that exits cleanly withdraws its routes. Those of a killed one expire after `ROUTE_EXPIRY` seconds.
     let are_withdrawn = flags & VACATED != 0 && age >= AGENT_TIMEOUT_SECONDS;
     if are_withdrawn || flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY {
         stop_balancing();
@@ -136,12 +146,17 @@ pub(crate) fn accepts_all_claims() -> bool {
     abandoned() != AGENT_RUNNING.into()
 }
 
-/// Whether requests for a VIP are left to the kernel.
+/// Whether ARP requests and neighbour solicitations for a VIP are passed to the kernel instead of being handled here.
+///
+/// That is mainly so when the user-space agent is gone, and another program on this host may have taken the VIP over.
+/// `CEDED` says that such a program has announced it.
 #[inline(always)]
 pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
+    // Only the interface that has such an address may answer for it, which the kernel takes care of.
     if vip.flags & CONFINED != 0 && ownership::owned(vip) {
         return true;
     }
+
     match abandoned() as u8 {
         AGENT_RUNNING => false,
         AGENT_DEAD => vip.flags & CEDED != 0,
@@ -161,7 +176,10 @@ pub(crate) enum ClaimSource {
     Kernel,
 }
 
-/// Whether a claim to a VIP may leave. A successor's claim ends balancing.
+/// Whether this host may send an ARP or neighbour discovery packet that claims a VIP.
+///
+/// While the user-space agent runs, only the VIP's owner may. Once the agent is gone, a claim by another process shows
+/// that a different program has taken the VIP over, so this marks the VIP as `CEDED` and stops balancing.
 #[inline(always)]
 pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSource) -> bool {
     let owned = ownership::owned(vip);
@@ -189,7 +207,9 @@ pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSour
     }
 }
 
-/// Lifts the fence for one VIP only: a killed agent may have left others that have a new owner elsewhere.
+/// Gives a VIP up to another program on this host: its ARP and neighbour discovery packets are no longer dropped, and
+/// balancing stops. Other VIPs stay blocked, because a killed agent may have left addresses that have a new owner
+/// elsewhere.
 #[inline(always)]
 fn cede(address: &Address) {
     if let Some(vip) = VIPS.get_ptr_mut(address) {

@@ -72,7 +72,10 @@ fn restore(frame: Packet<'_, impl Hook>, client: Client, number: Option<u32>) ->
     restore_headers::<false>(frame, client, number)
 }
 
-/// Like [`restore`], but also restores the outer header if `TUNNEL` is set.
+/// Rewrites the benchmark's frame from the template in `ORIGINAL`, and varies the client's address and port so that it
+/// belongs to the next flow. With `TUNNEL`, the outer IP header is restored too.
+///
+/// `frame_number` selects the flow. With `None`, a counter is kept in the TCP sequence number instead.
 #[inline(always)]
 fn restore_headers<const TUNNEL: bool>(
     mut frame: Packet<'_, impl Hook>,
@@ -99,7 +102,7 @@ fn restore_headers<const TUNNEL: bool>(
         }
     }
 
-    // Flow bits beyond the port's sixteen go into the last byte of the address.
+    // Restore the IP header. Its last byte of the client's address takes the flow bits that do not fit into the port.
     let client_byte = if original.family == 4 {
         let ip = cursor.take::<Ipv4Hdr>()?;
         *ip = original.v4;
@@ -119,7 +122,7 @@ fn restore_headers<const TUNNEL: bool>(
     let tcp = cursor.take::<TcpHdr>()?;
     let count = frame_number.unwrap_or_else(|| u32::from_ne_bytes(tcp.seq).wrapping_add(1));
     *tcp = original.tcp;
-    // Numbered frames may be UDP, whose length and checksum are at this offset.
+    // Numbered frames may be UDP, whose length and checksum lie where TCP has its sequence number.
     if frame_number.is_none() {
         tcp.seq = count.to_ne_bytes();
         // Acknowledges the corresponding packet of the opposite direction.
@@ -147,6 +150,7 @@ pub fn null_xdp(mut ctx: XdpContext) -> u32 {
     XDP_PASS
 }
 
+/// Benchmarks the XDP balancer: runs it, and then restores the frame for the next run.
 #[xdp]
 pub fn run_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
@@ -160,7 +164,8 @@ fn number(action: ingress::Action) -> u32 {
     if action == ingress::Action::Next { XDP_PASS } else { action as u32 }
 }
 
-/// Like `run_xdp`, for paths that change the packet length.
+/// Benchmarks the XDP balancer on a path that adds or removes a tunnel header. It then restores the frame's length and
+/// headers for the next run.
 #[xdp]
 pub fn resized_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
@@ -195,6 +200,7 @@ pub fn null_egress(mut ctx: TcContext) -> i32 {
     Action::Next as i32
 }
 
+/// Benchmarks the egress program: runs it, and then restores the frame for the next run.
 #[classifier]
 pub fn run_egress(mut ctx: TcContext) -> i32 {
     let action = programs::egress::handle(&ctx);

@@ -17,7 +17,8 @@ use crate::hook::{Hook as _, Tc};
 use crate::maps::{self, FILTER};
 use crate::{ethertype, virtual_mac};
 
-/// Tags a frame that is for the bridge itself and may be for one of our addresses.
+/// Adds a priority-only VLAN tag to a frame at a bridge port, if it is for the bridge itself and may be for one of our
+/// addresses. `br_netfilter` skips tagged frames, so it cannot translate them before they reach the balancer.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Option<()> {
     const IP: usize = size_of::<EthHdr>();
@@ -35,7 +36,8 @@ pub fn handle(ctx: &TcContext) -> Option<()> {
     }
 }
 
-/// Adds the tag if `destination` passes the filter, and the frame is for the MAC address of the bridge or the VIP.
+/// Adds a priority-only VLAN tag, which hides the frame from `br_netfilter`. It does so if `destination` is in the
+/// bitmap of our addresses, and the frame is for the MAC address of the bridge or the VIP.
 #[inline(always)]
 fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
     if !F::bit(destination).is_set(FILTER.get(ADDRESSES)?) {
@@ -51,7 +53,8 @@ fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
     Some(())
 }
 
-/// Removes the tag of [`handle`]. The helper invalidates packet pointers.
+/// Removes the priority-only VLAN tag that [`handle`] has added at the bridge port. The helper invalidates packet
+/// pointers.
 #[inline(always)]
 pub(crate) fn untag(ctx: &mut TcContext) {
     if Tc(ctx.skb.skb).has_empty_tag() {

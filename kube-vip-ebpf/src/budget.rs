@@ -18,8 +18,11 @@ pub(crate) fn spend_confirmed(group: Group) -> bool {
     spend_budget(group as u32, COUNTS_CONFIRMED) != 0
 }
 
-/// Counts a flow, if the group's budget counts this kind of `event`. Wakes the agent at the budget's threshold. Returns
-/// 0 if the budget is used up, and otherwise 1.
+/// Counts a flow against the budget of a `group` of flow tables: the number of flows that fit before the agent must
+/// make room. Returns 1 if the flow is admitted, and 0 if the budget is used up.
+///
+/// A budget counts either new or confirmed flows, and ignores the other kind of `event`. The agent is woken early, at
+/// the budget's threshold.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
@@ -35,7 +38,7 @@ extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
         if flows.notified_threshold != budget.threshold {
             (flows.notified, flows.notified_threshold) = (boot_time(), budget.threshold);
             if group == Group::Flows4 as u32 {
-                // If no agent makes room, the LRU table must learn which connections are active.
+                // Cached connections look idle to the LRU table, which would evict them if no agent makes room.
                 flow_cache::pause();
             }
             // The agent also checks periodically.

@@ -32,7 +32,7 @@ pub fn next<const N: usize>(counts: &PerCpuArray<Count, N>, index: u32) -> u64 {
     before
 }
 
-/// Counts a system call. `reason` must not also be used for packets.
+/// Increments the counter for `reason` on behalf of a socket system call. `reason` must not also be used for packets.
 ///
 /// Preemption can lose an increment, because Rust has no atomic add for this target.
 #[inline(always)]

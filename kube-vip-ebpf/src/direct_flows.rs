@@ -66,6 +66,8 @@ fn bucket_index(hash: u64) -> u32 {
     (hash >> 32) as u32 % BUCKETS as u32
 }
 
+/// Returns 1 if the cache of connections that go directly to a local backend, bypassing the VIP, has an unexpired entry
+/// for this 5-tuple `hash`.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn has_direct_flow(hash: u64) -> u32 {
@@ -78,7 +80,9 @@ extern "C" fn has_direct_flow(hash: u64) -> u32 {
     0
 }
 
-/// Records the connection with this `hash`, for a time that depends on the [`Event`]. Returns 0 if there is no bucket.
+/// Remembers a connection that goes directly to a local backend, so that no balanced flow takes its ports. `hash` is
+/// that of its 5-tuple, and the packet's [`Event`] determines how long the entry lasts. Returns 0 if there is no
+/// bucket.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
@@ -94,10 +98,12 @@ extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
         }
     }
 
+    // One bit of the fingerprint records a FIN, so that later segments do not restore the long lifetime.
     let was_closing = entry.matches(hash) && entry.fingerprint & IS_CLOSING != 0;
     let mut fingerprint = hash as u32 & !IS_CLOSING;
     let mut lifetime = ESTABLISHED_SECONDS;
     if event == Event::Opens as u32 {
+        // This is a SYN or a datagram.
         lifetime = idle::UDP;
     } else if event == Event::Resets as u32 {
         lifetime = 0;

@@ -31,7 +31,8 @@ pub fn client_elsewhere(ctx: impl Hook, address: Address) {
     send(ctx, CLIENT_ELSEWHERE, address, [0; 6]);
 }
 
-/// Sends an event. Returns false if it was rate-limited.
+/// Sends an event of this `kind` to the agent through the ring buffer, at most once per `INTERVAL`. Returns false if it
+/// was rate-limited.
 #[inline(always)]
 fn send(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) -> bool {
     let time = boot_time();
@@ -41,6 +42,7 @@ fn send(ctx: impl Hook, kind: u32, address: Address, mac: [u8; 6]) -> bool {
         count::reason(Reason::EventSuppressed);
         return false;
     }
+
     let ifindex = ctx.ifindex();
     let event = Event { time, kind, ifindex, address, mac: MacAddress::new(mac), pad: 0 };
     if EVENTS.output(event, 0).is_err() {

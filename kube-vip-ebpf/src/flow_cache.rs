@@ -19,7 +19,8 @@ const HANDSHAKES: u32 = BUCKETS;
 /// The value for a handshake whose record is in `HALF4`. No backend has its address.
 const IN_TABLE: u64 = u64::MAX;
 
-/// The backend of an open connection.
+/// Looks up the backend of an open TCP connection in the flow cache, an array in front of the large IPv4 flow table. A
+/// seed of 0 means that the cache is off or paused.
 #[inline(always)]
 pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     let [addresses, ports] = words::<F>(flow)?;
@@ -29,7 +30,8 @@ pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     unpack::<F>(cached_flow(addresses, ports))
 }
 
-/// Copies a record of `FLOWS4`, unless its packets need more than a new destination.
+/// Copies a connection's record from the flow table into the faster flow cache, if that is on. Only IPv4 connections
+/// whose packets need nothing but a new destination are cached.
 #[inline(always)]
 pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) {
     if F::IS_V4 && seed(CONNECTIONS) != 0 {
@@ -63,7 +65,8 @@ pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -
     add::<F>(flow, backend, HANDSHAKES)
 }
 
-/// Notes that a handshake's record is in `HALF4`.
+/// Stores a marker in the flow cache, which says that this handshake's record is in the half-open table `HALF4` and not
+/// in the cache itself.
 #[inline(always)]
 pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
     if let Some([addresses, ports]) = words::<F>(flow) {
@@ -77,7 +80,8 @@ pub(crate) fn remove_handshake<F: Family>(flow: &F::Tuple) -> bool {
     !matches!(remove::<F>(flow, HANDSHAKES), 0 | IN_TABLE)
 }
 
-/// Lets all packets use the LRU tables again, until the agent writes a new seed.
+/// Pauses the flow cache by zeroing its seed, so that all packets use the LRU tables again until the agent writes a new
+/// one.
 #[inline(always)]
 pub(crate) fn pause() {
     if let Some(seeds) = CACHE_SEEDS.get_ptr_mut(0) {
@@ -86,14 +90,15 @@ pub(crate) fn pause() {
     }
 }
 
-/// Stores the record in this `half` of the cache. Returns false if nothing was stored.
+/// Stores a flow's backend in the flow cache. `half` selects the part for connections or for handshakes. Returns false
+/// if nothing was stored.
 #[inline(always)]
 fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
     let Some([addresses, ports]) = words::<F>(flow) else { return false };
     let (_, _, id) = F::parts(backend);
     // An entry has no room for flags, a substitute port or an id of more than 16 bits.
-    let excess = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
-    cache_flow(addresses, ports, half, pack::<F>(backend), excess) != 0
+    let unstorable_bits = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
+    cache_flow(addresses, ports, half, pack::<F>(backend), unstorable_bits) != 0
 }
 
 #[inline(always)]
@@ -113,7 +118,8 @@ fn seed(half: u32) -> u64 {
     if half == CONNECTIONS { *connections } else { *handshakes }
 }
 
-/// A record as one word: the address (bits 0–31), the port (bits 32–47) and the backend's id.
+/// Packs a flow record into a value of the flow cache: the backend's address (bits 0–31), port (bits 32–47) and id
+/// (bits 48–63).
 #[inline(always)]
 fn pack<F: Family>(backend: &F::Endpoint) -> u64 {
     let (address, port, id) = F::parts(backend);
@@ -121,6 +127,8 @@ fn pack<F: Family>(backend: &F::Endpoint) -> u64 {
     u64::from(address) | u64::from(port) << 32 | u64::from(id) << 48
 }
 
+/// Converts a value of the flow cache to a flow record. It holds the backend's address (bits 0–31), port (bits 32–47)
+/// and id (bits 48–63), or 0 for no entry.
 #[inline(always)]
 fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
     if value == 0 {
@@ -131,7 +139,9 @@ fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
     Some(F::endpoint(F::bytes(&address), (value >> 32) as u16, (value >> 48) as u32))
 }
 
-/// A flow's bucket and fingerprint; `None` if this half of the cache is not in use, or the flow is not TCP.
+/// Hashes an IPv4 5-tuple, given as two words, to its bucket in the flow cache and its fingerprint. `half` is the first
+/// bucket of the part for connections or for handshakes. Returns `None` if that part is not in use, or the flow is not
+/// TCP.
 #[inline(always)]
 fn locate(addresses: u64, ports: u64, half: u32) -> Option<(&'static mut Bucket, u64)> {
     let seed = seed(half);
@@ -151,6 +161,8 @@ extern "C" fn cached_flow(addresses: u64, ports: u64) -> u64 {
     bucket.get(fingerprint)
 }
 
+/// Looks up the backend of a half-open connection in the flow cache, and returns it in packed form, or 0. The entry
+/// counts only while the half-open table still has the record for that backend's replies.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn cached_handshake(addresses: u64, ports: u64) -> u64 {
@@ -162,11 +174,18 @@ extern "C" fn cached_handshake(addresses: u64, ports: u64) -> u64 {
     if record::half_open_reply::<V4>(&flow, &backend).is_some() { value } else { 0 }
 }
 
-/// `excess` has the record's bits that do not fit into `value`. Returns 0 if nothing was stored.
+/// Stores `value` for an IPv4 5-tuple in one `half` of the flow cache, and returns 1 on success. `unstorable_bits` has
+/// the parts of the flow record that do not fit into `value`; unless it is 0, nothing is stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn cache_flow(addresses: u64, ports: u64, half: u32, value: u64, excess: u32) -> u32 {
-    if excess != 0 {
+extern "C" fn cache_flow(
+    addresses: u64,
+    ports: u64,
+    half: u32,
+    value: u64,
+    unstorable_bits: u32,
+) -> u32 {
+    if unstorable_bits != 0 {
         return 0;
     }
 

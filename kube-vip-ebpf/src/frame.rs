@@ -93,7 +93,7 @@ pub fn addresses_of(hop: &Hop) -> Addresses {
     unsafe { (&raw const hop.mac).cast::<Addresses>().read_unaligned() }
 }
 
-/// Compares in two words; LLVM would compare each byte.
+/// Compares two MAC addresses as a 32-bit and a 16-bit word, because LLVM would compile `==` to six byte comparisons.
 #[inline(always)]
 pub fn is_same_mac(one: &[u8; 6], other: &[u8; 6]) -> bool {
     let tail = |mac: &[u8; 6]| mac.last_chunk().map_or(0, |bytes| u32::from_ne_bytes(*bytes));
@@ -101,7 +101,8 @@ pub fn is_same_mac(one: &[u8; 6], other: &[u8; 6]) -> bool {
     tail(one) == tail(other) && head(one) == head(other)
 }
 
-/// Splits into the 48-bit destination and source addresses.
+/// Splits the first twelve bytes of an Ethernet header, given as three native-endian words, into the 48-bit destination
+/// and source MAC addresses. The middle word holds two bytes of each.
 #[inline(always)]
 fn halves([a, b, c]: Addresses) -> (u64, u64) {
     let (a, b, c) = (u64::from(a), u64::from(b), u64::from(c));
@@ -112,7 +113,8 @@ fn halves([a, b, c]: Addresses) -> (u64, u64) {
     }
 }
 
-/// Swaps destination and source.
+/// Swaps the destination and source MAC addresses. They are stored as three native-endian words, the middle one of
+/// which holds two bytes of each.
 #[inline(always)]
 pub fn reversed(addresses: Addresses) -> Addresses {
     let (to, from) = halves(addresses);
@@ -235,6 +237,7 @@ impl<const WRITES: bool> Cursor<'_, WRITES> {
         Self { at: frame.start(), end: frame.end(), fragment: 0, frame: core::marker::PhantomData }
     }
 
+    /// Returns a pointer to a `T` at the cursor and moves past it, or `None` if the frame is too short.
     #[inline(always)]
     fn advance<T>(&mut self) -> Option<*mut T> {
         let at = self.at;

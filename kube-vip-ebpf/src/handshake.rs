@@ -51,10 +51,11 @@ pub(crate) fn of_repeated_syn(marks: u16) -> u32 {
     RETRIED + is_unanswered * OPENED
 }
 
-/// The events of a NAT flow whose state changes.
+/// Returns the handshake events to count, as a bit mask, when a NAT flow's state bits change from `old` to `new`. The
+/// backend's first reply is `ANSWERED`, and also `REFUSED` if it is a reset. The client's last ACK is `COMPLETED`.
 #[inline(always)]
 pub(crate) fn of_nat(old: u16, new: u16, is_reply: bool) -> u32 {
-    // Each condition is 0 or 1, and selects its event by multiplication.
+    // `bit` yields 0 or 1, and a multiplication then selects the event without a branch.
     let bit = |state: u16, flag: u16| u32::from((state & flag) / flag);
     let gained = new & !old;
     let is_refused = bit(gained, RESET) & bit(!old, REPLIED) & u32::from(is_reply);
@@ -65,7 +66,9 @@ pub(crate) fn of_nat(old: u16, new: u16, is_reply: bool) -> u32 {
 #[inline(always)]
 pub(crate) fn is_unreachable<F: Family>(type_and_code: [u8; 2]) -> bool {
     match F::ICMP {
+        // Destination unreachable: host (code 1) or port (code 3).
         protocol::ICMP => matches!(type_and_code, [3, 1 | 3]),
+        // ICMPv6 destination unreachable: address (code 3) or port (code 4).
         _ => matches!(type_and_code, [1, 3 | 4]),
     }
 }

@@ -73,7 +73,8 @@ pub fn has_connected_socket<const WORDS: usize>(
     has_connection(ctx, tuple, length, protocol::UDP)
 }
 
-/// Like [`has_connected_socket`], for TCP or UDP.
+/// Whether this host has a connected TCP or UDP socket that matches `tuple`, whose first `length` bytes are a
+/// `struct bpf_sock_tuple`. Listening and unconnected sockets do not count.
 #[inline(always)]
 pub fn has_connection<const WORDS: usize>(
     ctx: impl Hook,
@@ -136,11 +137,11 @@ const PSEUDO_HEADER: u64 = 1 << 4;
 const ZERO_MEANS_NONE: u64 = 1 << 5;
 
 #[inline(always)]
-const fn kind(udp: bool) -> u64 {
+const fn udp_flag(udp: bool) -> u64 {
     if udp { ZERO_MEANS_NONE } else { 0 }
 }
 
-/// Updates an L4 checksum for a changed IPv4 address.
+/// Updates the TCP or UDP checksum at offset `check` for a changed IPv4 address in the pseudo-header.
 #[inline(always)]
 pub fn replace_v4(
     ctx: &TcContext,
@@ -149,17 +150,19 @@ pub fn replace_v4(
     new: [u8; 4],
     udp: bool,
 ) -> Result<(), i64> {
+    const ADDRESS_BYTES: u64 = 4;
+
     let [old, new] = [old, new].map(|address| u32::from_ne_bytes(address).into());
-    ctx.l4_csum_replace(check, old, new, PSEUDO_HEADER | kind(udp) | 4)
+    ctx.l4_csum_replace(check, old, new, PSEUDO_HEADER | udp_flag(udp) | ADDRESS_BYTES)
 }
 
 /// Updates an L4 checksum for a change of its pseudo-header.
 #[inline(always)]
 pub fn replace_by_sum(ctx: &TcContext, check: usize, change: Sum, udp: bool) -> Result<(), i64> {
-    ctx.l4_csum_replace(check, 0, (!change.checksum()).into(), PSEUDO_HEADER | kind(udp))
+    ctx.l4_csum_replace(check, 0, (!change.checksum()).into(), PSEUDO_HEADER | udp_flag(udp))
 }
 
-/// Updates an L4 checksum for a changed port, given in host order.
+/// Updates the transport checksum at offset `check` for a changed port, given in host order.
 #[inline(always)]
 pub fn replace_port(
     ctx: &TcContext,
@@ -168,5 +171,7 @@ pub fn replace_port(
     new: u16,
     udp: bool,
 ) -> Result<(), i64> {
-    ctx.l4_csum_replace(check, old.to_be().into(), new.to_be().into(), kind(udp) | 2)
+    const PORT_BYTES: u64 = 2;
+
+    ctx.l4_csum_replace(check, old.to_be().into(), new.to_be().into(), udp_flag(udp) | PORT_BYTES)
 }

@@ -15,7 +15,7 @@ use crate::maps::{EVENTS, SETTINGS, unread_events};
 /// Log lines may fill half of `EVENTS`, so that a flood of them displaces no other event.
 const MAX_UNREAD_BYTES: u64 = 32768;
 
-/// Logs `reason` for a frame from `mac`.
+/// Logs a rare event, such as a drop, for a frame from the source address `mac`, if data plane logging is on.
 #[inline(always)]
 pub fn rare(ctx: impl Hook, reason: Reason, mac: [u8; 6]) {
     if SETTINGS.get(0).is_some_and(|settings| settings.flags & settings::LOG != 0) {
@@ -25,7 +25,8 @@ pub fn rare(ctx: impl Hook, reason: Reason, mac: [u8; 6]) {
     }
 }
 
-/// `mac` is packed in little-endian order.
+/// Sends a log event with this `reason` to the agent, unless too many events are unread. `mac` is a MAC address packed
+/// in little-endian order. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn log_line(ifindex: u32, reason: u32, mac: u64) -> u32 {

@@ -19,7 +19,8 @@ pub(crate) const ETHERTYPE: u16 = LOOPBACK_ETHERTYPE.to_be();
 /// The `tc_index` of a returned packet. No other host can set it, and unlike the mark it survives the redirect.
 const INDEX: u32 = 0x6b00;
 
-/// Returns a frame of the agent to its device's ingress.
+/// Loops a frame that the agent has sent back to the ingress of the same device, so that this host receives it as if
+/// from a client. A copy is redirected, and the original is dropped. Frames of other senders pass unchanged.
 #[inline(always)]
 pub(crate) fn turn(ctx: &TcContext) -> Action {
     let skb = ctx.skb.skb;
@@ -37,7 +38,7 @@ pub(crate) fn turn(ctx: &TcContext) -> Action {
     // SAFETY: TC may write this field, and no reference into the frame is held.
     unsafe {
         (&raw mut (*skb).tc_index).write_volatile(INDEX);
-        // With a priority tag, ordinary packets need no test at ingress.
+        // Ingress looks for that index only in tagged frames, so that ordinary packets need no test.
         bpf_skb_vlan_push(skb, ethertype::CUSTOMER_TAG, 0);
     }
     let _ = ctx.clone_redirect(Tc(skb).ifindex(), BPF_F_INGRESS.into());

@@ -14,7 +14,8 @@ use crate::maps::NEXT;
 #[unsafe(no_mangle)]
 static HAS_TAIL_CALLS: Global<u8> = Global::new(1);
 
-/// Converts `action` to an XDP return code, tail-calling the next instance for [`Action::Next`].
+/// Converts `action` to an XDP return code. For an unrelated frame ([`Action::Next`]), it tail-calls the program of the
+/// next kube-vip instance on this interface, if there is one.
 #[inline(always)]
 pub fn answer(ctx: &XdpContext, action: Action) -> u32 {
     if action != Action::Next {

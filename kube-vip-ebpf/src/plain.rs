@@ -23,6 +23,8 @@ pub(crate) const SYN: u8 = 2;
 pub(crate) const RST: u8 = 4;
 pub(crate) const ACK: u8 = 16;
 
+/// Whether the fast path can handle this packet: it is TCP or UDP without IP options, extension headers or
+/// fragmentation. TCP is hinted to be the likely case.
 #[inline(always)]
 pub(crate) fn is_plain<F: Family>(ip: &F::Header) -> bool {
     match F::bare(ip) {
@@ -39,6 +41,7 @@ pub(crate) fn is_udp<F: Family>(ip: &F::Header) -> bool {
     F::protocol(ip) == protocol::UDP
 }
 
+/// Reads the ports from the start of a TCP or UDP header, and the protocol from the IP header.
 #[inline(always)]
 pub(crate) fn ports<F: Family>(ip: &F::Header, transport: &Transport) -> Ports {
     let (words, _) = transport.as_chunks();

@@ -37,59 +37,64 @@ pub fn half_open_flow<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     flow_cache::handshake::<F>(flow).or_else(|| half::<F>(flow))
 }
 
-/// The reply record of a half-open connection, if it has this backend and its own client port.
+/// Returns the record for the replies of `backend` to a half-open `flow`. Returns `None` if there is none, if it
+/// belongs to another VIP or port, or if the client's port was substituted.
 #[inline(always)]
 pub fn half_open_reply<F: Family>(
     flow: &F::Tuple,
     backend: &F::Endpoint,
 ) -> Option<&'static F::Endpoint> {
     let (client, vip, ports) = F::tuple_parts(flow);
-    let origin = maps::inlined(F::half(), &reply_tuple::<F>(client, ports, backend))?;
+    let reply_record = maps::inlined(F::half(), &reply_tuple::<F>(client, ports, backend))?;
 
-    let (address, port, _) = F::parts(origin);
-    let is_ours = address == vip && port == ports.destination && origin.substitute_port() == 0;
-    is_ours.then_some(origin)
+    let (address, port, _) = F::parts(reply_record);
+    let is_ours =
+        address == vip && port == ports.destination && reply_record.substitute_port() == 0;
+    is_ours.then_some(reply_record)
 }
 
-/// The tuple of a backend's replies; `ports` are those of the client's packet.
+/// Returns the 5-tuple of a backend's replies to `client`. `ports` are those of the client's packet, and `backend` is
+/// the flow's record, which may substitute the client's port to avoid a collision.
 #[inline(always)]
 pub fn reply_tuple<F: Family>(client: F::Bytes, ports: Ports, backend: &F::Endpoint) -> F::Tuple {
     let (address, port, _) = F::parts(backend);
     let client_port = match backend.substitute_port() {
         0 => ports.source,
-        changed => changed,
+        substitute => substitute,
     };
     let ports = Ports { source: port, destination: client_port, ..ports };
     F::tuple(address, client, ports)
 }
 
-/// The tuple of the client's packets; `ports` are those of the backend's reply.
+/// Returns the 5-tuple of the client's packets to the VIP. `ports` are those of the backend's reply, and `vip` is the
+/// reply's record, which has the client's original port if that was substituted.
 #[inline(always)]
 pub fn flow_tuple<F: Family>(client: F::Bytes, ports: Ports, vip: &F::Endpoint) -> F::Tuple {
     let (address, port, _) = F::parts(vip);
     let client_port = match vip.substitute_port() {
         0 => ports.destination,
-        changed => changed,
+        original => original,
     };
     let ports = Ports { source: client_port, destination: port, ..ports };
     F::tuple(client, address, ports)
 }
 
-/// Promotes a half-open connection to established, given its records. Returns false if the reply's is gone or an insert
-/// fails.
+/// Moves both records of a connection from the half-open table to the tables of established flows. `endpoint` is the
+/// record for the client's tuple `flow`, and `reply_record` that for the backend's tuple `reply`. Returns false if the
+/// latter is gone, or an insert fails.
 #[inline(always)]
 pub fn confirm<F: Family>(
     flow: &F::Tuple,
     endpoint: &mut F::Endpoint,
     reply: &F::Tuple,
-    origin: Option<&F::Endpoint>,
+    reply_record: Option<&F::Endpoint>,
 ) -> bool {
     let now = maps::clock();
-    let has_reply_record = origin.is_some_and(|origin| {
-        let origin = &mut origin.copy();
-        *origin.stamp() = now;
-        *origin.flags() &= !ANSWERED;
-        F::replies().insert(reply, origin, 0).is_ok()
+    let has_reply_record = reply_record.is_some_and(|reply_record| {
+        let reply_record = &mut reply_record.copy();
+        *reply_record.stamp() = now;
+        *reply_record.flags() &= !ANSWERED;
+        F::replies().insert(reply, reply_record, 0).is_ok()
     });
 
     *endpoint.stamp() = now;
@@ -98,7 +103,7 @@ pub fn confirm<F: Family>(
         return false;
     }
 
-    if origin.is_some_and(|origin| origin.marks() & ANSWERED != 0) {
+    if reply_record.is_some_and(|reply_record| reply_record.marks() & ANSWERED != 0) {
         handshake::count(F::parts(endpoint).2, handshake::COMPLETED);
     }
 
@@ -111,7 +116,8 @@ pub fn confirm<F: Family>(
     true
 }
 
-/// Replicates a flow with session affinity at once, because peers' tables may change at any moment.
+/// If the flow's frontend has session affinity, has the agent report the flow to its peers at once, because their
+/// tables may change at any moment.
 #[inline(never)]
 fn replicate_affinity<F: Family>(flow: &F::Tuple) {
     let (_, vip, ports) = F::tuple_parts(flow);
@@ -121,7 +127,8 @@ fn replicate_affinity<F: Family>(flow: &F::Tuple) {
     }
 }
 
-/// Notifies the agent of a new or changed flow, if replication is enabled.
+/// Tells the agent of a new or changed flow, so that it copies the flow to its peers, if replication is enabled. Counts
+/// a failure if the ring buffer is full.
 #[inline(always)]
 pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     if maps::replicates() && !F::nat_notify(flow) {
@@ -129,26 +136,25 @@ pub(crate) fn replicate<F: Family>(flow: &F::Tuple) {
     }
 }
 
-/// Records a connection to backend `id` as established without seeing its handshake. `None` if an insert fails or
-/// another flow has the reply tuple.
+/// Records both directions of a flow to a local backend as established, without a handshake. Returns `None` if the
+/// backend is unknown, another flow has the reply tuple, or an insert fails.
 #[expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
-/// Records both directions of a flow to a local backend as established, without a handshake. `None` if the backend is
-/// unknown, another flow has the reply tuple, or an insert fails.
 #[inline(always)]
 pub fn insert_established<F: Family>(flow: &F::Tuple, backend_id: u32) -> Option<F::Endpoint> {
     let (client, vip, ports) = F::tuple_parts(flow);
     let backend = BACKENDS.get(backend_id)?;
+    // A label other than 0 means that netfilter translates this flow, and not these programs.
     let endpoint = match netfilter::label_for::<F>(flow, backend_id) {
         0 => F::endpoint(F::bytes(&backend.address), backend.port, backend_id),
         label => netfilter::endpoint::<F>(flow, backend_id, label),
     };
 
-    let origin = F::endpoint(vip, ports.destination, backend_id);
+    let reply_record = F::endpoint(vip, ports.destination, backend_id);
     let reply = reply_tuple::<F>(client, ports, &endpoint);
-    F::replies().insert(&reply, &origin, maps::NO_EXIST).ok()?;
+    F::replies().insert(&reply, &reply_record, maps::NO_EXIST).ok()?;
     F::flows().insert(flow, &endpoint, 0).ok()?;
     Some(endpoint)
 }
@@ -167,16 +173,17 @@ const ACK_BIT: u32 = 4;
 /// The bits that close a connection.
 pub const CLOSE_BITS: u32 = FIN_BIT | RST_BIT;
 
-/// Applies a segment's FIN, RST and ACK bits to its flow record. `done` has the flags that the sender's FIN sets.
+/// Applies a segment's FIN, RST and ACK bits to its flow record, and removes the record's copy from the flow cache.
+/// `fin_flags` are the record flags to set if the segment has a FIN.
 #[inline(never)]
-pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, done: u16) {
+pub fn track_close<F: Family>(flow: &F::Tuple, flag_bits: u32, fin_flags: u16) {
     let now = maps::clock();
-    maps::change(F::flows(), flow, |record| apply_close(record, flag_bits, done, now));
+    maps::change(F::flows(), flow, |record| apply_close(record, flag_bits, fin_flags, now));
     flow_cache::remove_connection::<F>(flow);
 }
 
-/// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `fin_flags` has the flags
-/// that the sender's FIN sets.
+/// Applies a segment's FIN, RST and ACK bits to a flow record, and restarts its idle count. `fin_flags` are the record
+/// flags to set if the segment has a FIN; they say which side has closed.
 #[inline(always)]
 pub fn apply_close(record: &mut impl Record, flag_bits: u32, fin_flags: u16, now: u32) {
     let mut flags = record.marks() & !(UNACKNOWLEDGED | IDLE_STEPS);
@@ -191,7 +198,7 @@ pub fn apply_close(record: &mut impl Record, flag_bits: u32, fin_flags: u16, now
     }
 
     *record.flags() = flags;
-    // While the connection is open, `stamp` holds its start time.
+    // `stamp` holds the start time while the connection is open, and the time of its last packet once it has ended.
     if is_over(flags) {
         *record.stamp() = now;
     }
@@ -206,7 +213,8 @@ pub fn remove_if_closed<F: Family>(flow: &F::Tuple) {
     }
 }
 
-/// Like [`track_close`], for a reply. Rarely called, and not inlined to keep the caller's stack frame small.
+/// Applies the FIN, RST and ACK bits of a backend's reply to its flow's record. Rarely called, and not inlined to keep
+/// the caller's stack frame small.
 #[inline(never)]
 pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     let (_, client, ports) = F::tuple_parts(reply);
@@ -216,22 +224,24 @@ pub fn track_reply_close<F: Family>(reply: &F::Tuple, flag_bits: u32) {
     }
 }
 
-/// Records the backend's first reply and the acknowledgement expected from the client.
+/// Marks a half-open flow's reply record as answered by the backend, stores the `acknowledgement` number that is
+/// expected from the client, and counts the handshake event.
 #[inline(always)]
-pub fn answered<F: Family>(origin: &mut F::Endpoint, acknowledgement: u32) {
-    let events = match origin.marks() & ANSWERED {
+pub fn answered<F: Family>(reply_record: &mut F::Endpoint, acknowledgement: u32) {
+    let events = match reply_record.marks() & ANSWERED {
         0 => handshake::ANSWERED,
-        // The backend has repeated its answer.
-        _ if origin.seen() == acknowledgement => return,
+        // The stored number is the same, so the backend has only repeated its answer.
+        _ if reply_record.seen() == acknowledgement => return,
         // A new connection has the ports of one that was never completed.
         _ => handshake::OPENED | handshake::ANSWERED,
     };
-    *origin.stamp() = acknowledgement;
-    *origin.flags() |= ANSWERED;
-    handshake::count(F::parts(origin).2, events);
+    *reply_record.stamp() = acknowledgement;
+    *reply_record.flags() |= ANSWERED;
+    handshake::count(F::parts(reply_record).2, events);
 }
 
-/// Notes a client's datagram in its flow record.
+/// Refreshes a UDP flow's timestamp for a client's datagram. The flag `LASTING` records that the client was still
+/// sending after the second in which the flow was confirmed.
 #[inline(always)]
 pub fn touch(record: &mut impl Record, now: u32) {
     if record.seen() != now {

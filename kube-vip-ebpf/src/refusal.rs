@@ -34,9 +34,11 @@ pub(crate) fn withhold(frontend: [u64; 3], backend: u32, acknowledgement: u32) -
     withhold_refusal(high, low, rest, backend, acknowledgement) != 0
 }
 
-/// Returns 1 if the reset must be dropped, which is when the client's retry could reach another backend and this SYN
-/// was not refused before. The first three arguments are the frontend's key. As a global function it is verified only
-/// once.
+/// Decides whether to drop the RST with which `backend` refuses a connection, and returns 1 if so. The client then
+/// repeats its SYN, and the agent, which this wakes, can exclude the backend in the meantime.
+///
+/// The RST is dropped only if the retry could reach another backend, and only once for each SYN. The first three
+/// arguments are the frontend's key. As a global function it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn withhold_refusal(
@@ -73,14 +75,20 @@ fn can_retry(key: [u64; 3]) -> bool {
         && NO_RETRY.get_ptr(FrontendKey::from_words(key)).is_none()
 }
 
+/// Whether an agent is running that excludes refusing backends: it has that feature on, has not exited, and has set the
+/// clock recently.
 #[inline(always)]
 fn has_agent() -> bool {
+    const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
     let flags = SETTINGS.get(0).map_or(0, |settings| settings.flags);
-    let now = (boot_time() / 1_000_000_000) as u32;
+    let now = (boot_time() / NANOS_PER_SECOND) as u32;
     flags & (EXCLUDES_BACKENDS | VACATED) == EXCLUDES_BACKENDS
         && now.saturating_sub(maps::clock()) <= MAX_CLOCK_AGE
 }
 
+/// Wakes the agent because a backend's refusal was withheld, at most once per `INTERVAL`. `event` is the last
+/// notification, which is updated and sent again.
 #[inline(always)]
 fn notify(event: &mut Event) {
     let now = boot_time();

@@ -13,7 +13,8 @@ use crate::hook::{Hook, Tc};
 use crate::maps::{self, RELAYED, RELAYED_FLOWS};
 use crate::plain::{self, FLAGS, Headers, SYN};
 
-/// Records the next hop of a [plain] packet that nftables has relayed.
+/// Caches the next hop of an outgoing packet that nftables has relayed to another node, so that the ingress fast path
+/// can relay the rest of its flow. Such packets are replies to Pods' outgoing connections. Returns 1 on success.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn record_relayed(skb: *mut __sk_buff) -> u32 {
@@ -25,6 +26,7 @@ pub(crate) extern "C" fn record_relayed(skb: *mut __sk_buff) -> u32 {
     recorded.is_some().into()
 }
 
+/// Stores the frame's MAC addresses under its flow's key, in this CPU's cache of relayed flows.
 #[inline(always)]
 fn record<F: Family>(ctx: &TcContext) -> Option<()> {
     let headers = Cursor::read(ctx).take::<Headers<F>>()?;
@@ -35,13 +37,15 @@ fn record<F: Family>(ctx: &TcContext) -> Option<()> {
     Some(())
 }
 
-/// Readdresses a [plain] packet for transmission. `None` leaves it unchanged.
+/// Readdresses a reply to a Pod's outgoing connection to the next hop that nftables has used for its flow within this
+/// second, so that it can bypass the IP stack. Returns `None` and leaves the packet unchanged if that is not possible.
 #[inline(always)]
 pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<()> {
     let key = key::<F>(ctx, headers);
     // SAFETY: as in `record`.
     let entry = unsafe { &*RELAYED.get_ptr(index(key))? };
     let Both(ethernet, Both(ip, transport)) = headers;
+
     // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN.
     if entry.key != key
         || !frame::is_for(frame::addresses(ethernet), entry.link)
@@ -50,11 +54,14 @@ pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Opti
     {
         return None;
     }
+
     frame::set_addresses(ethernet, entry.link);
     F::set_ttl(ctx, ip, F::ttl(ip) - 1);
     Some(())
 }
 
+/// Hashes the packet's 5-tuple with its interface and the current second. Cache entries thus expire each second, and
+/// nftables decides again.
 #[inline(always)]
 fn key<F: Family>(ctx: impl Hook, Both(_, Both(ip, transport)): &Headers<F>) -> u64 {
     let scope = u64::from(maps::clock()) << 32 | u64::from(ctx.ifindex());

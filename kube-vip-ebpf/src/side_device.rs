@@ -23,8 +23,9 @@ pub(crate) fn exists() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & HAS_SIDE_DEVICES != 0)
 }
 
-/// Whether the balancer may handle the frame: always on an uplink, and on a side device only if it is for a VIP that
-/// this host holds. Notes in the context if it is from a side device.
+/// Whether the balancer may handle a frame from this interface. It always may on an uplink. On a side device, such as a
+/// second card or a container bridge, the frame must be for a VIP that is assigned to this host; the packet is then
+/// flagged as coming from such a device.
 #[inline(always)]
 pub(crate) fn admit(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);

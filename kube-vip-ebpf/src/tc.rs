@@ -28,7 +28,7 @@ const MAX_HEADERS: usize = 512;
 const SKIP: u32 = 0;
 const READY: u32 = 1;
 
-/// Handles one packet. The result means the same to TCX and to clsact with direct action.
+/// Runs the balancer on one packet at TC ingress. The result means the same to TCX and to clsact with direct action.
 #[inline(always)]
 pub fn handle(ctx: &mut TcContext) -> i32 {
     Tc(ctx.skb.skb).begin();
@@ -42,7 +42,9 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
     finish(ctx, action)
 }
 
-/// Whether [`tc_prepare`] may have work to do. A call costs a fifth as much as forwarding.
+/// Whether [`tc_prepare`] may have work to do: the frame has a tag or another MAC address, is not linear, is mirrored,
+/// may lack an Ethernet header, or may be from a device other than an uplink. This saves most packets a call, which
+/// costs a fifth as much as forwarding.
 #[inline(always)]
 fn needs_preparation(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);
@@ -59,6 +61,7 @@ fn needs_preparation(ctx: &TcContext) -> bool {
 #[inline(never)]
 extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
     let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
+    // The frame has a VLAN tag, or is for another MAC address.
     if tc.is_unusual() {
         // The agent's own test packet counts as balanced already.
         if loopback::is_returned(&ctx) {
@@ -76,6 +79,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
         device::mirror(&ctx);
     }
 
+    // On devices other than uplinks, only packets for a VIP of this host are balanced.
     if side_device::exists() && !side_device::admit(&ctx) {
         return SKIP;
     }
@@ -97,13 +101,15 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn finish(ctx: &mut TcContext, action: Action) -> i32 {
     let tc = Tc(ctx.skb.skb);
-    // Later programs on a device without Ethernet would misread the added header. The kernel skips it.
+    // If an Ethernet header was added for a device without one, later programs would misread it, so `TC_ACT_OK` ends
+    // the chain. The kernel itself skips that header.
     let verdict = match action {
         Action::Drop => return TC_ACT_SHOT,
         Action::Next if tc.has_added_ethernet() => return TC_ACT_OK,
         Action::Next => return TC_ACT_UNSPEC,
         Action::Pass if tc.has_added_ethernet() => {
-            // nftables cannot otherwise tell a balanced packet from one that a hub has addressed to a backend.
+            // Without this mark, nftables could not tell a balanced packet from one that a WireGuard hub has addressed
+            // directly to a backend.
             tc.mark_as_own();
             TC_ACT_OK
         }
@@ -111,6 +117,7 @@ fn finish(ctx: &mut TcContext, action: Action) -> i32 {
         Action::Redirect => TC_ACT_REDIRECT,
         Action::Transmit => helpers::redirect(tc.ifindex()) as i32,
     };
+
     if Tc::commit(ctx).is_none() {
         cold_path();
         count::reason(Reason::RewriteFailed);
@@ -130,6 +137,8 @@ fn has_linear_headers(ctx: &TcContext) -> bool {
     }
 }
 
+/// Returns `Some` if the cursor can reach a complete TCP or UDP header, behind an IP header without options and at most
+/// one tunnel header.
 #[inline(always)]
 fn transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
     let mut next = F::bare(cursor.take()?)?;

@@ -14,9 +14,11 @@ use crate::family::{Family as _, Halves, V4, V6};
 use crate::hook::{Hook as _, Tc};
 use crate::{ethertype, maps, ownership};
 
-/// Readdresses a frame for a VIP's own MAC address to the uplink. Returns whether it has done so, or `None` if the
-/// frame is not for such a VIP. If this host does not own the VIP, the frame must stay untouched: it may be for a
-/// successor's macvlan.
+/// Handles a frame for a VIP that has its own MAC address, as one leased by DHCP does. If this host owns the VIP, the
+/// frame is readdressed to the uplink's MAC address, so that later stages see an ordinary VIP.
+///
+/// Returns whether it has done so, or `None` if the frame is not for such a VIP. If this host does not own the VIP, the
+/// frame must stay untouched: it may be for the macvlan of a program that has taken over.
 #[inline(always)]
 pub(crate) fn accept(ctx: &mut TcContext) -> Option<bool> {
     const IP: usize = size_of::<EthHdr>();

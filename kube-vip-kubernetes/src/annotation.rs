@@ -40,7 +40,8 @@ pub struct Annotation {
 }
 
 impl Annotation {
-    /// Keeps the annotation `key` set to `text` once `nodes` contains `node`. Reports failures in `last_error`.
+    /// Spawns a task that keeps the annotation `key` of the Node `node` set to `text`. It starts
+    /// writing once the Node appears in `nodes`, and reports failures in `last_error`.
     pub fn start(
         server: Access,
         node: &str,
@@ -50,6 +51,7 @@ impl Annotation {
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let text = watch::Sender::new(text.to_owned());
+        // Each named installation of kube-vip has its own key for its Service agents.
         let written_key = match key {
             SERVICES_PEER => server.installation().peer_annotation(),
             _ => key.to_owned(),
@@ -94,6 +96,8 @@ struct Writer {
 }
 
 impl Writer {
+    /// Maintains the annotation until `ended` completes, and then removes it if it still has this
+    /// agent's text.
     async fn run(mut self, ended: oneshot::Receiver<()>) {
         tokio::select! {
             () = self.maintain() => return,
@@ -104,7 +108,8 @@ impl Writer {
         }
     }
 
-    /// Rewrites the annotation whenever it is missing or different.
+    /// Rewrites the annotation whenever it is missing or different, until the Node watch ends.
+    /// Retries a failed write, with exponential backoff while RBAC denies it.
     async fn maintain(&mut self) {
         let mut pause = MIN_BACKOFF;
         loop {
@@ -151,6 +156,7 @@ impl Writer {
         Some(own.peers.get(self.key) == Some(&*self.text.borrow()))
     }
 
+    /// Sets the annotation on the Node to `text`, or removes it if `text` is `None`.
     async fn write(&mut self, text: Option<&str>) -> kube::Result<()> {
         let api: Api<Node> = Api::all(self.server.client().await?);
         let patch = json!({ "metadata": { "annotations": { (&self.written_key): text } } });

@@ -72,6 +72,7 @@ impl<K: Cached> Cache<K> for BTreeMap<K::Name, K> {
         self.insert(name, cached);
     }
 
+    /// Inserts the object, or removes it if `cached` is `None`. Returns whether the cache changed.
     fn set(&mut self, name: K::Name, cached: Option<K>) -> bool {
         match cached {
             Some(cached) if self.get(&name) == Some(&cached) => false,
@@ -104,7 +105,9 @@ impl<K: Cached<Name: Clone> + Clone + Eq> Cache<K> for CowMap<K::Name, K> {
 
     fn pack(&mut self) {}
 
-    /// Reuses unchanged objects, so that they stay shared with readers.
+    /// Prepares this freshly listed cache to replace `before`, and returns whether they differ. It
+    /// applies only the differences to `before`, so that unchanged objects stay shared with
+    /// readers.
     fn supersede(&mut self, before: Self) -> bool {
         let listed = std::mem::replace(self, before.clone());
         for Change { key, new, .. } in before.changes(&listed) {
@@ -147,7 +150,8 @@ pub(crate) fn follow<K: Cached, S: Cache<K>>(
     from_events::<K, S>(what, events(server, api, config))
 }
 
-/// Like [`follow`], with a cache that is part of the [saved state](crate::saved).
+/// Watches objects like [`follow`], and also keeps the cache in the [saved state](crate::saved),
+/// from which it can be restored after a restart.
 pub(crate) fn follow_saved<K: Cached, S: Cache<K> + Clone>(
     server: Access,
     what: &'static str,
@@ -284,7 +288,8 @@ impl<S> Reflector<S> {
     }
 }
 
-/// Applies an event, and returns whether the cache changed. A list replaces the cache only once complete.
+/// Applies a watch event to the cache `known`, and returns whether that changed. The objects of a
+/// list are collected in `listed`, which replaces the cache only once the list is complete.
 fn apply<K: Cached, S: Cache<K>>(
     known: &mut Option<S>,
     listed: &mut Option<S>,

@@ -98,19 +98,22 @@ impl<P: Protocol> Campaign<P> {
         Self { protocol, lease, fence, state, pending: None, until: Duration::ZERO }
     }
 
-    /// Feeds responses, watch events, control changes and timers to the protocol. Runs until the
-    /// elector is dropped, or for at most `grace` after it is stopped.
+    /// Runs the election: feeds responses, watch events, control changes and timers to the state
+    /// machine. Returns when the elector handle is dropped. After a request to stop, returns once
+    /// the lease is released, or after `grace` at the latest.
     pub(crate) async fn run(&mut self, mut controls: watch::Receiver<Control>, grace: Duration) {
-        let mut leave_by = None;
+        let mut stop_deadline = None;
         self.step(P::WAKE).await;
 
         loop {
             let now = self.fence.now();
-            if leave_by.is_some_and(|end| end <= now || self.protocol.is_out()) {
+            let has_finished_stopping =
+                stop_deadline.is_some_and(|deadline| deadline <= now || self.protocol.is_out());
+            if has_finished_stopping {
                 return;
             }
 
-            let wake = self.protocol.wake().min(leave_by.unwrap_or(Duration::MAX));
+            let wake = self.protocol.wake().min(stop_deadline.unwrap_or(Duration::MAX));
             let events = tokio::select! {
                 response = response(&mut self.pending) => {
                     self.pending = None;
@@ -123,15 +126,16 @@ impl<P: Protocol> Campaign<P> {
                         return;
                     }
                     let control = *controls.borrow_and_update();
-                    if control.ends && leave_by.is_none() {
+                    let starts_stopping = control.ends && stop_deadline.is_none();
+                    if starts_stopping {
                         // An owner that will restart leaves its shortened lease in place, without a
                         // release.
                         if let Some(time) = control.restart_time
-                            && self.keep_for(time).await
+                            && self.keep_lease_for_restart(time).await
                         {
                             return;
                         }
-                        leave_by = Some(self.fence.now() + grace);
+                        stop_deadline = Some(self.fence.now() + grace);
                     }
                     self.protocol.on_control(control)
                 }
@@ -144,15 +148,17 @@ impl<P: Protocol> Campaign<P> {
         }
     }
 
-    /// Shortens the term to `time`, and returns whether the server has recorded that.
-    async fn keep_for(&mut self, time: Duration) -> bool {
+    /// Shortens this host's lease to `time`, so that it can keep the VIP while the agent restarts.
+    /// Returns whether the server has recorded the shorter lease.
+    async fn keep_lease_for_restart(&mut self, time: Duration) -> bool {
         let now = self.fence.now();
         let Standing::Owner { epoch } = self.protocol.standing(now) else { return false };
         if !self.protocol.is_confirmed() {
             return false;
         }
 
-        // The fence comes first, because a write may take effect although its request fails.
+        // Shorten the kernel's deadline for answering for the VIP (the fence) first, because the
+        // write below may take effect although its request fails.
         let seconds = time.as_secs_f64().ceil() as u32;
         let deadline = now + Timing::usable(Duration::from_secs(seconds.into()));
         if self.fence.end_by(deadline).is_err() {
@@ -167,8 +173,9 @@ impl<P: Protocol> Campaign<P> {
         is_kept
     }
 
-    /// Passes an event to the protocol, executes its actions in order, and publishes the resulting
-    /// role.
+    /// Passes an event to the state machine, executes the actions that it returns in order, and
+    /// publishes whether this host is now the owner. The fence is the kernel's deadline for
+    /// answering for the VIP.
     async fn step(&mut self, event: P::Event) {
         for action in self.protocol.step(self.fence.now(), event) {
             match action {

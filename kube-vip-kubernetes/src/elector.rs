@@ -142,6 +142,7 @@ impl Elector {
         self.change(|control| control.barred = barred);
     }
 
+    /// Modifies the election task's inputs, and wakes the task if that has changed them.
     fn change(&self, change: impl FnOnce(&mut Control)) {
         self.control.send_if_modified(|control| {
             let before = *control;

@@ -17,7 +17,10 @@ const KUBEADM_ADMIN: &str = r#"User "kubernetes-admin""#;
 pub(crate) struct LastError(Option<String>);
 
 impl LastError {
-    /// Notes how an attempt has ended, and reports a change. Callers log, so that lines keep their module.
+    /// Records the result of an attempt, where `None` means success. Calls `failed` if the error
+    /// differs from the previous one, and `recovered` on the first success after an error.
+    ///
+    /// Logging is left to these callbacks, so that log lines show the caller's module.
     pub(crate) fn note(
         &mut self,
         error: Option<String>,
@@ -51,8 +54,8 @@ impl<K: Ord + Clone> LastErrors<K> {
         Self { failing: BTreeMap::new(), logged: LastError::default() }
     }
 
-    /// Notes how an attempt on one object has ended. Reports a new error, and a recovery only once
-    /// no object fails.
+    /// Records the result of an attempt on the object `key`, where `None` means success. Calls
+    /// `failed` for a new error, and `recovered` only once no object fails any more.
     pub(crate) fn record(
         &mut self,
         key: &K,
@@ -117,6 +120,8 @@ pub(crate) fn is_forbidden(error: &Error) -> bool {
     matches!(error, Error::Api(status) if status.code == 403)
 }
 
+/// Describes an error response of the API server. For an RBAC denial, it adds how to grant the
+/// permission.
 fn of_status(Status { code, message, reason, .. }: &Status) -> String {
     let detail = if message.is_empty() { reason } else { message };
     match code {

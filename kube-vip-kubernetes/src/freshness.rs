@@ -61,10 +61,12 @@ impl State {
 }
 
 impl Freshness {
-    /// The watched resources, each with its longest current interruption.
+    /// For each watched resource, why its cache may be outdated, or `None` if it is current. If a
+    /// resource has several watches, the longest interruption is reported.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
         let watches = self.watches();
-        // A restored resource is stale because a first list fails, and that watch has no resource yet.
+        // Objects restored from saved state stay stale while their first list fails. Such a watch
+        // has no resource name yet, so its error cannot be looked up by resource.
         let first_list_error = watches.iter().find_map(|watch| lock(watch).first_list_error());
 
         let mut resources = BTreeMap::<_, Option<Stale>>::new();
@@ -114,6 +116,8 @@ impl Freshness {
 pub(crate) struct Tracker(Arc<Mutex<State>>);
 
 impl Tracker {
+    /// Records that the watch has failed with `error`. Repeated failures keep the time of the
+    /// first.
     pub(crate) fn failed(&self, error: &str) {
         let mut state = lock(&self.0);
         let (_, latest) = state.failure.get_or_insert_with(|| (Instant::now(), String::new()));
@@ -125,7 +129,8 @@ impl Tracker {
         std::mem::take(&mut lock(&self.0).has_response)
     }
 
-    /// Wraps the watch's client, because no watcher event tells that the server has accepted the watch.
+    /// Wraps the watch's client so that its responses update this tracker. That is needed because
+    /// no watcher event tells that the server has accepted the watch.
     pub(crate) fn observe(&self, client: Client) -> Client {
         let tracker = self.clone();
         let namespace = client.default_namespace().to_owned();
@@ -133,6 +138,8 @@ impl Tracker {
         Client::new(service, namespace)
     }
 
+    /// Forwards a request to `client`, and records whether the server has responded and accepted
+    /// it.
     async fn send(self, client: Client, request: Request<Body>) -> kube::Result<Response<Body>> {
         let kind = Kind::of(request.method(), request.uri());
         let response = client.send(request).await?;
@@ -144,6 +151,8 @@ impl Tracker {
         Ok(response)
     }
 
+    /// Records a successful request. The first list clears a recorded failure; later, only an
+    /// accepted watch request does.
     fn succeeded(&self, kind: Kind) {
         let mut state = lock(&self.0);
         let is_first_list = state.resource.replace(kind.resource).is_none();

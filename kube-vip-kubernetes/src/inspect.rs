@@ -38,7 +38,8 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// Asks with a `SelfSubjectAccessReview`, which every user may create and which is not stored.
+    /// Asks the API server whether the client has this permission. It uses a
+    /// `SelfSubjectAccessReview`, which every user may create and which is not stored.
     pub async fn is_granted(&self, client: &Client) -> Result<bool> {
         let (resource, subresource) = self.resource.split_once('/').unwrap_or((self.resource, ""));
         let review = json!({ "spec": { "resourceAttributes": {
@@ -75,16 +76,18 @@ pub async fn is_vacant(client: &Client, namespace: &str, name: &str) -> Result<b
     }
 }
 
+/// Whether a Lease's `spec` names no holder, or has expired even allowing for clock skew.
 fn lacks_holder(lease: &Value, now: Timestamp) -> bool {
     let age = text(&lease["renewTime"])
         .parse()
         .map_or(0, |renewed: Timestamp| now.as_second() - renewed.as_second());
-    text(&lease["holderIdentity"]).is_empty()
-        || age - MAX_SKEW_SECONDS > lease["leaseDurationSeconds"].as_i64().unwrap_or(0)
+    let duration = lease["leaseDurationSeconds"].as_i64().unwrap_or(0);
+    text(&lease["holderIdentity"]).is_empty() || age - MAX_SKEW_SECONDS > duration
 }
 
-/// The other field managers that own `status.loadBalancer` of a Service in a class that `serves` accepts, each with
-/// one such Service.
+/// Finds other controllers that write `status.loadBalancer` of kube-vip's Services. Returns each
+/// one's field manager, with the `NAMESPACE/NAME` of one such Service. `serves` tells whether
+/// kube-vip serves a `loadBalancerClass`.
 pub async fn other_status_writers(
     client: &Client,
     namespace: Option<&str>,

@@ -80,6 +80,8 @@ impl Writer {
         }
     }
 
+    /// Labels this host's Node with `address`, and then removes the same label from other Nodes.
+    /// `None` only removes this Node's label.
     async fn write(
         &mut self,
         address: Option<IpAddr>,
@@ -122,6 +124,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Logs a new error of a label update, or the first success (`None`) after an error.
     fn log(&mut self, error: Option<kube::Error>) {
         let error = error.map(|error| match error {
             kube::Error::Api(status) if status.code == 403 => format!(

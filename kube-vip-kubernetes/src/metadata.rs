@@ -66,7 +66,8 @@ pub(crate) fn read<'de, D: Deserializer<'de>>(object: D) -> Result<ObjectMeta, D
     Ok(metadata.into())
 }
 
-/// Like [`read`], and keeps the name of the manager of `status.loadBalancer` as the only one in `managedFields`.
+/// Deserializes a Service's metadata leniently, like [`read`]. Of `managedFields`, it keeps only
+/// the name of the last field manager that owns `status.loadBalancer`.
 pub(crate) fn read_service<'de, D: Deserializer<'de>>(object: D) -> Result<ObjectMeta, D::Error> {
     let mut metadata: Metadata<Option<Vec<Manager>>> = or_default(object)?;
 

@@ -97,7 +97,9 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
     receiver
 }
 
-/// Shows this installation's peer annotation under the usual key, and hides that of any other.
+/// Moves the Node annotation `own_key`, with which this installation's Service agents find each
+/// other, to the default key. That hides the agents of a separate kube-vip installation that uses
+/// the default key.
 fn keep_own_peer(node: &mut Object, own_key: &str) {
     let annotations = node.annotations_mut();
     match annotations.remove(own_key) {
@@ -117,6 +119,8 @@ fn read_peer_annotations(object: &Object) -> PeerAnnotations {
     peers
 }
 
+/// Deserializes [`Node::peers`] from saved state. Keeps only the known keys, because the map's keys
+/// are static strings.
 fn peer_annotations<'de, D: Deserializer<'de>>(input: D) -> Result<PeerAnnotations, D::Error> {
     let mut saved = BTreeMap::<String, String>::deserialize(input)?;
     let keys = annotation::KEYS.into_iter().chain([ONLY_CORDONED, WITHOUT_NETWORK]);
@@ -131,6 +135,8 @@ impl Cached for Node {
         object.name_any()
     }
 
+    /// Extracts the fields that load balancing needs from a Node. An excluded or cordoned node is
+    /// marked as `spared`: it should own Service addresses only as a last resort.
     fn read(object: &Object) -> Option<Self> {
         // Intern the name, so that EndpointSlices can refer to it without using their namespace's quota.
         Symbol::of_node(&object.name_any());

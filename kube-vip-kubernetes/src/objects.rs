@@ -354,7 +354,8 @@ struct ReadLeaseSpec {
     strategy: Option<String>,
 }
 
-/// An unparsable timestamp becomes `None`. The holder stays valid, since expiry uses the local clock.
+/// Deserializes a Lease's `spec`, turning an unparsable timestamp into `None`. The holder stays
+/// valid then, since expiry is measured by the local clock.
 fn lease_spec<'de, D: Deserializer<'de>>(spec: D) -> Result<Option<LeaseSpec>, D::Error> {
     let Some(spec) = Option::<ReadLeaseSpec>::deserialize(spec)? else { return Ok(None) };
     Ok(Some(LeaseSpec {

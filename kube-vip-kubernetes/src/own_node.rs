@@ -21,11 +21,11 @@ pub struct OwnNode {
 
 /// Watches one Node. The outer option is `None` until the first list, the inner one if the Node does not exist.
 pub fn follow(server: Access, name: &str) -> watch::Receiver<Option<Option<OwnNode>>> {
-    let part = (Spec::required("own-node").of("nodes"), Format::json());
+    let saved_as = (Spec::required("own-node").of("nodes"), Format::json());
     cache::follow_saved::<OwnNode, _>(
         server,
         "this node",
-        part,
+        saved_as,
         Api::all,
         cache::select_by_name(name),
     )

@@ -80,15 +80,17 @@ impl NodePods {
         }
     }
 
-    /// Starts a watch, unless RBAC forbids it, as Go kube-vip's rules do.
+    /// Starts watching this node's Pods. Returns `None` if RBAC forbids that, as Go kube-vip's
+    /// rules do.
     ///
     /// # Errors
+    ///
     /// The request failed for another reason.
     pub async fn watch(&mut self) -> Result<Option<watch::Receiver<Option<Pods>>>, String> {
         let pods = self.api().await?;
         let fields = self.fields();
 
-        // A refusal arrives as the first event.
+        // Test the permission with a one-second watch, where a refusal arrives as the first event.
         let params = WatchParams::default().fields(&fields).timeout(1);
         let probe = async { Box::pin(pods.watch(&params, "0").await?).try_next().await };
         match probe.await {
@@ -102,7 +104,8 @@ impl NodePods {
         }
     }
 
-    /// Watches the EndpointSlices of these Services, by slice name.
+    /// Watches the EndpointSlices of these Services, keeping only the endpoints on this node. The
+    /// result is keyed by slice name.
     pub fn endpoints(
         &self,
         services: BTreeSet<Name>,
@@ -118,9 +121,11 @@ impl NodePods {
         cache::from_events::<Endpoints, _>("egress EndpointSlices", events)
     }
 
-    /// Empty where kube-controller-manager is not a Pod that this agent may list.
+    /// Reads the cluster's Pod and Service CIDRs from the flags of kube-controller-manager. They
+    /// are empty if that is not a Pod that this agent may list.
     ///
     /// # Errors
+    ///
     /// The request failed for another reason.
     pub async fn cluster_networks(&mut self) -> Result<ClusterNetworks, String> {
         let api = Api::<objects::Pod>::namespaced(self.api().await?.into_client(), "kube-system");
@@ -166,6 +171,7 @@ impl Cached for Pod {
         name_of(object)
     }
 
+    /// Extracts the cached fields of a Pod; `None` if it uses the host's network or has finished.
     fn read(object: &objects::Pod) -> Option<Self> {
         let objects::Pod { metadata, spec, status } = object;
         // A finished Pod keeps its address in the status after the network plugin has released it.
@@ -192,6 +198,8 @@ impl Cached for Endpoints {
         name_of(slice)
     }
 
+    /// Extracts the slice's Service and the first address of each endpoint; `None` if it has no
+    /// endpoints or no Service.
     fn read(slice: &Self::Object) -> Option<Self> {
         let endpoints = slice.endpoints.as_ref().filter(|endpoints| !endpoints.is_empty())?;
         let addresses =

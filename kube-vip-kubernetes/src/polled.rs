@@ -55,6 +55,8 @@ impl Poller {
         Ok(addresses.map(|address| SocketAddr::new(address, port)).collect())
     }
 
+    /// Reads one object with a timeout; `None` if it does not exist. After any failure but an RBAC
+    /// denial, the next request reconnects.
     async fn get<K>(&mut self, namespace: &str, name: &str) -> Result<Option<K>, String>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,

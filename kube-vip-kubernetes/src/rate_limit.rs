@@ -37,6 +37,7 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
         let Rate { burst, refill } = self.rate;
         let Some(full_at) = self.full_at.get(key) else { return now };
 
+        // One token is available as soon as only `burst - 1` remain to be refilled.
         let refill_of_others = refill * burst.saturating_sub(1);
         full_at.checked_sub(refill_of_others).unwrap_or(now).max(now)
     }

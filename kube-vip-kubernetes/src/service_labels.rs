@@ -36,7 +36,9 @@ pub struct ServiceLabels {
 }
 
 impl ServiceLabels {
-    /// `services` are those of all classes in `namespace`, or in the cluster.
+    /// Spawns the task that labels the Node `node` with the Services that it serves. `services`
+    /// must have all Services of any class in `namespace`, or in the cluster, so that the labels of
+    /// deleted ones can be removed.
     pub fn start(
         server: Access,
         node: &str,
@@ -122,7 +124,7 @@ impl Writer {
             let (labels, version) = if name == self.node {
                 (self.own_changes(node.labels(), managed), None)
             } else if self.updates.has_changed().unwrap_or(true) {
-                // That node may be the owner by now.
+                // The desired state has changed, so that node may be the owner by now.
                 continue;
             } else {
                 (superseded(node.labels(), managed), node.resource_version())
@@ -157,7 +159,7 @@ impl Writer {
     /// The changes that bring this Node's `labels` to the desired state; `None` removes a label.
     fn own_changes(&self, labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
         let services = self.services.borrow();
-        // Other Services belong to another instance of kube-vip.
+        // Labels of any other Service belong to another instance of kube-vip, and are left alone.
         let is_own_service = |name: Name| {
             let is_watched =
                 self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
@@ -185,14 +187,18 @@ fn provided(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)> {
     managed.iter().filter_map(|(name, provided)| Some((name, (*provided)?)))
 }
 
-/// The labels that a failed owner could not remove.
+/// The changes that remove from another Node's `labels` those of the Services that this node now
+/// serves exclusively. A failed owner cannot remove them itself.
 fn superseded(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
-    let stale = labels.iter().filter(|(key, value)| {
-        let provided = service(key).and_then(|name| *managed.get(&name)?);
-        provided
-            .is_some_and(|provided| provided.exclusive && label::value(provided.address) == **value)
-    });
-    stale.map(|(key, _)| (key.clone(), None)).collect()
+    let mut removals = Changes::new();
+    for (key, value) in labels {
+        let Some(name) = service(key) else { continue };
+        let Some(Some(provided)) = managed.get(&name) else { continue };
+        if provided.exclusive && label::value(provided.address) == *value {
+            removals.insert(key.clone(), None);
+        }
+    }
+    removals
 }
 
 fn key(Name { namespace, name }: &Name) -> Option<String> {

@@ -42,7 +42,8 @@ impl Store {
         Self { server: LazyClient::new(access.clone()), access, name }
     }
 
-    /// Starts a watch. The outer option is `None` until the first list, the inner one if the object does not exist.
+    /// Watches the annotations of the Lease that holds this store. The outer option is `None` until
+    /// the first list, the inner one if the Lease does not exist.
     pub fn follow(&self) -> watch::Receiver<Option<Option<Entries>>> {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
@@ -79,6 +80,7 @@ impl Store {
         Err(format!("failed to update Lease {}: {error}", self.name))
     }
 
+    /// Reads the annotation `key` of the Lease that holds this store; `None` if either is missing.
     pub(crate) async fn read(&mut self, key: &str) -> kube::Result<Option<String>> {
         let api = Api::<Lease>::namespaced(self.server.client().await?, &self.name.namespace);
         let Some(mut lease) = api.get_opt(&self.name.name).await? else { return Ok(None) };

@@ -53,7 +53,8 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// False for what a removed installation has left in the registry.
+    /// Whether this entry of the address registry was written by the present holder of `lease`, and
+    /// that still renews it. False for an entry that a removed installation has left behind.
     pub fn is_current(&self, lease: &Snapshot) -> bool {
         lease.uid == self.uid
             && u64::from(lease.record.transitions) == self.epoch
@@ -120,6 +121,7 @@ fn cached<K: Cached>(json: &Value) -> Option<(K::Name, K)> {
     Some((K::name(&object), K::read(&object)?))
 }
 
+/// Parses a Lease from JSON, along with the field manager that has renewed it.
 fn read_lease(json: &Value) -> Option<(LeaseName, Lease)> {
     let object = objects::Lease::deserialize(json).ok()?;
     let name = LeaseName { namespace: object.namespace()?, name: object.name_any() };

@@ -62,7 +62,9 @@ impl ConflictReporter {
         Self { events: Events::start(server, node), what, own_manager, reported: BTreeSet::new() }
     }
 
-    /// Reports new conflicts, and forgets resolved ones. `contested` maps Services to their UIDs.
+    /// Logs and writes an event for each Service that another controller has newly been found to
+    /// revert, naming its other field managers. `contested` maps all such Services to their UIDs;
+    /// those no longer in it may be reported again later.
     pub(crate) async fn report(&mut self, client: &Client, contested: &BTreeMap<Name, Arc<str>>) {
         self.reported.retain(|name| contested.contains_key(name));
         let new = contested.iter().filter(|(name, _)| !self.reported.contains(name));
@@ -89,6 +91,7 @@ impl ConflictReporter {
         }
     }
 
+    /// The message about a write conflict, with the other field `managers` as suspects.
     fn describe(&self, managers: &[String]) -> String {
         // Removing a field leaves no trace in `managedFields`, so any manager may be responsible.
         let others = if managers.is_empty() {
@@ -113,6 +116,8 @@ async fn read_other_managers(client: &Client, name: &Name, own: &str) -> kube::R
     Ok(other_managers(client.request(request).await?, own))
 }
 
+/// The distinct names of the object's field managers other than `own`, most recent first, and at
+/// most `MAX_MANAGERS`.
 fn other_managers(object: Object, own: &str) -> Vec<String> {
     let mut managers = object.metadata.managed_fields;
     managers.retain(|entry| entry.manager != own && !entry.manager.is_empty());

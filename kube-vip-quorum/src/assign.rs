@@ -68,7 +68,8 @@ fn can_hold(candidates: &[Candidate<'_>], node: NodeId, vip: &IpAddr) -> bool {
     candidates.iter().any(|host| host.node == node && host.can_hold(vip))
 }
 
-/// Leaves out the reserve hosts if a regular one can take the VIP.
+/// The candidates to consider for a VIP. Reserve hosts, which are degraded and only a last resort, are left out if a
+/// regular host can take it.
 fn without_needless_reserves<'a>(candidates: &[Candidate<'a>], vip: &IpAddr) -> Vec<Candidate<'a>> {
     let mut hosts = candidates.to_vec();
     if hosts.iter().any(|host| !host.reserve && host.weight > 0 && host.can_hold(vip)) {
@@ -77,6 +78,7 @@ fn without_needless_reserves<'a>(candidates: &[Candidate<'a>], vip: &IpAddr) -> 
     hosts
 }
 
+/// The first host in the VIP's list of preferred hosts that is a candidate and can hold it.
 fn first_preferred<'c, 'a>(
     vip: &IpAddr,
     spec: &Vip,
@@ -87,7 +89,8 @@ fn first_preferred<'c, 'a>(
         .find_map(|name| candidates.iter().find(|host| host.name == name && host.can_hold(vip)))
 }
 
-/// The host that ranks highest for `vip`, preferring those that have less than their share of all `vip_count` VIPs.
+/// Chooses a host for `vip` by weighted rendezvous hashing. Hosts that hold fewer VIPs in `placed` than their weighted
+/// share of all `vip_count` VIPs come first.
 fn ranked_first<'c, 'a>(
     vip: IpAddr,
     vip_count: usize,

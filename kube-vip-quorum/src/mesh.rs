@@ -114,7 +114,10 @@ impl Mesh {
         self.connect(remotes.collect());
     }
 
-    /// Like [`Self::know`], for hosts that share a secret.
+    /// Replaces the peer list with `hosts`, each given by its name and addresses.
+    ///
+    /// Use this instead of [`Self::know`] if the hosts do not authenticate by public key. Their node IDs are then
+    /// derived from their names alone.
     pub fn know_by_name(&self, hosts: impl Iterator<Item = (String, Vec<SocketAddr>)>) {
         let remotes = hosts.map(|(name, addresses)| (id_of(&name), Remote { name, addresses }));
         self.connect(remotes.collect());

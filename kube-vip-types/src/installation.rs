@@ -83,7 +83,8 @@ impl Installation {
         format!("{}-allocator", self.object_name())
     }
 
-    /// This installation's name for one of the objects in [`store`](crate::store).
+    /// The name of a shared state object for this installation. `store` is its usual name from [`store`](crate::store),
+    /// in which a named installation replaces `kube-vip` with its own object name.
     pub fn store(&self, store: &str) -> String {
         if self.name.is_none() {
             return store.to_owned();
@@ -107,7 +108,8 @@ impl Installation {
         }
     }
 
-    /// The settings whose defaults follow from the name, by variable.
+    /// The defaults that a named installation has instead of the usual ones, as pairs of variable name and value. They
+    /// keep its objects and ports apart from those of other installations in the cluster.
     pub fn defaults(&self) -> Vec<(&'static str, String)> {
         let Some(name) = self.name() else { return Vec::new() };
         let offset = (adler32(name) % PORT_CHOICES) as u16;
@@ -127,7 +129,8 @@ fn is_lowercase_word(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit())
 }
 
-/// RFC 1950 §8.2. The chart must derive the same ports, and this is the only checksum that Helm returns as a number.
+/// The Adler-32 checksum (RFC 1950 §8.2), from which an installation's ports are derived. The Helm chart must derive
+/// the same ports, and this is the only checksum that Helm returns as a number.
 fn adler32(text: &str) -> u32 {
     const MODULUS: u32 = 65521;
 

@@ -17,7 +17,8 @@ pub(crate) struct Service {
     pub(crate) control: Url,
 }
 
-/// The services for the IP version of `location`.
+/// Parses a gateway's UPnP device description, which was fetched from `location`. Returns its services for opening
+/// ports in that IP version, each with its control URL.
 pub(crate) fn services(text: &str, location: &Url) -> Result<Vec<Service>, Error> {
     let text = xml::declare_prefixes(text);
     let document = xml::parse(&text)?;

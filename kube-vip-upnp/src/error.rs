@@ -22,6 +22,8 @@ pub enum Error {
 }
 
 impl Error {
+    /// The error for an invalid reply. `reason` may quote the gateway, so it is truncated and stripped of control
+    /// characters.
     pub(crate) fn invalid(reason: impl std::fmt::Display) -> Self {
         let reason = reason.to_string();
         let printable = reason.chars().filter(|c| !c.is_control());
@@ -29,6 +31,7 @@ impl Error {
     }
 }
 
+/// The meaning of a UPnP error code and a remedy, to append to a message; empty for other codes.
 fn explain(code: u16) -> &'static str {
     match code {
         606 => " (not authorized); check the router's UPnP rules, or use a port above 1023",

@@ -5,7 +5,8 @@ use hyper::StatusCode;
 use crate::http::Url;
 use crate::{description, http, soap, ssdp};
 
-/// Reads the bytes as a search reply, a description, and an HTTP and a SOAP reply. No URL may leave the responder.
+/// Fuzz target: parses the bytes as a device description, an SSDP search reply, an HTTP reply and a SOAP reply. Asserts
+/// that no resulting URL points to another host than the one that replied.
 pub fn upnp(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let base = Url { server: ([192, 0, 2, 1], 1900).into(), path: "/".to_owned() };

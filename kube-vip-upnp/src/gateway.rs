@@ -58,7 +58,10 @@ impl Gateway {
         Self::find_preferring(client, interface, &[]).await
     }
 
-    /// Like [`find`](Self::find), but waits for a gateway at one of these addresses.
+    /// Searches `interface` for a UPnP gateway that can open ports for `client`.
+    ///
+    /// Returns the first one that is online and has one of the `preferred` addresses, or any address if that list is
+    /// empty. If the search ends without such a gateway, returns the best of the others.
     #[doc(hidden)]
     pub async fn find_preferring(
         client: IpAddr,
@@ -112,7 +115,8 @@ impl Gateway {
         self.service.control.server.ip()
     }
 
-    /// `None` for IPv6, which is not translated, and while the gateway is offline.
+    /// Asks the gateway for its public IPv4 address. Returns `None` while it is offline, and for an IPv6 client, whose
+    /// address is not translated.
     ///
     /// # Errors
     /// The gateway did not reply properly.
@@ -169,13 +173,18 @@ impl Gateway {
         Ok(Forward { lease, key: key.into() })
     }
 
+    /// Opens a port in the gateway's IPv6 firewall for `seconds`, which UPnP calls a pinhole.
+    ///
     /// Adding an existing pinhole renews it and returns its ID, so the ID need not survive a failover.
     async fn add_pinhole(&self, port: Port, seconds: u64) -> Result<Forward, Error> {
-        // IANA's protocol numbers; the remaining protocol is SCTP.
+        const IPPROTO_TCP: u8 = 6;
+        const IPPROTO_UDP: u8 = 17;
+        const IPPROTO_SCTP: u8 = 132;
+
         let protocol = match port.protocol {
-            "TCP" => 6,
-            "UDP" => 17,
-            _ => 132,
+            "TCP" => IPPROTO_TCP,
+            "UDP" => IPPROTO_UDP,
+            _ => IPPROTO_SCTP,
         };
         let arguments = [
             ("RemoteHost", String::new()),
@@ -232,7 +241,8 @@ impl Gateway {
         }
     }
 
-    /// Like [`remove`](Self::remove), for a port that another agent may have opened. Succeeds only if it is closed.
+    /// Stops forwarding a port that another agent may have opened, so that there is no [`Forward`] for it. Succeeds if
+    /// the port is closed afterwards, even if it was not open.
     #[doc(hidden)]
     pub async fn close(&self, port: Port) -> Result<(), Error> {
         let result = match self.is_closed(port, self.client).await {
@@ -255,10 +265,15 @@ impl Gateway {
         }
     }
 
-    /// Only adding a pinhole reveals its ID.
+    /// Closes the IPv6 firewall pinhole of a port, which another agent may have opened.
+    ///
+    /// Deleting a pinhole needs its ID, and the only way to learn that is to add the same pinhole again.
     async fn close_pinhole(&self, port: Port) -> Result<(), Error> {
-        let forward = self.add_pinhole(port, 10).await?;
-        self.remove(&forward).await
+        /// The lease is short, so that the pinhole soon expires if the deletion fails.
+        const LEASE_SECONDS: u64 = 10;
+
+        let pinhole = self.add_pinhole(port, LEASE_SECONDS).await?;
+        self.remove(&pinhole).await
     }
 
     async fn call(&self, action: &str, arguments: &[(&str, String)]) -> Result<Outputs, Error> {
@@ -286,6 +301,8 @@ struct Rank {
     address: IpAddr,
 }
 
+/// Fetches the device description at `location` from the address `client`, and returns the services in it that can open
+/// ports.
 async fn services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {
     let (status, text) = http::send(client, location, None).await?;
     if !status.is_success() {
@@ -299,6 +316,7 @@ fn is_special(address: Ipv4Addr) -> bool {
     address.is_loopback() || address.is_link_local() || !(1..224).contains(&first_octet)
 }
 
+/// The SOAP arguments that identify an IPv4 port mapping. An empty remote host means any.
 fn mapping_key(port: Port) -> [(&'static str, String); 3] {
     [
         ("NewRemoteHost", String::new()),

@@ -25,6 +25,8 @@ pub(crate) struct Url {
 }
 
 impl Url {
+    /// Parses an `http` URL that a device has sent. It must point to the IP address of that `responder`, so that a
+    /// reply cannot direct requests to other hosts.
     pub(crate) fn parse(text: &str, mut responder: SocketAddr) -> Result<Self, Error> {
         let uri: Uri = text.parse().map_err(Error::invalid)?;
         let host = uri.host().and_then(|host| host.trim_matches(['[', ']']).parse::<IpAddr>().ok());
@@ -95,8 +97,10 @@ async fn exchange(
     }
 }
 
+/// Formats an HTTP request for `url`: a POST if `soap` has an action and its body, and otherwise a GET.
 fn request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
     let path: Uri = url.path.parse().map_err(Error::invalid)?;
+    // Rebuilding the address drops an IPv6 scope ID.
     let host = SocketAddr::new(url.server.ip(), url.server.port());
     let head = format!("{path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n");
     Ok(match soap {

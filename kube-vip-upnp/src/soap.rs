@@ -10,6 +10,7 @@ use crate::{Error, http, xml};
 
 pub(crate) type Outputs = BTreeMap<String, String>;
 
+/// Invokes a SOAP action on a gateway's service, connecting from `source`, and returns its output arguments.
 pub(crate) async fn call(
     source: IpAddr,
     Service { kind, control }: &Service,

@@ -31,12 +31,17 @@ pub(crate) struct Search {
 }
 
 impl Search {
+    /// Multicasts an SSDP search for Internet gateways of both UPnP IGD versions on one interface.
     pub(crate) async fn start(Interface { index, address }: Interface) -> io::Result<Self> {
+        const SSDP_GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 255, 250);
+        const SSDP_GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc);
+        const SSDP_PORT: u16 = 1900;
+
         let socket = UdpSocket::bind((address, 0)).await?;
         let group: SocketAddr = if address.is_ipv4() {
-            (Ipv4Addr::new(239, 255, 255, 250), 1900).into()
+            (SSDP_GROUP_V4, SSDP_PORT).into()
         } else {
-            (Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xc), 1900).into()
+            (SSDP_GROUP_V6, SSDP_PORT).into()
         };
 
         // `SO_BINDTOIFINDEX`, for either IP version. It also keeps Pods from replying.
@@ -51,7 +56,8 @@ impl Search {
         Ok(Self { socket, deadline: Instant::now() + TIMEOUT })
     }
 
-    /// The URL of the next description. Replies that have arrived are returned after the deadline too.
+    /// Waits for the next reply to the search, and returns the URL of that device's description. Returns `None` once
+    /// the deadline has passed and no reply is queued.
     pub(crate) async fn next(&self) -> Option<Result<Url, Error>> {
         let mut buffer = [0; 2048];
         let received = timeout_at(self.deadline, self.socket.recv_from(&mut buffer)).await.ok()?;
@@ -62,6 +68,7 @@ impl Search {
     }
 }
 
+/// Extracts the URL of the device description from an SSDP reply. Fails if the device is not a gateway.
 pub(crate) fn location(reply: &str, responder: SocketAddr) -> Result<Url, Error> {
     // Some devices answer every search.
     if !header(reply, "ST").is_some_and(|target| target.starts_with(DEVICE)) {

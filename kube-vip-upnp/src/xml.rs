@@ -23,7 +23,8 @@ fn trim(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || ['\0', '\u{feff}'].contains(&c))
 }
 
-/// Wraps a document in elements that declare the prefixes that it has not.
+/// Repairs an XML document that uses namespace prefixes without declaring them, which the parser would refuse. It is
+/// wrapped in one declaring element for each missing prefix.
 pub(crate) fn declare_prefixes(text: &str) -> String {
     let mut text = strip_declaration(trim(text)).to_owned();
     for _ in 0..MAX_PREFIXES {

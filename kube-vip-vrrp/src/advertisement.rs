@@ -91,19 +91,21 @@ impl Advertisement {
         packet.get(1).copied()
     }
 
-    /// Returns the IP payload.
+    /// Serializes this VRRP advertisement as an IP payload. `source` and `destination` are needed for the checksum's
+    /// pseudo-header.
     pub fn encode(&self, source: IpAddr, destination: IpAddr) -> Vec<u8> {
         let (unit, max) = self.version.interval_field();
         let interval = (self.interval.as_millis() / unit.as_millis()).clamp(1, max.into()) as u16;
         let count = u8::try_from(self.addresses.len()).unwrap_or(u8::MAX);
-        let kind = (self.version as u8) << 4 | TYPE_ADVERTISEMENT;
+        let version_and_type = (self.version as u8) << 4 | TYPE_ADVERTISEMENT;
 
-        let mut packet = vec![kind, self.id, self.priority, count];
+        let mut packet = vec![version_and_type, self.id, self.priority, count];
         packet.extend(match self.version {
             Version::V2 => [self.password.map_or(AUTH_NONE, |_| AUTH_PASSWORD), interval as u8],
             Version::V3 => interval.to_be_bytes(),
         });
         // The checksum is zero while it is computed.
+        let checksum_field = packet.len()..packet.len() + 2;
         packet.extend([0, 0]);
 
         for address in self.addresses.iter().take(count.into()) {
@@ -114,20 +116,21 @@ impl Advertisement {
         }
 
         let sum = checksum(&packet, self.pseudo_header.then_some([source, destination]));
-        packet[6..8].copy_from_slice(&sum.to_be_bytes());
+        packet[checksum_field].copy_from_slice(&sum.to_be_bytes());
         packet
     }
 
-    /// Parses an IP payload.
+    /// Parses a VRRP version 2 or 3 advertisement from an IP payload, and verifies its checksum.
     pub fn decode(packet: &[u8], source: IpAddr, destination: IpAddr) -> Result<Self, DecodeError> {
-        let (&[kind, id, priority, count, high, low, _, _], rest) =
+        // The last two bytes of the header are the checksum.
+        let (&[version_and_type, id, priority, count, high, low, _, _], rest) =
             packet.split_first_chunk().ok_or(DecodeError::Truncated)?;
         // In version 2, `high` is the authentication type and `low` the interval. In version 3, they hold a 12-bit
         // interval.
-        let (version, interval) = match (kind >> 4, kind & 0xf) {
+        let (version, interval) = match (version_and_type >> 4, version_and_type & 0xf) {
             (2, TYPE_ADVERTISEMENT) if source.is_ipv4() => (Version::V2, low.into()),
             (3, TYPE_ADVERTISEMENT) => (Version::V3, u16::from_be_bytes([high & 0xf, low])),
-            _ => return Err(DecodeError::Version(kind)),
+            _ => return Err(DecodeError::Version(version_and_type)),
         };
         let length = usize::from(count) * octets(source).len();
         let (addresses, rest) = rest.split_at_checked(length).ok_or(DecodeError::Truncated)?;
@@ -158,7 +161,7 @@ impl Advertisement {
     }
 }
 
-/// The addresses have the IP version of `source`.
+/// Splits an advertisement's address list into addresses, which have the IP version of `source`.
 fn parse_addresses(bytes: &[u8], source: IpAddr) -> Vec<IpAddr> {
     if source.is_ipv4() {
         let (addresses, _) = bytes.as_chunks::<4>();

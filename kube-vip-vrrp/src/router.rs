@@ -19,7 +19,7 @@ const LEASE_INTERVALS: u32 = 2;
 /// The intervals of silence after which a backup considers the master down.
 const MASTER_DOWN_INTERVALS: u32 = 3;
 /// The priority with which a router announces that it has stopped being the master.
-const RESIGNED: u8 = 0;
+const RESIGNATION_PRIORITY: u8 = 0;
 
 /// How long a new master listens for backups whose timers expired together with its own.
 const CONTENTION_WINDOW: Duration = Duration::from_millis(10);
@@ -112,13 +112,14 @@ struct Master {
     /// The interval in the last advertisement, on which the backups' timers are based.
     interval: Duration,
     /// The other masters that have yet to resign; `None` once this router answers.
-    rivals: Option<BTreeSet<IpAddr>>,
+    awaited_rivals: Option<BTreeSet<IpAddr>>,
 }
 
 impl Router {
     /// Starts as a backup.
     pub fn new(settings: Settings, now: Duration) -> Self {
-        let master_down_at = now + settings.master_down(MASTER_DOWN_INTERVALS, settings.interval);
+        let master_down_at =
+            now + settings.master_down_interval(MASTER_DOWN_INTERVALS, settings.interval);
         Self {
             settings,
             role: Role::Backup(Backup {
@@ -138,21 +139,23 @@ impl Router {
                 Role::Backup(Backup { master, master_down_at, outranks_since, is_ready: false })
             }
             Position::Master { since, advertised_at, interval } => {
-                Role::Master(Master { since, advertised_at, interval, rivals: None })
+                Role::Master(Master { since, advertised_at, interval, awaited_rivals: None })
             }
         };
         Self { settings, role, is_held: false }
     }
 
+    /// A snapshot of the state, from which another process can [resume](Self::resume) this router.
     pub fn position(&self) -> Position {
         match self.role {
             Role::Backup(Backup { master, master_down_at, outranks_since, .. }) => {
                 Position::Backup { master, master_down_at, outranks_since }
             }
-            Role::Master(Master { since, advertised_at, interval, rivals: None }) => {
+            Role::Master(Master { since, advertised_at, interval, awaited_rivals: None }) => {
                 Position::Master { since, advertised_at, interval }
             }
-            // The claim is repeated once a rival has had time to advertise.
+            // A new master that still waits for rival masters to resign does not serve the addresses yet. It is saved as
+            // a backup, which becomes master again unless a rival advertises in time.
             Role::Master(Master { advertised_at, interval, .. }) => Position::Backup {
                 master: None,
                 master_down_at: advertised_at + interval + RESIGN_TIMEOUT,
@@ -164,7 +167,7 @@ impl Router {
     pub fn state(&self) -> State {
         match &self.role {
             Role::Backup(backup) => State::Backup { master: backup.master },
-            Role::Master(Master { rivals: Some(_), .. }) => State::Claiming,
+            Role::Master(Master { awaited_rivals: Some(_), .. }) => State::Claiming,
             Role::Master(master) => State::Master(master.lease()),
         }
     }
@@ -174,36 +177,43 @@ impl Router {
         !matches!(self.role, Role::Backup(Backup { is_ready: false, .. }))
     }
 
-    /// A held router resigns, and stays a backup. Routers that must have one master hold each other until all are
-    /// [ready](Self::is_ready). Returns the priority to advertise, if any.
+    /// Holds this router back from being the master, or releases it. A held master resigns. Returns the priority to
+    /// advertise, if any.
+    ///
+    /// This serves sync groups, whose virtual routers must all have the same host as master: the caller holds each one
+    /// until the others on this host are [ready](Self::is_ready) to be master too.
     #[must_use]
     pub fn hold(&mut self, is_held: bool, now: Duration) -> Option<u8> {
-        let was_held = std::mem::replace(&mut self.is_held, is_held);
+        let is_released = self.is_held && !is_held;
+        self.is_held = is_held;
+
         match &mut self.role {
             Role::Master(_) if is_held => {
                 self.restart(now);
-                return Some(RESIGNED);
+                Some(RESIGNATION_PRIORITY)
             }
-            // A released router that was ready to claim does so at the next poll.
-            Role::Backup(Backup { master: None, is_ready: true, master_down_at, .. })
-                if was_held && !is_held =>
-            {
-                *master_down_at = now.min(*master_down_at);
+            Role::Master(_) => None,
+            Role::Backup(backup) => {
+                // If only the hold has kept this router from replacing a dead master, it does so at the next poll.
+                if is_released && backup.is_ready && backup.master.is_none() {
+                    backup.master_down_at = now.min(backup.master_down_at);
+                }
+                None
             }
-            _ => {}
         }
-        None
     }
 
-    /// A master becomes a backup, and claims again unless another router does so first.
+    /// Makes a master a backup, and returns the priority to advertise: 0, which tells the backups to take over. Does
+    /// nothing on a backup.
     #[must_use]
     pub fn resign(&mut self, now: Duration) -> Option<u8> {
         let Role::Master(master) = &self.role else { return None };
 
+        // Every other backup's timer expires before this one. If none takes over, this router becomes master again.
         let master_down_at = now + self.settings.max_skew(master.interval) + RESIGN_TIMEOUT;
         let backup = Backup { master: None, master_down_at, outranks_since: None, is_ready: false };
         self.role = Role::Backup(backup);
-        Some(RESIGNED)
+        Some(RESIGNATION_PRIORITY)
     }
 
     /// When to call [`Self::poll`].
@@ -211,7 +221,7 @@ impl Router {
         match &self.role {
             Role::Backup(backup) => backup.master_down_at,
             Role::Master(master) => {
-                master.answers_at().unwrap_or(Duration::MAX).min(master.advertises_at())
+                master.rival_wait_ends_at().unwrap_or(Duration::MAX).min(master.advertises_at())
             }
         }
     }
@@ -222,63 +232,77 @@ impl Router {
         self.restart_after_pause(now);
         match &mut self.role {
             Role::Backup(backup) if now < backup.master_down_at => None,
-            Role::Backup(backup) => {
-                let master_down_at = now + self.settings.interval;
-                *backup =
-                    Backup { master: None, master_down_at, outranks_since: None, is_ready: true };
-                if self.is_held { None } else { Some(self.claim(None, now)) }
-            }
+            Role::Backup(_) => self.handle_master_down(now),
             Role::Master(master) => {
-                // The wait for rivals is over, so this router starts to answer for the addresses.
-                if master.answers_at().is_some_and(|at| now >= at) {
-                    master.rivals = None;
-                }
-                (now >= master.advertises_at()).then(|| master.advertise(&self.settings, now))
+                master.end_rival_wait_if_due(now);
+                let is_advertisement_due = now >= master.advertises_at();
+                is_advertisement_due.then(|| master.advertise(&self.settings, now))
             }
         }
     }
 
-    /// Handles another router's advertisement, and returns the priority to advertise in response, if any.
+    /// Handles the expiry of a backup's master down timer. Returns the priority to advertise if it becomes master.
+    fn handle_master_down(&mut self, now: Duration) -> Option<u8> {
+        if !self.is_held {
+            let previous_master = None;
+            return Some(self.become_master(previous_master, now));
+        }
+
+        // The caller holds this router back. Note that it could be master, and check again after one interval.
+        let master_down_at = now + self.settings.interval;
+        self.role = Role::Backup(Backup {
+            master: None,
+            master_down_at,
+            outranks_since: None,
+            is_ready: true,
+        });
+        None
+    }
+
+    /// Handles another router's VRRP advertisement, and returns the priority to advertise in response, if any.
+    ///
+    /// A backup restarts its timer, and may preempt a master with a lower priority. A master resigns if the sender
+    /// wins, by priority and then by address, and otherwise advertises again.
     #[must_use]
     pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
         self.restart_after_pause(now);
 
         let Received { source, priority, interval, mismatched } = received;
         let own = self.settings;
+        // A sender with mismatched settings may discard this router's advertisements, and would then never yield.
         let sender_wins = mismatched || (priority, source) > (own.priority, own.address);
-        let follower = Backup {
+        let backup_of_sender = Backup {
             master: Some(source),
-            master_down_at: now + own.master_down(MASTER_DOWN_INTERVALS, interval),
+            master_down_at: now + own.master_down_interval(MASTER_DOWN_INTERVALS, interval),
             outranks_since: None,
             is_ready: false,
         };
         match &mut self.role {
             // After the master's resignation, only the skew time remains to be waited.
-            Role::Backup(backup) if priority == RESIGNED => {
+            Role::Backup(backup) if priority == RESIGNATION_PRIORITY => {
                 if backup.master == Some(source) {
                     backup.master = None;
-                    backup.master_down_at = now + own.master_down(0, interval);
+                    backup.master_down_at = now + own.master_down_interval(0, interval);
                 }
                 None
             }
             Role::Backup(backup) => {
                 let outranks = own.priority > priority && !mismatched;
                 let outranks_since = outranks.then(|| backup.outranks_since.unwrap_or(now));
-                *backup = Backup { outranks_since, ..follower };
+                let may_preempt =
+                    outranks_since.is_some_and(|since| own.may_preempt(since, interval, now));
+                *backup = Backup { outranks_since, is_ready: may_preempt, ..backup_of_sender };
 
-                // Preempt only in response to an advertisement: a frozen master could not resign. Never respond to the
-                // first one, which may have been queued for long.
-                let delay = own.preempt_delay?.max(interval / 2);
-                let preempts_at = outranks_since? + delay;
-                backup.is_ready = now >= preempts_at;
-                if !backup.is_ready || self.is_held {
-                    return None;
+                // Preempt only here, in response to an advertisement: a frozen master could not resign.
+                if may_preempt && !self.is_held {
+                    Some(self.become_master(Some(source), now))
+                } else {
+                    None
                 }
-                Some(self.claim(Some(source), now))
             }
-            Role::Master(_) if priority != RESIGNED && sender_wins => {
-                self.role = Role::Backup(follower);
-                Some(RESIGNED)
+            Role::Master(_) if priority != RESIGNATION_PRIORITY && sender_wins => {
+                self.role = Role::Backup(backup_of_sender);
+                Some(RESIGNATION_PRIORITY)
             }
             Role::Master(master) => {
                 // The sender has lost or resigned.
@@ -288,19 +312,24 @@ impl Router {
         }
     }
 
-    /// Leaves the group.
+    /// Leaves the group. On a master, returns the priority for a last advertisement: 0, which tells the backups to take
+    /// over without waiting for their timeout.
     #[must_use]
     pub fn stop(self) -> Option<u8> {
-        matches!(self.role, Role::Master(_)).then_some(RESIGNED)
+        matches!(self.role, Role::Master(_)).then_some(RESIGNATION_PRIORITY)
     }
 
-    /// A process that was paused may have missed a takeover.
+    /// Starts over as a backup if this process was paused, because it may have missed a takeover. A pause shows as a
+    /// call that comes much later than the router's timer.
     fn restart_after_pause(&mut self, now: Duration) {
-        let limit = match &self.role {
+        let latest_expected_call = match &self.role {
+            // A running backup is polled when its master down timer expires. Allow it to be one interval late.
             Role::Backup(backup) => backup.master_down_at + self.settings.interval,
+            // A running master extends its lease with each advertisement. The backups take over about one interval
+            // after that lease has ended, so give up halfway there.
             Role::Master(master) => master.lease().until + master.interval / 2,
         };
-        if now > limit {
+        if now > latest_expected_call {
             self.restart(now);
         }
     }
@@ -309,10 +338,16 @@ impl Router {
         self.role = Self::new(self.settings, now).role;
     }
 
-    fn claim(&mut self, rival: Option<IpAddr>, now: Duration) -> u8 {
+    /// Becomes the master, and returns the priority to advertise. `previous_master` is the router that this one preempts.
+    ///
+    /// A new master does not serve the addresses at once. It first waits for that router, and for any other master that it
+    /// hears, to resign.
+    fn become_master(&mut self, previous_master: Option<IpAddr>, now: Duration) -> u8 {
         let interval = self.settings.interval;
-        let rivals = Some(rival.into_iter().collect());
-        self.role = Role::Master(Master { since: now, advertised_at: now, interval, rivals });
+        // Even an empty set means that the wait has begun.
+        let awaited_rivals = Some(BTreeSet::from_iter(previous_master));
+        self.role =
+            Role::Master(Master { since: now, advertised_at: now, interval, awaited_rivals });
         self.settings.priority
     }
 }
@@ -326,16 +361,27 @@ impl Master {
         self.advertised_at + self.interval
     }
 
-    fn answers_at(&self) -> Option<Duration> {
-        let is_alone = self.rivals.as_ref()?.is_empty();
-        let wait = if is_alone { contention_window(self.interval) } else { RESIGN_TIMEOUT };
+    /// When a new master stops waiting for other masters to resign, and starts to serve the addresses. `None` if it
+    /// serves them already.
+    fn rival_wait_ends_at(&self) -> Option<Duration> {
+        let rivals = self.awaited_rivals.as_ref()?;
+        // Without a known rival it still listens briefly, since another backup may have become master at the same time.
+        let wait =
+            if rivals.is_empty() { contention_window(self.interval) } else { RESIGN_TIMEOUT };
         Some(self.since + wait)
+    }
+
+    /// Starts to serve the addresses if the wait for other masters to resign is over.
+    fn end_rival_wait_if_due(&mut self, now: Duration) {
+        if self.rival_wait_ends_at().is_some_and(|end| now >= end) {
+            self.awaited_rivals = None;
+        }
     }
 
     /// Records another master's advertisement, because a new master waits for each rival to resign.
     fn track_rival(&mut self, source: IpAddr, priority: u8) {
-        if let Some(rivals) = &mut self.rivals {
-            if priority == RESIGNED {
+        if let Some(rivals) = &mut self.awaited_rivals {
+            if priority == RESIGNATION_PRIORITY {
                 rivals.remove(&source);
             } else {
                 rivals.insert(source);
@@ -343,6 +389,7 @@ impl Master {
         }
     }
 
+    /// Records that this master sends an advertisement `now`, and returns the priority to put in it.
     fn advertise(&mut self, settings: &Settings, now: Duration) -> u8 {
         self.advertised_at = now;
         self.interval = settings.interval;
@@ -351,13 +398,32 @@ impl Master {
 }
 
 impl Settings {
-    /// So many of the master's intervals, plus the skew time (§6.1 of both RFCs). The timer fires slightly early, so
-    /// that contention and adding the addresses do not extend the outage.
-    fn master_down(&self, intervals: u32, interval: Duration) -> Duration {
+    /// How long a backup waits before it takes over: `missed_advertisements` times the master's advertisement `interval`,
+    /// plus a skew time that is shorter for a higher priority (§6.1 of RFC 3768 and RFC 9568).
+    fn master_down_interval(&self, missed_advertisements: u32, interval: Duration) -> Duration {
         let skew = self.max_skew(interval) * (256 - u32::from(self.priority)) / 256;
-        (intervals * interval + skew).saturating_sub(2 * contention_window(interval))
+
+        // A new master listens for rival masters for one contention window, and then has to add the addresses. It
+        // starts early by one window for each step, so that they do not extend the outage.
+        let head_start = 2 * contention_window(interval);
+        (missed_advertisements * interval + skew).saturating_sub(head_start)
     }
 
+    /// Whether a backup may preempt a master that has advertised a lower priority since `outranks_since`.
+    fn may_preempt(
+        &self,
+        outranks_since: Duration,
+        master_interval: Duration,
+        now: Duration,
+    ) -> bool {
+        let Some(preempt_delay) = self.preempt_delay else { return false };
+        // The master's first advertisement may have been queued for long. Waiting at least half an interval ensures
+        // that a later one has arrived.
+        let delay = preempt_delay.max(master_interval / 2);
+        now >= outranks_since + delay
+    }
+
+    /// The upper bound of VRRP's skew time, by which a backup with a lower priority waits longer before it takes over.
     fn max_skew(&self, interval: Duration) -> Duration {
         match self.version {
             Version::V2 => Duration::from_secs(1),

@@ -64,21 +64,22 @@ pub const ENTRIES: &[(&str, Entry)] = &[
     ("wireguard", wireguard),
 ];
 
-/// A backend's response to an HTTP health check.
+/// Fuzzes the parsing of a backend's response to an HTTP health check. A status has at most three digits.
 pub fn answer(bytes: &[u8]) {
     if let Some(status) = sources::health::http_status(bytes) {
         assert!(status < 1000);
     }
 }
 
-/// The configuration file. Errors must fit on one line.
+/// Fuzzes the parsing of the configuration file. Errors must fit on one line.
 pub fn config(bytes: &[u8]) {
     if let Err(error) = Config::parse_bytes(bytes, "f", "host") {
         assert!(!error.to_string().contains('\n'));
     }
 }
 
-/// A keepalived or HAProxy file. Whatever is imported must be a valid configuration.
+/// Fuzzes the import of a keepalived or HAProxy file. The result must be a valid configuration, unless it lists
+/// problems under `undecided`, which makes it invalid on purpose.
 pub fn import(bytes: &[u8]) {
     struct OneFile<'a>(&'a [u8]);
 
@@ -104,7 +105,7 @@ pub fn import(bytes: &[u8]) {
     }
 }
 
-/// A VRRP advertisement.
+/// Fuzzes the decoding of VRRP advertisements over IPv4 and IPv6. One that decodes must survive encoding it again.
 pub fn vrrp(bytes: &[u8]) {
     for host in [IpAddr::from([1u8; 4]), IpAddr::from([1u8; 16])] {
         let decode = |bytes: &[u8]| kube_vip_vrrp::Advertisement::decode(bytes, host, host);
@@ -114,29 +115,32 @@ pub fn vrrp(bytes: &[u8]) {
     }
 }
 
-/// DHCP replies, the frames that carry them, and recorded leases.
+/// Fuzzes the parsing of DHCP replies, of the frames that carry them, and of recorded leases.
 pub fn dhcp(bytes: &[u8]) {
     kube_vip_dhcp::fuzzing::dhcp(bytes);
     crate::features::dhcp::dhcp_record(bytes);
     let _ = crate::features::dhcp::parse_frame(bytes);
 }
 
-/// The Secret with WireGuard tunnels, and a userspace device's reply.
+/// Fuzzes the parsing of the Secret with WireGuard tunnels, and of a userspace WireGuard device's statistics.
 pub fn wireguard(bytes: &[u8]) {
     let (tunnels, errors) = kube_vip_config::wireguard::parse(bytes, &[]);
-    assert!(tunnels.len() + errors.len() > 0 && !errors.concat().contains(['\n', '=']));
+    assert!(tunnels.len() + errors.len() > 0);
+    // An error fits on one line, and never quotes a base64 key, which would end with `=`.
+    assert!(!errors.concat().contains(['\n', '=']));
     let _ = crate::features::wireguard::parse_stats(&String::from_utf8_lossy(bytes))
-        .map(|it| it.handshake_age());
+        .map(|stats| stats.handshake_age());
 }
 
-/// A record of the programs' ring buffer.
+/// Fuzzes the decoding of an event from the eBPF programs' ring buffer.
 pub fn event(bytes: &[u8]) {
     if let Some(event) = dataplane::event(bytes) {
         let _ = format!("{event:?} {}", event.address.to_ip());
     }
 }
 
-/// ARP and NDP frames received during duplicate address detection.
+/// Fuzzes the parsing of the ARP and NDP frames that duplicate address detection receives. A frame that announces the
+/// parsed IP and MAC addresses must parse to the same ones.
 pub fn frame(bytes: &[u8]) {
     if let Some((address, mac)) = frames::claim(bytes) {
         let announced = match address {
@@ -157,7 +161,7 @@ pub fn mountinfo(bytes: &[u8]) {
     let _ = mounts(&String::from_utf8_lossy(bytes));
 }
 
-/// A peer's probe request or reply.
+/// Fuzzes the decoding of a peer's probe request or reply. One that decodes must survive encoding it again.
 pub fn probe(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<{ WORDS * 4 }>() else {
         return;
@@ -171,7 +175,7 @@ pub fn probe(bytes: &[u8]) {
     }
 }
 
-/// A netlink message about links, addresses, routes or neighbours.
+/// Fuzzes the handling of a netlink message about links, addresses, routes or neighbours.
 pub fn netlink(bytes: &[u8]) {
     let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(bytes) else {
         return;
@@ -188,7 +192,8 @@ pub fn saved(bytes: &[u8]) {
     kube_vip_kubernetes::fuzzing::saved_part(bytes);
 }
 
-/// The secret file. Errors must not leak its contents.
+/// Fuzzes the parsing of the file with the shared secrets. Valid secrets must survive formatting, and errors must not
+/// leak the file's contents.
 pub fn secret(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     match text.parse::<Secrets>() {
@@ -200,11 +205,12 @@ pub fn secret(bytes: &[u8]) {
     }
 }
 
-/// The configuration file of the manager, and each line of it as a flag and a variable.
+/// Fuzzes the settings of `kube-vip manager`. The input is its configuration file, and each `name: value` line is also
+/// passed as a flag and as an environment variable. Errors must fit on one line.
 pub fn settings(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
     let word =
-        |line: &str| line.split_once(": ").map(|(name, it)| (name.to_owned(), it.to_owned()));
+        |line: &str| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()));
     let words: Words = text.lines().filter_map(word).collect();
     let settings = resolve(&words, &words, Some(&File::parse("f", &text)));
     if let Err(problems) = settings.manager() {
@@ -212,7 +218,7 @@ pub fn settings(bytes: &[u8]) {
     }
 }
 
-/// A status response from the control socket, and its rendering.
+/// Fuzzes the parsing and rendering of a status response from the control socket.
 pub fn status(bytes: &[u8]) {
     if let Ok(status) = serde_json::from_slice::<Status>(bytes) {
         let _ = render(&status, Style { wide: false, colour: false });

@@ -45,7 +45,8 @@ pub fn init(format: Format, level: Option<&str>) -> anyhow::Result<()> {
 struct OneLine<W>(W);
 
 impl<W: Write> Write for OneLine<W> {
-    /// `record` must be complete, including its trailing newline.
+    /// Writes a log record with its inner line breaks escaped, so that it stays on one line. `record` must be complete,
+    /// including its trailing newline.
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         let line = record.strip_suffix(b"\n").unwrap_or(record);
         let has_line_break = line.iter().any(|byte| matches!(byte, b'\n' | b'\r'));
@@ -96,13 +97,22 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
         .with_context(|| format!("invalid log level {text:?}"))
 }
 
-/// Rewrites a directive for a module that has moved. In reverse order, a module comes before its parent.
+/// Rewrites a log filter directive that names a module by its former path, such as `kube_vip::dhcp=debug`.
 fn with_current_target(directive: &str) -> String {
-    let moved = crate::compat::LOG_TARGETS.iter().rev().find_map(|(old, new)| {
-        let rest = directive.trim().strip_prefix("kube_vip::")?.strip_prefix(old)?;
-        rest.starts_with([':', '=', '[']).then(|| format!("kube_vip::{new}{rest}"))
-    });
-    moved.unwrap_or_else(|| directive.to_owned())
+    let Some(target) = directive.trim().strip_prefix("kube_vip::") else {
+        return directive.to_owned();
+    };
+
+    // The table is sorted. Search it backwards, so that `source::egress` is tried before its parent `source`.
+    for (old_path, new_path) in crate::compat::LOG_TARGETS.iter().rev() {
+        // The match must end at the end of a module name.
+        if let Some(rest) = target.strip_prefix(old_path)
+            && rest.starts_with([':', '=', '['])
+        {
+            return format!("kube_vip::{new_path}{rest}");
+        }
+    }
+    directive.to_owned()
 }
 
 #[cfg(test)]

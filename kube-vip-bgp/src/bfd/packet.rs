@@ -5,6 +5,12 @@ use std::time::Duration;
 const VERSION: u8 = 1;
 const LENGTH: usize = 24;
 
+/// The first byte holds the version above the diagnostic code.
+const VERSION_SHIFT: u32 = 5;
+const DIAGNOSTIC_MASK: u8 = 0x1f;
+/// The second byte holds the state above the flags.
+const STATE_SHIFT: u32 = 6;
+
 const POLL: u8 = 0x20;
 const FINAL: u8 = 0x10;
 const AUTHENTICATED: u8 = 0x04;
@@ -39,12 +45,13 @@ pub struct Packet {
 }
 
 impl Packet {
-    /// Returns the UDP payload.
+    /// Encodes the BFD control packet (RFC 5880 §4.1) as a UDP payload.
     pub fn encode(&self) -> Vec<u8> {
-        let flags = (u8::from(self.poll) * POLL) | (u8::from(self.is_final) * FINAL);
+        let poll_flag = if self.poll { POLL } else { 0 };
+        let final_flag = if self.is_final { FINAL } else { 0 };
         let head = [
-            VERSION << 5 | self.diagnostic,
-            (self.state as u8) << 6 | flags,
+            VERSION << VERSION_SHIFT | self.diagnostic,
+            (self.state as u8) << STATE_SHIFT | poll_flag | final_flag,
             self.multiplier,
             LENGTH as u8,
         ];
@@ -62,6 +69,8 @@ impl Packet {
 
     /// Parses a UDP payload. `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
+        const STATES: [State; 4] = [State::AdminDown, State::Down, State::Init, State::Up];
+
         let (words, _) = datagram.as_chunks::<4>();
         let &[head, my_discriminator, your_discriminator, tx, rx, _, ..] = words else {
             return None;
@@ -69,8 +78,8 @@ impl Packet {
         let [version_and_diagnostic, flags, multiplier, length] = head;
 
         let packet = Self {
-            diagnostic: version_and_diagnostic & 0x1f,
-            state: [State::AdminDown, State::Down, State::Init, State::Up][usize::from(flags >> 6)],
+            diagnostic: version_and_diagnostic & DIAGNOSTIC_MASK,
+            state: STATES[usize::from(flags >> STATE_SHIFT)],
             poll: flags & POLL != 0,
             is_final: flags & FINAL != 0,
             multiplier,
@@ -82,12 +91,13 @@ impl Packet {
 
         // Only a sender that is down may leave out our discriminator, which it may not know yet.
         let is_down = matches!(packet.state, State::Down | State::AdminDown);
-        let is_valid = version_and_diagnostic >> 5 == VERSION
-            && (LENGTH..=datagram.len()).contains(&length.into())
-            && flags & (AUTHENTICATED | MULTIPOINT) == 0
-            && multiplier != 0
-            && packet.my_discriminator != 0
-            && (packet.your_discriminator != 0 || is_down);
+        let has_discriminators =
+            packet.my_discriminator != 0 && (packet.your_discriminator != 0 || is_down);
+        let is_supported = version_and_diagnostic >> VERSION_SHIFT == VERSION
+            && flags & (AUTHENTICATED | MULTIPOINT) == 0;
+        let has_valid_length = (LENGTH..=datagram.len()).contains(&usize::from(length));
+
+        let is_valid = is_supported && has_valid_length && multiplier != 0 && has_discriminators;
         is_valid.then_some(packet)
     }
 }

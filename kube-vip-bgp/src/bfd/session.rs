@@ -53,7 +53,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// `discriminator` should be random (§6.8.1); it seeds the jitter too.
+    /// Creates a BFD session in the `Down` state. `discriminator` identifies it to the peer, and should be random (RFC
+    /// 5880 §6.8.1); it also seeds the jitter of the transmit interval.
     pub fn new(timers: Timers, discriminator: NonZeroU32) -> Self {
         Self {
             timers,
@@ -78,7 +79,7 @@ impl Session {
         self.failures
     }
 
-    /// Handles a packet from the peer's address.
+    /// Advances the BFD state machine by a control packet from the peer's address (RFC 5880 §6.8.6).
     pub fn receive(&mut self, packet: Packet, now: Instant) {
         // The peer sends 0 until it has learnt our discriminator.
         let is_for_this_session = [0, self.discriminator].contains(&packet.your_discriminator);
@@ -86,13 +87,15 @@ impl Session {
             return;
         }
 
-        // A packet that differs from the last one is due at once (§6.8.7). FRR changes its discriminator at the start.
-        let known = self.last_received.map(|(last, _)| last.my_discriminator);
-        if known != Some(packet.my_discriminator) {
+        // If the peer's discriminator is new, our next packet differs from the last one and is due at once (§6.8.7).
+        // FRR changes its discriminator at the start.
+        let known_discriminator = self.last_received.map(|(last, _)| last.my_discriminator);
+        if known_discriminator != Some(packet.my_discriminator) {
             self.last_sent = None;
         }
 
         self.last_received = Some((packet, now));
+        // A Final bit ends our poll sequence, and a Poll bit must be answered with a Final bit (§6.5).
         self.polling &= !packet.is_final;
         self.owes_final |= packet.poll;
 
@@ -114,7 +117,8 @@ impl Session {
 
     /// Runs the timers; returns the packet to send, if one is due.
     pub fn tick(&mut self, now: Instant) -> Option<Packet> {
-        if self.detection_deadline().is_some_and(|deadline| deadline <= now) {
+        let peer_timed_out = self.detection_deadline().is_some_and(|deadline| deadline <= now);
+        if peer_timed_out {
             self.last_received = None;
             if matches!(self.state, State::Init | State::Up) {
                 self.fail(DETECTION_TIME_EXPIRED);
@@ -124,13 +128,12 @@ impl Session {
         // The reply to a poll is sent at once, and leaves the periodic schedule alone (§6.8.7).
         let is_final = std::mem::take(&mut self.owes_final);
         if !is_final {
-            if self.transmit_deadline(now).is_none_or(|deadline| deadline > now) {
+            let is_due = self.transmit_deadline(now).is_some_and(|deadline| deadline <= now);
+            if !is_due {
                 return None;
             }
             self.last_sent = Some(now);
-            // One step of a linear congruential generator gives the next interval a new jitter.
-            self.jitter_state =
-                self.jitter_state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            self.advance_jitter();
         }
 
         Some(Packet {
@@ -151,6 +154,14 @@ impl Session {
         [self.transmit_deadline(now), self.detection_deadline()].into_iter().flatten().min()
     }
 
+    /// Gives the next transmit interval a new jitter, by one step of a linear congruential generator.
+    fn advance_jitter(&mut self) {
+        const MULTIPLIER: u32 = 1_664_525;
+        const INCREMENT: u32 = 1_013_904_223;
+        self.jitter_state = self.jitter_state.wrapping_mul(MULTIPLIER).wrapping_add(INCREMENT);
+    }
+
+    /// Takes the session down, and counts a failure if it was up.
     fn fail(&mut self, diagnostic: u8) {
         if self.state == State::Up {
             self.failures += 1;
@@ -158,14 +169,17 @@ impl Session {
         self.enter(State::Down, diagnostic);
     }
 
+    /// Changes the state, and makes the next packet due at once. If coming up changes the transmit interval, this
+    /// starts a poll sequence so that the peer confirms it (RFC 5880 §6.8.3).
     fn enter(&mut self, state: State, diagnostic: u8) {
-        let before = self.desired_tx();
+        let old_interval = self.desired_tx();
         self.state = state;
         self.diagnostic = diagnostic;
         self.last_sent = None;
-        self.polling = state == State::Up && self.desired_tx() != before;
+        self.polling = state == State::Up && self.desired_tx() != old_interval;
     }
 
+    /// Returns the transmit interval to advertise, which must be slow unless the session is up (RFC 5880 §6.8.3).
     fn desired_tx(&self) -> Duration {
         if self.state == State::Up {
             self.timers.transmit
@@ -174,7 +188,8 @@ impl Session {
         }
     }
 
-    /// The longer of both ends' intervals, minus 10 to 25% jitter (§6.8.7). `None` if the peer wants no packets.
+    /// Returns when the next periodic packet is due, or `None` if the peer wants no packets. The interval is the longer
+    /// of both ends' intervals, minus 10 to 25% jitter (RFC 5880 §6.8.7).
     fn transmit_deadline(&self, now: Instant) -> Option<Instant> {
         let Some(last) = self.last_sent else { return Some(now) };
         let interval = match self.last_received {

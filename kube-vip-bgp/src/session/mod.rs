@@ -256,7 +256,8 @@ impl Session {
 
         // Nothing new is queued until the router has read the earlier messages.
         if !self.output.is_empty() {
-            if self.last_progress + SEND_HOLD <= now {
+            let is_stalled = self.last_progress + SEND_HOLD <= now;
+            if is_stalled {
                 self.close(Notification::SEND_HOLD_TIMER_EXPIRED);
             }
             return;
@@ -268,20 +269,22 @@ impl Session {
             message::keepalive(&mut self.output);
         }
 
+        // No routes are sent during the hold-down period that follows establishment.
         self.held_until = self.held_until.filter(|until| now < *until);
         if self.state == State::Established && self.held_until.is_none() {
             self.update();
         }
     }
 
-    /// When the next [`Self::tick`] is due.
+    /// Returns when [`Self::tick`] must be called next: at the earliest of the running timers.
     pub fn deadline(&self) -> Option<Instant> {
-        let sending = if self.output.is_empty() {
+        // While output is waiting, nothing new is queued, so only the timeout for a stalled send matters.
+        let send_deadlines = if self.output.is_empty() {
             [self.keepalive_deadline(), self.held_until]
         } else {
             [Some(self.last_progress + SEND_HOLD), None]
         };
-        sending.into_iter().chain([self.hold_deadline()]).flatten().min()
+        send_deadlines.into_iter().chain([self.hold_deadline()]).flatten().min()
     }
 
     /// The bytes that wait to be sent.
@@ -315,7 +318,7 @@ impl Session {
         all.filter(|(prefix, _)| if prefix.addr().is_ipv4() { sends_v4 } else { sends_v6 }).count()
     }
 
-    /// Why offered routes of an established session are not announced, for each family that this concerns.
+    /// Returns a message for each address family whose routes should be announced but cannot be, with the reason.
     pub fn obstacles(&self) -> Vec<String> {
         let (Some(remote), Some(offer)) = (&self.remote, &self.offer) else { return Vec::new() };
 
@@ -404,6 +407,7 @@ impl Session {
         message::keepalive(&mut self.output);
     }
 
+    /// Ends the session for the reason `end`, and queues a NOTIFICATION with `data` for the router.
     fn fail(&mut self, end: End, notification: Notification, data: &[u8]) {
         message::notification(&mut self.output, notification, data);
         self.state = State::Idle;
@@ -414,6 +418,8 @@ impl Session {
         (!self.hold_time.is_zero()).then(|| self.last_received + self.hold_time)
     }
 
+    /// Returns when the next KEEPALIVE is due; the interval is at most a third of the hold time. Returns `None` before
+    /// the router's OPEN, and if the hold time is zero.
     fn keepalive_deadline(&self) -> Option<Instant> {
         let configured = self.settings.keepalive;
         let longest = self.hold_time / 3;
@@ -482,6 +488,8 @@ impl Session {
     ) {
         let Comparison { advertised, offer, old, new } = comparison;
         let Some(next_hop) = self.next_hop(&self.next_hops, family) else { return };
+
+        // A change that concerns every route, or a ROUTE-REFRESH request, also resends the unchanged routes.
         let resends_all = self.next_hop(&advertised.next_hops, family) != Some(next_hop)
             || advertised.attributes != self.settings.attributes
             || advertised.offer.shutting_down != offer.shutting_down
@@ -489,9 +497,10 @@ impl Session {
 
         let mut groups: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
         for (prefix, attributes) in new {
-            if Family::of(&prefix.addr()) == family
-                && (resends_all || old.get(prefix) != Some(attributes))
-            {
+            if Family::of(&prefix.addr()) != family {
+                continue;
+            }
+            if resends_all || old.get(prefix) != Some(attributes) {
                 groups.entry(attributes).or_default().push(*prefix);
             }
         }
@@ -528,17 +537,19 @@ impl Session {
         update::withdraw(out, family, &removed);
     }
 
-    /// Merges a route's attributes with the per-router and graceful-shutdown attributes.
+    /// Returns the attributes to send with a route: its `own`, merged with those configured for this router. During a
+    /// graceful shutdown, a community and a local preference of 0 make routers prefer other paths (RFC 8326).
     fn attributes(&self, own: &Attributes, offer: &Offer) -> Attributes {
-        let usual = own.over(&self.settings.attributes);
+        let merged = own.over(&self.settings.attributes);
         if !offer.shutting_down {
-            return usual;
+            return merged;
         }
         let communities = vec![Community::GRACEFUL_SHUTDOWN];
-        Attributes { communities, local_pref: Some(0), med: None }.over(&usual)
+        Attributes { communities, local_pref: Some(0), med: None }.over(&merged)
     }
 }
 
+/// Returns all routes to announce with their attributes: the host routes in `offer`, and then the aggregates.
 fn prefixes<'a>(
     offer: &'a Offer,
     aggregates: &'a Aggregates,

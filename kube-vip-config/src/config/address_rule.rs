@@ -43,7 +43,9 @@ pub struct PreferredNode {
 }
 
 impl NodeRule {
-    /// `None` if the node is not eligible. A node with unknown labels matches no selector.
+    /// Rates a node as the owner of an address: the sum of the weights of the preferences that its labels match.
+    ///
+    /// Returns `None` if the node is not eligible. A node with unknown labels matches only an empty selector.
     pub fn score(&self, labels: Option<&Labels>) -> Option<u32> {
         let matches = |selector: &Selector| {
             selector.is_empty() || labels.is_some_and(|labels| selector.matches(labels))
@@ -79,7 +81,10 @@ impl Config {
         self.routing.is_some() && !self.features.is_mixed
     }
 
-    /// Whether addresses must outlast the agent, because routers keep its routes. Those on a link never may.
+    /// Whether the VIPs must stay on this host while the agent restarts.
+    ///
+    /// With BGP graceful restart, routers go on sending traffic here meanwhile. This applies only if all VIPs are routed:
+    /// one that is announced by ARP or NDP must not outlast its agent, because another host takes it over.
     pub fn awaits_restart(&self) -> bool {
         self.routing.as_ref().is_some_and(Routing::restarts_gracefully)
             && self.vips.records().all(super::Vip::is_routed)

@@ -49,20 +49,25 @@ impl LoadBalancer {
         Self { forwarding: Forwarding::Bypass, bind_to_vip: false, ..self }
     }
 
-    /// See [`Self::without_frontend`].
+    /// Whether this Service port is left entirely to the service proxy, and has no entry in the data plane.
+    ///
+    /// [`Self::without_frontend`] marks such a port by making it bypass the balancer and unbinding it from its VIPs.
     pub fn lacks_frontend(&self) -> bool {
         self.forwarding == Forwarding::Bypass && !self.bind_to_vip
     }
 
-    /// The ready and terminating endpoints of a Service port. An IP family in which no backend has a weight has only
-    /// unready ones.
+    /// The endpoints of a Service port that can serve traffic: the ready and the terminating ones.
+    ///
+    /// A weight above 0 marks a backend that gets new connections. A terminating one has weight 0 while others are
+    /// ready, but still counts. If all backends of an IP family have weight 0, none of them is serving, and they are
+    /// left out.
     pub fn serving_endpoints(&self) -> impl Iterator<Item = &Backend> {
         let mut weighted = self.backends.iter().filter(|backend| backend.weight > 0);
-        let has_ipv4 = weighted.clone().any(|backend| backend.address.is_ipv4());
-        let has_ipv6 = weighted.any(|backend| backend.address.is_ipv6());
-        self.backends
-            .iter()
-            .filter(move |backend| if backend.address.is_ipv4() { has_ipv4 } else { has_ipv6 })
+        let serves_ipv4 = weighted.clone().any(|backend| backend.address.is_ipv4());
+        let serves_ipv6 = weighted.any(|backend| backend.address.is_ipv6());
+        self.backends.iter().filter(move |backend| {
+            if backend.address.is_ipv4() { serves_ipv4 } else { serves_ipv6 }
+        })
     }
 
     /// A port on all VIPs, with the defaults and without health check.

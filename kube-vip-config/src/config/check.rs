@@ -56,6 +56,7 @@ impl Config {
 struct Problems(Vec<Problem>);
 
 impl Problems {
+    /// Records `refusal`, the error message of a failed validation, under the key `path`. Does nothing for `None`.
     fn add(&mut self, path: &str, refusal: Option<String>) {
         if let Some(message) = refusal {
             self.0.push(Problem { origin: None, line: None, path: path.to_owned(), message });
@@ -94,6 +95,7 @@ impl Problems {
         }
     }
 
+    /// Validates a load balancer's port, backends and health check period. `path` is its key path in messages.
     fn check_balancer(&mut self, path: &str, balancer: &LoadBalancer, vips: &[IpAddr]) {
         self.add_under(path, "port", port(balancer.port));
 

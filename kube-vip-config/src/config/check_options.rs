@@ -89,6 +89,8 @@ impl Pattern {
         escaped
     }
 
+    /// Compiles the expression for matching bytes. The error is the last line of the regex crate's message, which has
+    /// the reason without the quoted pattern.
     pub fn compile(&self) -> Result<Regex, String> {
         let compiled = RegexBuilder::new(&self.regex).unicode(false).size_limit(1 << 20).build();
         compiled.map_err(|error| {

@@ -65,16 +65,22 @@ impl EgressService {
             && !is_in(&self.denied)
     }
 
-    /// Whether `flush-conntrack` deletes a connection, given the addresses of its first packet. Connections of Pods stay.
+    /// Whether `flush-conntrack` deletes a connection, given the addresses of its first packet before any NAT.
+    ///
+    /// It deletes only connections from or to one of the VIPs. An egress connection of a Pod has the Pod's address as its
+    /// source here, so it is kept.
     pub fn flushes(&self, protocol: u8, source: IpAddr, destination: SocketAddr) -> bool {
         let port = destination.port();
-        let is_outbound = self.vips.contains(&source) && includes(&self.ports, protocol, port);
-        is_outbound
-            || self.vips.contains(&destination.ip())
-                && includes(&self.flushed_ports, protocol, port)
+        // `ports` are ports of remote hosts, and `flushed_ports` are ports of the VIPs.
+        let is_flushed_outbound =
+            self.vips.contains(&source) && includes(&self.ports, protocol, port);
+        let is_flushed_inbound =
+            self.vips.contains(&destination.ip()) && includes(&self.flushed_ports, protocol, port);
+        is_flushed_outbound || is_flushed_inbound
     }
 }
 
+/// Whether a port filter matches an IP protocol number and a port. An empty filter matches everything.
 fn includes(ports: &BTreeSet<(Protocol, u16)>, protocol: u8, port: u16) -> bool {
     ports.is_empty()
         || ports.iter().any(|&(listed_protocol, listed_port)| {

@@ -51,13 +51,21 @@ pub struct TunnelOptions {
 }
 
 impl TunnelOptions {
-    /// The marks to try for a tunnel, in order. They stay in the low byte: Cilium matches 0x1f00, the portmap plugin
-    /// 0x2000, kube-proxy 0xc000, and Calico and Tailscale bits above those. 0x6b and 0x6c have other uses here.
+    /// The firewall marks to try for a WireGuard tunnel: every usable mark once, starting at one that depends on the
+    /// port.
+    ///
+    /// The marks stay in the low byte, because other software uses the higher bits: Cilium matches 0x1f00, the portmap
+    /// plugin 0x2000, kube-proxy 0xc000, and Calico and Tailscale bits above those.
     pub fn marks(listen_port: u16) -> impl Iterator<Item = u8> {
-        let all = (0x20..=u8::MAX).filter(|mark| !matches!(mark, 0x6b | 0x6c));
-        let count = all.clone().count();
-        // The port picks the first mark to try, counted from WireGuard's usual port.
-        all.cycle().skip(usize::from(listen_port.wrapping_sub(51820)) % count).take(count)
+        const LOWEST_MARK: u8 = 0x20;
+        /// Marks that kube-vip uses for other purposes.
+        const RESERVED_MARKS: [u8; 2] = [0x6b, 0x6c];
+        const USUAL_WIREGUARD_PORT: u16 = 51820;
+
+        let usable = (LOWEST_MARK..=u8::MAX).filter(|mark| !RESERVED_MARKS.contains(mark));
+        let count = usable.clone().count();
+        let start = usize::from(listen_port.wrapping_sub(USUAL_WIREGUARD_PORT)) % count;
+        usable.cycle().skip(start).take(count)
     }
 
     /// The keepalive of Go kube-vip, and an MTU of 1500 less WireGuard's overhead over IPv6.

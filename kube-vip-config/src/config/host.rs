@@ -146,7 +146,8 @@ impl Config {
         self.vips.get(vip).map_or(Some(&self.interface), |vip| self.interface_for(vip))
     }
 
-    /// Like [`Self::interface_of`], given the VIP's record.
+    /// The name of the interface that carries a VIP: its own, or else the default one. `None` if its interface is
+    /// missing or has yet to be chosen.
     pub fn interface_for<'a>(&'a self, vip: &'a Vip) -> Option<&'a String> {
         match &vip.interface {
             None => Some(&self.interface),
@@ -203,7 +204,8 @@ impl Config {
     /// Another host, by id.
     #[doc(hidden)]
     pub fn remote_peer(&self, id: &str) -> Option<&Peer> {
-        // Kubernetes lists its thousands of nodes by name.
+        // In Kubernetes there may be thousands of peers, and they are sorted by id, so try a binary search first. The
+        // peers of a configuration file can be in any order, so a miss must be confirmed by a linear search.
         match self.remote_peers.binary_search_by(|peer| peer.id.as_str().cmp(id)) {
             Ok(index) => self.remote_peers.get(index),
             Err(_) if id == self.local_peer.id => None,
@@ -219,10 +221,16 @@ impl Config {
     /// The other hosts that may run an agent.
     #[doc(hidden)]
     pub fn probed_peers(&self) -> impl Iterator<Item = &Peer> + Clone {
-        // Nodes are in the order of their names, so one pass replaces thousands of lookups.
+        // In Kubernetes, the peers are sorted by name like the nodes without an agent. Walking both lists in step
+        // recognises thousands of those nodes without a set lookup for each.
         let mut agentless = self.features.agentless_nodes.iter().peekable();
         self.remote_peers.iter().filter(move |peer| {
-            agentless.next_if_eq(&&peer.id).is_none() && self.may_have_agent(&peer.id)
+            let is_next_agentless = agentless.next_if_eq(&&peer.id).is_some();
+            if is_next_agentless {
+                return false;
+            }
+            // The lists may be out of step, so the other peers still need the lookup.
+            self.may_have_agent(&peer.id)
         })
     }
 }

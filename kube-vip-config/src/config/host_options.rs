@@ -121,15 +121,24 @@ pub struct VipRoute {
 }
 
 impl BalancerOptions {
-    /// Whether a wildcard in [`Self::listen`] includes an address.
+    /// Whether a wildcard address in [`Self::listen`], `0.0.0.0` or `::`, includes `address`.
     pub fn covers(&self, address: IpAddr) -> bool {
         self.listen.iter().filter(|listen| listen.is_unspecified()).any(|wildcard| {
-            wildcard.is_ipv4() == address.is_ipv4() || wildcard.is_ipv6() && !self.is_ipv6_only
+            let is_same_family = wildcard.is_ipv4() == address.is_ipv4();
+            let is_dual_stack = wildcard.is_ipv6() && !self.is_ipv6_only;
+            is_same_family || is_dual_stack
         })
     }
 
     pub fn backup_rank(&self, backend: &SocketAddr) -> Option<usize> {
         self.backends.get(backend)?.backup_rank
+    }
+
+    /// The backends' own health checks, whether a backend is given by address or by DNS name.
+    fn backend_checks(&self) -> impl Iterator<Item = &HealthCheck> {
+        let by_address = self.backends.values();
+        let by_dns_name = self.names.iter().map(|backend| &backend.options);
+        by_address.chain(by_dns_name).filter_map(|backend| backend.check.as_ref())
     }
 }
 
@@ -140,6 +149,7 @@ impl Config {
         self.features.host.balancers.get(balancer).unwrap_or(&NONE)
     }
 
+    /// The health check that applies to a backend: its own setting if it has one, or else its load balancer's.
     pub fn check_of<'a>(
         &'a self,
         balancer: &'a LoadBalancer,
@@ -153,14 +163,24 @@ impl Config {
 
     /// All checks of backends, each with its load balancer's name.
     pub fn health_checks(&self) -> impl Iterator<Item = (&str, &HealthCheck)> {
-        let balanced = self.load_balancers.iter().map(|lb| (&*lb.name, lb.health_check.as_deref()));
-        let proxied = self.http_balancers.iter().map(|lb| (&*lb.name, lb.health_check.as_ref()));
-        let individual = self.features.host.balancers.iter().flat_map(|(name, options)| {
-            let named = options.names.iter().map(|backend| &backend.options);
-            options.backends.values().chain(named).map(|backend| (&**name, backend.check.as_ref()))
-        });
+        let l4_checks = self
+            .load_balancers
+            .iter()
+            .filter_map(|lb| Some((&*lb.name, lb.health_check.as_deref()?)));
+        let http_checks = self
+            .http_balancers
+            .iter()
+            .filter_map(|lb| Some((&*lb.name, lb.health_check.as_ref()?)));
+        l4_checks.chain(http_checks).chain(self.per_backend_checks())
+    }
 
-        balanced.chain(proxied).chain(individual).filter_map(|(name, check)| Some((name, check?)))
+    /// The checks that single backends have instead of their load balancer's, each with that load balancer's name.
+    fn per_backend_checks(&self) -> impl Iterator<Item = (&str, &HealthCheck)> {
+        let options_by_balancer = &self.features.host.balancers;
+        options_by_balancer.iter().flat_map(|(name, options)| {
+            let name: &str = name;
+            options.backend_checks().map(move |check| (name, check))
+        })
     }
 
     /// Every command that the agent may run.

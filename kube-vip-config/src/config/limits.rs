@@ -43,7 +43,8 @@ pub(crate) struct RequiredEntries {
 }
 
 impl RequiredEntries {
-    /// Counts every load balancer once per address it is reached at.
+    /// Counts the frontend and backend map entries that the load balancers need. Each needs its entries once per
+    /// address that it is reached at. `vips` and `host_addresses` are the numbers of such addresses.
     pub(crate) fn of(vips: usize, host_addresses: usize, load_balancers: &[LoadBalancer]) -> Self {
         let mut needs = Self { frontends: 0, backends: 0 };
         for lb in load_balancers {

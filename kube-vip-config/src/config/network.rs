@@ -115,15 +115,23 @@ pub struct LinkGroups {
 }
 
 impl LinkGroups {
-    /// Derives large positive group numbers: the kernel's type is signed, and administrators use small values.
+    /// Derives four consecutive group numbers from an instance's name: for its macvlans, its VLANs, the links that it is
+    /// about to delete, and its WireGuard devices.
     pub fn of(instance: &str) -> Self {
-        let first = crate::instance::tag(instance) & 0x3fff_fffc | 0x4000_0000;
+        /// Clears the top bits, because the kernel's type is signed, and the two lowest, to align the four numbers.
+        const HASH_MASK: u32 = 0x3fff_fffc;
+        /// Keeps clear of the small numbers that administrators use.
+        const LOWEST_GROUP: u32 = 0x4000_0000;
+
+        let first = LOWEST_GROUP | (crate::instance::tag(instance) & HASH_MASK);
         Self { macvlan: first, vlan: first + 1, deleted: first + 2 }
     }
 
     /// The group of the instance's WireGuard devices.
     pub fn wireguard(self) -> u32 {
-        self.macvlan + 3
+        // An instance has four consecutive groups. The macvlans have the first, and this is the last.
+        let first_group = self.macvlan;
+        first_group + 3
     }
 
     /// All groups except WireGuard's.

@@ -18,6 +18,7 @@ struct Kinds(BTreeMap<String, NoticeKind>);
 
 #[doc(hidden)]
 impl Config {
+    /// Adds a warning about the configuration, and records its kind so that it can be looked up by its text.
     pub fn add_notice(&mut self, kind: NoticeKind, text: String) {
         let Kinds(mut kinds) = self.features.data.get().cloned().unwrap_or_default();
         kinds.insert(text.clone(), kind);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::CowMap;
 
-use super::{Config, FeatureOptions, Route};
+use super::{Config, FeatureOptions, Route, Vip};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -25,27 +25,38 @@ impl FeatureOptions {
         self.data.get().cloned().unwrap_or_default()
     }
 
+    /// Sets the additional announcements of each address that has any: further interfaces on which it is answered, and
+    /// aggregate routes that cover it.
     pub fn set_reaches(&mut self, reaches: Reaches) {
+        // `data` holds one value of each type.
         self.data.set(reaches);
     }
 }
 
 impl Config {
+    /// The additional announcements of an address: further interfaces on which it is answered, and aggregate routes
+    /// (shorter prefixes) that cover it. Most addresses have neither.
     pub fn reach_of(&self, address: &IpAddr) -> &Reach {
         static DEFAULT: Reach = Reach { interfaces: Vec::new(), aggregates: Vec::new() };
-        let reach = self.features.data.get::<Reaches>().and_then(|all| all.get(address));
+        let by_address = self.features.data.get::<Reaches>();
+        let reach = by_address.and_then(|by_address| by_address.get(address));
         reach.map_or(&DEFAULT, Arc::as_ref)
     }
 
-    /// Whether a pool's rules leave this node no router for an address.
+    /// Whether the rules of an address's pool let this node announce it to no router: neither as a host route, nor as
+    /// part of an aggregate route.
     pub fn lacks_router_for(&self, address: &IpAddr) -> bool {
-        self.routes_of(address).is_some_and(<[_]>::is_empty)
-            && self.reach_of(address).aggregates.is_empty()
+        // Without a list of routes from the pool's rules, the address is announced in the default way.
+        let Some(host_routes) = self.routes_of(address) else { return false };
+        host_routes.is_empty() && self.reach_of(address).aggregates.is_empty()
     }
 
-    /// Whether an address that is on a link also has routes from nodes that do not own it.
+    /// Whether an address is announced in two ways: by its owner with ARP or NDP, and by routes, also from other nodes.
+    /// An egress address never counts.
     pub fn is_also_anycast(&self, address: &IpAddr) -> bool {
-        self.routes_of(address).is_some()
-            && self.vips.get(address).is_some_and(|vip| !vip.is_routed() && !vip.egress)
+        // A pool's rules can add routes to an address whose main method is ARP or NDP.
+        let has_pool_routes = self.routes_of(address).is_some();
+        let is_on_link = |vip: &Vip| !vip.is_routed();
+        has_pool_routes && self.vips.get(address).is_some_and(|vip| is_on_link(vip) && !vip.egress)
     }
 }

@@ -79,6 +79,7 @@ pub(crate) fn vip_count(count: usize) -> Option<String> {
     (count > LEASES).then(|| format!("too many VIPs: {count} (maximum {LEASES})"))
 }
 
+/// Returns an error message if a peer's id is empty, too long, or has whitespace or control characters.
 pub(crate) fn peer_id(id: &str) -> Option<String> {
     let is_bad = |c: char| c.is_whitespace() || c.is_control();
     (id.is_empty() || id.len() > MAX_ID_LEN || id.contains(is_bad)).then(|| {
@@ -126,6 +127,7 @@ impl DistinctPeers {
         duplicate
     }
 
+    /// If an earlier peer has the same id or one of the same addresses, returns that key and an error message.
     fn find_duplicate(&self, peer: &Peer) -> Option<(&'static str, String)> {
         if let Some(other) = self.ids.get(&peer.id) {
             let id = quote(&peer.id);
@@ -159,6 +161,7 @@ pub(crate) fn backend_address(address: IpAddr, vips: &[IpAddr]) -> Option<&'stat
     }
 }
 
+/// Returns an error message if a load balancer has more backends than the limit, or than its hash table has slots.
 pub(crate) fn backend_count(balancer: &LoadBalancer) -> Option<String> {
     let count = balancer.backends.len();
     if count > MAX_MEMBERS {
@@ -201,7 +204,8 @@ pub(crate) fn is_absolute_path(text: &str) -> bool {
     text.starts_with('/') && !text.contains(char::is_control)
 }
 
-/// Checks only the syntax: a missing cgroup is detected on use, and is not fatal.
+/// Returns an error message unless `text` is an absolute path. The path need not exist: a missing cgroup is detected on
+/// use, and is not fatal.
 pub(crate) fn cgroup_root(text: &str) -> Option<String> {
     (!is_absolute_path(text)).then(|| {
         format!(

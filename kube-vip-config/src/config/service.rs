@@ -49,7 +49,8 @@ pub struct ServiceCondition {
 }
 
 impl Service {
-    /// Whether it is left to another load balancer, or may be once a check has ended.
+    /// Whether kube-vip leaves this Service to another load balancer implementation, or may do so once a pending check
+    /// has ended.
     #[doc(hidden)]
     pub fn is_left(&self) -> bool {
         const REASONS: [&str; 3] =

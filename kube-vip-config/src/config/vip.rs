@@ -214,6 +214,7 @@ impl Vips {
     }
 
     pub fn has_ipv6(&self) -> bool {
+        // The addresses are sorted, with IPv6 after IPv4, so it is enough to test the last.
         self.all.keys().next_back().is_some_and(IpAddr::is_ipv6)
     }
 
@@ -260,6 +261,8 @@ impl Vips {
         self.all.remove(address);
     }
 
+    /// Decrements the use count of an address's settings, which VIPs with equal settings share, and forgets them when
+    /// no VIP uses them any more.
     fn release_record(&mut self, address: &IpAddr) {
         let Some(vip) = self.all.get(address) else { return };
         if let Entry::Occupied(mut entry) = Arc::make_mut(&mut self.records).entry(Arc::clone(vip))
@@ -271,7 +274,8 @@ impl Vips {
         }
     }
 
-    /// Gives each of [`Self::interfaces`] the interface that `choose` returns.
+    /// Replaces the interface of each VIP that has its own interface setting. `choose` gets the address and that
+    /// setting, and returns the new one.
     pub fn set_interfaces(
         &mut self,
         mut choose: impl FnMut(IpAddr, &VipInterface) -> Option<VipInterface>,

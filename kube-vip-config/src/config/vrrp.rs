@@ -135,7 +135,8 @@ impl Group {
         self.advertised().any(|vip| vip.is_ipv4())
     }
 
-    /// This host's advertisement. Only version 3 exists for IPv6.
+    /// Builds the VRRP advertisement that this host sends for the group. IPv6 always uses version 3, since version 2
+    /// does not support it.
     pub fn advertisement(&self) -> Advertisement {
         let is_ipv4 = self.is_ipv4();
         let (version, max) = if is_ipv4 {
@@ -155,6 +156,7 @@ impl Group {
         }
     }
 
+    /// Every command that the group may run: its tracking scripts and its notification scripts.
     pub fn commands(&self) -> impl Iterator<Item = &Command> {
         let tracked = self.track.iter().filter_map(|tracker| match &tracker.target {
             Tracked::Command { command, .. } => Some(command),
@@ -163,7 +165,8 @@ impl Group {
         tracked.chain(self.notify.iter().map(|notify| &notify.command))
     }
 
-    /// The commands to run on entering a state.
+    /// The commands to run on entering `state`. A command that is configured for all states gets keepalived's
+    /// arguments: `INSTANCE`, the group's name, the state and the priority.
     pub fn notifications(&self, state: State, priority: u8) -> Vec<Command> {
         let mut commands = Vec::new();
         for notify in &self.notify {
@@ -185,7 +188,11 @@ impl Group {
         commands
     }
 
-    /// The priority, given whether each tracker passes. As in keepalived, weights neither reach nor change 255.
+    /// The VRRP priority after applying the trackers' weights. `passing` tells for each tracker whether its check
+    /// passes.
+    ///
+    /// A positive weight applies while the check passes, and a negative one while it fails. As in keepalived, weights
+    /// neither reach nor change 255, the priority of the address owner.
     pub fn effective_priority(&self, passing: impl IntoIterator<Item = bool>) -> u8 {
         if self.priority == u8::MAX {
             return u8::MAX;

@@ -84,7 +84,10 @@ fn reject_excess_names(entry: &Section<'_>, balancer: &BalancerOptions) {
     }
 }
 
-/// Parses a backend's optional keys. `index`, its position in the list, ranks a backup.
+/// Parses a backend's optional keys, and reports those that need the TCP proxy if it is not used.
+///
+/// `index` is the backend's position in the list, which orders the backups. With `may_follow_port`, a backend without a
+/// `port` is reached at the port that the client connected to.
 fn options(
     section: &Section<'_>,
     index: usize,
@@ -111,7 +114,8 @@ fn options(
     options
 }
 
-/// A DNS name or an address, in canonical form.
+/// Parses a backend's `address`, a DNS name or an IP address, and returns it in canonical form. Only the TCP proxy can
+/// reach a loopback address.
 fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<String> {
     let text = section.required_text("address", "set the backend's IP address or DNS name")?;
     if is_dns_name(&text.value) {
@@ -127,7 +131,8 @@ fn host(section: &Section<'_>, vips: &[IpAddr], is_proxied: bool) -> Option<Stri
     Some(ip.to_string())
 }
 
-/// A last label that starts with a digit is taken for a mistyped address (RFC 1123 §2.1).
+/// Whether `text` is a valid DNS name. Its last label must start with a letter, so that a mistyped IP address is not
+/// taken for a name (RFC 1123 §2.1).
 pub(super) fn is_dns_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
     let last_label = name.rsplit('.').next().unwrap_or_default();

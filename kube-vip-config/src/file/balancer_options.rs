@@ -135,7 +135,8 @@ fn listen(entry: &Section<'_>, vips: &[IpAddr], is_ipv6_only: bool) -> Vec<IpAdd
     addresses
 }
 
-/// `::` covers all IPv6 addresses, and without `ipv6Only` IPv4 too. `0.0.0.0` covers IPv4.
+/// Removes the listening addresses that a wildcard in the list makes redundant. `::` covers all IPv6 addresses, and
+/// IPv4 too unless `is_ipv6_only`. `0.0.0.0` covers all IPv4 addresses.
 fn remove_covered_by_wildcards(addresses: &mut Vec<IpAddr>, is_ipv6_only: bool) {
     if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
         addresses.retain(|address| address.is_ipv4() || address.is_unspecified());
@@ -148,7 +149,9 @@ fn remove_covered_by_wildcards(addresses: &mut Vec<IpAddr>, is_ipv6_only: bool) 
     }
 }
 
-/// Rejects a backend that is the proxy's own listener. The plan finds the loops that depend on the host.
+/// Rejects a backend that is the proxy's own listening address and port, because the proxy would connect to itself.
+///
+/// This finds only the loops that the file shows. Those that depend on the host's addresses are excluded at run time.
 pub(super) fn reject_loops(
     entry: &Section<'_>,
     balancer: &LoadBalancer,
@@ -156,7 +159,8 @@ pub(super) fn reject_loops(
 ) {
     let mut backends =
         Vec::from_iter(balancer.backends.iter().map(|backend| (backend.address, backend.port)));
-    for backend in &options.names {
+    let dns_backends = &options.names;
+    for backend in dns_backends {
         if options.is_proxied && backend.name == "localhost" {
             backends.push((Ipv4Addr::LOCALHOST.into(), backend.port));
         }
@@ -164,8 +168,9 @@ pub(super) fn reject_loops(
 
     let ports = balancer.port..=options.proxy.last_port.unwrap_or(balancer.port);
     for (address, port) in backends {
-        let is_listener =
-            options.listen.contains(&address) || (address.is_loopback() && options.covers(address));
+        // A wildcard in `listen`, `0.0.0.0` or `::`, includes the loopback addresses.
+        let is_under_wildcard = address.is_loopback() && options.covers(address);
+        let is_listener = options.listen.contains(&address) || is_under_wildcard;
         if is_listener && ports.contains(&port) {
             let message = format!(
                 "{address} port {port} is this load balancer's own listener; give the server \

@@ -73,7 +73,7 @@ impl Balancers {
     }
 }
 
-/// Reads all load balancers.
+/// Parses the `loadBalancers` list, and reports names and ports that are used twice.
 pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers {
     let mut claims = Claims::default();
     let mut found = Balancers::default();
@@ -104,7 +104,8 @@ pub(super) fn read(section: &Section<'_>, defaults: &Defaults<'_>) -> Balancers 
     found
 }
 
-/// Parses a load balancer of type http, claims its name and port, and adds it to `found`.
+/// Parses a load balancer of type http and adds it to `found`. Its name and port are recorded in `claims`, which
+/// reports duplicates.
 fn add_http(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
@@ -146,6 +147,7 @@ enum Place {
 }
 
 impl Claims {
+    /// Records that `entry` uses a load balancer name, and reports an error if an earlier entry has it.
     fn claim_name(&mut self, entry: &Section<'_>, name: &str) {
         if let Some(other) = self.names.insert(name.to_owned(), entry.path.clone()) {
             let shown = quote(name);
@@ -156,7 +158,8 @@ impl Claims {
         }
     }
 
-    /// Claims each port of a load balancer on its addresses, and reports the first port that conflicts.
+    /// Records which ports a load balancer uses on which addresses, and reports the first port that an earlier one
+    /// already uses. Also limits the number of sockets that all port ranges need together.
     fn claim_ports(&mut self, entry: &Section<'_>, lb: &LoadBalancer, options: &BalancerOptions) {
         let ports = lb.port..=options.proxy.last_port.unwrap_or(lb.port);
         if options.proxy.last_port.is_some() {
@@ -185,6 +188,8 @@ impl Claims {
         }
     }
 
+    /// Records that `entry` uses a port on `vips`, or on all VIPs if that is `None`. Reports an error if an earlier
+    /// load balancer uses it there.
     fn claim_vip_port(
         &mut self,
         entry: &Section<'_>,
@@ -368,7 +373,8 @@ struct Binding {
     vips: Option<Vec<IpAddr>>,
 }
 
-/// Reads `bindToVip` and `vip`. For a port on the host's addresses, it also completes `listen` and `is_proxied`.
+/// Decides which VIPs a load balancer's port is on: those that `bindToVip` and `vip` ask for, or else those that a
+/// wildcard in `listen` includes.
 fn resolve_binding(
     entry: &Section<'_>,
     defaults: &Defaults<'_>,
@@ -383,23 +389,32 @@ fn resolve_binding(
         entry.problem("vip", "conflicts with `bindToVip: false`; remove one of them");
     }
 
+    match bind_to_host(defaults.vips, options) {
+        Some(wildcard_vips) => Binding { bind_to_vip: true, vips: Some(wildcard_vips) },
+        None => Binding { bind_to_vip: false, vips },
+    }
+}
+
+/// Completes `listen` and `is_proxied` for a port on the host's addresses. If `listen` has a wildcard that includes
+/// some of the `vips`, the port is on those too, and they are returned.
+fn bind_to_host(vips: &[IpAddr], options: &mut BalancerOptions) -> Option<Vec<IpAddr>> {
+    // By default, a proxy listens on all addresses.
     if options.is_proxied && options.listen.is_empty() {
         options.listen.push(Ipv6Addr::UNSPECIFIED.into());
     }
 
-    // A wildcard in `listen` includes VIPs, so the port is on those too.
-    let covered = Vec::from_iter(defaults.vips.iter().copied().filter(|vip| options.covers(*vip)));
+    let covered = Vec::from_iter(vips.iter().copied().filter(|vip| options.covers(*vip)));
     if !covered.is_empty() {
-        return Binding { bind_to_vip: true, vips: Some(covered) };
+        return Some(covered);
     }
 
-    // The kernel balances either all of the host's addresses or none.
+    // The kernel balances either all of the host's addresses or none, so a specific one needs the proxy.
     let has_specific_address =
         options.listen.first().is_some_and(|address| !address.is_unspecified());
     if has_specific_address {
         options.is_proxied = true;
     }
-    Binding { bind_to_vip: false, vips }
+    None
 }
 
 enum Kind {

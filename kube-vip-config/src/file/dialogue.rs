@@ -9,7 +9,8 @@ const MAX_BYTES: usize = 8192;
 
 const STEP_KEYS: [&str; 5] = ["send", "sendHex", "expect", "expectRegex", "rejectRegex"];
 
-/// Reads `steps`, or else the section itself as the only step.
+/// Parses the send and expect steps of a health check: those listed under `steps`, or else the section's own keys as
+/// the only step.
 pub(super) fn read(section: &Section<'_>) -> Vec<Step> {
     let listed = section.sections("steps", &STEP_KEYS, MAX_STEPS);
     if !listed.is_empty()
@@ -46,6 +47,7 @@ fn one_of<'k>(section: &Section<'_>, keys: &[&'k str]) -> Option<(&'k str, Strin
     Some((key, text))
 }
 
+/// The bytes that a health check step sends, from either `send` or `sendHex`.
 fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
     let (key, text) = one_of(section, &["send", "sendHex"])?;
     let bytes = if key == "send" { Some(text.into_bytes()) } else { from_hex(&text) };
@@ -55,6 +57,8 @@ fn send_payload(section: &Section<'_>) -> Option<Vec<u8>> {
     bytes
 }
 
+/// Decodes pairs of hexadecimal digits, ignoring spaces. Returns `None` for another character or an odd number of
+/// digits.
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u32> =
         text.chars().filter(|c| *c != ' ').map(|c| c.to_digit(16)).collect::<Option<_>>()?;

@@ -6,7 +6,7 @@ use super::reader::Section;
 use crate::config::{Forwarding, MssClamp, NatSource};
 use crate::text::quote;
 
-/// Parses `forwardingMethod`.
+/// Parses `forwardingMethod`. With `proxy`, the kernel's balancer is bypassed, so that the TCP proxy gets the packets.
 pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     let Some(text) = entry.text("forwardingMethod") else { return Forwarding::Auto };
     let word = text.value.to_ascii_lowercase();
@@ -24,7 +24,8 @@ pub(super) fn method(entry: &Section<'_>) -> Forwarding {
     Forwarding::Auto
 }
 
-/// Parses `natSource`.
+/// Parses `natSource`, which chooses the source address of NAT towards backends: the VIP or the node's address.
+/// `has_nat_ports` tells whether `natPorts` is set, which the latter needs.
 pub(super) fn source(entry: &Section<'_>, has_nat_ports: bool) -> NatSource {
     let Some(text) = entry.text("natSource") else { return NatSource::Vip };
     match text.value.to_ascii_lowercase().as_str() {
@@ -68,6 +69,7 @@ fn parse_port_range(text: &str) -> Option<PortRange> {
     Some(PortRange { first: first.trim().parse().ok()?, last: last.trim().parse().ok()? })
 }
 
+/// Parses `mssClamp`, which limits TCP's maximum segment size: `off`, `auto` or a number of bytes.
 pub(super) fn mss_clamp(section: &Section<'_>) -> MssClamp {
     /// From the default MSS (RFC 9293 §3.7.1) to the largest that fits an IPv4 packet.
     const SIZES: std::ops::RangeInclusive<u16> = 536..=65_495;

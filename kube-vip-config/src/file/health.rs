@@ -76,7 +76,8 @@ pub(super) fn read(entry: &Section<'_>, protocol: Option<Protocol>) -> Option<He
     check(&Section::new(node, path, &KEYS, entry.diagnostics)?)
 }
 
-/// Parses the [`KEYS`] of a section.
+/// Parses a health check section. Returns `None` for `type: none`, and after reporting an invalid type or invalid TLS
+/// settings.
 pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     let kind = if section.is_blank("type") {
         "tcp"
@@ -112,7 +113,8 @@ pub(super) fn check(section: &Section<'_>) -> Option<HealthCheck> {
     })
 }
 
-/// Parses the keys that go beyond a basic probe, and adds the TLS settings and test that were parsed before.
+/// Parses the optional keys of a health check, and combines them with the TLS settings and the protocol test that the
+/// caller has parsed.
 fn options(section: &Section<'_>, tls: Option<Trust>, test: Option<Test>) -> CheckOptions {
     CheckOptions {
         down_period: section.duration("downPeriod", CHECK_PERIODS),
@@ -126,6 +128,7 @@ fn options(section: &Section<'_>, tls: Option<Trust>, test: Option<Test>) -> Che
     }
 }
 
+/// Reports each key of a health check that is only valid for other check types than `kind`.
 fn reject_keys_of_other_types(section: &Section<'_>, kind: &str) {
     for (keys, types) in TYPE_KEYS.iter().filter(|(_, types)| !types.contains(&kind)) {
         for key in keys.iter().filter(|key| section.has(key)) {
@@ -136,6 +139,7 @@ fn reject_keys_of_other_types(section: &Section<'_>, kind: &str) {
     }
 }
 
+/// Whether a health check of type `kind` connects with TLS. A database check does so if it has any TLS setting.
 fn uses_tls(section: &Section<'_>, kind: &str) -> bool {
     match kind {
         "https" | "tls" => true,
@@ -148,6 +152,7 @@ fn uses_tls(section: &Section<'_>, kind: &str) -> bool {
     }
 }
 
+/// Parses `host` as the TLS server name of a health check.
 fn server_name(section: &Section<'_>) -> Option<String> {
     let name = section.text("host")?.value;
     if !is_dns_name(&name) {
@@ -177,7 +182,8 @@ fn non_http_test(section: &Section<'_>, kind: &str, timeout: Duration) -> Option
     })
 }
 
-/// Parses an HTTP check into its basic probe, and a test for whatever the probe cannot express.
+/// Parses an HTTP health check. The probe holds the common settings: path, host, one range of healthy statuses and TLS.
+/// The test holds the rest, and is `None` if that is all at its default.
 fn http(section: &Section<'_>, tls: Option<Trust>) -> (Probe, Option<Test>) {
     let path = request_path(section);
     let host = request_host(section);
@@ -279,7 +285,8 @@ fn status_range(section: &Section<'_>, text: &str) -> Option<(u16, u16)> {
     }
 }
 
-/// Requires either `caFile` or `insecureSkipVerify`, so that verification is never skipped implicitly.
+/// Parses how a server's TLS certificate is verified. Exactly one of `caFile` and `insecureSkipVerify` is required, so
+/// that verification is never skipped implicitly.
 pub(super) fn trust(section: &Section<'_>) -> Option<Trust> {
     let file = section.text("caFile").map(|text| PathBuf::from(text.value));
     let skips_verification = section.boolean("insecureSkipVerify").unwrap_or(false);

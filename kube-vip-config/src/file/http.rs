@@ -25,16 +25,7 @@ const L4_KEYS: [&str; 7] = [
 
 /// Parses one HTTP load balancer. Returns `None` only after recording an error.
 pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpBalancer> {
-    for key in L4_KEYS.iter().filter(|key| entry.has(key)) {
-        entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
-    }
-    source_ranges::refuse(entry);
-    for key in balancer_options::KEYS.iter().chain(&proxy::TCP_KEYS).filter(|key| entry.has(key)) {
-        entry.problem(key, "not available with type http; remove it, or use type tcp");
-    }
-    if entry.has("vip") {
-        entry.problem("vip", "type http listens on all VIPs; use `bindToVip: true`");
-    }
+    report_keys_of_other_types(entry);
 
     let port = entry.port("port");
     if !entry.has("port") {
@@ -60,6 +51,20 @@ pub(super) fn read(entry: &Section<'_>, defaults: &Defaults<'_>) -> Option<HttpB
     Some(HttpBalancer { name, port, bind_to_vip, all_down, health_check, trust, backends })
 }
 
+/// Reports the keys that an HTTP load balancer ignores or does not support.
+fn report_keys_of_other_types(entry: &Section<'_>) {
+    for key in L4_KEYS.iter().filter(|key| entry.has(key)) {
+        entry.diagnostics.notice(&entry.path_of(key), "has no effect with type http");
+    }
+    source_ranges::refuse(entry);
+    for key in balancer_options::KEYS.iter().chain(&proxy::TCP_KEYS).filter(|key| entry.has(key)) {
+        entry.problem(key, "not available with type http; remove it, or use type tcp");
+    }
+    if entry.has("vip") {
+        entry.problem("vip", "type http listens on all VIPs; use `bindToVip: true`");
+    }
+}
+
 /// Parses certificate verification, which must be explicit if any backend uses HTTPS.
 fn trust(entry: &Section<'_>, https: bool) -> Option<Trust> {
     if https {
@@ -71,6 +76,7 @@ fn trust(entry: &Section<'_>, https: bool) -> Option<Trust> {
     None
 }
 
+/// Parses the `backends` of an HTTP load balancer, and reports URLs that are listed twice.
 fn backends(entry: &Section<'_>, defaults: &Defaults<'_>) -> Vec<HttpBackend> {
     let mut seen = BTreeSet::new();
     let mut found = Vec::new();
@@ -150,6 +156,7 @@ struct Url {
 }
 
 impl Url {
+    /// Parses a backend's URL, and reports it if it is invalid.
     fn read(text: &Located<String>, diagnostics: &Diagnostics) -> Option<Self> {
         match Self::parse(&text.value) {
             Ok(url) => Some(url),

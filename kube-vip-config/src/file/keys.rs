@@ -74,7 +74,8 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     KEYS.iter().map(|(name, _)| *name)
 }
 
-/// Reads all keys but the combined ones.
+/// Reads the top-level keys in the table [`KEYS`] into `config`. Keys marked `Combined` depend on each other, and are
+/// read by the caller instead.
 pub(super) fn read(section: &Section<'_>, config: &mut Config) {
     for (name, reader) in KEYS {
         match reader {
@@ -93,7 +94,8 @@ pub(super) fn read(section: &Section<'_>, config: &mut Config) {
     }
 }
 
-/// The importer lists here what would break the service.
+/// Reports each entry of `undecided` as an error. The import of keepalived and HAProxy files lists there what would
+/// break the service, so that the file cannot be used until the user has dealt with it.
 fn reject_undecided(section: &Section<'_>) {
     for text in section.strings("undecided") {
         let text = String::from_iter(printable(&text).chars().take(400));
@@ -115,6 +117,7 @@ fn local_clients(section: &Section<'_>) -> LocalClients {
     }
 }
 
+/// Parses `cgroupRoot`, and reports it unless it is an absolute path.
 fn cgroup_root(section: &Section<'_>) -> Option<PathBuf> {
     let text = section.text("cgroupRoot")?.value;
     let Some(refusal) = rules::cgroup_root(&text) else { return Some(PathBuf::from(text)) };

@@ -47,14 +47,19 @@ struct Configured {
 }
 
 impl Configured {
+    /// Parses the `limits` section, which sets the capacity of the data plane's tables. Returns `None` if it is absent
+    /// or not a map.
     fn read(top: &Section<'_>) -> Option<Self> {
+        const MAX_FLOWS: u32 = 1 << 24;
+        const MAX_NAT_ENTRIES: u32 = 1 << 23;
+
         let limits = top.child("limits", &KEYS)?;
         Some(Self {
             frontends: limits.number("frontends", 1, MAX_FRONTENDS),
             backends: limits.number("backends", 1, MAX_BACKENDS),
-            flows: limits.number("flows", 1, 1 << 24),
-            half_open: limits.number("halfOpen", 1, 1 << 24),
-            nat: limits.number("nat", 1, 1 << 23),
+            flows: limits.number("flows", 1, MAX_FLOWS),
+            half_open: limits.number("halfOpen", 1, MAX_FLOWS),
+            nat: limits.number("nat", 1, MAX_NAT_ENTRIES),
         })
     }
 }

@@ -48,7 +48,8 @@ impl Override {
         Value::Text(self.text.trim().to_owned())
     }
 
-    /// An error that the merged tree would not show.
+    /// Validates a flag or environment variable whose errors would no longer be visible once it is merged into the
+    /// file's YAML tree. Returns the error message.
     fn error(&self, single_node: bool) -> Option<String> {
         match self.key {
             Key::NoVip => match words::boolean(&self.text) {
@@ -99,7 +100,9 @@ impl Overrides {
         self.items.iter().all(|item| matches!(item.key, Key::Nothing(_) | Key::NoVip))
     }
 
-    /// Applies the overrides to the YAML tree.
+    /// Writes the values of flags and environment variables into the file's YAML tree.
+    ///
+    /// Each gets a line number beyond those of any file, by which an error can later be traced back to it.
     pub(super) fn apply_to(&self, root: &mut Node) {
         let Value::Map(top) = &mut root.value else { return };
 
@@ -178,7 +181,7 @@ impl Overrides {
         problems
     }
 
-    /// Replaces a synthetic line number with the name of its flag or variable.
+    /// If a problem comes from a flag or environment variable, replaces its made-up line number with that name.
     pub(super) fn name(&self, mut problem: Problem) -> Problem {
         let index = problem.line.and_then(|line| line.checked_sub(FIRST_SYNTHETIC_LINE));
         let item = index.and_then(|index| self.items.get(usize::try_from(index).ok()?));
@@ -239,6 +242,7 @@ fn remove_vips(top: &mut Vec<Entry>) {
     top.retain(|entry| !entry.is("vip") && !entry.is("address"));
 }
 
+/// Sets `key` in a YAML map, replacing any existing entry.
 fn set(map: &mut Vec<Entry>, key: &str, line: u64, value: Value) {
     let entry = Entry { key: key.to_owned(), line, value: Node { line, value } };
     match map.iter_mut().find(|entry| entry.is(key)) {
@@ -299,6 +303,7 @@ fn peers(text: &str, line: u64) -> Vec<Value> {
     merged.iter().map(|host| peer(host.id, host.port, &host.addresses, line)).collect()
 }
 
+/// Builds the YAML map of one peer, as it would be written in a file.
 fn peer(id: &str, port: Option<&str>, addresses: &[&str], line: u64) -> Value {
     let mut keys = Vec::new();
     set_text(&mut keys, "id", line, id);

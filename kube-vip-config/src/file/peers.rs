@@ -112,6 +112,7 @@ impl Reader<'_> {
         are_all_valid.then_some(remote)
     }
 
+    /// Parses a peer's entry. All keys are read, to report their errors, before an invalid one gives `None`.
     fn peer(&self, entry: &Section<'_>) -> Option<Peer> {
         let id = id(entry);
         let addresses = self.addresses(entry);

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 
@@ -81,8 +81,45 @@ fn fragments() -> impl Strategy<Value = String> {
     prop::collection::vec(pieces, 0..60).prop_map(|pieces| pieces.concat())
 }
 
-fn peer() -> impl Strategy<Value = (Option<u16>, bool, bool)> {
-    (prop::option::of(1..=u16::MAX), any::<bool>(), any::<bool>())
+/// The random parts of a peer. Its name and addresses follow from its position in the list.
+#[derive(Clone, Debug)]
+struct PeerOptions {
+    port: Option<u16>,
+    has_ipv6: bool,
+    has_pod_network: bool,
+}
+
+impl PeerOptions {
+    /// Builds a test peer whose id, addresses and Pod network derive from `number`, so that they are unique.
+    fn into_peer(self, number: u8) -> Peer {
+        let mut addresses = vec![IpAddr::V4(Ipv4Addr::new(10, 0, 0, number))];
+        if self.has_ipv6 {
+            addresses.push(IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, number.into())));
+        }
+
+        let mut pods = Vec::new();
+        if self.has_pod_network {
+            pods.push(IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 244, number, 0), 24)));
+        }
+        Peer { id: format!("n{number}"), addresses, port: self.port.unwrap_or(10000), pods }
+    }
+}
+
+prop_compose! {
+    fn peer_options()(
+        port in prop::option::of(1..=u16::MAX),
+        has_ipv6 in any::<bool>(),
+        has_pod_network in any::<bool>(),
+    ) -> PeerOptions {
+        PeerOptions { port, has_ipv6, has_pod_network }
+    }
+}
+
+/// One to four peers.
+fn peers() -> impl Strategy<Value = Vec<Peer>> {
+    prop::collection::vec(peer_options(), 1..5).prop_map(|all| {
+        all.into_iter().zip(1u8..).map(|(options, number)| options.into_peer(number)).collect()
+    })
 }
 
 fn backend() -> impl Strategy<Value = Backend> {
@@ -98,64 +135,77 @@ fn backend() -> impl Strategy<Value = Backend> {
     })
 }
 
-fn balancer() -> impl Strategy<Value = LoadBalancer> {
-    let protocol = select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Sctp]);
-    let affinity = select(vec![Affinity::None, Affinity::ClientIp]);
-    let backends = prop::collection::vec(backend(), 0..6).prop_map(|mut backends| {
+/// Up to five backends, no two with the same address and port.
+fn distinct_backends() -> impl Strategy<Value = Vec<Backend>> {
+    prop::collection::vec(backend(), 0..6).prop_map(|mut backends| {
         let mut seen = BTreeSet::new();
         backends.retain(|backend| seen.insert((backend.address, backend.port)));
         backends
-    });
-    (
-        "[a-z #:'\"-]{0,8}",
-        protocol,
-        1..=u16::MAX,
-        any::<bool>(),
-        select(TableSize::ALL.to_vec()),
-        affinity,
-        (select(Forwarding::ALL.to_vec()), select(vec![NatSource::Vip, NatSource::Node])),
-        backends,
-        (
-            prop::option::of(health_check()),
-            any::<bool>(),
-            any::<bool>(),
-            prop::option::of(1..=1_000_000u32),
-            prop::collection::btree_set((any::<u32>(), 0..=32u8), 0..3),
-        ),
-    )
-        .prop_map(
-            |(name, protocol, port, bind_to_vip, table_size, affinity, nat, mut backends, more)| {
-                if protocol == Protocol::Sctp {
-                    let mut seen = BTreeSet::new();
-                    backends.iter_mut().for_each(|backend| backend.port = port);
-                    backends.retain(|backend| seen.insert(backend.address));
-                }
-                let ((_, forwarding), nat_source) = nat;
-                let (health_check, refuse, drop, rate_limit, ranges) = more;
-                let range = |(first, length)| IpNet::new(Ipv4Addr::from(first).into(), length);
-                let ranges: BTreeSet<_> =
-                    ranges.into_iter().map(|it| range(it).unwrap().trunc()).collect();
-                let restricted = forwarding != Forwarding::Bypass && !ranges.is_empty();
-                LoadBalancer {
-                    name: name.into(),
-                    protocol,
-                    port,
-                    bind_to_vip,
-                    vips: None,
-                    table_size,
-                    affinity,
-                    affinity_timeout: Duration::from_secs(1 + u64::from(port)),
-                    health_check: health_check.map(Box::new),
-                    all_down: if refuse { AllDown::Refuse } else { AllDown::Keep },
-                    no_backend: if drop { NoBackend::Drop } else { NoBackend::Refuse },
-                    rate_limit,
-                    source_ranges: restricted.then(|| ranges.into_iter().collect()),
-                    forwarding,
-                    nat_source,
-                    backends: backends.into(),
-                }
-            },
-        )
+    })
+}
+
+fn ipv4_network() -> impl Strategy<Value = IpNet> {
+    (any::<u32>(), 0..=32u8).prop_map(|(address, prefix_length)| {
+        IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::from(address), prefix_length).trunc())
+    })
+}
+
+prop_compose! {
+    fn balancer()(
+        name in "[a-z #:'\"-]{0,8}",
+        protocol in select(vec![Protocol::Tcp, Protocol::Udp, Protocol::Sctp]),
+        port in 1..=u16::MAX,
+        bind_to_vip in any::<bool>(),
+        table_size in select(TableSize::ALL.to_vec()),
+        affinity in select(vec![Affinity::None, Affinity::ClientIp]),
+        forwarding in select(Forwarding::ALL.map(|(_, method)| method).to_vec()),
+        nat_source in select(vec![NatSource::Vip, NatSource::Node]),
+        mut backends in distinct_backends(),
+        check in prop::option::of(health_check()),
+        all_down in select(vec![AllDown::Keep, AllDown::Refuse]),
+        no_backend in select(vec![NoBackend::Refuse, NoBackend::Drop]),
+        rate_limit in prop::option::of(1..=1_000_000u32),
+        source_ranges in prop::collection::btree_set(ipv4_network(), 0..3),
+    ) -> LoadBalancer {
+        // SCTP ports are not translated, so every backend has the load balancer's port.
+        if protocol == Protocol::Sctp {
+            let mut seen = BTreeSet::new();
+            backends.iter_mut().for_each(|backend| backend.port = port);
+            backends.retain(|backend| seen.insert(backend.address));
+        }
+
+        let is_restricted = forwarding != Forwarding::Bypass && !source_ranges.is_empty();
+        LoadBalancer {
+            name: name.into(),
+            protocol,
+            port,
+            bind_to_vip,
+            vips: None,
+            table_size,
+            affinity,
+            affinity_timeout: Duration::from_secs(1 + u64::from(port)),
+            health_check: check.map(Box::new),
+            all_down,
+            no_backend,
+            rate_limit,
+            source_ranges: is_restricted.then(|| source_ranges.into_iter().collect()),
+            forwarding,
+            nat_source,
+            backends: backends.into(),
+        }
+    }
+}
+
+/// Up to four load balancers with distinct ports and names.
+fn distinct_balancers() -> impl Strategy<Value = Vec<LoadBalancer>> {
+    prop::collection::vec(balancer(), 0..5).prop_map(|mut balancers| {
+        let mut seen = BTreeSet::new();
+        balancers.retain(|lb| seen.insert((lb.bind_to_vip, lb.protocol, lb.port)));
+        for (number, lb) in balancers.iter_mut().enumerate() {
+            lb.name = format!("{}{number}", lb.name.trim_start()).into();
+        }
+        balancers
+    })
 }
 
 prop_compose! {
@@ -192,58 +242,94 @@ prop_compose! {
     }
 }
 
+const VIPS: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(10, 0, 0, 100)),
+    IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100)),
+];
+const HEALTH_CHECK_PORT: u16 = 2113;
+
+/// The boolean settings of a configuration.
+#[derive(Clone, Debug)]
+struct Switches {
+    single_node: bool,
+    start_as_leader: bool,
+    gratuitous_arp: bool,
+    reply_devices_by_kind: bool,
+    log_data_plane: bool,
+    keep_on_exit: bool,
+    prometheus_details: bool,
+    has_health_check_port: bool,
+}
+
 prop_compose! {
+    fn switches()(
+        single_node in any::<bool>(),
+        start_as_leader in any::<bool>(),
+        gratuitous_arp in any::<bool>(),
+        reply_devices_by_kind in any::<bool>(),
+        log_data_plane in any::<bool>(),
+        keep_on_exit in any::<bool>(),
+        prometheus_details in any::<bool>(),
+        has_health_check_port in any::<bool>(),
+    ) -> Switches {
+        Switches {
+            single_node,
+            start_as_leader,
+            gratuitous_arp,
+            reply_devices_by_kind,
+            log_data_plane,
+            keep_on_exit,
+            prometheus_details,
+            has_health_check_port,
+        }
+    }
+}
+
+prop_compose! {
+    /// A valid configuration. The first list draws the random values, from which the body builds it.
     fn config()(
         instance in "[a-z0-9-]{1,32}",
         interface in "[a-z][a-z0-9.@-]{0,14}",
         uplinks in prop::collection::btree_set("[A-Z][a-z0-9.@-]{0,14}", 0..3),
         replies in prop::collection::vec("[A-Z*][a-z0-9.*]{0,20}", 0..3),
-        vips in 0..=2usize,
-        peers in prop::collection::vec(peer(), 1..5),
-        flags in any::<[bool; 3]>(),
+        vip_count in 0..=2usize,
+        mut peers in peers(),
         local_clients in select(vec![LocalClients::Host, LocalClients::All, LocalClients::None]),
         cgroup_root in prop::option::of("/[a-z /]{0,20}[a-z]"),
         interval in 100..=3_600_000u64,
-        nat_last in 1024..=u16::MAX,
-        mut load_balancers in prop::collection::vec(balancer(), 0..5),
+        last_nat_port in 1024..=u16::MAX,
+        mut load_balancers in distinct_balancers(),
+        switches in switches(),
+        metrics_address in prop::option::of(select(VIPS.to_vec())),
     ) -> Config {
-        let all: [IpAddr; 2] = [Ipv4Addr::new(10, 0, 0, 100).into(), Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 0x100).into()];
-        let peers = peers.into_iter().zip(1u8..).map(|((port, dual, pods), n)| Peer {
-            id: format!("n{n}"),
-            addresses: std::iter::once(IpAddr::V4(Ipv4Addr::new(10, 0, 0, n)))
-                .chain(dual.then(|| IpAddr::V6(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, n.into()))))
-                .collect(),
-            port: port.unwrap_or(10000),
-            pods: pods.then(|| ipnet::Ipv4Net::new_assert(Ipv4Addr::new(10, 244, n, 0), 24).into()).into_iter().collect(),
-        });
-        let mut peers: Vec<Peer> = peers.collect();
-        let mut seen = BTreeSet::new();
-        load_balancers.retain(|lb| seen.insert((lb.bind_to_vip, lb.protocol, lb.port)));
-        for (lb, n) in load_balancers.iter_mut().zip(0..) {
-            lb.name = format!("{}{n}", lb.name.trim_start()).into();
-        }
-        if vips == 0 {
+        // Without VIPs no port can be on one, and a configuration needs a VIP or a load balancer.
+        if vip_count == 0 {
             load_balancers.retain(|lb| !lb.bind_to_vip);
         }
-        let vips = if load_balancers.is_empty() { vips.max(1) } else { vips };
+        let vip_count = if load_balancers.is_empty() { vip_count.max(1) } else { vip_count };
+
+        // An even port cannot collide with the odd `HEALTH_CHECK_PORT`.
+        let metrics_port = last_nat_port - last_nat_port % 2;
+
         Config {
             network: std::sync::Arc::default(),
-            routing: None, wireguard: None,
+            routing: None,
+            wireguard: None,
             instance,
             interface,
             uplinks: uplinks.into_iter().collect(),
             reply_devices: if replies.is_empty() {
                 ReplyDevices::default()
             } else {
-                ReplyDevices { by_kind: flags[1], names: replies }
+                ReplyDevices { by_kind: switches.reply_devices_by_kind, names: replies }
             },
             local_peer: peers.remove(0),
-            single_node: peers.is_empty() && flags[0],
+            single_node: peers.is_empty() && switches.single_node,
             remote_peers: peers,
-            vips: all[..vips].iter().map(|vip| (*vip, Vip::default())).collect(),
+            vips: VIPS[..vip_count].iter().map(|vip| (*vip, Vip::default())).collect(),
             services: Default::default(),
             link_addresses: BTreeMap::new(),
-            gratuitous_arp: flags[1],
+            gratuitous_arp: switches.gratuitous_arp,
             conflict_detection: true,
             outlier_detection: true,
             features: std::sync::Arc::default(),
@@ -252,41 +338,38 @@ prop_compose! {
             abandoned_after: Duration::from_secs(3600),
             drain_timeout: None,
             mss_clamp: MssClamp::Off,
-            start_as_leader: flags[2],
+            start_as_leader: switches.start_as_leader,
             election: Election::File,
             load_balancers,
             local_server: None,
             http_balancers: Vec::new(),
             xdp_mode: XdpMode::Auto,
-            nat_ports: Some(PortRange { first: 1024, last: nat_last }),
+            nat_ports: Some(PortRange { first: 1024, last: last_nat_port }),
             local_clients,
             cgroup_root: cgroup_root.map(PathBuf::from),
-            log_data_plane: flags[0],
-            keep_on_exit: flags[2],
-            prometheus_server: flags[0].then(|| (all[usize::from(flags[1])], nat_last & !1).into()),
-            prometheus_details: flags[1],
-            health_check_port: flags[1].then_some(2113),
-            limits: Limits { half_open: 65536, frontends: 1024, backends: 8192, flows: 65536, nat: 65536, ipv6: true, grows: true },
-egress: std::sync::Arc::default(), mirror: None,
+            log_data_plane: switches.log_data_plane,
+            keep_on_exit: switches.keep_on_exit,
+            prometheus_server: metrics_address.map(|address| (address, metrics_port).into()),
+            prometheus_details: switches.prometheus_details,
+            health_check_port: switches.has_health_check_port.then_some(HEALTH_CHECK_PORT),
+            limits: Limits {
+                half_open: 65536,
+                frontends: 1024,
+                backends: 8192,
+                flows: 65536,
+                nat: 65536,
+                ipv6: true,
+                grows: true,
+            },
+            egress: std::sync::Arc::default(),
+            mirror: None,
             notices: Vec::new(),
         }
     }
 }
 
-/// Serialises a configuration as YAML.
+/// Writes a configuration as YAML, for testing that parsing it gives the same configuration again.
 fn render(config: &Config) -> String {
-    let join = |ips: &[IpAddr]| ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-    let peer = |peer: &Peer| {
-        let pods: Vec<_> = peer.pods.iter().map(ToString::to_string).collect();
-        let id = &peer.id;
-        let addresses = join(&peer.addresses);
-        format!(
-            "{{id: {id}, address: '{addresses}', port: {}, podCIDR: '{}'}}",
-            peer.port,
-            pods.join(",")
-        )
-    };
-
     let ports = config.nat_ports.map(|range| format!("natPorts: {}-{}\n", range.first, range.last));
     let ports = ports.unwrap_or_default();
     let mut text = format!(
@@ -294,8 +377,8 @@ fn render(config: &Config) -> String {
          election: file\nsingleNode: {}\nstartAsLeader: {}\nlogDataPlane: {}\nkeepOnExit: {}\n{ports}remotePeers:\n",
         config.instance,
         config.interface,
-        peer(&config.local_peer),
-        join(&config.vips.addresses().copied().collect::<Vec<_>>()),
+        render_peer(&config.local_peer),
+        comma_separated(config.vips.addresses()),
         config.gratuitous_arp,
         config.announce_interval.as_millis(),
         config.single_node,
@@ -314,15 +397,15 @@ fn render(config: &Config) -> String {
     if let Some(port) = config.health_check_port {
         text.insert_str(0, &format!("healthCheckPort: {port}\n"));
     }
-    let whose = match config.local_clients {
+    let local_clients = match config.local_clients {
         LocalClients::Host => "host",
         LocalClients::All => "all",
         LocalClients::None => "none",
     };
-    text.insert_str(0, &format!("localClients: {whose}\n"));
+    text.insert_str(0, &format!("localClients: {local_clients}\n"));
 
     for other in &config.remote_peers {
-        writeln!(text, "- {}", peer(other)).unwrap();
+        writeln!(text, "- {}", render_peer(other)).unwrap();
     }
     writeln!(text, "uplinks: '{}'", config.uplinks.join(", ")).unwrap();
     let ReplyDevices { by_kind, names } = &config.reply_devices;
@@ -336,6 +419,18 @@ fn render(config: &Config) -> String {
         text += &render_balancer(lb);
     }
     text
+}
+
+fn comma_separated(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
+    texts.join(",")
+}
+
+/// Renders a peer as a YAML map on one line.
+fn render_peer(peer: &Peer) -> String {
+    let addresses = comma_separated(&peer.addresses);
+    let pods = comma_separated(&peer.pods);
+    format!("{{id: {}, address: '{addresses}', port: {}, podCIDR: '{pods}'}}", peer.id, peer.port)
 }
 
 /// Renders an entry of `loadBalancers`.
@@ -363,19 +458,18 @@ fn render_balancer(lb: &LoadBalancer) -> String {
 
 /// Renders a load balancer's policies and health check, which start its list entry.
 fn render_check(lb: &LoadBalancer) -> String {
-    let mut text = format!(
-        "- allDown: {}\n  noBackend: {}\n  healthCheck:\n",
-        if lb.all_down == AllDown::Keep { "keep" } else { "refuse" },
-        if lb.no_backend == NoBackend::Refuse { "refuse" } else { "drop" },
-    );
+    let all_down = if lb.all_down == AllDown::Keep { "keep" } else { "refuse" };
+    let no_backend = if lb.no_backend == NoBackend::Refuse { "refuse" } else { "drop" };
+    let mut text = format!("- allDown: {all_down}\n  noBackend: {no_backend}\n");
     if let Some(rate) = lb.rate_limit {
-        text.insert_str(1, &format!(" rateLimit: {rate}\n "));
+        writeln!(text, "  rateLimit: {rate}").unwrap();
     }
     if let Some(ranges) = &lb.source_ranges {
         let ranges: Vec<_> = ranges.iter().map(ToString::to_string).collect();
-        text.insert_str(1, &format!(" sourceRanges: '{}'\n ", ranges.join(", ")));
+        writeln!(text, "  sourceRanges: '{}'", ranges.join(", ")).unwrap();
     }
 
+    text += "  healthCheck:\n";
     let Some(check) = &lb.health_check else { return text + "    type: none\n" };
     let kind = match &check.probe {
         Probe::Tcp => "tcp",

@@ -33,7 +33,7 @@ pub(super) const TIMEOUTS: RangeInclusive<Duration> =
 pub(super) const MAX_RETRIES: u32 = 100;
 pub(super) const MAX_CONNECTION_LIMIT: u32 = 1_000_000;
 
-/// Reads [`KEYS`].
+/// Parses the proxy options that TCP and HTTP load balancers share: timeouts, retries, connection limit and access log.
 pub(super) fn read(entry: &Section<'_>) -> ProxyOptions {
     let formats =
         [("text", Some(LogFormat::Text)), ("json", Some(LogFormat::Json)), ("none", None)];
@@ -46,7 +46,7 @@ pub(super) fn read(entry: &Section<'_>) -> ProxyOptions {
     }
 }
 
-/// Reads [`KEYS`] and [`TCP_KEYS`].
+/// Parses the proxy options of a TCP load balancer, and reports those that lack another option which they need.
 pub(super) fn read_tcp(entry: &Section<'_>) -> ProxyOptions {
     let options = ProxyOptions {
         is_http: entry.choice("mode", &[("tcp", false), ("http", true)]).unwrap_or(false),

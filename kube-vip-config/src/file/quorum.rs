@@ -41,6 +41,7 @@ impl ParsedElection {
         addresses.iter().map(|address| (*address, self.vip(address))).collect()
     }
 
+    /// The settings of the VIP at `address`: how its owner is elected, and its interface if it has its own.
     fn vip(&self, address: &IpAddr) -> Vip {
         let interface = self.interfaces.get(address).cloned().map(VipInterface::Named);
         let owner = match self.preferences.get(address) {
@@ -86,6 +87,7 @@ pub(super) fn read(
     ParsedElection { election, preferences, ..ParsedElection::default() }
 }
 
+/// Reports the keys that cannot be combined with VRRP. `method` is the value of `election`.
 fn report_conflicts_with_vrrp(section: &Section<'_>, method: Option<&str>, single_node: bool) {
     let message = "conflicts with `vrrp`; remove one of them";
     if method.is_some_and(|method| method != "vrrp") {
@@ -124,6 +126,8 @@ fn report_unused_keys(section: &Section<'_>, why: &str) {
     }
 }
 
+/// Parses the election settings of a host that uses VRRP. A shared secret is optional there, and is used only if the
+/// file configures it.
 fn by_vrrp(section: &Section<'_>, vips: &[IpAddr]) -> ParsedElection {
     let (groups, interfaces) = vrrp::read(section, vips);
     let (groups, group_options) = groups.into_iter().unzip();
@@ -159,6 +163,7 @@ fn quorum(
     (quorum, preferences(&section, peers, vips))
 }
 
+/// Parses the quorum's timers, and reports a combination of them that is invalid.
 fn timing(section: &Section<'_>) -> Timing {
     const BOUNDS: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 
@@ -208,6 +213,7 @@ fn preferences(
     found
 }
 
+/// Reads a list of peer ids, and warns about those that are not configured.
 fn host_ids(section: &Section<'_>, key: &str, peers: Option<&Peers>) -> Vec<String> {
     let mut ids = Vec::new();
     for Located { value: id, path, .. } in section.string_list(key) {

@@ -18,6 +18,7 @@ pub(super) struct Diagnostics {
 }
 
 impl Diagnostics {
+    /// Records an error in the value at the key path `path`. A `line` of 0 means that it has no line.
     pub(super) fn problem(&self, line: u64, path: &str, message: impl Into<String>) {
         let line = (line > 0).then_some(line);
         let problem =
@@ -91,6 +92,8 @@ impl<'a> Section<'a> {
         self.diagnostics.problem(entry.line, &self.path_of(&entry.key), message);
     }
 
+    /// Reports an unknown key, and suggests a similar known one. That one is remembered, so that it is not also
+    /// reported as missing.
     fn report_unknown(&mut self, entry: &Entry, known: &[&str]) {
         let remedy = match nearest(&entry.key, known) {
             Some(near) => {
@@ -161,6 +164,7 @@ impl<'a> Section<'a> {
         }
     }
 
+    /// Reports that a key's value is not what is `wanted`. Always returns `None`, for the caller to return in turn.
     fn report_invalid<T>(&self, key: &str, node: &Node, wanted: &str) -> Option<T> {
         let found = describe(&node.value);
         self.diagnostics.problem(
@@ -180,6 +184,8 @@ impl<'a> Section<'a> {
         }
     }
 
+    /// Reads a string or integer as trimmed text with its position. Returns `None` if it is absent or empty, and after
+    /// reporting a value of another type.
     pub(super) fn text(&self, key: &str) -> Option<Located<String>> {
         let node = self.get(key)?;
         let value = match &node.value {
@@ -210,7 +216,8 @@ impl<'a> Section<'a> {
         Some((before.trim(), after.trim()))
     }
 
-    /// Reads one of several words.
+    /// Reads a key whose value must be one of `words`, and returns the value paired with that word. Any other is
+    /// reported, with the list of valid words.
     pub(super) fn choice<T: Copy>(&self, key: &str, words: &[(&str, T)]) -> Option<T> {
         // A blank value is no error, and `text` reports one that is not a string.
         self.text(key)?;
@@ -242,7 +249,8 @@ impl<'a> Section<'a> {
             .collect()
     }
 
-    /// The maps in a list of up to `max`.
+    /// Reads a list of up to `max` maps, each of which may have the `known` keys. Reports a longer list, and entries
+    /// that are not maps.
     pub(super) fn sections(&self, key: &str, known: &[&str], max: usize) -> Vec<Self> {
         let nodes = self.list(key);
         if nodes.len() > max {
@@ -424,6 +432,7 @@ fn duration(text: &str) -> Option<Duration> {
     Some(total)
 }
 
+/// Splits a comma-separated value into trimmed, non-empty items, which keep its position for error messages.
 fn split(text: &Located<String>) -> Vec<Located<String>> {
     let words = text.value.split(',').map(str::trim).filter(|word| !word.is_empty());
     words
@@ -447,6 +456,8 @@ pub(super) fn address(
     Some(Located { value: address, line: text.line, path: text.path.clone() })
 }
 
+/// The error message for text that is not an IP address. If it only has an extra `/prefix` or `%zone`, the message
+/// suggests the bare address.
 fn invalid_address(text: &str) -> String {
     let shown = quote(text);
     let bare = text.split(['/', '%']).next().unwrap_or_default();

@@ -30,7 +30,7 @@ impl Overrides {
     }
 }
 
-/// Renders `root`, from which `config` was read.
+/// Renders a YAML tree as a configuration file with its explanatory comments. `config` is the parsed form of `root`.
 pub(super) fn file(root: &Node, config: &Config) -> String {
     let mut text = HEAD.to_owned();
     if let Value::Map(entries) = &root.value {
@@ -70,6 +70,7 @@ pub(super) fn keys(text: &mut String, entries: &[Entry], depth: usize) {
     }
 }
 
+/// Appends a list's items to `text` as YAML, indented by `depth` levels.
 fn list_items(text: &mut String, items: &[Node], depth: usize) {
     for item in items {
         let _ = write!(text, "{:indent$}- ", "", indent = 2 * depth);

@@ -39,7 +39,8 @@ pub(super) fn read(
     read_tree(&root, source, host, given)
 }
 
-/// Validates a tree to which `given` has been applied.
+/// Builds and validates the configuration from a YAML tree into which the flags and variables in `given` have been
+/// merged. `source` names the file in errors, and `host` is the default peer id.
 pub(super) fn read_tree(
     root: &yaml::Node,
     source: &str,
@@ -49,7 +50,7 @@ pub(super) fn read_tree(
     let diagnostics = Diagnostics::default();
     let known: Vec<&str> = keys::names().chain(retired::keys()).collect();
     let parsed = Section::new(root, String::new(), &known, &diagnostics).and_then(|section| {
-        let config = config(&section, host)?;
+        let config = read_config(&section, host)?;
         retired::notices(&section);
         Some(config)
     });
@@ -72,27 +73,29 @@ pub(super) fn read_tree(
 
 /// Builds the configuration from the top-level keys. It reads every key before failing, to report all errors, and
 /// returns `None` only after recording one.
-fn config(section: &Section<'_>, host: &str) -> Option<Config> {
+fn read_config(section: &Section<'_>, host: &str) -> Option<Config> {
     let mut config = with_plain_keys(section);
     let Config { single_node, start_as_leader, .. } = config;
 
-    let (vips, subnets) = vips(section);
+    let (vips, subnets) = read_vips(section);
     let peers = peers::read(section, &vips, single_node, host);
-    let table_size = table_size(section).unwrap_or_default();
-    let defaults = Defaults { vips: &vips, table_size, nat_ports: section.has("natPorts") };
+    let defaults = Defaults {
+        vips: &vips,
+        table_size: table_size(section).unwrap_or_default(),
+        nat_ports: section.has("natPorts"),
+    };
     let balancers = balancers::read(section, &defaults);
-    let ownership = quorum::read(section, single_node, peers.as_ref(), &vips);
+    let parsed_election = quorum::read(section, single_node, peers.as_ref(), &vips);
 
     // A witness may use the other hosts' file, but needs neither VIPs nor an interface.
-    let is_witness = ownership.election.witness().is_some();
+    let is_witness = parsed_election.election.witness().is_some();
     if !is_witness {
         require_vip_or_balancer(section, &vips, &balancers);
     }
 
-    let Balancers { balanced: load_balancers, proxied: http_balancers, options } = balancers;
     Arc::make_mut(&mut config.features).host = HostOptions {
-        balancers: options,
-        groups: ownership.group_options.clone(),
+        balancers: balancers.options,
+        groups: parsed_election.group_options.clone(),
         subnets,
         routes: routes::read(section, &vips),
         has_auto_nat_ports: section.is("natPorts", "auto"),
@@ -107,15 +110,16 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
         );
     }
 
-    let instance = instance(section);
+    let instance = read_instance(section);
     let prometheus_server = monitoring::prometheus_server(section);
     let health_check_port = monitoring::health_check_port(section, prometheus_server);
-    let limits = limits(section, &vips, peers.as_ref(), &load_balancers);
-    report_if_none_on_vip(section, &config, &vips, &load_balancers);
+    let limits = read_limits(section, &vips, peers.as_ref(), &balancers.balanced);
+    report_if_none_on_vip(section, &config, &vips, &balancers.balanced);
 
+    // All keys have been read, so it is now safe to give up on an invalid one.
     let Peers { local, remote } = peers?;
     let (interface, mut uplinks) = interfaces?;
-    add_vip_interfaces(&mut uplinks, &ownership);
+    add_vip_interfaces(&mut uplinks, &parsed_election);
 
     Some(Config {
         instance: instance?,
@@ -123,10 +127,10 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
         uplinks,
         local_peer: local,
         remote_peers: remote,
-        vips: ownership.vips(&vips),
-        election: ownership.election,
-        load_balancers,
-        http_balancers,
+        vips: parsed_election.vips(&vips),
+        election: parsed_election.election,
+        load_balancers: balancers.balanced,
+        http_balancers: balancers.proxied,
         prometheus_server,
         health_check_port,
         limits,
@@ -134,7 +138,8 @@ fn config(section: &Section<'_>, host: &str) -> Option<Config> {
     })
 }
 
-/// The defaults with the values of [`keys`]. The instance, interface and local peer are still placeholders.
+/// Creates a default configuration, and applies the top-level keys that can be read on their own. The instance,
+/// interface and local peer are still placeholders.
 fn with_plain_keys(section: &Section<'_>) -> Config {
     let placeholder = Peer { id: String::new(), addresses: Vec::new(), port: 0, pods: Vec::new() };
     let mut config = Config::new(String::new(), String::new(), placeholder);
@@ -142,9 +147,10 @@ fn with_plain_keys(section: &Section<'_>) -> Config {
     config
 }
 
-/// Makes the interfaces of VRRP groups and their VIPs uplinks too.
-fn add_vip_interfaces(uplinks: &mut Vec<String>, ownership: &quorum::ParsedElection) {
-    for name in ownership.interfaces.values() {
+/// Adds the interfaces of VRRP groups and of their VIPs to `uplinks`, the interfaces on which the data plane receives
+/// traffic.
+fn add_vip_interfaces(uplinks: &mut Vec<String>, parsed_election: &quorum::ParsedElection) {
+    for name in parsed_election.interfaces.values() {
         if !uplinks.contains(name) {
             uplinks.push(name.clone());
         }
@@ -171,7 +177,7 @@ fn report_if_none_on_vip(
 }
 
 /// The VIPs: `vip`, else `address` where that is an IP address. Also returns the subnets that `vip` names.
-fn vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
+fn read_vips(section: &Section<'_>) -> (Vec<IpAddr>, Vec<IpNet>) {
     let mut words = section.string_list("vip");
     let subnets = strip_prefix_lengths(&mut words);
 
@@ -202,7 +208,8 @@ fn strip_prefix_lengths(words: &mut [Located<String>]) -> Vec<IpNet> {
     subnets
 }
 
-/// Reads `address`, which counts only if `vip` has no words.
+/// Parses the key `address` as a VIP. It is used only if the key `vip`, whose entries are `vip_words`, is empty, and is
+/// otherwise ignored with a notice.
 fn vip_from_address_key(
     section: &Section<'_>,
     text: &Located<String>,
@@ -252,6 +259,7 @@ fn valid_vips(section: &Section<'_>, found: Vec<Located<IpAddr>>) -> Vec<IpAddr>
     vips
 }
 
+/// Reports a missing `vip` if a load balancer is bound to the VIP, or if there is no load balancer either.
 fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &Balancers) {
     // An invalid VIP has already been reported.
     if !vips.is_empty() || !section.is_blank("vip") || !section.is_blank("address") {
@@ -274,7 +282,8 @@ fn require_vip_or_balancer(section: &Section<'_>, vips: &[IpAddr], balancers: &B
     }
 }
 
-fn instance(section: &Section<'_>) -> Option<String> {
+/// Parses `instance`, the name that separates agents on one host. Returns `None` after reporting an invalid one.
+fn read_instance(section: &Section<'_>) -> Option<String> {
     let Some(name) = section.text("instance") else { return Some("default".into()) };
     let allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     if name.value.len() <= 32 && name.value.chars().all(allowed) {
@@ -300,7 +309,8 @@ pub(super) fn table_size(section: &Section<'_>) -> Option<TableSize> {
     size
 }
 
-fn limits(
+/// Parses `limits`, and raises the table sizes to fit the load balancers on all VIPs and host addresses.
+fn read_limits(
     section: &Section<'_>,
     vips: &[IpAddr],
     peers: Option<&Peers>,

@@ -8,7 +8,8 @@ use crate::text::quote;
 const BY_KIND: &str = "auto";
 const MAX_PATTERN_LEN: usize = 64;
 
-/// Returns the primary interface and the additional uplinks.
+/// Parses `interface` and `uplinks`. Returns the first name as the primary interface, and the others as additional
+/// interfaces on which traffic arrives. Returns `None` after reporting a missing, invalid or repeated name.
 pub(super) fn read(section: &Section<'_>) -> Option<(String, Vec<String>)> {
     let first = section.string_list("interface");
     if first.is_empty() {
@@ -61,7 +62,8 @@ fn is_forbidden_char(c: char) -> bool {
     c.is_whitespace() || c.is_control() || matches!(c, '/' | ':')
 }
 
-/// Parses `replyDevices`: names with `*` wildcards, and `auto`.
+/// Parses `replyDevices`: the devices, such as an overlay's, through which replies may leave instead of an uplink. Its
+/// entries are names with `*` wildcards, and `auto`, which selects devices by their kind.
 pub(super) fn reply_devices(section: &Section<'_>) -> ReplyDevices {
     if !section.has("replyDevices") {
         return ReplyDevices::default();

@@ -51,6 +51,7 @@ fn has_role(name: &str) -> Value {
     json!({ "matchExpressions": [{ "key": key, "operator": "Exists" }] })
 }
 
+/// The tolerations that let a Pod run on a node with any `NoSchedule` or `NoExecute` taint.
 pub(super) fn all_taints() -> Value {
     json!(
         ["NoSchedule", "NoExecute"].map(|effect| json!({ "effect": effect, "operator": "Exists" }))

@@ -11,13 +11,15 @@ use crate::text::words;
 /// Default metrics address of a Services-only agent. A control plane agent on the same host often uses 2112.
 const METRICS_OF_SERVICES: &str = ":2113";
 
-/// The command, and flags for the given settings that no variable can express.
+/// The container's `args`: the `manager` command, and a flag for each given setting that cannot be passed as an
+/// environment variable.
 pub(super) fn arguments(settings: &Settings) -> Vec<String> {
     let mut arguments = vec!["manager".to_owned()];
     for value in settings.values() {
         let Some(flag) = value.setting.flag else { continue };
-        let is_ignored_as_variable =
-            value.text.is_empty() && value.setting.empty == Empty::ButForVariable;
+        // For some settings an empty flag is a valid value, but an empty variable counts as unset.
+        let only_flag_can_be_empty = value.setting.empty == Empty::ButForVariable;
+        let is_ignored_as_variable = value.text.is_empty() && only_flag_can_be_empty;
         let needs_flag = is_ignored_as_variable || value.setting.variable.is_none();
 
         if needs_flag && value.origin != Origin::Default {
@@ -27,7 +29,7 @@ pub(super) fn arguments(settings: &Settings) -> Vec<String> {
     arguments
 }
 
-/// Converts the settings to variables.
+/// The container's `env` list, which passes the settings to the agent as environment variables.
 pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> {
     let mut list = List { settings, variables: Vec::new() };
     list.add_node(options);
@@ -44,17 +46,22 @@ pub(super) fn environment(settings: &Settings, options: &Options) -> Vec<Value> 
     list.variables
 }
 
+/// The variable `vip_nodename`, which Kubernetes sets to the name of the Pod's node.
 fn node_name(options: &Options) -> Value {
     let mut field = json!({ "fieldPath": "spec.nodeName" });
-    if options.bpf {
-        // Without this default, which Go kube-vip omits, a server-side apply conflicts with an earlier client-side one.
+    // Spelling out the default `apiVersion` keeps a server-side apply from conflicting with an earlier client-side one.
+    // A manifest without eBPF imitates that of Go kube-vip, which omits the field.
+    let imitates_go_manifest = !options.bpf;
+    if !imitates_go_manifest {
         field["apiVersion"] = json!("v1");
     }
     json!({ "name": "vip_nodename", "valueFrom": { "fieldRef": field } })
 }
 
-/// The Raft Secret's name, if it is in the Pod's namespace and so usable in `secretKeyRef`. Static Pods cannot
-/// reference Secrets; their agent reads it from the API server.
+/// The name of the Secret that holds Raft's shared secret, if a `secretKeyRef` can refer to it. For that, it must be in
+/// the Pod's namespace, and the secret must not be given directly.
+///
+/// Static Pods cannot reference Secrets at all; their agent reads it from the API server.
 fn secret_object(settings: &Settings) -> Option<&str> {
     let name = settings.text("vip_secretname");
     let name = match name.split_once('/') {
@@ -79,6 +86,7 @@ impl List<'_> {
         });
     }
 
+    /// Adds an environment variable for each of these settings, even if it has its default value.
     fn add(&mut self, names: &[&str]) {
         for name in names {
             self.push(name, self.settings.text(name));
@@ -94,7 +102,8 @@ impl List<'_> {
         }
     }
 
-    /// Adds all other given settings. One that equals its default counts too, since some differ from being unset.
+    /// Adds an environment variable for each setting that the user gave and that is not yet in the list. One that
+    /// equals its default counts too, since that can differ from being unset.
     fn add_remaining(&mut self, options: &Options) {
         for value in self.settings.values() {
             let Some(name) = value.setting.variable else { continue };
@@ -117,6 +126,7 @@ impl List<'_> {
         self.variables.iter().any(|variable| variable["name"] == name)
     }
 
+    /// Adds the environment variables for the node's name, interfaces and address handling.
     fn add_node(&mut self, options: &Options) {
         self.add(&["vip_arp", "port"]);
         self.variables.push(node_name(options));
@@ -134,6 +144,8 @@ impl List<'_> {
         self.add_changed(&["dhcp_backoff_attempts"]);
     }
 
+    /// Adds the environment variables for the control plane's VIP. WireGuard mode needs `cp_namespace` even without
+    /// that VIP, because its Secret is there.
     fn add_control_plane(&mut self) {
         if self.settings.is_on("cp_enable") {
             self.add(&["cp_enable", "cp_namespace"]);
@@ -148,6 +160,7 @@ impl List<'_> {
         }
     }
 
+    /// Adds the environment variables for LoadBalancer Services, if those are enabled.
     fn add_services(&mut self) {
         if !self.settings.is_on("svc_enable") {
             return;
@@ -173,6 +186,7 @@ impl List<'_> {
         ]);
     }
 
+    /// Adds the environment variables for the chosen kind of leader election: Leases, VRRP or Raft.
     fn add_election(&mut self, options: &Options) {
         if self.settings.is_on("vip_leaderelection") {
             self.add(&["vip_leaderelection", "vip_leasename", "vip_leaseduration"]);
@@ -215,6 +229,7 @@ impl List<'_> {
         }
     }
 
+    /// Adds the environment variables for node labels, and for announcing VIPs by BGP, a routing table or WireGuard.
     fn add_routing(&mut self) {
         self.add_changed(&[
             "enable_node_labeling",
@@ -236,6 +251,7 @@ impl List<'_> {
         }
     }
 
+    /// Adds the environment variables for BGP. The basic ones are always written, and the others only if changed.
     fn add_bgp(&mut self) {
         self.add(&["bgp_enable"]);
         self.add_changed(&["bgp_attach_ip_to_interface"]);
@@ -263,6 +279,8 @@ impl List<'_> {
         }
     }
 
+    /// Adds the environment variables for the control plane's load balancer, if it is enabled. With Raft, the peer port
+    /// has been added already.
     fn add_balancer(&mut self) {
         if self.settings.is_on("lb_enable") {
             self.add(&["lb_enable", "lb_port", "lb_fwdmethod"]);
@@ -277,6 +295,8 @@ impl List<'_> {
         self.add(&[name]);
     }
 
+    /// Adds the variable `prometheus_server`. Unless the user has set it, an eBPF agent that handles only Services gets
+    /// its own default, so that it can run beside the control plane's agent.
     fn add_metrics_address(&mut self, options: &Options) {
         let is_services_only =
             self.settings.is_on("svc_enable") && !self.settings.is_on("cp_enable");
@@ -288,6 +308,8 @@ impl List<'_> {
         }
     }
 
+    /// Adds the environment variables for optional settings that were changed. With eBPF, `vip_keeponexit` is turned on
+    /// unless the user has set it.
     fn add_tuning(&mut self, options: &Options) {
         self.add_changed(&[
             "enable_endpoints",

@@ -10,7 +10,7 @@ use crate::settings::Settings;
 pub(super) const PKI: &str = "/etc/kubernetes/pki";
 
 /// The volume that covers [`PKI`].
-pub(super) const MASK: &str = "pki-mask";
+pub(super) const PKI_MASK_VOLUME: &str = "pki-mask";
 
 /// An empty directory. By creating it, the kubelet also creates a missing [`PKI`]; the runtime could not create that
 /// mount point below a read-only mount.
@@ -45,7 +45,8 @@ fn entry<'a>(kubeconfig: &'a Value, kind: &str, name: &Value) -> &'a Value {
     entries.find(|entry| entry["name"] == *name).map_or(&Value::Null, |entry| &entry[kind])
 }
 
-/// The path without `.` and `..`, if it is below [`PKI`].
+/// Resolves `.` and `..` in a path, and returns the result if it is inside [`PKI`], the host's directory of Kubernetes
+/// certificates.
 fn in_pki(path: &Path) -> Option<String> {
     let mut clean = PathBuf::new();
     for component in path.components() {
@@ -102,19 +103,28 @@ fn mount_point(mount: &Value) -> &Path {
     Path::new(mount["mountPath"].as_str().unwrap_or_default())
 }
 
-/// Whether `path` is a mount point, or inside a directory that is mounted on top of the mask.
+/// Whether the Pod can already see `path` through one of its `mounts`.
+///
+/// An empty volume hides the [`PKI`] directory. A mount of a parent directory therefore counts only if its mount point
+/// is inside `PKI`, on top of that volume.
 fn is_mounted(path: &Path, mounts: &[Value]) -> bool {
-    let mut points = mounts.iter().map(mount_point);
-    points.any(|point| path == point || path.starts_with(point) && in_pki(point).is_some())
+    mounts
+        .iter()
+        .map(mount_point)
+        .any(|point| path == point || (path.starts_with(point) && in_pki(point).is_some()))
 }
 
-/// Lets the runtime create mount points in the mask. [`PKI`] exists then, because the Pod waits for a file in it.
+/// Replaces the read-only volume that hides [`PKI`] with a writable `emptyDir`, so that the container runtime can
+/// create mount points for single files in it.
+///
+/// The read-only volume also makes the kubelet create `PKI` on the host. That is no longer needed: the Pod now mounts a
+/// file from that directory, and does not start until the file exists.
 fn make_mask_writable(volumes: &mut [Value], mounts: &mut [Value]) {
-    if let Some(volume) = volumes.iter_mut().find(|volume| volume["name"] == MASK) {
-        *volume = json!({ "name": MASK, "emptyDir": {} });
+    if let Some(volume) = volumes.iter_mut().find(|volume| volume["name"] == PKI_MASK_VOLUME) {
+        *volume = json!({ "name": PKI_MASK_VOLUME, "emptyDir": {} });
     }
-    if let Some(mount) = mounts.iter_mut().find(|mount| mount["name"] == MASK) {
-        *mount = json!({ "name": MASK, "mountPath": PKI });
+    if let Some(mount) = mounts.iter_mut().find(|mount| mount["name"] == PKI_MASK_VOLUME) {
+        *mount = json!({ "name": PKI_MASK_VOLUME, "mountPath": PKI });
     }
 }
 

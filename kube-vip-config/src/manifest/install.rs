@@ -8,7 +8,7 @@ use kube_vip_types::pools::check_pools;
 use serde_json::{Value, json};
 
 use super::daemonset::all_taints;
-use super::permissions::{Breadth, PER_SERVICE_LEASES};
+use super::permissions::{PER_SERVICE_LEASES, PermissionSet};
 use super::rbac::for_account;
 use super::{Feature, Options, Rbac, daemonset};
 use crate::settings::Settings;
@@ -25,7 +25,7 @@ pub fn install(
     let rbac = Rbac { features: vec![Feature::Events, Feature::Egress], ..Rbac::default() };
     let account = settings.installation().object_name();
 
-    let mut documents = for_account(&account, permitted, &rbac, Breadth::Usual);
+    let mut documents = for_account(&account, permitted, &rbac, PermissionSet::Usual);
     documents.extend(config_map(settings, pools)?);
     documents.push(agents(settings, options)?);
     Ok(documents)
@@ -52,7 +52,8 @@ pub fn install_narrow(
     let account = settings.installation().object_name();
     let names: Vec<&str> = pools.keys().map(String::as_str).collect();
 
-    let mut documents = for_account(&account, settings, &rbac, Breadth::Narrow { pools: &names });
+    let mut documents =
+        for_account(&account, settings, &rbac, PermissionSet::Narrow { pools: &names });
     documents.extend(config_map(settings, pools)?);
     documents.push(agents(settings, options)?);
     Ok(documents)
@@ -113,7 +114,8 @@ fn agents(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
     Ok(agents)
 }
 
-/// An interface's notation, like 192.168.0.200/24, would hand out the addresses of the whole LAN.
+/// Rejects a pool with a CIDR that has host bits set. Someone who copies an interface's address, like 192.168.0.200/24,
+/// would otherwise hand out the addresses of the whole LAN.
 fn check_host_bits(pool: &str) -> anyhow::Result<()> {
     let words = pool.split(|c: char| !c.is_ascii_alphanumeric() && !".:/".contains(c));
     for net in words.filter_map(|word| word.parse::<IpNet>().ok()) {

@@ -19,7 +19,7 @@ pub(super) const PER_SERVICE_LEASES: [&str; 4] =
 
 /// Whether roles include what agents can do without.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Breadth<'a> {
+pub(super) enum PermissionSet<'a> {
     Usual,
     /// No Pods. Each of the `pools` may have a Lease, for its node rules.
     Narrow {
@@ -42,9 +42,10 @@ struct Requirements {
 }
 
 impl Requirements {
+    /// Works out from the settings which of the agent's activities need RBAC permissions.
     fn of(settings: &Settings) -> Self {
         let is_on = |name| settings.is_on(name);
-        // If neither use is named, the roles must allow both.
+        // If the settings enable neither the control plane's VIP nor Services, the roles must allow both.
         let is_use_unknown = !is_on("cp_enable") && !is_on("svc_enable");
         Self {
             services: is_use_unknown || is_on("svc_enable"),
@@ -62,8 +63,13 @@ impl Requirements {
     }
 }
 
-/// The main role's rules. A namespaced Role omits cluster-scoped resources.
-pub(super) fn rules(settings: &Settings, is_namespaced: bool, breadth: Breadth<'_>) -> Vec<Value> {
+/// The RBAC rules of the agent's main role: for Services, cluster-wide resources and Leases. With `is_namespaced`, they
+/// are for a Role, and omit cluster-scoped resources.
+pub(super) fn rules(
+    settings: &Settings,
+    is_namespaced: bool,
+    permission_set: PermissionSet<'_>,
+) -> Vec<Value> {
     let needs = Requirements::of(settings);
     let mut rules = Vec::new();
     if needs.services {
@@ -75,20 +81,25 @@ pub(super) fn rules(settings: &Settings, is_namespaced: bool, breadth: Breadth<'
     }
 
     if !is_namespaced {
-        rules.extend(cluster_rules(settings, &needs, breadth));
+        rules.extend(cluster_rules(settings, &needs, permission_set));
     }
 
     if needs.has_per_service_leases || is_namespaced {
         rules.push(rule(LEASES, &["leases"], &["get", "list", "watch", "create", "update"]));
     } else if needs.services {
-        // Agents with svc_election may still hold a Service's own Lease. Only `get` has leader-election priority.
+        // Other agents, with `svc_election`, may still hold a Service's own Lease, so those must be readable. The API
+        // server gives the priority of leader election only to `get` requests.
         rules.push(rule(LEASES, &["leases"], &["get", "list"]));
     }
     rules
 }
 
 /// The rules that only a ClusterRole can grant.
-fn cluster_rules(settings: &Settings, needs: &Requirements, breadth: Breadth<'_>) -> Vec<Value> {
+fn cluster_rules(
+    settings: &Settings,
+    needs: &Requirements,
+    permission_set: PermissionSet<'_>,
+) -> Vec<Value> {
     let mut rules = Vec::new();
     if needs.discovers_peers || needs.labels_node || needs.announces_routes {
         let mut verbs = vec!["list"];
@@ -104,7 +115,7 @@ fn cluster_rules(settings: &Settings, needs: &Requirements, breadth: Breadth<'_>
     if needs.services {
         rules.push(rule(&[""], &["namespaces"], &["list", "watch"]));
         rules.push(rule(&["networking.k8s.io"], &["servicecidrs"], &["list", "watch"]));
-        if needs.looks_for_pods && breadth == Breadth::Usual {
+        if needs.looks_for_pods && permission_set == PermissionSet::Usual {
             rules.push(rule(&[""], &["pods"], &["list"]));
         }
     }
@@ -118,7 +129,7 @@ fn cluster_rules(settings: &Settings, needs: &Requirements, breadth: Breadth<'_>
     rules
 }
 
-/// Additional rules for optional features.
+/// The additional RBAC rules for optional features, and for reading MetalLB's resources.
 pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Value> {
     let mut rules = Vec::new();
     for feature in features {
@@ -138,7 +149,8 @@ pub(super) fn of_features(settings: &Settings, features: &[Feature]) -> Vec<Valu
     }
 
     if settings.is_on("metallb_enable") {
-        // A Role would be deleted with MetalLB's namespace, and nobody would see its speakers go.
+        // These rules are not in a Role in MetalLB's namespace. That would be deleted with the namespace, and the
+        // agents could then not notice that MetalLB's speakers have gone.
         let mut crds = rule(&["apiextensions.k8s.io"], &["customresourcedefinitions"], &["list"]);
         crds["resourceNames"] =
             json!(METALLB_RESOURCES.map(|resource| format!("{resource}.metallb.io")));
@@ -158,14 +170,14 @@ const LEASES: &[&str] = &["coordination.k8s.io"];
 pub(super) fn leases(
     settings: &Settings,
     features: &[Feature],
-    breadth: Breadth<'_>,
+    permission_set: PermissionSet<'_>,
 ) -> BTreeMap<String, Vec<Value>> {
     // The main role then allows all Leases already.
     if Requirements::of(settings).has_per_service_leases {
         return BTreeMap::new();
     }
 
-    let leases = lease_names(settings, features, breadth);
+    let leases = lease_names(settings, features, permission_set);
     let mut by_namespace: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for lease in &leases {
         let (namespace, name) = lease.split_once('/').unwrap_or((namespace(settings), lease));
@@ -183,8 +195,13 @@ pub(super) fn leases(
     rules
 }
 
-/// The Leases that agents write, as `NAME` or `NAMESPACE/NAME`.
-fn lease_names(settings: &Settings, features: &[Feature], breadth: Breadth<'_>) -> Vec<String> {
+/// The Leases that agents write with these settings, as `NAME` or `NAMESPACE/NAME`. Some serve for leader election, and
+/// the "stores" hold state that the agents share.
+fn lease_names(
+    settings: &Settings,
+    features: &[Feature],
+    permission_set: PermissionSet<'_>,
+) -> Vec<String> {
     let installation = settings.installation();
     let is_unnamed = installation.name().is_none();
     let has_services = settings.is_on("svc_enable");
@@ -195,9 +212,9 @@ fn lease_names(settings: &Settings, features: &[Feature], breadth: Breadth<'_>) 
     }
 
     if has_services {
-        names.extend(service_leases(settings.text("svc_leasename"), settings, breadth));
+        names.extend(service_leases(settings.text("svc_leasename"), settings, permission_set));
         if is_unnamed {
-            names.extend(service_leases(&installation.services_lease(), settings, breadth));
+            names.extend(service_leases(&installation.services_lease(), settings, permission_set));
         }
         names.push(installation.store(REGISTRY));
         names.extend(SERVICE_STORES.iter().map(|(store, _)| installation.store(store)));
@@ -220,13 +237,18 @@ fn lease_names(settings: &Settings, features: &[Feature], breadth: Breadth<'_>) 
     names
 }
 
-/// The Lease `first`, and those that are named after it.
-fn service_leases(first: &str, settings: &Settings, breadth: Breadth<'_>) -> Vec<String> {
+/// The names of the Leases that elect the owners of Service VIPs: `first`, the numbered ones if `svc_leases` asks for
+/// several, and for narrow roles one per address pool.
+fn service_leases(
+    first: &str,
+    settings: &Settings,
+    permission_set: PermissionSet<'_>,
+) -> Vec<String> {
     let count: u32 = settings.number("svc_leases");
 
     let mut names = vec![first.to_owned()];
     names.extend((2..=count).map(|index| format!("{first}-{index}-of-{count}")));
-    if let Breadth::Narrow { pools } = breadth {
+    if let PermissionSet::Narrow { pools } = permission_set {
         names.extend(pools.iter().map(|pool| format!("{first}-pool-{pool}")));
     }
     names

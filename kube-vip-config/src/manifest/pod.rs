@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::environment::{arguments, environment};
-use super::host_files::{self, MASK, MASK_SOURCE, PKI};
+use super::host_files::{self, MASK_SOURCE, PKI, PKI_MASK_VOLUME};
 use super::{capabilities, image, is_raft, namespace, object_name};
 use crate::instance;
 use crate::settings::Settings;
@@ -50,8 +50,10 @@ pub fn pod(settings: &Settings, options: &Options) -> anyhow::Result<Value> {
 /// The container's name, and the default for the Pod and its service account.
 const NAME: &str = "kube-vip";
 
-/// Lifts the default AppArmor profile, which forbids pinning in bpffs. API servers before 1.30 reject the field
-/// `appArmorProfile`, and later ones derive it from this annotation.
+/// Adds the annotation that runs an eBPF agent without AppArmor's default profile, which forbids pinning in bpffs.
+///
+/// An annotation is used because API servers before 1.30 reject the field `appArmorProfile`. Later ones derive the
+/// field from it.
 pub(super) fn annotate(metadata: &mut Value, options: &Options) {
     if options.bpf {
         let profile = format!("container.apparmor.security.beta.kubernetes.io/{NAME}");
@@ -96,15 +98,18 @@ pub(super) fn spec(settings: &Settings, options: &Options) -> anyhow::Result<Val
     Ok(spec)
 }
 
+/// The container's resource requests and limits.
+///
 /// Memory is mostly preallocated eBPF maps, which an upgrade may briefly double. There is no CPU limit, because a
-/// throttled owner loses its VIPs.
+/// throttled agent would lose its VIPs.
 fn resources(settings: &Settings) -> Value {
     let (request, limit) =
         if settings.is_on("svc_enable") { ("128Mi", "1Gi") } else { ("64Mi", "256Mi") };
     json!({ "limits": { "memory": limit }, "requests": { "cpu": "100m", "memory": request } })
 }
 
-/// Probes the agent's Unix socket. A host port might belong to another process, or be flooded to force a restart.
+/// The container's liveness probe, which asks the agent over its Unix socket. A TCP port on the host is avoided,
+/// because it might belong to another process, or be flooded to force a restart.
 fn liveness(settings: &Settings) -> Value {
     let instance = instance::file_name(settings.instance());
     json!({
@@ -164,7 +169,9 @@ fn volumes<'a>(settings: &'a Settings, options: &Options) -> Vec<Volume<'a>> {
             // Mount the directory: the runtime would create a missing file as a directory, and kubeadm may replace
             // the file.
             volumes.push(Volume::new("kubeconfig", KUBERNETES, KUBERNETES).read_only());
-            volumes.push(Volume::new(MASK, MASK_SOURCE, PKI).read_only().created_if_missing());
+            volumes.push(
+                Volume::new(PKI_MASK_VOLUME, MASK_SOURCE, PKI).read_only().created_if_missing(),
+            );
         } else {
             volumes.push(Volume::new("kubeconfig", kubeconfig, KUBECONFIG).read_only());
         }

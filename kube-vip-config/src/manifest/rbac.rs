@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::permissions::{self, Breadth, rule};
+use super::permissions::{self, PermissionSet, rule};
 use super::{namespace, object_name};
 use crate::settings::Settings;
 
@@ -35,30 +35,33 @@ pub enum Feature {
 
 /// Builds the service account, its role and binding, and additional Roles for Leases and Secrets.
 pub fn rbac(settings: &Settings, rbac: &Rbac) -> Vec<Value> {
-    for_account(&object_name(settings, "kube-vip"), settings, rbac, Breadth::Usual)
+    for_account(&object_name(settings, "kube-vip"), settings, rbac, PermissionSet::Usual)
 }
 
-/// Like [`rbac`], with all objects named after the service account `name`.
+/// Builds the service account `name`, and its roles and bindings, which are named after it.
 pub(super) fn for_account(
     name: &str,
     settings: &Settings,
     rbac: &Rbac,
-    breadth: Breadth<'_>,
+    permission_set: PermissionSet<'_>,
 ) -> Vec<Value> {
     let account = Account { name, namespace: namespace(settings) };
     let features = with_implied(settings, &rbac.features);
 
-    let mut rules = if rbac.of_old {
-        permissions::go_kube_vip_rules(rbac.role)
+    let is_for_go_kube_vip = rbac.of_old;
+    let is_namespaced = rbac.role;
+    let mut rules = if is_for_go_kube_vip {
+        permissions::go_kube_vip_rules(is_namespaced)
     } else {
-        permissions::rules(settings, rbac.role, breadth)
+        permissions::rules(settings, is_namespaced, permission_set)
     };
     rules.extend(permissions::of_features(settings, &features));
 
     let mut documents = vec![account.object()];
     documents.extend(account.main_role(rbac, &rules));
-    if !rbac.role && !rbac.of_old {
-        for (namespace, rules) in permissions::leases(settings, &features, breadth) {
+    // A namespaced role and Go kube-vip's role include the rules for Leases. Otherwise those get Roles of their own.
+    if !is_namespaced && !is_for_go_kube_vip {
+        for (namespace, rules) in permissions::leases(settings, &features, permission_set) {
             documents.extend(account.role("leases", &namespace, &rules));
         }
     }
@@ -66,7 +69,7 @@ pub(super) fn for_account(
     documents
 }
 
-/// Adds the features that the settings need.
+/// Returns the `requested` RBAC features, plus those that the settings need anyway.
 fn with_implied(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
     let reads_secret = super::is_raft(settings) && !settings.text("vip_secretname").is_empty();
     let reads_metallb = settings.is_on("metallb_enable");
@@ -76,7 +79,7 @@ fn with_implied(settings: &Settings, requested: &[Feature]) -> Vec<Feature> {
         (Feature::Pools, settings.allocates()),
         (Feature::Raft, reads_secret),
         (Feature::Events, reads_metallb),
-        // For its Pods.
+        // This feature allows watching Pods, which is needed for MetalLB's Pods too.
         (Feature::Egress, reads_metallb),
     ] {
         if is_implied && !features.contains(&feature) {
@@ -133,6 +136,8 @@ impl Account<'_> {
         json!({ "kind": "ServiceAccount", "name": self.name, "namespace": self.namespace })
     }
 
+    /// Builds the account's main role and its binding. Both are cluster-wide, unless `rbac` asks for a namespaced Role
+    /// or only for a RoleBinding.
     fn main_role(&self, rbac: &Rbac, rules: &[Value]) -> [Value; 2] {
         let role = if rbac.role {
             role("Role", &self.metadata(), rules)
@@ -151,6 +156,7 @@ impl Account<'_> {
         [role, binding]
     }
 
+    /// Builds a Role named `ACCOUNT-SUFFIX` in `namespace`, and the RoleBinding that grants it to this account.
     fn role(&self, suffix: &str, namespace: &str, rules: &[Value]) -> [Value; 2] {
         let metadata = json!({ "name": format!("{}-{suffix}", self.name), "namespace": namespace });
         let role = role("Role", &metadata, rules);

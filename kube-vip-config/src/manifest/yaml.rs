@@ -88,7 +88,7 @@ fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}' | '\u{2029}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}')
 }
 
-/// Whether YAML reads the text as this same string without quotes.
+/// Whether YAML reads the text as this same string without quotes, rather than as syntax, a number or a boolean.
 fn is_plain(text: &str) -> bool {
     const RESERVED_WORDS: [&str; 11] =
         ["true", "false", "yes", "no", "on", "off", "null", "y", "n", "~", "<<"];

@@ -14,6 +14,7 @@ use super::table::{self, GROUPS, NameKind, OLD};
 pub struct Flags(pub Words);
 
 impl clap::Args for Flags {
+    /// Adds a flag for each setting, under its group's heading. Obsolete flags are accepted too, but hidden.
     fn augment_args(mut command: Command) -> Command {
         for group in &GROUPS {
             let flags = group.settings.iter().filter_map(argument);
@@ -34,7 +35,8 @@ impl clap::Args for Flags {
 }
 
 impl Flags {
-    /// For [`Command::mut_args`]: leaves the settings out of the help of a command that only examines them.
+    /// Hides `argument` from `--help` if it is one of the agent's settings. Commands that only examine the settings
+    /// pass this to [`Command::mut_args`].
     pub fn hide(argument: Arg) -> Arg {
         let is_setting =
             GROUPS.iter().any(|group| argument.get_help_heading() == Some(group.title));
@@ -43,6 +45,7 @@ impl Flags {
 }
 
 impl clap::FromArgMatches for Flags {
+    /// Collects each given flag, current or obsolete, as a pair of its name and its unparsed value.
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let old = OLD.iter().filter(|old| matches!(old.place, NameKind::Flag | NameKind::Switch));
         let names = table::all().filter_map(|setting| setting.flag).chain(old.map(|old| old.name));
@@ -78,6 +81,7 @@ pub fn takes_next(word: &str) -> Option<bool> {
     Some(setting.kind != Kind::Bool)
 }
 
+/// Defines the long flag `name` for a setting of this type. It may be repeated.
 fn flag(name: &'static str, kind: Kind) -> Arg {
     let flag = Arg::new(name).long(name).action(ArgAction::Append);
     match kind {

@@ -103,10 +103,14 @@ impl File {
         }
     }
 
+    /// The file's value for a setting, and where it is in the file. An empty value counts as unset, unless the setting
+    /// allows it.
     pub(super) fn value(&self, setting: &Setting) -> Option<(String, Origin)> {
         let line = self.values.iter().find(|line| line.setting == setting.name)?;
-        let counts = !line.text.is_empty() || setting.empty != Empty::Unset;
-        counts.then(|| (line.text.clone(), Origin::File(line.place.clone())))
+        if line.text.is_empty() && setting.empty == Empty::Unset {
+            return None;
+        }
+        Some((line.text.clone(), Origin::File(line.place.clone())))
     }
 
     pub(super) fn notices(&self) -> &[String] {
@@ -122,6 +126,7 @@ fn keys() -> impl Iterator<Item = &'static str> {
     table::all().filter_map(|setting| setting.key)
 }
 
+/// Finds the setting for a dotted key path in a settings file, ignoring case.
 fn setting_at(path: &str) -> Option<&'static Setting> {
     let is_path = |name: &str| name.eq_ignore_ascii_case(path);
     let by_key = table::all().find(|setting| setting.key.is_some_and(is_path));
@@ -176,6 +181,8 @@ fn canonical_boolean(text: &str) -> String {
     }
 }
 
+/// Converts a single YAML value to the text that a flag would have. A map is taken for a BGP peer, and a list is an
+/// error.
 fn word(node: &Node) -> Result<String> {
     match &node.value {
         Value::Null => Ok(String::new()),
@@ -232,12 +239,15 @@ fn router_options(entries: &[Entry]) -> Result<String> {
     Ok(options.join(";"))
 }
 
-/// Converts a peer's `bfd` to a boolean or timers.
+/// Converts a peer's `bfd` to the last field of the colon-separated peer syntax: `true`, `false`, or timers such as
+/// `true;300;300;3`.
 ///
-/// Anything but a switch or timers would be read as the end of the last option, which may contain colons.
+/// Other values must be rejected here. The field before it, the options, may contain colons itself, so the parser of
+/// that syntax would take them for a part of the options.
 fn router_bfd(node: &Node) -> Result<String> {
     let text = word(node)?;
-    if text.is_empty() || text.contains(';') {
+    let has_timers = text.contains(';');
+    if text.is_empty() || has_timers {
         return Ok(text);
     }
 

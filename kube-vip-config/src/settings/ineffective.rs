@@ -27,6 +27,7 @@ impl Settings {
         lines
     }
 
+    /// Adds a warning to `lines` for each setting of the control plane's load balancer that is ignored.
     fn warn_about_balancer(&self, lines: &mut Vec<String>) {
         let method = self.value("lb_fwdmethod");
         if forwarding(&method.text).is_none() {
@@ -42,6 +43,7 @@ impl Settings {
         }
     }
 
+    /// Adds a warning to `lines` for each setting that has no effect when Services are enabled.
     fn warn_about_services(&self, lines: &mut Vec<String>) {
         let has_control_plane = self.is_on("cp_enable");
         let election = self.text("vip_leaderelectiontype");
@@ -63,6 +65,7 @@ impl Settings {
         }
     }
 
+    /// Adds a warning to `lines` if `vip_ddns` or `vip_subnet` is set but has no effect.
     fn warn_about_addresses(&self, lines: &mut Vec<String>) {
         let mut vips =
             words::list(self.text("address")).chain(words::list(self.text("vip_address")));

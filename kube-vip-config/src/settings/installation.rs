@@ -22,6 +22,8 @@ impl Settings {
         Installation::new(self.text("svc_installation")).unwrap_or_default()
     }
 
+    /// Whether this installation takes over the Services of another load balancer that has stopped. If `svc_takeover`
+    /// is unset, the unnamed installation gets `Implied`, because it may be replacing Go kube-vip's agents.
     pub(crate) fn takeover(&self) -> Takeover {
         if self.is_on("svc_takeover") {
             return Takeover::Requested;

@@ -284,7 +284,10 @@ pub struct Class {
 }
 
 impl Class {
-    /// Whether a Service with this `loadBalancerClass` is served.
+    /// Whether kube-vip handles a Service with this `loadBalancerClass`.
+    ///
+    /// A Service without a class is handled if no class name is configured. With legacy handling, it is handled unless
+    /// a class is required.
     pub fn serves(&self, class: Option<&str>) -> bool {
         match class {
             Some(name) => name == self.name,
@@ -332,7 +335,8 @@ pub enum DnsMode {
 }
 
 impl DnsMode {
-    /// Picks the lowest addresses, so that all nodes agree regardless of DNS response order.
+    /// Picks the VIPs from the addresses of a DNS name: at most one per IP family that this mode asks for. It takes the
+    /// lowest, so that all nodes agree regardless of the order of DNS responses.
     pub fn choose(self, addresses: &BTreeSet<IpAddr>) -> Vec<IpAddr> {
         let v4 = addresses.iter().copied().find(IpAddr::is_ipv4);
         let v6 = addresses.iter().copied().find(IpAddr::is_ipv6);

@@ -53,7 +53,8 @@ impl Default for ManagerOptions {
 }
 
 impl Settings {
-    /// [`Self::manager`] reports any invalid value.
+    /// Converts the agent's settings that need no validation of their own. An invalid value gives the default here, and
+    /// is reported by [`Self::manager`].
     pub fn manager_options(&self) -> ManagerOptions {
         ManagerOptions {
             failover_delay: Duration::from_secs(self.number("vip_failoverdelay")),

@@ -63,6 +63,7 @@ fn code(prefix: &str, name: Option<&str>) -> String {
     }
 }
 
+/// Renders one setting as a row of the Markdown table: flag, variables, file key, default and meaning.
 fn row(setting: &Setting) -> String {
     let mut flag = code("--", setting.flag);
     if let Some(letter) = setting.short {

@@ -52,6 +52,8 @@ pub fn load(flags: &Flags) -> Settings {
     with_file(flags, &variables)
 }
 
+/// Resolves the settings, including those in the configuration file. The file's path is itself a setting, so flags and
+/// variables are resolved once without it first.
 fn with_file(flags: &Flags, variables: &Words) -> Settings {
     let Flags(flags) = flags;
     let without_file = resolve(flags, variables, None);

@@ -53,7 +53,8 @@ pub struct Settings {
     pub problems: Vec<Problem>,
 }
 
-/// Merges flags, variables and the file by precedence.
+/// Gives each setting its validated value: from its environment variable, or else its flag, the file or its default, in
+/// that order. Also collects the warnings and errors.
 pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Settings {
     let variables = &split_lose_leadership(variables);
     let mut settings = Settings { values: Vec::new(), notices: Vec::new(), problems: Vec::new() };
@@ -88,8 +89,10 @@ pub fn resolve(flags: &Words, variables: &Words, file: Option<&File>) -> Setting
     settings
 }
 
-/// Go kube-vip's manifests set `vip_loseleadership` twice, the second time to the timeout. The container receives the
-/// last value or both; this splits them into two settings.
+/// Returns the environment variables with a quirk of Go kube-vip's manifests repaired.
+///
+/// Those set `vip_loseleadership` twice, the second time to the timeout, and the container receives the last value or
+/// both. This splits them into the switch and `vip_loseleadership_timeout_seconds`.
 fn split_lose_leadership(variables: &Words) -> Words {
     const SWITCH: &str = "vip_loseleadership";
 
@@ -227,6 +230,8 @@ fn mistyped(variables: &Words) -> Vec<String> {
     variables.iter().filter_map(|(name, _)| mistyped_variable(name, &known)).collect()
 }
 
+/// A warning if the environment variable `name` is not `known` but seems meant for kube-vip, with a suggestion if there
+/// is a similar name.
 fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
     let has_our_prefix =
         ["vip_", "cp_", "svc_", "lb_", "bgp_"].iter().any(|prefix| name.starts_with(prefix));
@@ -244,13 +249,14 @@ fn mistyped_variable(name: &str, known: &[&str]) -> Option<String> {
 }
 
 impl Settings {
-    /// A setting's value from its variable or an alias. It is ignored, with a notice, unless its gate variable is set.
+    /// A setting's value from its environment variable or an alias of that. Some variables count only if another one,
+    /// their `gate`, is set too; otherwise they are ignored with a notice.
     fn read_variable(&mut self, setting: &Setting, variables: &Words) -> Option<(String, Origin)> {
         let mut names = setting.variable.iter().chain(setting.also).copied();
         let (text, origin) = names.find_map(|name| {
             let text = find(variables, name)?;
-            let counts = !text.is_empty() || setting.empty == Empty::Counts;
-            counts.then(|| (text.to_owned(), Origin::Variable(name)))
+            let has_value = !text.is_empty() || setting.empty == Empty::Counts;
+            has_value.then(|| (text.to_owned(), Origin::Variable(name)))
         })?;
 
         if let Some(gate) = setting.gate
@@ -276,7 +282,8 @@ impl Settings {
         }
     }
 
-    /// Gives a named installation its own defaults. They get the origin of its name, so they count as set.
+    /// Changes the defaults of some settings if `svc_installation` names this installation, so that several can share a
+    /// cluster. The derived values take the origin of that name, and so count as set by the user.
     fn derive_from_installation(&mut self) {
         let name = self.value("svc_installation").clone();
         let installation = match Installation::new(&name.text) {

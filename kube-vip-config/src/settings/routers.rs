@@ -36,7 +36,8 @@ pub struct OtherFamily {
 }
 
 impl OtherFamily {
-    /// Applies one of the three `mpbgp_` settings.
+    /// Applies one of the settings that choose the BGP next hop for the IP family that a session does not use:
+    /// `mpbgp_ipv4`, `mpbgp_ipv6` or `mpbgp_nexthop`.
     pub(super) fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         if text.is_empty() {
             return Ok(());
@@ -52,7 +53,7 @@ impl OtherFamily {
         Ok(())
     }
 
-    /// Gives a router these next hops.
+    /// Sets these next hops on a BGP peer if they are fixed. Otherwise the peer is returned unchanged.
     pub fn apply(self, router: Router) -> Router {
         if self.fixed {
             Router { next_hop4: self.v4, next_hop6: self.v6, ..router }
@@ -154,15 +155,25 @@ fn multihop_ttl(text: &str) -> Result<Option<u8>, String> {
     Ok(is_multihop.then_some(Router::MULTIHOP_TTL))
 }
 
-/// Splits `OPTIONS:BFD`. Options may contain colons too, in communities and IPv6 addresses.
+/// Splits `OPTIONS:BFD`. Options may contain colons too, in communities and IPv6 addresses, so the text after the last
+/// colon may still belong to them.
 fn split_bfd(text: &str) -> (&str, &str) {
     let Some((options, last)) = text.rsplit_once(':') else { return (text, "") };
 
-    let is_option = last.contains('=');
-    let looks_like_bfd = last.contains(';') || matches!(last, "true" | "false");
-    // A final `::` is the end of an IPv6 address, not an empty field.
-    let has_empty_field = options.is_empty() || (last.is_empty() && !options.ends_with(':'));
-    if !is_option && (looks_like_bfd || has_empty_field) { (options, last) } else { (text, "") }
+    let is_bfd_field = if last.contains('=') {
+        // `a=65000:1;b=2` ends with another option.
+        false
+    } else if options.is_empty() {
+        // In `:VALUE` there is no option that the value could belong to.
+        true
+    } else if last.is_empty() {
+        // `a=1:` has an empty BFD field, but `a=fd00::` ends with an IPv6 address.
+        !options.ends_with(':')
+    } else {
+        // `a=1:true` and `a=1:true;300;300;3` have a BFD field, but `a=65000:1` ends with a community.
+        last.contains(';') || matches!(last, "true" | "false")
+    };
+    if is_bfd_field { (options, last) } else { (text, "") }
 }
 
 /// Splits an entry into its address and the remaining fields.
@@ -229,6 +240,7 @@ fn set_option(
     Err(format!("unknown option {}; {hint}", quote(written.trim())))
 }
 
+/// Applies the BGP peer option `key`, which must be one of [`OPTIONS`]. The `mpbgp_` options go to `next_hops`.
 fn set_known_option(
     router: &mut Router,
     next_hops: &mut OtherFamily,

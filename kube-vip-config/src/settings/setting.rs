@@ -160,8 +160,9 @@ impl Setting {
         self
     }
 
-    pub(super) const fn of(self, other: &'static str) -> Self {
-        self.state(State::Of(other))
+    /// Makes this an option of the setting named `parent`: it is ignored while that one is off.
+    pub(super) const fn option_of(self, parent: &'static str) -> Self {
+        self.state(State::Of(parent))
     }
 
     pub(super) const fn empty(mut self, when: Empty) -> Self {
@@ -169,10 +170,11 @@ impl Setting {
         self
     }
 
-    /// Reads the variable only if `svc_enable` is also set.
+    /// Makes this a setting for Services, which depends on `svc_enable` in two ways: its environment variable is read
+    /// only if that variable is set too (the gate), and its value from any source is ignored while Services are off.
     pub(super) const fn service(mut self) -> Self {
         self.gate = Some("svc_enable");
-        self.of("svc_enable")
+        self.option_of("svc_enable")
     }
 
     pub(super) const fn secret(mut self) -> Self {

@@ -15,7 +15,8 @@ pub fn decode(bytes: &[u8]) -> Option<Cow<'_, str>> {
     text(bytes).ok()
 }
 
-/// Like [`decode`], but reports the invalid line. UTF-16 is accepted because Windows tools write it.
+/// Decodes a file as UTF-8, or as UTF-16 if it starts with that byte order mark, as files from Windows tools do. The
+/// error names the first invalid line.
 pub(crate) fn text(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
     let units = match bytes {
         [0xff, 0xfe, rest @ ..] => units(rest, u16::from_le_bytes),

@@ -20,7 +20,8 @@ impl<'a> PeerSpec<'a> {
     }
 }
 
-/// `address`, `address:port`, `[address]`, `[address]:port`.
+/// Splits `address`, `address:port`, `[address]` or `[address]:port` into address and optional port, without parsing
+/// either. Returns `None` for any other form.
 pub(crate) fn address_and_port(text: &str) -> Option<(&str, Option<&str>)> {
     let (address, port) = if let Some(bracketed) = text.strip_prefix('[') {
         let (address, rest) = bracketed.split_once(']')?;

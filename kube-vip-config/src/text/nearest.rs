@@ -2,11 +2,16 @@
 
 /// The closest known word by edit distance, if `word` is plausibly a typo of it.
 pub fn nearest<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
-    let word: String = word.to_lowercase().chars().take(64).collect();
+    const MAX_COMPARED_CHARS: usize = 64;
+    const MAX_EDITS: usize = 3;
+
+    let word: String = word.to_lowercase().chars().take(MAX_COMPARED_CHARS).collect();
+    // A typo may have one edit for every three characters.
+    let allowed_edits = |candidate: &str| candidate.len().div_ceil(3).min(MAX_EDITS);
     known
         .iter()
         .map(|candidate| (strsim::osa_distance(&word, &candidate.to_lowercase()), *candidate))
-        .filter(|(distance, candidate)| *distance <= candidate.len().div_ceil(3).min(3))
+        .filter(|(distance, candidate)| *distance <= allowed_edits(candidate))
         .min_by_key(|(distance, _)| *distance)
         .map(|(_, candidate)| candidate)
 }

@@ -60,7 +60,8 @@ pub fn parse(bytes: &[u8], reserved: &[(IpNet, String)]) -> (Vec<Tunnel>, Vec<St
     (tunnels, errors)
 }
 
-/// Parses the Secret like [`parse`], and also returns each tunnel's options and the warnings.
+/// Parses the YAML in the WireGuard Secret into tunnels, with their options, errors and warnings. An invalid tunnel is
+/// skipped. `reserved` lists the networks that a VIP must not overlap, each with a description.
 #[doc(hidden)]
 pub fn parse_secret(bytes: &[u8], reserved: &[(IpNet, String)]) -> Secret {
     let mut secret = Secret::default();
@@ -106,7 +107,8 @@ impl Secret {
     }
 }
 
-/// A warning for a tunnel's first unknown field. It shows the name only if that cannot be a pasted key.
+/// A warning for a tunnel's first unknown field. The field's name is shown only if it looks like a word, so that a
+/// misplaced private key never reaches the log.
 fn unknown_field(tunnel: &Entry) -> Option<String> {
     let Value::Map(fields) = &tunnel.value.value else { return None };
     let Entry { key, line, .. } =
@@ -122,7 +124,8 @@ fn unknown_field(tunnel: &Entry) -> Option<String> {
     Some(format!("tunnel {} (line {line}): unknown field{shown} is ignored; {remedy}", tunnel.key))
 }
 
-/// The top-level entries, one for each tunnel. At least one must be a map.
+/// Parses the Secret's YAML into its top-level entries, one for each tunnel. Fails if there are too many, or if none is
+/// a map.
 fn entries(bytes: &[u8]) -> Result<Vec<Entry>> {
     let text = decode(bytes).context("invalid text encoding; use UTF-8")?;
     let root = yaml::parse(&text).map_err(|error| anyhow!(syntax_error(&text, error.line)))?;
@@ -138,6 +141,8 @@ fn entries(bytes: &[u8]) -> Result<Vec<Entry>> {
     }
 }
 
+/// The error message for invalid YAML in the Secret. It points out typical mistakes of copying and pasting, but never
+/// quotes the text, which holds private keys.
 fn syntax_error(text: &str, line: Option<u64>) -> String {
     if let Some(index) =
         text.lines().position(|line| line.contains('\u{a0}') || line.starts_with("```"))
@@ -190,9 +195,10 @@ fn tunnel(entry: &Entry) -> Result<(Tunnel, TunnelOptions)> {
     Ok((tunnel, options))
 }
 
+/// Parses a tunnel's optional fields, and uses the defaults for those that are absent.
 fn options(fields: &[Entry], tunnel: &Tunnel) -> Result<TunnelOptions> {
     let defaults = TunnelOptions::new(tunnel.listen_port);
-    // RFC 791 §3.1 and RFC 8200 §5.
+    // The smallest packet sizes that IPv4 and IPv6 must support (RFC 791 §3.1 and RFC 8200 §5).
     let min_mtu = if tunnel.vip.addr().is_ipv4() { 576 } else { 1280 };
     let read_mtu = |value: &Value| number(value).filter(|mtu| (min_mtu..=9000).contains(mtu));
 
@@ -247,6 +253,10 @@ fn number(value: &Value) -> Option<u16> {
     }
 }
 
+/// Parses the keepalive interval in seconds; `None` if it is invalid.
+///
+/// Keepalives cannot be turned off, because a session needs a handshake every [`MAX_KEEPALIVE`] seconds. `0` and `off`
+/// therefore select that longest interval.
 fn keepalive(value: &Value) -> Option<u16> {
     match number(value) {
         Some(0) => Some(MAX_KEEPALIVE),
@@ -271,6 +281,7 @@ fn text(value: &Value) -> Option<&str> {
     if let Value::Text(text) = value { Some(text.trim()) } else { None }
 }
 
+/// Parses a tunnel's VIP, with or without a prefix length. Returns `None` if it is invalid or cannot be a VIP.
 fn vip(value: &Value) -> Option<IpNet> {
     let text = text(value)?;
     let vip = text.parse::<IpNet>().ok().or_else(|| words::network(text))?;
@@ -297,7 +308,8 @@ fn peer_endpoint(value: &Value) -> Option<(String, u16)> {
     (port != 0).then_some((host, port))
 }
 
-/// A list, or a comma-separated text as in `wg`'s files.
+/// Parses `allowedIPs`, a list or comma-separated text as in `wg`'s files, and keeps the networks of the VIP's IP
+/// family. Returns `None` if one is invalid, or if none or too many remain.
 fn networks(value: &Value, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
     let texts = match value {
         Value::List(all) => all.iter().map(|item| text(&item.value)).collect::<Option<_>>()?,
@@ -310,13 +322,14 @@ fn networks(value: &Value, vip: IpAddr) -> Option<BTreeSet<IpNet>> {
     (1..=MAX_ALLOWED_IPS).contains(&all.len()).then_some(all)
 }
 
-/// Routing tables 253 to 255 are the kernel's own.
+/// Parses a tunnel's listen port. The port is also the number of the tunnel's routing table, so it must not be 253 to
+/// 255, which are the kernel's own tables.
 fn port(value: &Value) -> Option<u16> {
     number(value).filter(|port| !matches!(port, 0 | 253..=255))
 }
 
-/// Refuses a tunnel with equal keys, a network that overlaps `reserved` or its hub, or a VIP, port or session that one
-/// of the `others` has.
+/// Validates a tunnel. Its two keys must differ, and its VIP's network must overlap neither a `reserved` network nor
+/// the hub, the remote WireGuard peer. It must not share its VIP, port or session with one of the `others`.
 fn check(tunnel: &Tunnel, others: &[Tunnel], reserved: &[(IpNet, String)]) -> Result<()> {
     let Tunnel { vip, listen_port, .. } = tunnel;
     ensure!(

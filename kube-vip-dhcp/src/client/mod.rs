@@ -164,7 +164,8 @@ impl Client {
         self.begin(State::Selecting, now);
     }
 
-    /// Renews before T1, as RFC 2131 §4.4.5 allows.
+    /// Makes the client renew its lease by the time `at`, if it can renew now. RFC 2131 §4.4.5 allows renewing before
+    /// the timer T1.
     #[doc(hidden)]
     pub fn renew_by(&mut self, at: Duration) {
         if self.can_renew() {
@@ -181,9 +182,16 @@ impl Client {
     /// Whether it has a lease that the server did not extend when first asked.
     #[doc(hidden)]
     pub fn is_unconfirmed(&self) -> bool {
-        self.lease.is_some()
-            && self.state != State::Bound
-            && (!self.is_extending() || self.sent > 1)
+        if self.lease.is_none() {
+            return false;
+        }
+        match self.state {
+            State::Bound => false,
+            // A second message is sent only if the first has gone unanswered.
+            State::Renewing | State::Rebinding => self.sent > 1,
+            // The client is acquiring an address anew, and only uses the old lease meanwhile.
+            _ => true,
+        }
     }
 
     fn is_extending(&self) -> bool {
@@ -258,7 +266,8 @@ impl Client {
         Some(transmit)
     }
 
-    /// The packet for the current state, and how long to wait after it.
+    /// The packet to send in the current state, and how long to wait after it; `None` while the client is bound.
+    /// `backoff` is the usual retransmission timeout.
     fn next_packet(&self, backoff: Duration, now: Duration) -> Option<(Transmit, Duration)> {
         let hint = self.options.hint;
         let (request, timeout) = match self.state.clone() {
@@ -271,7 +280,8 @@ impl Client {
             State::Reclaiming(server) => {
                 (self.request(Kind::Request, hint, Some(server), now), FIRST_TIMEOUT)
             }
-            // A server withholds a declined address for long, so a host that answers every probe must not drain it.
+            // The pause grows exponentially. A server withholds a declined address for a long time, so a host that
+            // answers every probe could otherwise make this client exhaust the server's pool.
             State::Declining(lease) => {
                 let request = self.request(Kind::Decline, Some(lease.address), lease.server, now);
                 (request, AFTER_DECLINE * (1 << self.failures.min(8)))
@@ -288,9 +298,11 @@ impl Client {
     fn extension_request(&self, lease: &Lease, now: Duration) -> Request {
         let address = Some(lease.address);
 
-        // A server without a record stays silent (RFC 2131 §4.3.2), and some send their reply to a `chaddr` that no
-        // link has. Both can lease the address anew while it is still in use.
-        if self.sent % DISCOVER_EVERY == DISCOVER_EVERY - 1 {
+        // Renewing fails with two kinds of servers: one that has forgotten the lease stays silent (RFC 2131 §4.3.2),
+        // and some send the reply to the client's hardware address (`chaddr`), which may belong to no interface. After
+        // a Discover, such a server can lease the same address again before the old lease ends.
+        let is_discover_due = self.sent % DISCOVER_EVERY == DISCOVER_EVERY - 1;
+        if is_discover_due {
             self.request(Kind::Discover, address, None, now)
         } else if self.state == State::Renewing {
             self.request(Kind::Renew, address, lease.server.clone(), now)
@@ -299,16 +311,26 @@ impl Client {
         }
     }
 
-    /// Half the remaining time (RFC 2131 §4.4.5), with bounds that suit short leases too.
+    /// How long to wait for the reply to a Renew or Rebind: half the time until the current state ends (RFC 2131
+    /// §4.4.5).
+    ///
+    /// The RFC's minimum of 60 s is too long for short leases, so other bounds apply.
     fn extension_timeout(&self, lease: &Lease, backoff: Duration, now: Duration) -> Duration {
         let deadline =
             if self.state == State::Renewing { lease.rebind_at } else { lease.expires_at };
         let remaining = deadline.saturating_sub(now);
-        let limit = if self.sent < TRANSMISSIONS { backoff } else { MAX_TIMEOUT };
-        (remaining / 2).clamp(FIRST_TIMEOUT, limit).min(remaining)
+
+        // The first few messages are repeated quickly, in case one was merely lost.
+        let is_first_attempt = self.sent < TRANSMISSIONS;
+        let max_timeout = if is_first_attempt { backoff } else { MAX_TIMEOUT };
+        let timeout = (remaining / 2).clamp(FIRST_TIMEOUT, max_timeout);
+
+        // The lower bound must not delay the next state.
+        timeout.min(remaining)
     }
 
-    /// Enters the next state if the current one has run out of time or of retransmissions.
+    /// Enters the next DHCP state if the current one has run out of time or of retransmissions. T2 is the time from
+    /// which any server, not only the original one, is asked to extend the lease.
     fn time_out(&mut self, now: Duration) {
         let is_past_t2 = self.lease.as_ref().is_some_and(|lease| lease.rebind_at <= now);
         match &self.state {
@@ -348,19 +370,21 @@ impl Client {
         }
     }
 
-    /// Requests an offered address, unless the client would rather keep the one that it holds.
+    /// Handles a server's offer: requests the address, unless the client would rather keep the one that it holds.
     fn receive_offer(&mut self, offer: Offer, now: Duration) {
         let held = self.held_address();
         let is_held = held == Some(offer.address);
         let has_retransmitted = self.sent > 1;
 
         match self.state {
-            // With several servers, the one that knows the held address gets a head start.
+            // An offer of another address than the held one is accepted only after a retransmission. That gives the
+            // server that knows the held address time to answer.
             State::Selecting if has_retransmitted || held.is_none() || is_held => {
                 self.accept(offer, now);
             }
             State::Renewing | State::Rebinding if is_held => self.accept(offer, now),
             State::Renewing | State::Rebinding => {
+                // If the lease's own server offers another address, it no longer knows the lease.
                 let server = self.lease.as_ref().and_then(|lease| lease.server.as_ref());
                 self.is_forgotten |= server.is_some_and(|server| server.id == offer.server.id);
             }
@@ -388,8 +412,8 @@ impl Client {
         }
     }
 
-    /// Handles a refusal by looking for a server again. After a refused IPv4 renewal, the address is first requested
-    /// once more.
+    /// Handles a server's refusal (NAK) by looking for a server again. After a refused IPv4 renewal, the address is
+    /// first requested once more.
     fn receive_nak(&mut self, server: Server, now: Duration) {
         if !self.has_asked(&server) {
             return;
@@ -402,7 +426,8 @@ impl Client {
                     self.revoke();
                 }
                 self.options.hint = self.held_address();
-                let delay = FIRST_TIMEOUT / 4 * (1 << self.failures.min(6));
+                let backoff_factor: u32 = 1 << self.failures.min(6);
+                let delay = FIRST_TIMEOUT / 4 * backoff_factor;
                 self.fail_attempt(now + delay);
             }
             State::Renewing | State::Rebinding if held.is_some_and(|held| held.is_ipv4()) => {
@@ -426,7 +451,8 @@ impl Client {
         self.lease.as_ref().map(|lease| lease.address)
     }
 
-    /// Another host uses `address`. Returns whether it is declined for that.
+    /// Tells the client that another host uses `address`. If it is probing that address, it declines the lease and
+    /// returns true.
     pub fn conflict(&mut self, address: IpAddr, now: Duration) -> bool {
         if let State::Probing(lease) = &self.state
             && lease.address == address
@@ -462,7 +488,7 @@ impl Client {
         Request { kind, transaction: self.transaction, elapsed, address, server }
     }
 
-    /// A DHCPv6 Request starts a new transaction (RFC 8415 §18.2.2).
+    /// Starts requesting an offered address. In DHCPv6, the Request begins a new transaction (RFC 8415 §18.2.2).
     fn accept(&mut self, offer: Offer, now: Duration) {
         if offer.address.is_ipv6() {
             self.transaction = self.random();
@@ -470,6 +496,8 @@ impl Client {
         self.enter(State::Requesting(offer), now);
     }
 
+    /// Makes `lease` the current one, and waits until it is due for renewal. From now on the client asks for this
+    /// address again, and never gives up.
     fn bind(&mut self, lease: Lease) {
         self.enter(State::Bound, lease.renew_at);
         self.options.hint = Some(lease.address);
@@ -478,6 +506,7 @@ impl Client {
         self.failures = 0;
     }
 
+    /// Drops the current lease, if any, because the server has withdrawn it, and stops asking for its address.
     fn revoke(&mut self) {
         if let Some(lease) = self.lease.take() {
             self.error = Some(Error::Revoked(lease.address));
@@ -487,9 +516,10 @@ impl Client {
 
     /// Drops the lease and looks for a server after a pause, still asking for the same address.
     fn revoke_and_search(&mut self, now: Duration) {
-        let held = self.options.hint;
+        // The hint is the address that the client asks servers for. `revoke` clears it.
+        let requested_address = self.options.hint;
         self.revoke();
-        self.options.hint = held;
+        self.options.hint = requested_address;
         self.begin(State::Selecting, now + AFTER_REVOCATION);
     }
 
@@ -505,6 +535,7 @@ impl Client {
         self.enter(state, at);
     }
 
+    /// Switches to `state`, whose first packet is due at the time `at`, and resets the count of sent packets.
     fn enter(&mut self, state: State, at: Duration) {
         self.state = state;
         self.sent = 0;
@@ -512,7 +543,7 @@ impl Client {
         self.is_forgotten = false;
     }
 
-    /// 24 bits, the size of a DHCPv6 transaction ID.
+    /// Returns the next pseudo-random number. It has 24 bits, the size of a DHCPv6 transaction ID.
     fn random(&mut self) -> u32 {
         let mut hasher = DefaultHasher::new();
         self.options.seed.hash(&mut hasher);

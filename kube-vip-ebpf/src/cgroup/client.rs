@@ -21,23 +21,25 @@ pub(super) enum Client {
 }
 
 impl Client {
-    /// `None` if sockets in the caller's namespace are not redirected.
+    /// Classifies the calling socket by its network namespace. Returns `None` if sockets in that namespace are not
+    /// redirected.
     #[inline(always)]
     pub(super) fn of(call: &Call) -> Option<Self> {
         let settings = SETTINGS.get(0)?;
+        // Namespaces are identified by their cookies. Without a configured one, the host's is the initial namespace.
         let host = match settings.namespace {
             0 => initial_namespace(),
-            number => number,
+            cookie => cookie,
         };
         match call.namespace() {
-            number if number == host => Some(Self::Host),
-            number if settings.flags & ALL_CLIENTS != 0 => Some(Self::Namespace(number)),
+            cookie if cookie == host => Some(Self::Host),
+            cookie if settings.flags & ALL_CLIENTS != 0 => Some(Self::Namespace(cookie)),
             _ => None,
         }
     }
 
-    /// Whether a restricted frontend's source ranges cover the host's address or, for a Pod, the node's whole Pod
-    /// CIDR.
+    /// Whether this socket may connect to a frontend that allows only certain source ranges. Its source address is not
+    /// known yet, so the ranges must cover the host's address or, for a Pod, the node's whole Pod CIDR.
     #[inline(always)]
     pub(super) fn may_use(self, frontend: u32, vip: SocketAddress) -> bool {
         let Some(node) = NODES.get(THIS_NODE.into()) else {
@@ -59,7 +61,8 @@ impl Client {
         maps::may_use(frontend, first_address, source::bits(is_v4, prefix_length))
     }
 
-    /// The socket's assumed source address (see [`hash`](Self::hash)); `None` for a Pod.
+    /// Returns the source address that the socket is assumed to use towards `vip`: this host's address of the same
+    /// family. Returns `None` for a Pod, whose address is not known.
     #[inline(always)]
     pub(super) fn address(self, vip: SocketAddress) -> Option<Address> {
         let node = NODES.get(THIS_NODE.into())?;
@@ -70,13 +73,15 @@ impl Client {
         }
     }
 
-    /// The hash for session affinity. The source address is unknown before routing, so host processes use the host's
-    /// first configured address; the owner would select the same backend for their unredirected packets. Pods use the
-    /// namespace cookie, which is as stable as their address.
+    /// Hashes the client's identity, to select its backend under session affinity.
+    ///
+    /// The source address is unknown before routing, so host processes use the host's first configured address; the
+    /// VIP's owner would select the same backend for their unredirected packets. Pods use their network namespace's
+    /// cookie, which is as stable as their address.
     #[inline(always)]
     pub(super) fn hash(self, seed: u64, vip: SocketAddress) -> FlowHash {
         match self {
-            Self::Namespace(number) => FlowHash::new(seed).mix(number),
+            Self::Namespace(cookie) => FlowHash::new(seed).mix(cookie),
             Self::Host => match NODES.get(THIS_NODE.into()) {
                 Some(node) if vip.v4().is_some() => {
                     family::V4::hash_client(seed, family::V4::of_node(node))

@@ -41,8 +41,9 @@ pub(super) fn send<N: AddressFamily>(call: &Call) -> Verdict {
     redirect::<N>(call, true)
 }
 
-/// Replaces the call's address with a backend's, if it is a frontend that this socket may use. With `keeps_backend`,
-/// the backend of the socket's earlier datagrams is preferred.
+/// Load-balances a local `connect` or `sendmsg` call: if its destination is a frontend (a VIP and port) that this
+/// socket may use, replaces it with a backend's address. With `keeps_backend`, the backend of the socket's earlier
+/// datagrams is preferred.
 #[inline(always)]
 fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     const TCP: u32 = protocol::TCP as u32;
@@ -69,6 +70,7 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
+    // A retired frontend only remains for its open connections.
     if frontend.flags & RETIRED != 0 {
         return Verdict::Proceed;
     }
@@ -86,7 +88,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
 
     let cookie = call.cookie();
     let earlier = if keeps_backend { earlier_backend(cookie, vip, protocol) } else { None };
-    // A socket from before the service proxy appeared keeps its backend. If connected, it accepts no other's replies.
+    // A socket that was redirected before a service proxy such as kube-proxy appeared keeps its backend, because a
+    // connected socket accepts no replies from another.
     if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
@@ -105,7 +108,8 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     };
 
     if earlier.is_none() {
-        // The result is ignored: the call is redirected even if its record evicts another.
+        // Count the new record, so that the agent enlarges the table in time. The result is ignored: the call is
+        // redirected even if its record evicts another.
         budget::spend(Group::Clients);
     }
     if !remember(cookie, vip, chosen, protocol, earlier.is_some()) {
@@ -139,18 +143,21 @@ fn excluded(client: Client) -> Verdict {
     }
 }
 
-/// The backend that earlier datagrams went to, if it is still in service.
+/// Returns the backend to which the socket with this `cookie` has sent its earlier datagrams for `vip`, if that backend
+/// is still in service.
 #[inline(always)]
 fn earlier_backend(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
-    let end = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
-    let Backend { address, port, flags, .. } = *BACKENDS.get(end.backend)?;
+    let record = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
+    let Backend { address, port, flags, .. } = *BACKENDS.get(record.backend)?;
     let name = SocketAddress::new(&address, port);
-    let is_in_service =
-        flags & (IN_USE | DOWN) == IN_USE && name == SocketAddress::new(&end.address, end.port);
-    is_in_service.then_some(Selected { name, id: end.backend })
+    // Backend ids are reused, so the address must still be the recorded one.
+    let is_in_service = flags & (IN_USE | DOWN) == IN_USE
+        && name == SocketAddress::new(&record.address, record.port);
+    is_in_service.then_some(Selected { name, id: record.backend })
 }
 
-/// Selects a backend at random, or by the client with session affinity. `None` if the frontend has none.
+/// Selects a backend from the frontend's Maglev table: at random, or by the client's identity with session affinity.
+/// Returns `None` if the frontend has no backend.
 #[inline(always)]
 fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Selected> {
     let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
@@ -160,6 +167,7 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
         client.hash(frontend.seed, vip)
     };
 
+    // With affinity, a client whose slot has moved may have an override that keeps its backend.
     let slot = match client.address(vip) {
         Some(address) if frontend.flags & CLIENT_AFFINITY != 0 => {
             maps::affinity(address, frontend.id, pick::slot(frontend, hash))
@@ -174,8 +182,11 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
     Some(Selected { name: SocketAddress::new(&backend.address, backend.port), id: slot.backend() })
 }
 
-/// Records the redirect in `CLIENTS`: a reverse entry from the backend to the VIP, and for UDP a forward entry
-/// unless the socket already has one. Returns false if an insert fails.
+/// Records in `CLIENTS` that the socket with this `cookie` was redirected from `vip` to the `chosen` backend. Returns
+/// false if an insert fails.
+///
+/// The reverse entry lets `recvmsg` and `getpeername` report the VIP. For UDP, a forward entry keeps later datagrams on
+/// the same backend.
 #[inline(always)]
 fn remember(
     cookie: u64,

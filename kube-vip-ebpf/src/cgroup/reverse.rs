@@ -7,20 +7,23 @@ use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::frame::Key as _;
 use crate::maps::{self, CLIENTS_REF};
 
-/// Replaces a backend address with its VIP. Only redirected sockets have an entry, so no namespace check is needed.
+/// Replaces the backend address in the result of `recvmsg` or `getpeername` with the VIP that the application has used.
+/// Only redirected sockets have an entry, so no namespace check is needed.
 #[inline(always)]
 pub(super) fn vip<N: AddressFamily>(call: &Call) -> Verdict {
     let key = key(call.cookie(), N::name(call), call.protocol() as u8, TO_VIP);
-    if let Some(end) = maps::endpoint(&CLIENTS_REF, &key) {
-        N::set(call, SocketAddress::new(&end.address, end.port));
+    if let Some(record) = maps::endpoint(&CLIENTS_REF, &key) {
+        N::set(call, SocketAddress::new(&record.address, record.port));
     }
     Verdict::Proceed
 }
 
+/// Builds the `CLIENTS` key for a socket's `cookie` and a remote address. `direction` says whether the entry leads to
+/// the backend or back to the VIP.
 #[inline(always)]
-pub(super) fn key(cookie: u64, name: SocketAddress, protocol: u8, direction: u8) -> ClientKey {
-    let [high, low] = name.address;
-    let [a, b] = name.port.to_ne_bytes();
-    let last = u64::from_ne_bytes([a, b, protocol, direction, 0, 0, 0, 0]);
-    ClientKey::from_words([cookie, high, low, last])
+pub(super) fn key(cookie: u64, remote: SocketAddress, protocol: u8, direction: u8) -> ClientKey {
+    let [high, low] = remote.address;
+    let [port0, port1] = remote.port.to_ne_bytes();
+    let last_word = u64::from_ne_bytes([port0, port1, protocol, direction, 0, 0, 0, 0]);
+    ClientKey::from_words([cookie, high, low, last_word])
 }

@@ -28,7 +28,7 @@ impl SocketAddress {
         Address { octets: octets(self.address) }
     }
 
-    /// `None` unless the address is IPv4-mapped.
+    /// Returns the IPv4 address if this is an IPv4-mapped one (`::ffff:a.b.c.d`).
     #[inline(always)]
     pub(super) fn v4(self) -> Option<[u8; 4]> {
         let [high, low] = self.address;
@@ -124,6 +124,7 @@ pub trait AddressFamily {
 pub struct V4;
 
 impl AddressFamily for V4 {
+    /// Reads the call's IPv4 socket address, in IPv4-mapped form.
     #[inline(always)]
     fn name(call: &Call) -> SocketAddress {
         let [a, b, c, d] = read!(call, user_ip4).to_ne_bytes();
@@ -131,6 +132,7 @@ impl AddressFamily for V4 {
         SocketAddress { address: [0, low], port: call.port() }
     }
 
+    /// Replaces the call's IPv4 socket address with `name`, which is IPv4-mapped.
     #[inline(always)]
     fn set(call: &Call, name: SocketAddress) {
         let [.., a, b, c, d] = name.address[1].to_ne_bytes();
@@ -143,6 +145,7 @@ impl AddressFamily for V4 {
 pub struct V6;
 
 impl AddressFamily for V6 {
+    /// Reads the call's IPv6 socket address, which the context holds as four 32-bit words.
     #[inline(always)]
     fn name(call: &Call) -> SocketAddress {
         let [a, b, c, d] = [
@@ -154,6 +157,7 @@ impl AddressFamily for V6 {
         SocketAddress { address: [join(a, b), join(c, d)], port: call.port() }
     }
 
+    /// Replaces the call's IPv6 socket address, one 32-bit word at a time.
     #[inline(always)]
     fn set(call: &Call, name: SocketAddress) {
         let [high, low] = name.address;

@@ -40,7 +40,8 @@ fn stage<F: Family>(ctx: TcContext) -> i64 {
     clamp::<F>(&ctx).unwrap_or(0)
 }
 
-/// Lowers the segment's MSS option to the configured limit. Returns `Some(1)` if it has done so.
+/// Lowers the MSS option of an outgoing SYN-ACK to the configured limit, so that the client's segments fit into a
+/// tunnel. Returns `Some(1)` if it has changed the option.
 #[inline(always)]
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
     let max_mss = limit::<F>(SETTINGS.get(0)?);
@@ -62,12 +63,12 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
             return None;
         }
 
-        let [kind, length, high, low] = ctx.load::<[u8; 4]>(option_start).ok()?;
+        let [kind, length, mss_high, mss_low] = ctx.load::<[u8; 4]>(option_start).ok()?;
         match kind {
             END => return None,
             NOP => option_start += 1,
             MSS => {
-                let advertised = u16::from_be_bytes([high, low]);
+                let advertised = u16::from_be_bytes([mss_high, mss_low]);
                 if advertised <= max_mss {
                     return None;
                 }

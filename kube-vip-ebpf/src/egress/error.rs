@@ -34,6 +34,8 @@ struct Change<F: Family> {
     check: u16,
 }
 
+/// Rewrites an outgoing ICMP error about a balanced packet, so that it names the VIP instead of the backend. `network`
+/// is the offset of the IP header. The error is dropped if rewriting fails.
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
     let Some(change) = parse::<F>(&ctx, network) else {
@@ -46,11 +48,14 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> Action {
     Action::Next
 }
 
-/// Reads an ICMP error about a packet that was delivered to a local backend; `None` for any other packet. If the error
-/// says that the backend is unreachable, this also counts a refusal.
+/// Parses an outgoing ICMP error about a packet that was delivered to a local backend, and returns what is needed to
+/// make it name the VIP instead. Returns `None` for any other packet. `network` is the offset of the IP header.
+///
+/// If the error says that the backend is unreachable, this also counts a refusal.
 #[inline(always)]
 fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     let mut cursor = Cursor::read(ctx);
+    // The mask proves to the verifier that the offset is small.
     cursor.skip(network & 0xff);
     let ip = cursor.take::<F::Header>()?;
     if F::payload(ctx, ip, &mut cursor) != Payload::Protocol(F::ICMP) {
@@ -63,6 +68,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
         return None;
     }
 
+    // An ICMP error quotes the IP header of the offending packet, and the first eight bytes of its transport header.
     let quoted = cursor.offset(ctx);
     let quoted_ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted_ip, &mut cursor).protocol()?;
@@ -71,6 +77,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
     }
 
     let head = cursor.offset(ctx);
+    // These bytes are the source port, the destination port and, for UDP, the length and the checksum.
     let [[s0, s1, d0, d1], [_, _, c0, c1]] = *cursor.take::<[Word; 2]>()?;
     // Bytes beyond the IP length are not covered by the checksum.
     if (cursor.offset(ctx) - network) as u64 > F::length(ip).into() {
@@ -89,6 +96,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
         return None;
     }
 
+    // The record for the backend's replies holds the VIP and port that the client has used.
     let reply = F::tuple(backend, client, ports);
     let origin = record::reply::<F>(&reply).or_else(|| record::half::<F>(&reply))?;
     let (vip, port, backend_id) = F::parts(&origin);
@@ -96,6 +104,7 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
         handshake::count(backend_id, handshake::REFUSED);
     }
 
+    // If the client's port was replaced to avoid a collision, the record has the original.
     let client_port = match origin.substitute_port() {
         0 => ports.destination,
         original => original,
@@ -120,18 +129,22 @@ fn parse<F: Family>(ctx: &TcContext, network: usize) -> Option<Change<F>> {
 fn rewrite<F: Family>(ctx: &TcContext, change: &Change<F>) -> Result<(), i64> {
     /// The size of the changed field, as a flag of `bpf_l4_csum_replace`.
     const TWO_BYTES: u64 = 2;
+    /// ICMP checksums do not get UDP's special treatment of zero.
+    const IS_UDP: bool = false;
 
+    // `network`, `message`, `quoted` and `head` are the offsets of the outer IP header, the ICMP header, the quoted IP
+    // header and the quoted transport header. `check` is the quoted UDP checksum, or 0.
     let Change { network, message, quoted, head, sender, check, .. } = *change;
     let ((backend, backend_port), (vip, vip_port)) = (change.backend, change.vip);
     let (substitute_port, client_port) = change.client;
     let icmp_check = message + CHECK;
 
     if substitute_port != client_port {
-        helpers::replace_port(ctx, icmp_check, substitute_port, client_port, false)?;
+        helpers::replace_port(ctx, icmp_check, substitute_port, client_port, IS_UDP)?;
         ctx.store(head, &client_port.to_be_bytes(), 0)?;
     }
     if backend_port != vip_port {
-        helpers::replace_port(ctx, icmp_check, backend_port, vip_port, false)?;
+        helpers::replace_port(ctx, icmp_check, backend_port, vip_port, IS_UDP)?;
         ctx.store(head + QUOTED_PORT, &vip_port.to_be_bytes(), 0)?;
     }
 

@@ -16,9 +16,11 @@ use crate::plain::{
 };
 use crate::{count, ethertype, helpers, relay_cache};
 
-/// `None` if the packet needs the general path.
+/// The egress fast path: handles an outgoing IPv4 or IPv6 packet whose headers have fixed offsets. Returns `None` if
+/// the packet needs the general path.
 #[inline(always)]
 pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
+    // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
     let headers = Cursor::read(ctx).take::<Headers<V4>>()?;
     match headers.0.ether_type {
         ethertype::IPV4 => reply::<V4>(ctx, headers),
@@ -36,18 +38,22 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
     }
 
     let filter = FILTER.get(BACKENDS)?;
-    // The packet is not from a local backend.
+    // A bitmap of local backends' addresses and ports rules out most packets.
     if !F::bit(F::source(ip)).with_port(ports::<F>(ip, transport).source).is_set(filter) {
+        // If nftables has relayed this packet to another node, cache its next hop for the ingress fast path.
         if Tc(ctx.skb.skb).is_relayed() {
             relay_cache::record_relayed(ctx.skb.skb);
         }
         return Some(Action::Next);
     }
+
+    // Segments that open or close a connection change its state.
     if transport[FLAGS] & (SYN | FIN | RST) != 0 && !is_udp::<F>(ip) {
         return decline();
     }
 
     let reply = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
+    // `origin` is the flow's reply record, which holds the VIP and port that the client has used.
     let Some(origin) = maps::inlined(F::replies(), &reply) else {
         // The replies of half-open flows need the general path. Other packets belong to no balanced flow.
         return maps::in_place(F::half(), &reply).is_none().then_some(Action::Next);
@@ -66,11 +72,13 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
         return Some(Action::Drop);
     }
 
+    // The third part of the record is the backend's id.
     count::replied(F::parts(origin).2, helpers::segments(ctx), ctx.len().into());
     Some(Action::Next)
 }
 
-/// IPv6 headers do not fit into the stack frame that the slow path shares.
+/// Runs [`rewrite`] in a stack frame of its own, and returns whether it has succeeded. IPv6 headers do not fit into the
+/// frame that the slow path shares.
 #[inline(never)]
 fn rewrite_outlined<F: Family>(
     ctx: TcContext,
@@ -81,8 +89,8 @@ fn rewrite_outlined<F: Family>(
     rewrite::<F>(&ctx, ip, transport, origin).is_ok()
 }
 
-/// Sets the source to the address and port in `origin`. It takes two helper calls: one stores all headers, and one
-/// completes the checksum.
+/// Sets a reply's source to the VIP and port in its flow record, `origin`. For speed this takes only two helper calls:
+/// one stores all headers, and one completes the transport checksum.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: &TcContext,
@@ -99,13 +107,14 @@ fn rewrite<F: Family>(
         may_be_partial: true,
     };
 
-    // The transport header in pieces of four bytes, and in pieces of two.
+    // View the transport header as 32-bit words and as 16-bit words. The edited copy in `words` is stored below.
     let (words, half_words) = (transport.as_chunks().0, transport.as_chunks().0);
     let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(words[index]));
     let join = |first, second| quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second));
 
     let check_offset = if is_udp { UDP_CHECK } else { TCP_CHECK };
     let old_check = if is_udp { half_words[UDP_CHECK / 2] } else { half_words[TCP_CHECK / 2] };
+    // The checksum may be partial (offloaded), so one part of the change is stored, and a helper applies the rest.
     let (new_check, pseudo_header_delta) = change.split(old_check);
 
     words[0] = Ports { source: vip_port, ..old_ports }.wire();

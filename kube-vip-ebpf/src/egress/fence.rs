@@ -25,14 +25,17 @@ const SOLICITED: u8 = 0x40;
 /// Result of `bpf_get_socket_uid` for packets without a socket (Linux `DEFAULT_OVERFLOWUID`).
 const NO_SOCKET: u32 = 65534;
 
-/// Fences ARP packets whose sender address is a VIP. The ARP header is at offset `network`.
+/// Drops an outgoing ARP packet whose sender address is a VIP that this host may not claim. The ARP header is at offset
+/// `network`.
 #[inline(never)]
 pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
+    // The mask proves to the verifier that the offset is small.
     cursor.skip(network & 0xff);
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
     };
+
     // The result is not needed: the call updates the agent liveness state that other paths read.
     abandoned::accepts_all_claims();
     check_claim::<V4>(arp.spa, claim_source(&ctx), Reason::ArpFenced)
@@ -48,10 +51,12 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
     })
 }
 
-/// Fences advertisements for a VIP, and neighbour and router solicitations from one.
+/// Drops an outgoing IPv6 neighbour discovery message that claims a VIP which this host may not claim: an advertisement
+/// for the VIP, or any message with the VIP as its source. The IPv6 header is at offset `network`.
 #[inline(never)]
 pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
+    // The mask proves to the verifier that the offset is small.
     cursor.skip(network & 0xff);
     let (Some(ip), Some(icmp)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
         return Action::Next;
@@ -76,7 +81,8 @@ pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
     check_claim::<V6>(V6::source(ip), claim_source, Reason::NdFenced)
 }
 
-/// Classifies the packet's sender by socket priority and UID.
+/// Tells who has sent an outgoing packet. The agent marks its socket with a priority, and the kernel's own packets have
+/// no socket.
 #[inline(always)]
 fn claim_source(ctx: &TcContext) -> ClaimSource {
     // SAFETY: the context is valid for the program's whole run.
@@ -88,7 +94,8 @@ fn claim_source(ctx: &TcContext) -> ClaimSource {
     }
 }
 
-/// Drops a packet whose `sender` is a VIP that this host may not claim, and counts it for `reason`.
+/// Drops an ARP or neighbour discovery packet whose `sender` address is a VIP that this host may not announce, and
+/// counts the drop for `reason`.
 #[inline(always)]
 fn check_claim<F: Family>(sender: F::Bytes, claim_source: ClaimSource, reason: Reason) -> Action {
     let address = F::address(sender);

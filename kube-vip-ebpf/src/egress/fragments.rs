@@ -12,7 +12,9 @@ use crate::family::Family;
 use crate::frame::Key as _;
 use crate::maps::{self, Entries as _, FRAGS_REF};
 
-/// Records the VIP that the first fragment was rewritten to.
+/// Records the VIP to which the source of a reply's first fragment was rewritten, so that later fragments, which have
+/// no ports, get it too. `source` is the backend's address, `id` the IP identification, and `origin` the flow's reply
+/// record.
 #[inline(always)]
 pub(super) fn remember<F: Family>(
     source: F::Bytes,
@@ -21,8 +23,8 @@ pub(super) fn remember<F: Family>(
     origin: &F::Endpoint,
 ) {
     let (vip, _, backend) = F::parts(origin);
-    // At egress, `verdict` holds the backend's id, for which later fragments are counted.
-    let fate = Fate {
+    // At egress, `verdict` holds the backend's id, for which later fragments are counted. `link` and `ttl` are unused.
+    let record = Fate {
         verdict: backend.into(),
         source: F::address(vip),
         destination: F::address(client),
@@ -31,11 +33,12 @@ pub(super) fn remember<F: Family>(
     };
     let key = FragmentKey::from_words(F::fragment_key(source, client, id, LEFT));
     // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
-    let _ = FRAGS_REF.insert(key, fate, 0);
+    let _ = FRAGS_REF.insert(key, record, 0);
     budget::spend(Group::Fragments);
 }
 
-/// Rewrites a later fragment if its first fragment was a balanced reply.
+/// Gives a non-first fragment the VIP as its source, if its first fragment was a backend's reply that was rewritten so.
+/// `network` is the offset of the IP header, and `id` the IP identification.
 #[inline(always)]
 pub(super) fn follow<F: Family>(
     ctx: &TcContext,
@@ -45,15 +48,18 @@ pub(super) fn follow<F: Family>(
     id: u32,
 ) -> Action {
     let key = F::fragment_key(source, client, id, LEFT);
-    let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
+    let Some(record) = maps::fate(&FragmentKey::from_words(key)) else {
         return Action::Next;
     };
+
     let (packets, bytes) = reply::size(ctx, network);
-    if F::replace_source(ctx, network, source, F::bytes(&fate.source)).is_err() {
+    if F::replace_source(ctx, network, source, F::bytes(&record.source)).is_err() {
         count::reason(Reason::ReplyFailed);
         return Action::Drop;
     }
+
     count::reason(Reason::FragmentFollowed);
-    count::replied(fate.verdict as u32, packets, bytes);
+    // At egress, `verdict` holds the backend's id.
+    count::replied(record.verdict as u32, packets, bytes);
     Action::Next
 }

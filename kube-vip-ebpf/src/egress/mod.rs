@@ -56,6 +56,8 @@ impl SlowPath for V4 {
         Action::from_number(reset::reset_leaving4(ctx.skb.skb, backend))
     }
 
+    /// Runs the egress slow path for a packet whose IPv4 header is at offset `network`: first the handler for replies,
+    /// and then, if that finds an ICMP message, the one for errors.
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
         let mut answer = slow_path::unusual_reply4(ctx.skb.skb, network as u64);
@@ -77,6 +79,8 @@ impl SlowPath for V6 {
         Action::from_number(reset::reset_leaving6(ctx.skb.skb, backend))
     }
 
+    /// Runs the egress slow path for a packet whose IPv6 header is at offset `network`: first the handler for replies,
+    /// and then, if that finds an ICMP message, the one for errors.
     #[inline(always)]
     fn unusual(ctx: &TcContext, network: usize) -> Action {
         let mut answer = slow_path::unusual_reply6(ctx.skb.skb, network as u64);
@@ -93,7 +97,8 @@ fn reborrow(ctx: &TcContext) -> TcContext {
     TcContext::new(ctx.skb.skb)
 }
 
-/// Handles a frame with in-band VLAN tags.
+/// Handles an outgoing frame that has VLAN tags in its data: finds the payload behind them, and calls the handler for
+/// its protocol.
 #[inline(always)]
 fn tagged(ctx: &TcContext) -> Action {
     // The low byte is the kind of payload, and the higher bits are its offset.
@@ -119,9 +124,11 @@ pub fn handle(ctx: &TcContext) -> Action {
     action
 }
 
-/// Tries the fast path, and otherwise selects the handler for the frame's protocol.
+/// Decides on an outgoing frame. Backends' replies get the VIP as their source, and ARP and neighbour discovery for
+/// VIPs that this host does not own are dropped. It tries the fast path, and otherwise selects a handler by protocol.
 #[inline(always)]
 fn process(ctx: &TcContext) -> Action {
+    // On devices such as WireGuard, the IP header is at offset 0. `unusual` is the slow path.
     if device::lacks_ethernet(ctx) {
         return match Tc(ctx.skb.skb).protocol() {
             ethertype::IPV4 => V4::unusual(ctx, 0),
@@ -146,6 +153,7 @@ fn process(ctx: &TcContext) -> Action {
         }
         ethertype::IPV6 => reply::handle::<V6>(ctx, cursor),
         ethertype::ARP => fence::arp(reborrow(ctx), size_of::<EthHdr>()),
+        // The agent sends such frames in order to have this host receive them.
         loopback::ETHERTYPE => loopback::turn(ctx),
         other if ethertype::is_tag(other) => tagged(ctx),
         _ => Action::Next,

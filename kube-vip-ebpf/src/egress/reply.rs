@@ -20,12 +20,15 @@ use crate::{count, handshake, helpers, record};
 /// SCTP chunk type (RFC 9260 §3.3.3).
 const INIT_ACK: u8 = 2;
 
-/// Handles TCP and UDP without VLAN tags, fragmentation or extension headers. Other packets take the slow path.
+/// Restores the VIP as the source of a backend's TCP or UDP reply without VLAN tags, fragmentation or extension
+/// headers. Other packets take the slow path. The cursor is at the IP header.
 #[inline(always)]
 pub(super) fn handle<F: Family + SlowPath>(
     ctx: &TcContext,
     mut cursor: Cursor<'_, false>,
 ) -> Action {
+    const IS_PLAIN: bool = true;
+
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next;
     };
@@ -33,12 +36,15 @@ pub(super) fn handle<F: Family + SlowPath>(
     match F::plain(ip, &mut cursor) {
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             let flags = if protocol == protocol::TCP { handshake_flags(&cursor) } else { 0 };
-            let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, true);
+            let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, IS_PLAIN);
             let Outcome::Rewritten(origin) = &outcome else { return outcome.action() };
 
+            // The backend may be refusing a connection. Such a reset can be dropped, so that the client retries. The
+            // third part of the flow record is the backend's id.
             if flags == RST | ACK {
                 return <F as SlowPath>::reset(ctx, F::parts(origin).2);
             }
+            // Lower the MSS if that is configured.
             if flags == SYN | ACK && clamp::is_wanted::<F>() {
                 F::clamp(ctx);
             }
@@ -73,8 +79,11 @@ impl<E> Outcome<E> {
     }
 }
 
-/// Rewrites a reply or its first fragment. The IP header is at offset `network`, and the cursor is after it. FIN and
-/// RST are tracked only if the packet `is_plain`, because the slow path lacks the stack space.
+/// Restores the VIP and its port as the source of a local backend's reply, or of its first fragment, and updates the
+/// flow's state.
+///
+/// The IP header is at offset `network`, and the cursor is after it. FIN and RST are tracked only if the packet
+/// `is_plain` (has no tags, fragmentation or extension headers), because the slow path lacks the stack space.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: &TcContext,
@@ -97,6 +106,7 @@ pub(super) fn rewrite<F: Family>(
         },
     );
 
+    // A bitmap of local backends' addresses and ports rules out most packets.
     let is_backend = |filter| F::bit(source).with_port(ports.source).is_set(filter);
     if !FILTER.get(BACKENDS).is_some_and(is_backend) {
         return Outcome::None;
@@ -104,15 +114,18 @@ pub(super) fn rewrite<F: Family>(
 
     let client = F::destination(ip);
     let reply = F::tuple(source, client, ports);
+    // `tracking` packs what the segment says about the connection; `OPENS`, `REFUSES` and `ENDS` select its parts.
     let tracking = pack_tracking(&mut cursor, protocol);
     // This is 0 unless the reply is a SYN-ACK or an INIT ACK.
     let expected_ack = tracking & OPENS;
+    // `origin` is the flow's reply record, which holds the VIP and port that the client has used.
     let Some(origin) = refresh_origin::<F>(&reply, protocol, expected_ack) else {
         return Outcome::None;
     };
 
     if origin.marks() & DIRECT != 0 && expected_ack != 0 {
-        // This SYN-ACK belongs to a direct connection, so the balanced flow's records are stale.
+        // The client has since connected directly to the backend from the same port, and this SYN-ACK answers that
+        // connection. The balanced flow's records are stale.
         record::forget::<F>(&record::flow_tuple::<F>(client, ports, origin), &reply);
         count::reason(Reason::FlowReplaced);
         return Outcome::None;
@@ -126,6 +139,7 @@ pub(super) fn rewrite<F: Family>(
     }
 
     let (vip, vip_port, backend_id) = F::parts(origin);
+    // If the client's port was replaced to avoid a collision, restore it too.
     let new_ports = match origin.substitute_port() {
         0 => Ports { source: vip_port, ..ports },
         client_port => Ports { source: vip_port, destination: client_port, ..ports },
@@ -137,7 +151,7 @@ pub(super) fn rewrite<F: Family>(
         && new_ports.wire() == ports.wire()
         && origin.marks() & UNTRANSLATED == 0
     {
-        // The service proxy's replies leave as they are.
+        // Nothing needs to change, as for the replies of a service proxy such as kube-proxy.
         count::replied(backend_id, packets, bytes);
         return Outcome::None;
     }
@@ -165,21 +179,23 @@ pub(super) fn size(ctx: &TcContext, network: usize) -> (u64, u64) {
     (helpers::segments(ctx), u64::from(ctx.len()) + size_of::<EthHdr>() as u64 - network as u64)
 }
 
-/// Packs a segment's flow-tracking data into one word to save stack. The low bits hold the acknowledgement that a
-/// SYN-ACK or INIT ACK expects (see [`sequence`]); the high bits hold [`record::flag_bits`].
+/// Reads what a backend's reply says about the state of its connection, and packs it into one word to save stack.
+///
+/// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`sequence`]). The high bits
+/// hold the TCP flags as [`record::flag_bits`], and [`REFUSES`] for the reset of a SYN.
 #[inline(always)]
 fn pack_tracking(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
-        let signs = transport::signs(tcp);
-        let handshake_bits = match signs.syn && signs.ack {
+        let flags = transport::signs(tcp);
+        let handshake_bits = match flags.syn && flags.ack {
             true => sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1)),
             // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
-            false if signs.rst && tcp.seq == [0; 4] => REFUSES,
+            false if flags.rst && tcp.seq == [0; 4] => REFUSES,
             false => 0,
         };
-        handshake_bits | u64::from(record::flag_bits(signs)) << FLAGS_SHIFT
+        handshake_bits | u64::from(record::flag_bits(flags)) << FLAGS_SHIFT
     } else if protocol == protocol::SCTP
         && let Some([_, _, _, [INIT_ACK, ..], tag]) = cursor.take::<[Word; 5]>()
     {
@@ -198,8 +214,10 @@ const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
 /// The bit from [`pack_tracking`] for the reset of a SYN.
 const REFUSES: u64 = 1 << 40;
 
-/// Looks up a reply's record, and updates its handshake state or UDP timestamp. `expected_ack` is 0 unless the reply is
-/// a SYN-ACK or an INIT ACK.
+/// Looks up the record for a backend's `reply` tuple, which holds the VIP to restore, in the tables of established and
+/// half-open flows. Updates its handshake state or UDP timestamp.
+///
+/// `expected_ack` is the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects, and 0 for other packets.
 #[inline(always)]
 fn refresh_origin<F: Family>(
     reply: &F::Tuple,

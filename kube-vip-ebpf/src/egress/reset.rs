@@ -15,7 +15,8 @@ fn stage<F: Family>(ctx: TcContext, backend: u32) -> Action {
     if withhold::<F>(&ctx, backend) == Some(true) { Action::Drop } else { Action::Next }
 }
 
-/// Whether to drop a reset, so that its client retries. `None` unless the packet refuses a connection.
+/// Decides whether to drop the RST with which `backend` refuses a connection, so that the client repeats its SYN and
+/// may reach another backend. Returns `None` if the packet is not the reset of a SYN.
 #[inline(always)]
 fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
     let mut cursor = Cursor::read(ctx);
@@ -29,6 +30,7 @@ fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
         return None;
     }
 
+    // The source has been rewritten already, so it is the frontend's address and port.
     let port = u16::from_be_bytes(tcp.source);
     let ports = Ports { source: 0, destination: port, protocol: protocol::TCP };
     let frontend = F::frontend_key(F::source(ip), ports);

@@ -31,6 +31,7 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
     let (mut ether_type, mut network) = (ethernet.ether_type, size_of::<EthHdr>() as u32);
     for _ in 0..2 {
         if ethertype::is_tag(ether_type) {
+            // After a tag's type come two bytes of priority and VLAN ID, and then the next EtherType.
             let Some([_, _, a, b]) = cursor.take::<Word>() else {
                 return NOTHING;
             };
@@ -52,11 +53,14 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
 /// Return value that sends the packet to the ICMP error stage.
 pub(super) const ERROR: i32 = 1;
 
-/// Rewrites a backend's reply, whether it is whole or a fragment. Returns an [`Action`], or [`ERROR`] for any ICMP
-/// message.
+/// Restores the VIP as the source of a backend's reply, whether it is whole or a fragment. `network` is the offset of
+/// the IP header. Returns an [`Action`] as a number, or [`ERROR`] for any ICMP message, which the caller handles.
 #[inline(always)]
 fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
+    const IS_PLAIN: bool = false;
+
     let mut cursor = Cursor::read(&ctx);
+    // The mask proves to the verifier that the offset is small.
     cursor.skip(network & 0xff);
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next as i32;
@@ -79,7 +83,7 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
         return Action::Next as i32;
     }
 
-    let outcome = reply::rewrite::<F>(&ctx, network, ip, cursor, protocol, false);
+    let outcome = reply::rewrite::<F>(&ctx, network, ip, cursor, protocol, IS_PLAIN);
     if let Outcome::Rewritten(origin) = &outcome
         && is_fragment
     {

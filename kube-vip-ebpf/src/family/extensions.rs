@@ -50,6 +50,7 @@ impl Chain {
         (self.0 >> ID_SHIFT) as u32
     }
 
+    /// Unpacks the upper-layer protocol behind the extension headers, and whether the packet is a fragment.
     #[inline(always)]
     fn payload(&self) -> Payload {
         let protocol = (self.0 >> PROTOCOL_SHIFT) as u8;
@@ -62,7 +63,8 @@ impl Chain {
     }
 }
 
-/// Walks the extension headers from offset `start`, where `next` is the first one's type. Returns a packed [`Chain`].
+/// Walks the IPv6 extension headers from offset `start`, where `next` is the first one's type. Returns a [`Chain`], one
+/// word that packs their total length, the upper-layer protocol, and the kind and id of a fragment.
 #[inline(always)]
 fn walk(frame: impl Frame, start: u64, mut next: u8) -> u64 {
     // SAFETY: `start` is the position of the cursor given to `skip`, which has handed out nothing beyond it.
@@ -123,7 +125,8 @@ extern "C" fn tc_extensions(ctx: *mut __sk_buff, start: u64, next: u64) -> u64 {
     walk(Tc(ctx), start, next as u8)
 }
 
-/// Moves the cursor past any extension headers; `next` is the kind of the header at the cursor.
+/// Moves the cursor past any IPv6 extension headers, and returns what follows them. `next` is the type of the header at
+/// the cursor.
 #[inline(always)]
 pub(super) fn skip<F: Frame, const W: bool>(
     frame: F,
@@ -134,6 +137,7 @@ pub(super) fn skip<F: Frame, const W: bool>(
         return Payload::Protocol(next);
     }
     let start = cursor.offset(frame) as u64;
+    // The walk normally runs in a global function, which the verifier checks only once. Each hook has its own.
     let chain = Chain(match frame.raw() {
         _ if F::INLINES_EXTENSIONS => walk(frame, start, next),
         Raw::Xdp(ctx) => extensions(ctx, start, next.into()),

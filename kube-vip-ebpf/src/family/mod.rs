@@ -98,7 +98,7 @@ pub const fn sequence(number: u32) -> u64 {
     1 << 32 | number as u64
 }
 
-/// Concatenates two words in memory order.
+/// Combines two 32-bit words into the 64-bit word that has `first` at the lower memory address.
 #[inline(always)]
 fn halves(first: u32, second: u32) -> u64 {
     // Building this from bytes would cost a mask and an `or` for each.
@@ -186,6 +186,7 @@ impl PackedPayload {
     const LATER: u32 = 2 << 8;
     const MALFORMED: u32 = 3 << 8;
 
+    /// Unpacks the word, whose low byte is the protocol, and whose higher bits say what kind of payload it is.
     #[inline(always)]
     pub fn payload(self) -> Payload {
         // Prevents LLVM from unpacking early.
@@ -200,6 +201,7 @@ impl PackedPayload {
 }
 
 impl From<Payload> for PackedPayload {
+    /// Packs the protocol into the low byte, and the kind of payload into the higher bits.
     #[inline(always)]
     fn from(payload: Payload) -> Self {
         Self(match payload {

@@ -34,7 +34,7 @@ const MORE_FRAGMENTS: [u8; 2] = [0x20, 0];
 /// The size of `struct bpf_sock_tuple` for IPv4: two addresses and two ports.
 const SOCKET_TUPLE_BYTES: u32 = 12;
 
-/// Skips the options and classifies the payload.
+/// Moves the cursor past any IPv4 options, and returns the payload's protocol and whether it is a fragment.
 #[inline(always)]
 fn classify_payload<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
     // A header without options has five words of four bytes.
@@ -44,6 +44,8 @@ fn classify_payload<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> 
     }
     // Options are not validated.
     cursor.skip((header_words - 5) * 4);
+
+    // `FRAGMENT` masks the More Fragments flag and the offset. A first fragment has the flag and no offset.
     match u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) {
         0 => Payload::Protocol(ip.proto),
         more if more == u16::from_ne_bytes(MORE_FRAGMENTS) => Payload::FirstFragment(ip.proto),
@@ -104,6 +106,8 @@ impl Family for V4 {
         ip.src_addr = source;
     }
 
+    /// Sets both addresses and the TTL, and updates the header checksum for NAT. `change` is the checksum delta of the
+    /// addresses.
     #[inline(always)]
     fn translate(
         _: impl Hook,
@@ -127,6 +131,7 @@ impl Family for V4 {
         (ip.src_addr, ip.dst_addr) = (ip.dst_addr, ip.src_addr);
     }
 
+    /// Writes a complete IPv4 header for a payload of `length` bytes.
     #[inline(always)]
     fn write(ip: &mut Ipv4Hdr, source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) {
         let [high, low] = (length + size_of::<Ipv4Hdr>() as u16).to_be_bytes();
@@ -152,6 +157,7 @@ impl Family for V4 {
         };
     }
 
+    /// Returns the checksum sum of the pseudo-header, for a transport segment of `length` bytes.
     #[inline(always)]
     fn pseudo(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) -> Sum {
         let [high, low] = length.to_be_bytes();
@@ -172,6 +178,7 @@ impl Family for V4 {
         first != 0 && first != 127 && first < 224
     }
 
+    /// Skips any options and returns the protocol, or `None` for a fragment or a malformed header.
     #[inline(always)]
     fn plain<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Option<u8> {
         match classify_payload(ip, cursor) {
@@ -186,6 +193,7 @@ impl Family for V4 {
         (ip.vihl & 0xf == 5 && is_whole).then_some(ip.proto)
     }
 
+    /// Skips any options, classifies the payload, and stores the packet's fragment id in the cursor.
     #[inline(always)]
     fn payload<const W: bool>(_: impl Frame, ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> Payload {
         // Identification and protocol distinguish fragmented packets between two addresses (RFC 791 §3.2).
@@ -194,6 +202,8 @@ impl Family for V4 {
         classify_payload(ip, cursor)
     }
 
+    /// Whether a local UDP socket is connected to the packet's sender. The lookup takes a `struct bpf_sock_tuple`: both
+    /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
         let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
@@ -204,6 +214,8 @@ impl Family for V4 {
         )
     }
 
+    /// Whether packets that arrive with this tuple belong to a connected TCP or UDP socket of this host. The lookup
+    /// takes a `struct bpf_sock_tuple`: both addresses, followed by both ports.
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
         let ([a, b, c, d], [e, f, g, h], ports) = Self::tuple_parts(arriving);
@@ -228,6 +240,7 @@ impl Family for V4 {
         Address::from_v4(bytes)
     }
 
+    /// Builds the `FRONTENDS` key as three words: the IPv4-mapped address (`::ffff:a.b.c.d`), then port and protocol.
     #[inline(always)]
     fn frontend_key(destination: [u8; 4], ports: Ports) -> [u64; 3] {
         [
@@ -258,6 +271,7 @@ impl Family for V4 {
         node.v4.v4()
     }
 
+    /// Whether `address` is in the node's Pod CIDR.
     #[inline(always)]
     fn is_pod_of(node: &Node, address: [u8; 4]) -> bool {
         let [address, network, mask] =
@@ -280,6 +294,7 @@ impl Family for V4 {
         FlowHash::new(seed).mix(u32::from_be_bytes(source).into())
     }
 
+    /// Hashes the 5-tuple. All hosts must compute the same value, because it selects the backend.
     #[inline(always)]
     fn hash_flow(seed: u64, source: [u8; 4], destination: [u8; 4], p: Ports) -> FlowHash {
         FlowHash::new(seed)
@@ -344,6 +359,8 @@ impl Family for V4 {
         Some(maps::inlined(&NAT4_REF, tuple)?)
     }
 
+    /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`: it rewrites packets to `flow`
+    /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple4, flow: &Tuple4) -> bool {
         let is_reverse = |nat: &Nat4| {
@@ -358,6 +375,8 @@ impl Family for V4 {
         maps::read(&NAT4_REF, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
+    /// Returns the key of a NAT entry's opposite direction, which is the rewritten tuple with source and destination
+    /// swapped.
     #[inline(always)]
     fn nat_other(tuple: &Tuple4) -> Option<Tuple4> {
         maps::read(&NAT4_REF, tuple, |nat| {
@@ -370,6 +389,7 @@ impl Family for V4 {
         })
     }
 
+    /// Converts one direction of a NAT flow to a value of the `NAT4` map.
     #[inline(always)]
     fn nat_value(to: &Translation<[u8; 4]>) -> Nat4 {
         Nat4 {
@@ -391,6 +411,8 @@ impl Family for V4 {
         NAT4_REF.insert(tuple, value, maps::NO_EXIST).is_ok()
     }
 
+    /// Updates a NAT entry's connection state and timestamp. Also replaces its next hop, unless `link` is unknown
+    /// (interface index 0).
     #[inline(always)]
     fn nat_update(tuple: &Tuple4, tracking: NatState, link: Link) {
         if let Some(nat) = maps::inlined(&NAT4_REF, tuple) {
@@ -412,6 +434,7 @@ impl Family for V4 {
         NAT_CHANGES4.output(tuple, 0).is_ok()
     }
 
+    /// Updates the TCP or UDP checksum at offset `check` for an address that changes in the pseudo-header.
     #[inline(always)]
     fn replace_in_pseudo(
         ctx: &TcContext,
@@ -434,15 +457,18 @@ impl Family for V4 {
         replace(ctx, at, offset_of!(Ipv4Hdr, src_addr), old, new)
     }
 
+    /// Replaces the source address and the checksum of the IPv4 header at offset `at`, with a single helper call.
     #[inline(always)]
     fn store_source(ctx: &TcContext, at: usize, ip: &Ipv4Hdr, new: [u8; 4]) -> Result<(), i64> {
         let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
-        // TTL, protocol, checksum and source are one aligned word on the stack.
-        let ([a, b], [c, d, e, f]) = (check.to_ne_bytes(), new);
-        let word = u64::from_ne_bytes([ip.ttl, ip.proto, a, b, c, d, e, f]);
+        // TTL, protocol, checksum and source are adjacent in the header, so they are stored as one aligned word.
+        let ([check0, check1], [src0, src1, src2, src3]) = (check.to_ne_bytes(), new);
+        let word = u64::from_ne_bytes([ip.ttl, ip.proto, check0, check1, src0, src1, src2, src3]);
         ctx.store(at + offset_of!(Ipv4Hdr, ttl), &word, 0)
     }
 
+    /// Replaces the source address and the first 20 bytes of the transport header with a single helper call. The packet
+    /// must have no VLAN tags, and nothing between the two headers.
     #[inline(always)]
     fn store_source_and_transport(
         ctx: &TcContext,
@@ -463,6 +489,7 @@ impl Family for V4 {
         ctx.store(size_of::<EthHdr>() + offset_of!(Ipv4Hdr, ttl), &words, 0)
     }
 
+    /// Replaces the destination address of the IPv4 header at offset `at`, and updates its checksum.
     #[inline(always)]
     fn replace_destination(
         ctx: &TcContext,
@@ -474,16 +501,18 @@ impl Family for V4 {
     }
 }
 
-/// Changes an address in the header at `at`, and the header's checksum.
+/// Replaces the address at `field_offset` in the IPv4 header at offset `at`, and updates the header's checksum.
 #[inline(always)]
 fn replace(
     ctx: &TcContext,
     at: usize,
-    address: usize,
+    field_offset: usize,
     old: [u8; 4],
     new: [u8; 4],
 ) -> Result<(), i64> {
+    const ADDRESS_BYTES: u64 = 4;
+
     let [from, to] = [old, new].map(|address| u32::from_ne_bytes(address).into());
-    ctx.l3_csum_replace(at + offset_of!(Ipv4Hdr, check), from, to, 4)?;
-    ctx.store(at + address, &new, 0)
+    ctx.l3_csum_replace(at + offset_of!(Ipv4Hdr, check), from, to, ADDRESS_BYTES)?;
+    ctx.store(at + field_offset, &new, 0)
 }

@@ -86,8 +86,11 @@ impl Family for V6 {
         ip.hop_limit
     }
 
+    /// Sets the hop limit. IPv6 has no header checksum, but the kernel may hold a sum of the whole packet, which must
+    /// follow the change.
     #[inline(always)]
     fn set_ttl(ctx: impl Hook, ip: &mut Ipv6Hdr, ttl: u8) {
+        // The hop limit is the second byte of its 16-bit word.
         let [old, new] = [ip.hop_limit, ttl].map(|limit| u16::from_ne_bytes([0, limit]).into());
         ctx.update_packet_sum(Sum::default().remove(old).add(new));
         ip.hop_limit = ttl;
@@ -105,6 +108,7 @@ impl Family for V6 {
         ip.src_addr = source.octets();
     }
 
+    /// Sets both addresses and the hop limit for NAT. `change` is the checksum delta of the addresses.
     #[inline(always)]
     fn translate(
         ctx: impl Hook,
@@ -125,9 +129,11 @@ impl Family for V6 {
         (ip.src_addr, ip.dst_addr) = (ip.dst_addr, ip.src_addr);
     }
 
+    /// Writes a complete IPv6 header for a payload of `length` bytes.
     #[inline(always)]
     fn write(ip: &mut Ipv6Hdr, source: Halves, destination: Halves, protocol: u8, length: u16) {
         *ip = Ipv6Hdr {
+            // Version 6, with no traffic class or flow label.
             vcf: [0x60, 0, 0, 0],
             payload_len: length.to_be_bytes(),
             next_hdr: protocol,
@@ -137,6 +143,7 @@ impl Family for V6 {
         };
     }
 
+    /// Returns the checksum sum of the pseudo-header, for a transport segment of `length` bytes.
     #[inline(always)]
     fn pseudo(source: Halves, destination: Halves, protocol: u8, length: u16) -> Sum {
         let [high, low] = length.to_be_bytes();
@@ -177,6 +184,8 @@ impl Family for V6 {
         extensions::skip(frame, ip.next_hdr, cursor)
     }
 
+    /// Whether a local UDP socket is connected to the packet's sender. The lookup takes a `struct bpf_sock_tuple`: both
+    /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
         let (from, to) = (Self::source(ip), Self::destination(ip));
@@ -184,6 +193,8 @@ impl Family for V6 {
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
+    /// Whether packets that arrive with this tuple belong to a connected TCP or UDP socket of this host. The lookup
+    /// takes a `struct bpf_sock_tuple`: both addresses, followed by both ports.
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple6) -> bool {
         let (from, to, ports) = Self::tuple_parts(arriving);
@@ -234,6 +245,7 @@ impl Family for V6 {
         Halves::of(&node.v6.octets)
     }
 
+    /// Whether `address` is in the node's Pod CIDR.
     #[inline(always)]
     fn is_pod_of(node: &Node, address: Halves) -> bool {
         let network = Halves::of(&node.pods6.network.octets);
@@ -257,6 +269,7 @@ impl Family for V6 {
         FlowHash::new(seed).mix(source.high.to_be()).mix(source.low.to_be())
     }
 
+    /// Hashes the 5-tuple. All hosts must compute the same value, because it selects the backend.
     #[inline(always)]
     fn hash_flow(seed: u64, source: Halves, destination: Halves, p: Ports) -> FlowHash {
         let (high, low) = (destination.high.to_be(), destination.low.to_be());
@@ -319,6 +332,8 @@ impl Family for V6 {
         Some(maps::inlined(&NAT6_REF, tuple)?)
     }
 
+    /// Whether a NAT entry for `tuple` exists and is the opposite direction of `flow`: it rewrites packets to `flow`
+    /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple6, flow: &Tuple6) -> bool {
         let is_reverse = |nat: &Nat6| {
@@ -334,6 +349,8 @@ impl Family for V6 {
         maps::read(&NAT6_REF, tuple, |nat| NatState { state: nat.state, seen: nat.seen })
     }
 
+    /// Returns the key of a NAT entry's opposite direction, which is the rewritten tuple with source and destination
+    /// swapped.
     #[inline(always)]
     fn nat_other(tuple: &Tuple6) -> Option<Tuple6> {
         maps::read(&NAT6_REF, tuple, |nat| {
@@ -346,6 +363,7 @@ impl Family for V6 {
         })
     }
 
+    /// Converts one direction of a NAT flow to a value of the `NAT6` map.
     #[inline(always)]
     fn nat_value(to: &Translation<Halves>) -> Nat6 {
         Nat6 {
@@ -367,6 +385,8 @@ impl Family for V6 {
         NAT6_REF.insert(tuple, value, maps::NO_EXIST).is_ok()
     }
 
+    /// Updates a NAT entry's connection state and timestamp. Also replaces its next hop, unless `link` is unknown
+    /// (interface index 0).
     #[inline(always)]
     fn nat_update(tuple: &Tuple6, tracking: NatState, link: Link) {
         if let Some(nat) = maps::inlined(&NAT6_REF, tuple) {
@@ -388,6 +408,7 @@ impl Family for V6 {
         NAT_CHANGES6.output(tuple, 0).is_ok()
     }
 
+    /// Updates the TCP or UDP checksum at offset `check` for an address that changes in the pseudo-header.
     #[inline(always)]
     fn replace_in_pseudo(
         ctx: &TcContext,
@@ -399,6 +420,7 @@ impl Family for V6 {
         helpers::replace_by_sum(ctx, check, Self::change(old, new), udp)
     }
 
+    /// Updates the ICMPv6 checksum at offset `check` for an address that changes in the outer or the quoted header.
     #[inline(always)]
     fn replace_in_error(
         ctx: &TcContext,
@@ -419,6 +441,8 @@ impl Family for V6 {
         Self::replace_source(ctx, at, Self::source(ip), new)
     }
 
+    /// Replaces the source address and the first 20 bytes of the transport header with a single helper call. The packet
+    /// must have no VLAN tags, and nothing between the two headers.
     #[inline(always)]
     fn store_source_and_transport(
         ctx: &TcContext,

@@ -113,6 +113,7 @@ pub enum Headroom {
 }
 
 impl Headroom {
+    /// Returns the number of bytes to add; for a tunnel, that is the size of the outer IP header.
     #[inline(always)]
     const fn bytes(self) -> i32 {
         match self {

@@ -68,6 +68,7 @@ impl Hook for Tc {
         field!(self.0, len).into()
     }
 
+    /// Returns the number of GSO segments in the packet, at least 1.
     #[inline(always)]
     fn segments(self) -> u64 {
         // A branch would double the paths that the verifier walks.
@@ -97,16 +98,20 @@ impl Hook for Tc {
         u16::from_ne_bytes(check) == !pseudo_header.checksum() || self.segment_size() != 0
     }
 
+    /// Applies `change` to the TCP or UDP checksum at `check`.
+    ///
+    /// A partial (offloaded) checksum needs a helper that invalidates packet pointers. For those, the offset and the
+    /// remaining delta are saved in the skb's control block, and `commit` applies them when the program ends.
     #[inline(always)]
     fn update_checksum(self, check: &mut [u8; 2], change: ChecksumChange) {
-        // A complete checksum is updated at once. Any other needs a helper, so the change is noted for `commit`.
+        // A checksum that is certainly complete is updated at once.
         if !change.may_be_partial {
             *check = change.apply(*check);
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
             return;
         }
 
-        // In 64 bits: the verifier does not follow halves of pointers.
+        // Subtract in 64 bits, because the verifier loses track of pointers that are truncated to 32.
         let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
         self.set::<CHECK>(if change.is_udp { offset | UDP } else { offset });
 
@@ -133,6 +138,8 @@ impl Hook for Tc {
         unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received() as u32)) };
     }
 
+    /// Prepares a packet of `from` bytes to be overwritten with a reply of `to` bytes. The buffer gets a fixed size
+    /// with spare room for now, and `commit` cuts it to the length that is saved here.
     #[inline(always)]
     unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()> {
         if from > self.received() {
@@ -143,6 +150,8 @@ impl Hook for Tc {
         change_tail(&mut self.context(), ETHERNET + 2 * REPLY_ROOM)
     }
 
+    /// Adds or removes bytes between the Ethernet and the IP header. For a tunnel header, it also tells the kernel that
+    /// the packet is encapsulated.
     #[inline(always)]
     unsafe fn adjust_head(self, room: Headroom) -> Option<()> {
         let adjust = |flags: u32| {
@@ -249,8 +258,9 @@ impl Tc {
         self.get::<ARRIVAL>() & ETHERNET_ADDED != 0
     }
 
-    /// Applies the changes noted since [`begin`](Self::begin): either finishes a reply, or updates the transport
-    /// checksum and the kernel's sum of the packet. `None` if a helper fails.
+    /// Applies the changes that were saved in the skb's control block, because their helpers invalidate packet
+    /// pointers. It either cuts a generated reply to its length, or updates the transport checksum and the kernel's sum
+    /// of the whole packet. Returns `None` if a helper fails.
     #[inline(always)]
     pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
         let tc = Self(ctx.skb.skb);
@@ -288,6 +298,7 @@ impl Tc {
         field!(self.0, cb[WORD])
     }
 
+    /// Writes `value` to the word with index `WORD` in the skb's control block.
     #[inline(always)]
     fn set<const WORD: usize>(self, value: u32) {
         // SAFETY: the context is valid for the program's whole run, and TC may write the control block.
@@ -321,7 +332,8 @@ fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
         ctx.store((offset + REPLY_ROOM) as usize, &chunk, 0).ok()?;
     }
     change_tail(ctx, REPLY_ROOM + length)?;
-    // In two steps, because kernels before 6.2 look at the position before they pull.
+
+    // Remove the `REPLY_ROOM` bytes in two steps, because kernels before 6.2 check the position before they pull.
     ctx.adjust_room(4 - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
     ctx.adjust_room(-4, BPF_ADJ_ROOM_MAC, 0).ok()
 }

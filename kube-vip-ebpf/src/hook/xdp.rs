@@ -32,6 +32,9 @@ impl Hook for Xdp {
         *check = change.apply(*check);
     }
 
+    /// Resizes a frame of `from` bytes to the `to` bytes of a reply. Fails unless all of them are then directly
+    /// accessible.
+    ///
     /// Minimum kernel: 5.8 to grow.
     #[inline(always)]
     unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()> {

@@ -19,11 +19,13 @@ pub(super) enum Arrival {
     Tunnel,
 }
 
-/// The position in the frame's TTL mark; `None` if the mark is absent or untrusted.
+/// Decodes the reserved TTL with which a peer marks the packets that it forwards. Returns the offset in that TTL range,
+/// which counts the forwarding attempts, or `None` if the mark is absent or untrusted.
 #[inline(always)]
 pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let position = mark::position(F::ttl(ip))?;
 
+    // Every host but the VIP's owner trusts the last position from any sender, which prevents loops.
     let is_trusted = is_from_peer::<F>(ethernet, ip)
         || (position == mark::LAST && !owned::<F>(F::destination(ip)));
     is_trusted.then_some(position)
@@ -53,6 +55,7 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
 #[inline(never)]
 pub(super) fn owned<F: Family>(destination: F::Bytes) -> bool {
     let vip = maps::vip(&F::address(destination));
+    // An ordinary address must be assigned to this host. A VIP, which moves between hosts, must be owned or routed.
     vip.is_some_and(|vip| match vip.flags & VIRTUAL {
         0 => vip.flags & HELD != 0,
         _ => ownership::receives(vip),

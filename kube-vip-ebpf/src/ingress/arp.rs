@@ -24,8 +24,8 @@ const ETHERNET_IPV4: ([u8; 2], [u8; 2], u8, u8) = ([0, 1], [8, 0], 6, 4);
 const REQUEST: [u8; 2] = [0, 1];
 const REPLY: [u8; 2] = [0, 2];
 
-/// Drops another host's illegitimate claim to a VIP. Turns a request for a VIP into its reply if this host owns the
-/// VIP, and otherwise drops it.
+/// Handles an incoming ARP packet that concerns a VIP. Drops an announcement of the VIP by a host that does not own it.
+/// Turns a request for the VIP into its reply if this host owns it, and otherwise drops the request.
 #[inline(always)]
 fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let ctx = packet.context();

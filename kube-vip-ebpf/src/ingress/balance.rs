@@ -12,8 +12,11 @@ use crate::hook::Hook;
 use crate::packet::length;
 use crate::{count, maps};
 
-/// Selects the packet's slot. Delivers the packet if it has an established flow here, forwards it if its backend is on
-/// a peer, or else names the stage that continues.
+/// Load-balances a TCP, UDP or SCTP packet: looks up its frontend (VIP and port), and hashes it to a slot of the Maglev
+/// table, which names a backend and its host.
+///
+/// The packet is delivered if it has an established flow here, or forwarded if its backend is on a peer. Otherwise the
+/// verdict names the processing stage that continues.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     arrival: Arrival,
@@ -41,16 +44,18 @@ pub(super) fn handle<F: Family>(
         slot = maps::affinity(F::address(F::source(ip)), frontend.id, slot);
     }
 
+    // A peer marks the packets that it forwards in their TTL. `position` is `None` for a client's own packet.
     let position = match arrival {
         Arrival::Link => agent::position::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
+    // `merged` changes nothing, but makes the verifier walk the rest of this function only once.
     let chosen = Chosen::new(frontend.flags, slot, position).merged();
     let is_ours = chosen.is_ours();
-    // Includes SYNs, which must remove the NAT entry of an earlier connection from the same port.
+    // Any TCP segment may have a NAT entry. Even a SYN must remove that of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
 
-    // Established flows continue even if the frontend has no backends.
+    // The flow may be here if the slot is or was on this host. It continues even if the frontend has no backends.
     if is_ours || chosen.slot.was_here() {
         let is_mid_connection = transport.has_connections() && !transport.opens;
         if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
@@ -64,7 +69,7 @@ pub(super) fn handle<F: Family>(
         }
     }
 
-    // Another host than the slot's may have reported this session, which `resume` checks.
+    // If the slot has moved, a third host may have reported that it has this UDP session. The `resume` stage checks.
     if chosen.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
         return Verdict::resume(chosen);
     }

@@ -18,6 +18,7 @@ static mut CAPTURE: CaptureControl = CaptureControl { until: 0, pattern: 0, pad:
 const ARRIVED: u64 = 0;
 const REWRITTEN: u64 = 1;
 
+/// Takes a copy of the frame as it arrives, if `kube-vip capture` is running.
 #[inline(always)]
 pub(super) fn arrival(packet: &mut Packet<'_, impl Hook>) {
     if is_on() {
@@ -25,6 +26,8 @@ pub(super) fn arrival(packet: &mut Packet<'_, impl Hook>) {
     }
 }
 
+/// Sends the frame, as it arrived and as it was rewritten, to a running `kube-vip capture`. Unrelated frames
+/// (`Action::Next`) are left out.
 #[inline(always)]
 pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
     if action != Action::Next && is_on() {
@@ -53,10 +56,11 @@ fn draft() -> Option<&'static mut CapturedPacket> {
     CAPTURE_DRAFT.get_ptr_mut(0).map(|draft| unsafe { &mut *draft })
 }
 
-/// Copies the start of the frame into the draft: as it has [`ARRIVED`], or as it was [`REWRITTEN`]. Switches capturing
-/// off once its deadline has passed.
+/// Copies the start of the frame into this CPU's draft of a capture record. `moment` says whether the frame has just
+/// [`ARRIVED`] or has been [`REWRITTEN`]. Switches capturing off once its deadline has passed.
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
+    // Comparing the lowest bit of each counter before and after shows which counters the packet has incremented.
     let parities = counter_parities()?;
     let draft = draft()?;
 
@@ -77,8 +81,8 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     frame.length = packet.context().received() as u32;
     frame.captured = 0;
     let mut cursor = Cursor::new(packet);
-    // Overlapping pairs: LLVM compiles a check for one byte to `data < end`, from which Linux 5.10 learns no range
-    // (kernel/bpf/verifier.c, `find_good_pkt_pointers`).
+    // Copy overlapping pairs of bytes until the frame ends. LLVM compiles a check for one byte to `data < end`, from
+    // which Linux 5.10 learns no range (kernel/bpf/verifier.c, `find_good_pkt_pointers`).
     for offset in 0..SNAP_LENGTH - 1 {
         *frame.bytes.get_mut(offset..)?.first_chunk_mut()? = cursor.peek::<[u8; 2]>()?;
         frame.captured = offset as u32 + 2;
@@ -87,8 +91,8 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     Some(())
 }
 
-/// The lowest bit of each counter of this CPU. The bits that a packet flips are its reasons, so counting needs no
-/// extra work while nothing is captured.
+/// Returns a word with the lowest bit of each of this CPU's event counters. The bits that flip while a packet is
+/// processed show what happened to it, so counting needs no extra work while nothing is captured.
 #[inline(always)]
 fn counter_parities() -> Option<u64> {
     let mut bits = 0;
@@ -98,7 +102,8 @@ fn counter_parities() -> Option<u64> {
     Some(bits)
 }
 
-/// Sends the draft to the reader, unless there is a pattern that neither frame contains.
+/// Completes this CPU's draft of a capture record, and sends it to `kube-vip capture`. If a filter pattern is set, the
+/// frame must contain it before or after rewriting.
 #[inline(always)]
 fn send(ctx: impl Hook, action: u64) -> Option<()> {
     // SAFETY: as in `deadline`.
@@ -117,6 +122,7 @@ fn send(ctx: impl Hook, action: u64) -> Option<()> {
     Some(())
 }
 
+/// Whether the captured bytes contain the four bytes of `pattern` at an even offset.
 #[inline(always)]
 fn contains(frame: &CapturedFrame, pattern: u32) -> bool {
     (0..SNAP_LENGTH / 2 - 1).any(|index| {

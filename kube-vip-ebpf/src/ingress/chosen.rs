@@ -24,7 +24,8 @@ const HOST_ADDRESS: u64 = 1 << 36;
 const RESTRICTED: u64 = 1 << 37;
 
 impl Chosen {
-    /// `flags` are the frontend's.
+    /// Bundles the result of backend selection for later stages. `flags` are the frontend's, and `position` is the
+    /// attempt number in a peer's TTL mark, or `None` for a packet that comes directly from a client.
     #[inline(always)]
     pub(super) const fn new(flags: u32, slot: Slot, position: Option<u8>) -> Self {
         Self {
@@ -35,7 +36,8 @@ impl Chosen {
         }
     }
 
-    /// Packs the slot (bits 0–31), the position plus one (bits 32–35) and the flags.
+    /// Packs the selection into one word, so that it can be passed between eBPF global functions: the slot (bits 0–31),
+    /// the position plus one, or 0 for none (bits 32–35), and the flags.
     #[inline(always)]
     pub const fn pack(self) -> u64 {
         let position = match self.position {
@@ -48,6 +50,7 @@ impl Chosen {
         self.slot.to_bits() as u64 | position << POSITION_SHIFT | host_address | restricted
     }
 
+    /// Restores the selection from the word that [`Self::pack`] has built.
     #[inline(always)]
     pub const fn unpack(word: u64) -> Self {
         let position = match (word >> POSITION_SHIFT & POSITION_MASK) as u8 {
@@ -97,7 +100,8 @@ impl Chosen {
         matches!(self.position, Some(1..))
     }
 
-    /// Rejects the packet, except that a client's packet to a host address passes to the kernel.
+    /// Returns the verdict that rejects the packet. A client's packet to one of the host's own addresses passes to the
+    /// kernel instead, because a local process may listen on that port.
     #[inline(always)]
     pub(super) const fn refuse(self, refusal: Refusal) -> Verdict {
         if self.host_address && !self.from_agent() {

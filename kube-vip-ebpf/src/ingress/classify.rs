@@ -19,9 +19,11 @@ stage!(run[classify4, classify6, tc_classify4, tc_classify6] = raw(stage));
 /// The stage's argument for a decapsulated packet.
 pub(super) const FROM_TUNNEL: u64 = 1;
 
+/// Entry point of the stage that filters IP packets and chooses their next stage. `argument` says whether the packet
+/// came out of a tunnel. Returns a packed [`Verdict`].
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let arrival = if word == FROM_TUNNEL { Arrival::Tunnel } else { Arrival::Link };
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, argument: u64) -> u64 {
+    let arrival = if argument == FROM_TUNNEL { Arrival::Tunnel } else { Arrival::Link };
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     match cursor.take::<EthHdr>() {
@@ -33,7 +35,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 /// Sentinel outside the range of IP protocol numbers.
 const NO_PROTOCOL: u32 = 1 << 8;
 
-/// Passes a packet whose destination misses the filter, and names the next stage for any other.
+/// Checks an IP packet against the bitmaps of hashed addresses and ports that kube-vip handles. An unrelated packet
+/// passes unchanged; for any other, the verdict names the next processing stage.
 #[inline(always)]
 fn handle<F: Family>(
     arrival: Arrival,
@@ -77,7 +80,8 @@ fn handle<F: Family>(
     }
 }
 
-/// Whether a client's new flow has come by a route that the agent no longer announces. That ends balancing.
+/// Whether a client's new flow to a VIP has arrived although the agent is gone and routers have dropped its routes.
+/// Another program must then have announced the VIP, so this also stops balancing.
 #[inline(always)]
 fn follows_successor<F: Family>(
     ctx: impl Hook,
@@ -88,6 +92,7 @@ fn follows_successor<F: Family>(
     if !transport.begins() || !abandoned::watches_routes(transport.opens) {
         return false;
     }
+    // Packets that a peer has forwarded, or a switch has flooded, say nothing about routes.
     if mark::position(F::ttl(ip)).is_some() || is_for_other_host(ctx, ethernet) {
         return false;
     }

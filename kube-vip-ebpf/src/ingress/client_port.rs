@@ -30,8 +30,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Tries one client port towards the backend: first the client's own, then substitutes. The verdict starts the flow
-/// with that port, or asks for the next round. `None` drops the packet: parsing failed or no port is free.
+/// Runs one `round` of the search for a client port that no other flow uses towards the chosen backend. It tries the
+/// client's own port first, and then substitutes.
+///
+/// The verdict starts the flow with that port, or asks for the next round. `None` drops the packet: parsing failed or
+/// no port is free.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -49,7 +52,7 @@ fn handle<F: Family>(
     if (attempt == 0 || ports.protocol != protocol::SCTP) && port != 0 {
         let reply_ports = Ports { source: backend.port, destination: port, ..ports };
         let reply = F::tuple(F::bytes(&backend.address), F::source(ip), reply_ports);
-        // The second pass over the same ports takes them by force.
+        // The second pass over the same ports also takes them from half-open flows and those in TIME-WAIT.
         if reclaim::<F>(&reply, u32::from(round) >= PORT_ATTEMPTS) {
             return Some(Verdict::begin(chosen, port));
         }
@@ -69,7 +72,8 @@ pub(super) fn port_seed<F: Family>(ip: &F::Header, ports: Ports) -> u32 {
     host.wrapping_mul(GOLDEN_RATIO) ^ u32::from(ports.source) ^ u32::from(ports.destination) << 8
 }
 
-/// The substitute port to try. It is hashed, to avoid collisions with clients that allocate ports sequentially.
+/// Returns the source port to try in this `attempt` when the client's own is taken. It is hashed, to avoid collisions
+/// with clients that allocate ports sequentially.
 #[inline(always)]
 pub(super) const fn candidate_port(seed: u32, attempt: u32) -> u16 {
     /// Excludes the system ports (RFC 6335 §6).
@@ -86,8 +90,10 @@ pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     !direct_flows::has_reply::<F>(reply) && reclaim_from_balanced::<F>(reply, force)
 }
 
-/// Removes the records of a balanced flow that has this reply tuple, unless the flow is ongoing. Returns whether the
-/// tuple is free. With `force`, half-open flows and connections that have ended give it up before they time out.
+/// Tries to free the 5-tuple of a backend's replies for a new flow, by removing the records of an earlier balanced flow
+/// that has finished. Returns whether the tuple is free.
+///
+/// With `force`, half-open flows and connections that have ended give it up before they time out.
 #[inline(never)]
 fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
@@ -104,6 +110,7 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
         return true;
     };
 
+    // An established flow has the tuple. Its reply record, `origin`, leads to the record of the client's direction.
     let flow = record::flow_tuple::<F>(client, ports, origin);
     let now = maps::clock();
     let is_ongoing = maps::read(F::flows(), &flow, |backend| {
@@ -113,12 +120,14 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
             return false;
         }
 
-        let marks = backend.marks();
-        let seen = backend.seen();
+        let flags = backend.marks();
+        let last_seen = backend.seen();
+        // UDP is ongoing until both directions are idle. A closed connection lasts through TIME-WAIT, or with `force`
+        // only for its short linger time.
         match ports.protocol {
-            protocol::UDP => !is_over(now, seen) || !is_over(now, origin.seen()),
-            _ if force => !has_ended(marks, seen, now),
-            _ => !is_forgotten(marks, seen, now),
+            protocol::UDP => !is_over(now, last_seen) || !is_over(now, origin.seen()),
+            _ if force => !has_ended(flags, last_seen, now),
+            _ => !is_forgotten(flags, last_seen, now),
         }
     });
     if is_ongoing == Some(true) {

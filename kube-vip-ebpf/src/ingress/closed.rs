@@ -17,7 +17,9 @@ use crate::hook::Hook;
 use crate::maps::{Entries as _, NODES, SETTINGS};
 use crate::packet::Packet;
 
-/// Readdresses the segment to this host's closed port, and records the way back for the RST. `None` if it cannot.
+/// Makes the kernel reset a TCP segment that a peer has forwarded, since only the kernel knows the route to the client.
+/// The segment is readdressed to a closed port of this host, and a record lets the egress program give the RST the VIP
+/// as its source. Returns `None` if that is not possible.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     if !budget::spend(F::FLOW_GROUP) {
@@ -50,6 +52,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
 
     transport.set_destination(ctx, closed_port, F::change(vip, host_address));
     F::set_destination(ctx, ip, host_address);
+    // Behind a firewall, a rule of the agent recognises the segment by this TTL, and sends the RST instead.
     F::set_ttl(ctx, ip, REFUSED_TTL);
     Some(Action::Pass)
 }

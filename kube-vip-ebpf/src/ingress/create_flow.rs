@@ -28,8 +28,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Records a new flow and delivers its first packet. `port` is the source port towards the backend; 0 keeps the
-/// recorded or original one. `None` if parsing fails.
+/// Records a new flow to the `chosen` local backend, and delivers its first packet. `port` is the client's source port
+/// as the backend will see it; 0 keeps the recorded or original one. Returns `None` if parsing fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -39,7 +39,7 @@ fn handle<F: Family>(
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
-    // The kernel would discard it, and the backend would seem not to answer.
+    // The kernel would discard a frame for another host's MAC address, and the backend would seem not to answer.
     if !is_for_main_uplink::<F>(ctx, ethernet) && is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
     }
@@ -62,7 +62,8 @@ fn handle<F: Family>(
     Some(Verdict::done(Action::Drop))
 }
 
-/// Recognises the usual frame without the hash lookup of [`is_for_other_host`].
+/// Whether the frame has arrived on this host's main interface, for that interface's MAC address. This recognises the
+/// usual frame without the hash lookup of [`is_for_other_host`].
 #[inline(always)]
 fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
     let Some(node) = NODES.get(THIS_NODE.into()) else { return false };
@@ -74,8 +75,11 @@ fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 const OTHER_BACKEND: u32 = 1 << 16;
 const NO_RECORD: u32 = 2 << 16;
 
-/// Records both directions of a new flow and sets its substitute port. `requested_port` is the client's port towards
-/// the backend; 0 keeps the recorded or original one. `None` if an insert fails or another flow has the reply tuple.
+/// Records both directions of a new `flow` to the backend in `endpoint`, as half-open. Returns `None` if an insert
+/// fails, or another flow already has the 5-tuple of the replies.
+///
+/// The backend sees a substitute for the client's port if that collides with another flow; this sets it in `endpoint`.
+/// `requested_port` is the port to use, or 0 to keep the recorded or original one.
 #[inline(always)]
 fn record_flow<F: Family>(
     flow: &F::Tuple,
@@ -105,7 +109,7 @@ fn record_flow<F: Family>(
     }
 
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
-    // `None` if no established flow has the reply tuple, and otherwise whether this one has it.
+    // `owns_reply` is `None` if no established flow has the reply tuple, and otherwise says whether it is this flow.
     let owns_reply =
         maps::inlined(F::replies(), &reply).map(|origin| reclaim_if_own::<F>(origin, flow, &reply));
     if has_reusable_record
@@ -134,6 +138,7 @@ fn record_flow<F: Family>(
         _ => {}
     }
 
+    // The reply tuple must not belong to a connection that goes directly to the backend, or to a half-open flow.
     if direct_flows::has_reply::<F>(&reply)
         || !reserve::<F>(flow, &reply, backend_id::<F>(endpoint))
     {
@@ -146,7 +151,7 @@ fn record_flow<F: Family>(
     if ports.protocol == protocol::UDP {
         *endpoint.stamp() = maps::clock();
     } else if F::translation(flow).is_some() {
-        // This earlier connection from the same port would get the handshake's last ACK.
+        // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
         F::nat_remove(flow);
     }
 
@@ -158,7 +163,8 @@ fn record_flow<F: Family>(
     F::half().insert(flow, endpoint, 0).ok()
 }
 
-/// The substitute port of `record` if it has the same backend as `endpoint`, otherwise a sentinel.
+/// Returns the port that an existing flow `record` substitutes for the client's (0 for none), if it has the same
+/// backend as `endpoint`. Otherwise returns `OTHER_BACKEND` or `NO_RECORD`, which are above all ports.
 #[inline(always)]
 fn recorded_port<F: Family>(record: Option<&F::Endpoint>, endpoint: &F::Endpoint) -> u32 {
     let Some(record) = record else { return NO_RECORD };
@@ -173,10 +179,12 @@ fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
     id
 }
 
-/// Reserves the reply tuple for `flow` and counts the handshake. Returns false if another flow has it.
+/// Reserves the 5-tuple of the backend's replies for `flow`, by inserting their record into the half-open table, and
+/// counts the handshake. Returns false if another flow has that tuple.
 #[inline(always)]
 fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
+    // The reply record holds what replies are rewritten to: the VIP, its port and the client's original port.
     let mut origin = F::endpoint(vip, ports.destination, backend);
     *origin.client_port() = original_port::<F>(flow, reply);
     let origin = &origin;
@@ -197,7 +205,8 @@ fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
     is_reused == Some(true)
 }
 
-/// Like [`is_origin`], and clears [`DIRECT`] if so, because the client connects to the VIP again.
+/// Whether the reply record `origin` belongs to `flow`. If so, this clears its flag [`DIRECT`], which says that the
+/// client has since connected directly to the backend, because it now connects to the VIP again.
 #[inline(always)]
 fn reclaim_if_own<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
     let is_ours = is_origin::<F>(origin, flow, reply);
@@ -207,7 +216,8 @@ fn reclaim_if_own<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &
     is_ours
 }
 
-/// Whether the reply record `origin` belongs to `flow`.
+/// Whether `origin`, the record for the backend's `reply` tuple, belongs to `flow`: it restores that flow's VIP, port
+/// and client port.
 #[inline(always)]
 fn is_origin<F: Family>(origin: &F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);

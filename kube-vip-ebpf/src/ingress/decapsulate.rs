@@ -26,8 +26,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     verdict.pack()
 }
 
-/// Removes the outer header if the packet comes from a peer's tunnel, and has it classified again. `None` if parsing or
-/// resizing the frame fails.
+/// Removes the outer IP header if the packet comes from a peer's IP-in-IP tunnel, and returns the verdict that
+/// classifies the inner packet. Other tunnels' packets pass unchanged. Returns `None` if parsing or resizing the frame
+/// fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NOT_OURS: Option<Verdict> = Some(Verdict::done(Action::Next));
@@ -37,7 +38,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
 
-    // Each check tries an array first, which costs a third of a hash map lookup.
+    // The outer destination must be this host's tunnel address. This and the next checks try an array first, which
+    // costs a third of a hash map lookup.
     if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
         let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
             return NOT_OURS;
@@ -50,7 +52,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let Some(inner) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
-    // Agents send no options and no extension headers.
+    // A peer's packet has no outer options or extension headers, a marked inner TTL, and one of our addresses as its
+    // inner destination.
     let is_ours = F::bare(outer) == Some(F::ENCAPSULATED)
         && mark::position(F::ttl(inner)).is_some()
         && (is_for_frontend::<F>(inner, &cursor)
@@ -59,7 +62,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return NOT_OURS;
     }
 
-    // An unknown sender is treated like a peer on a shared link: neither may use a tunnel.
+    // `sender` is the peer's node index. Its flag `LINKED` marks a peer on a shared link, which may not use a tunnel.
+    // An unknown sender is treated the same.
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
     if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;

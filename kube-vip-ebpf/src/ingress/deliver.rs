@@ -13,7 +13,8 @@ use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, SETTINGS};
 use crate::{count, record};
 
-/// Delivers a packet of an established flow; `None` if it has no live record.
+/// Delivers a packet of an established flow to its local backend, and tracks the flow's state. Returns `None` for a
+/// SYN, and if the flow has no live record. `length` is the frame's size, for the counters.
 #[inline(always)]
 pub(super) fn known<F: Family>(
     ctx: impl Hook,
@@ -27,7 +28,8 @@ pub(super) fn known<F: Family>(
     // Ports are reused, so a SYN always goes through flow creation, here or on another host.
     if transport.opens {
         if !chosen.is_ours() {
-            // Later segments must not match the old record, whose connection may have died without a FIN or RST.
+            // The new connection goes to another host. Its later segments must not match the old record, whose
+            // connection may have died without a FIN or RST.
             record::remove_flow::<F>(&flow);
         } else if chosen.may_be_elsewhere() {
             record::remove_if_closed::<F>(&flow);
@@ -42,21 +44,23 @@ pub(super) fn known<F: Family>(
             return None;
         }
     } else {
-        let signs = transport.signs;
-        let marks = endpoint.marks();
-        if signs.fin || signs.rst || marks & STATE != 0 {
+        let tcp_flags = transport.signs;
+        let record_flags = endpoint.marks();
+        // Only a closing segment, or a record with a closing or idle state, needs an update.
+        if tcp_flags.fin || tcp_flags.rst || record_flags & STATE != 0 {
             // The connection has ended here, so the segment may belong to a newer one on another host.
-            if chosen.may_be_elsewhere() && has_ended(marks, endpoint.seen(), maps::clock()) {
+            if chosen.may_be_elsewhere() && has_ended(record_flags, endpoint.seen(), maps::clock())
+            {
                 return None;
             }
-            record::track_close::<F>(&flow, record::flag_bits(signs), CLIENT_DONE);
+            record::track_close::<F>(&flow, record::flag_bits(tcp_flags), CLIENT_DONE);
         }
     }
 
     Some(to::<F>(ctx, ip, transport, endpoint, length, chosen))
 }
 
-/// Rewrites and counts a packet for its backend.
+/// Readdresses a packet to the local backend in `endpoint`, counts it, and passes it to the kernel.
 #[inline(always)]
 pub(super) fn to<F: Family>(
     ctx: impl Hook,
@@ -71,7 +75,8 @@ pub(super) fn to<F: Family>(
     Verdict::done(Action::Pass)
 }
 
-/// Readdresses the packet to `endpoint`, and replaces the TTL mark if it comes from a peer. Returns the backend's id.
+/// Readdresses the packet to the backend in `endpoint` (DNAT), and returns that backend's id. If a peer has forwarded
+/// the packet (`from_agent`), this also replaces the reserved TTL with which the peer marked it.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: impl Hook,
@@ -96,8 +101,8 @@ pub(super) fn rewrite<F: Family>(
     backend
 }
 
-/// Whether a UDP flow's backend is in service and its client is not idle; refreshes the timestamp. `ingress/resume.rs`
-/// checks for backend activity.
+/// Whether a UDP flow's backend is still in service, and its client has sent within the idle timeout. If so, refreshes
+/// the flow's timestamp. A flow that only the backend keeps alive is found later, in `ingress/resume.rs`.
 #[inline(always)]
 fn is_ongoing<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
     if !is_in_service::<F>(endpoint) {

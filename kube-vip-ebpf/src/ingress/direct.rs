@@ -23,8 +23,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
-/// Gives a direct connection's packet its substitute port, if it has one. Otherwise checks a new connection for a
-/// collision with a balanced flow, and remembers it. `None` if the packet passes unchanged.
+/// Handles a packet that goes directly to a local backend's own address. The backend could not tell such a connection
+/// from a balanced one with the same client port, so the newer one gets a substitute port.
+///
+/// This applies a substitute that the connection already has. Otherwise it checks a new connection for a collision, and
+/// remembers its ports. Returns `None` if the packet passes unchanged.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -57,6 +60,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     None
 }
 
+/// Classifies a client's packet by what it does to its connection. Every UDP datagram counts as opening one.
 #[inline(always)]
 fn event(transport: &Transport<'_>) -> Event {
     if transport.begins() {
@@ -70,7 +74,9 @@ fn event(transport: &Transport<'_>) -> Event {
     }
 }
 
-/// The port that [`direct_port`](super::direct_port) gave this connection, or 0. Updates its record.
+/// Returns the source port that replaces the client's own in this direct connection to a backend, or 0 if there is
+/// none. [`direct_port`](super::direct_port) assigns one after a collision with a balanced flow. Also updates the
+/// timestamp or TCP state of the connection's record.
 #[inline(always)]
 fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
@@ -93,8 +99,8 @@ fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 
     record.substitute_port()
 }
 
-/// Whether the reply record still belongs to `flow`. Another flow may have taken the substitute port of an idle or
-/// closed connection.
+/// Whether the record for the backend's replies still belongs to `flow`, a direct connection whose client port is
+/// replaced by the one in `record`. Another flow may have taken that port while the connection was idle or closed.
 #[inline(never)]
 fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::Endpoint) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
@@ -115,8 +121,9 @@ enum Tuple {
     InUse,
 }
 
-/// Takes a reply tuple from a balanced flow that has finished, by removing its records. If a TCP connection may still
-/// be alive, its records are only marked, and the backend's SYN-ACK removes them.
+/// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of a balanced
+/// flow that has finished with it. If that TCP connection may still be alive, its records are only marked, and the
+/// backend's SYN-ACK removes them.
 #[inline(never)]
 fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
     let origin = maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
@@ -129,8 +136,8 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
         return Tuple::InUse;
     }
 
-    // A reset may be forged. A closed connection cannot wait for the SYN-ACK, because a backend in TIME-WAIT may
-    // answer with an ACK, which the client must see and reset (RFC 9293 §3.5.1).
+    // A reset or half-open connection waits for the SYN-ACK, because a reset may be forged. A closed one cannot wait: a
+    // backend in TIME-WAIT may answer with an ACK, which the client must see and reset (RFC 9293 §3.5.1).
     if ports.protocol == protocol::TCP
         && (state == State::Reset || maps::in_place(F::half(), reply).is_some())
     {
@@ -138,7 +145,8 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
         return Tuple::Closing;
     }
 
-    // An idle UDP flow needs no removal, and one that has moved to another backend must stay.
+    // Only the reply records must go. An idle UDP flow's own record needs no removal, and one that has moved to another
+    // backend must stay.
     let _ = F::replies().remove(reply);
     let _ = F::half().remove(reply);
     if state == State::Closed || ports.protocol == protocol::SCTP {
@@ -159,7 +167,8 @@ enum State {
     Absent,
 }
 
-/// The state of the balanced flow that has the reply record `origin`.
+/// Returns whether the balanced `flow` still uses the backend's `reply` tuple, whose record is `origin`. A flow that is
+/// idle, unconfirmed or with another backend counts as `Absent`.
 #[inline(always)]
 fn balanced_state<F: Family>(flow: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> State {
     let (backend, _, ports) = F::tuple_parts(reply);
@@ -177,9 +186,11 @@ fn balanced_state<F: Family>(flow: &F::Tuple, reply: &F::Tuple, origin: &F::Endp
 
     let now = maps::clock();
     match ports.protocol {
+        // Without the reset flag, `is_over` means that both sides have sent a FIN.
         protocol::TCP if flow::is_over(record.marks() & !RESET) => State::Closed,
         protocol::TCP if record.marks() & RESET != 0 => State::Reset,
         protocol::TCP => State::Open,
+        // A UDP flow is open until both directions have been idle for the timeout.
         protocol::UDP if !deliver::is_over(now, record.seen()) => State::Open,
         protocol::UDP if !deliver::is_over(now, origin.seen()) => State::Open,
         // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).

@@ -14,6 +14,8 @@ use crate::{budget, count};
 
 stage!(run[direct_port4, direct_port6, tc_direct_port4, tc_direct_port6] = raw(stage));
 
+/// Gives a direct connection to a backend another source port, because a balanced flow uses the client's own. Drops the
+/// packet if that fails. Returns a packed [`Verdict`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     if renumber::<F>(packet).is_none() {
@@ -25,10 +27,13 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     Verdict::done(Action::Pass).pack()
 }
 
-/// Finds a free substitute port, records it and rewrites the packet. `None` if there is no port or no room for the
-/// records.
+/// Finds a free source port for a direct connection whose own collides with a balanced flow, records it, and rewrites
+/// the packet. Returns `None` if there is no port, or no room for the records.
 #[inline(always)]
 fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
+    /// Half-open flows and those in TIME-WAIT keep their ports.
+    const FORCE: bool = false;
+
     if !budget::spend(F::FLOW_GROUP) || !budget::spend_confirmed(F::FLOW_GROUP) {
         return None;
     }
@@ -42,7 +47,7 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
         let ports = Ports { destination: port, ..transport.ports.reversed() };
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
 
-        if reclaim::<F>(&reply, false) {
+        if reclaim::<F>(&reply, FORCE) {
             if !insert::<F>(&reply, transport.ports.source) {
                 return None;
             }
@@ -53,13 +58,13 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     None
 }
 
-/// Records both directions as those of a balanced flow whose VIP is the backend itself.
+/// Records both directions of a direct connection whose client port is replaced by the destination port of `reply`.
+/// They look like those of a balanced flow whose VIP is the backend itself. Returns false if another flow has the reply
+/// tuple, or an insert fails.
 #[expect(
     clippy::needless_borrows_for_generic_args,
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
-/// Records both directions of a direct connection whose client port is replaced by the destination port of `reply`.
-/// Returns false if another flow has the reply tuple, or an insert fails.
 #[inline(never)]
 fn insert<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
     let (backend, client, ports) = F::tuple_parts(reply);

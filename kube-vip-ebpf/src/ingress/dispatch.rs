@@ -27,197 +27,214 @@ pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -
     if word & KIND == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
 }
 
-/// Runs each stage that the packed verdict `word` names, and returns the last verdict. The stages are listed in the
-/// order in which they can follow each other.
+/// Runs the slow path for an IP packet, and returns the final packed [`Verdict`].
+///
+/// The slow path consists of stages, which are separate eBPF functions. Each returns a verdict packed into one word:
+/// `verdict & KIND` names the next stage, and the other bits are its arguments. The stages are listed in the order in
+/// which they can follow each other.
 #[inline(always)]
-fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
     // The fast path may have admitted a new flow already, which then skips this group.
-    if word & KIND != BEGIN {
-        if word & KIND == CLASSIFY {
-            word = loops::run::<F>(packet, word);
-            if Verdict::is_final(word) {
-                return word;
+    if verdict & KIND != BEGIN {
+        // Drop packets in a routing loop, and pass unrelated ones.
+        if verdict & KIND == CLASSIFY {
+            verdict = loops::run::<F>(packet, verdict);
+            if Verdict::is_final(verdict) {
+                return verdict;
             }
-            word = classify::run::<F>(packet, 0);
-            if Verdict::is_final(word) {
-                return word;
-            }
-        }
-
-        if word & KIND == DECAPSULATE {
-            word = tunnelled::<F>(packet);
-            if Verdict::is_final(word) {
-                return word;
-            }
-        }
-        if word & KIND == SLOW_PATH {
-            word = unusual::<F>(packet);
-        }
-        if word & KIND == LOCATED {
-            word = located::run::<F>(packet, word & !KIND);
-            if Verdict::is_final(word) {
-                return word;
+            verdict = classify::run::<F>(packet, 0);
+            if Verdict::is_final(verdict) {
+                return verdict;
             }
         }
 
-        // Before a flow starts here, it may have to return to the owner, or for UDP to visit other hosts.
-        if word & KIND == RESUME {
-            word = resume::run::<F>(packet, word & !KIND);
-            if word & KIND == OPEN {
-                word = unrouted::steer::<F>(packet, word);
+        // Find the transport header, and then select a backend.
+        if verdict & KIND == DECAPSULATE {
+            verdict = tunnelled::<F>(packet);
+            if Verdict::is_final(verdict) {
+                return verdict;
             }
-            if word & KIND == OPEN {
-                word = visit::run::<F>(packet, word);
+        }
+        if verdict & KIND == SLOW_PATH {
+            verdict = unusual::<F>(packet);
+        }
+        if verdict & KIND == LOCATED {
+            verdict = located::run::<F>(packet, verdict & !KIND);
+            if Verdict::is_final(verdict) {
+                return verdict;
             }
-        } else if word & KIND == OPEN {
-            word = unrouted::steer::<F>(packet, word);
         }
 
-        if word & KIND == PROXY {
-            word = unrouted::proxy::<F>(packet, word & !KIND);
+        // Before a flow starts here, it returns to the VIP's owner if this host has no route to the client. A datagram
+        // also looks for its session, first here and then on other hosts.
+        if verdict & KIND == RESUME {
+            verdict = resume::run::<F>(packet, verdict & !KIND);
+            if verdict & KIND == OPEN {
+                verdict = unrouted::steer::<F>(packet, verdict);
+            }
+            if verdict & KIND == OPEN {
+                verdict = visit::run::<F>(packet, verdict);
+            }
+        } else if verdict & KIND == OPEN {
+            verdict = unrouted::steer::<F>(packet, verdict);
         }
-        if word & KIND == OPEN {
-            word = open::run::<F>(packet, word & !KIND);
+
+        // Leave a returned flow to the service proxy, or admit a new one.
+        if verdict & KIND == PROXY {
+            verdict = unrouted::proxy::<F>(packet, verdict & !KIND);
+        }
+        if verdict & KIND == OPEN {
+            verdict = open::run::<F>(packet, verdict & !KIND);
         }
     }
 
-    if word & KIND == BEGIN {
-        word = begin::<F>(packet, word);
-        if Verdict::is_final(word) {
-            return word;
+    // Record and deliver a new flow to a local backend.
+    if verdict & KIND == BEGIN {
+        verdict = begin::<F>(packet, verdict);
+        if Verdict::is_final(verdict) {
+            return verdict;
         }
     }
 
-    let maybe_nat = word & KIND == MAYBE_NAT;
+    let maybe_nat = verdict & KIND == MAYBE_NAT;
     // A connection without a flow record may have used NAT before its slot moved.
-    if word & KIND == NAT || word & KIND == STRAY || maybe_nat {
-        word = nat::run::<F>(packet, word);
-        if Verdict::is_final(word) {
-            return word;
+    if verdict & KIND == NAT || verdict & KIND == STRAY || maybe_nat {
+        verdict = nat::run::<F>(packet, verdict);
+        if Verdict::is_final(verdict) {
+            return verdict;
         }
-        if maybe_nat && word & KIND == UNESTABLISHED {
-            word = nat_miss::run::<F>(packet, word & !KIND);
+        if maybe_nat && verdict & KIND == UNESTABLISHED {
+            verdict = nat_miss::run::<F>(packet, verdict & !KIND);
         }
     }
 
-    if word & KIND == NAT_OPEN {
-        word = nat_open::<F>(packet, word);
+    if verdict & KIND == NAT_OPEN {
+        verdict = nat_open::<F>(packet, verdict);
     }
-    if word & KIND == UNESTABLISHED {
-        word = unknown_connection::<F>(packet, word);
+    if verdict & KIND == UNESTABLISHED {
+        verdict = unknown_connection::<F>(packet, verdict);
     }
 
     // A packet without a frontend may be the reply of a NAT flow.
-    if word & KIND == UNBALANCED {
-        word = nat_reply::run::<F>(packet, word);
-        if Verdict::is_final(word) {
-            return word;
+    if verdict & KIND == UNBALANCED {
+        verdict = nat_reply::run::<F>(packet, verdict);
+        if Verdict::is_final(verdict) {
+            return verdict;
         }
-        word = unbalanced::<F>(packet, word);
+        verdict = unbalanced::<F>(packet, verdict);
     }
 
     // Later fragments repeat the first one's verdict, so it is recorded before a tunnel header is added.
-    if word & FIRST_FRAGMENT != 0 {
-        word = fragments::remember::<F>(packet, word);
+    if verdict & FIRST_FRAGMENT != 0 {
+        verdict = fragments::remember::<F>(packet, verdict);
     }
-    if word & KIND == TUNNEL {
-        word = tunnel::run::<F>(packet, word & !KIND);
+    if verdict & KIND == TUNNEL {
+        verdict = tunnel::run::<F>(packet, verdict & !KIND);
     }
-    if word & KIND == REFUSE {
-        word = refuse::run::<F>(packet, word & !KIND);
+    if verdict & KIND == REFUSE {
+        verdict = refuse::run::<F>(packet, verdict & !KIND);
     }
-    word
+    verdict
 }
 
-/// Stages for a packet that a peer may have encapsulated.
+/// Runs the stages for a packet that a peer may have encapsulated: removes the outer header, and classifies the inner
+/// packet. Returns a packed [`Verdict`], whose `KIND` bits name the next stage.
 #[inline(always)]
 fn tunnelled<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
-    let word = decapsulate::run::<F>(packet, 0);
-    if word & KIND != CLASSIFY {
-        return word;
+    let verdict = decapsulate::run::<F>(packet, 0);
+    if verdict & KIND != CLASSIFY {
+        return verdict;
     }
 
     // Peers never nest tunnels, and a packet that misses the filter must not reach this host's own ports.
-    let word = classify::run::<F>(packet, classify::FROM_TUNNEL);
-    if word & KIND == DECAPSULATE || word == Verdict::done(Action::Next).pack() {
+    let verdict = classify::run::<F>(packet, classify::FROM_TUNNEL);
+    if verdict & KIND == DECAPSULATE || verdict == Verdict::done(Action::Next).pack() {
         return Verdict::UNBALANCED.pack();
     }
-    if word & KIND == LOCATED { word | located::FROM_TUNNEL } else { word }
+    if verdict & KIND == LOCATED { verdict | located::FROM_TUNNEL } else { verdict }
 }
 
-/// Stages for fragments, extension headers, SCTP and ICMP errors.
+/// Runs the stages for fragments, extension headers, SCTP and ICMP errors. Each returns a packed [`Verdict`], whose
+/// `KIND` bits name the next stage.
 #[inline(always)]
 fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
-    let mut word = slow_path::run::<F>(packet, 0);
-    if word & KIND == FOLLOW {
-        word = fragments::follow::<F>(packet, 0);
+    let mut verdict = slow_path::run::<F>(packet, 0);
+    // A non-first fragment is treated as its first one was.
+    if verdict & KIND == FOLLOW {
+        verdict = fragments::follow::<F>(packet, 0);
     }
 
-    if word & KIND == ERROR {
-        word = nat_error::run::<F>(packet, 0);
+    // An ICMP error may be about a NAT flow, or else about a balanced one.
+    if verdict & KIND == ERROR {
+        verdict = nat_error::run::<F>(packet, 0);
     }
-    if word & KIND == ERROR {
-        word = error::run::<F>(packet, 0);
+    if verdict & KIND == ERROR {
+        verdict = error::run::<F>(packet, 0);
     }
-    word
+    verdict
 }
 
-/// Stages for a new flow to a local backend.
+/// Runs the stages that record a new flow to a local backend and deliver its first packet. They take and return a
+/// packed [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
 #[inline(always)]
-fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
+fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // The flow tables have no room until the agent enlarges them.
     if !budget::spend(F::FLOW_GROUP) {
-        return unrecorded::run::<F>(packet, word & !KIND);
+        return unrecorded::run::<F>(packet, verdict & !KIND);
     }
 
+    // Some frontends leave the address translation to netfilter.
     if netfilter::is_in_use() {
-        word = netfilter::run::<F>(packet, word & !KIND);
-        if word & KIND != BEGIN {
-            return word;
+        verdict = netfilter::run::<F>(packet, verdict & !KIND);
+        if verdict & KIND != BEGIN {
+            return verdict;
         }
     }
 
-    word = create_flow::run::<F>(packet, word & !KIND);
-    if word & KIND != CLIENT_PORT {
-        return word;
+    verdict = create_flow::run::<F>(packet, verdict & !KIND);
+    if verdict & KIND != CLIENT_PORT {
+        return verdict;
     }
 
     // The client's port collides with another flow. Search for a substitute, and then record the flow again.
     for _ in 0..client_port::ROUNDS {
-        word = client_port::run::<F>(packet, word & !KIND);
-        if word & KIND != CLIENT_PORT {
+        verdict = client_port::run::<F>(packet, verdict & !KIND);
+        if verdict & KIND != CLIENT_PORT {
             break;
         }
     }
-    if word & KIND == BEGIN {
-        word = create_flow::run::<F>(packet, word & !KIND);
+    if verdict & KIND == BEGIN {
+        verdict = create_flow::run::<F>(packet, verdict & !KIND);
     }
-    word
+    verdict
 }
 
-/// Stages for a new NAT flow.
+/// Runs the stages that admit a new NAT flow, search for its source port and record it. They take and return a packed
+/// [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
 #[inline(always)]
-fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
-    word = visit::run::<F>(packet, word);
-    if word & KIND != NAT_OPEN {
-        return word;
+fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // A datagram may belong to a session on another host.
+    verdict = visit::run::<F>(packet, verdict);
+    if verdict & KIND != NAT_OPEN {
+        return verdict;
     }
 
-    word = nat_open::run::<F>(packet, word & !KIND);
-    if word & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
-        return drop_over_budget(word);
+    verdict = nat_open::run::<F>(packet, verdict & !KIND);
+    if verdict & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
+        return drop_over_budget(verdict);
     }
 
     for _ in 0..nat_port::MAX_ROUNDS {
-        if word & KIND != NAT_PORT {
+        if verdict & KIND != NAT_PORT {
             break;
         }
-        word = nat_port::run::<F>(packet, word & !KIND);
+        verdict = nat_port::run::<F>(packet, verdict & !KIND);
     }
 
-    if word & KIND == NAT_BEGIN {
-        word = nat_begin::run::<F>(packet, word & !KIND);
+    if verdict & KIND == NAT_BEGIN {
+        verdict = nat_begin::run::<F>(packet, verdict & !KIND);
     }
-    word
+    verdict
 }
 
 #[inline(always)]
@@ -226,46 +243,55 @@ fn drop_over_budget(word: u64) -> u64 {
     Verdict::done(Action::Drop).pack() | word & FIRST_FRAGMENT
 }
 
-/// Stages for a packet of an unknown connection.
+/// Runs the stages for a mid-connection packet that has no established flow here, until one of them handles it. They
+/// take and return a packed [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
 #[inline(always)]
-fn unknown_connection<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
-    word = stray::run::<F>(packet, word & !KIND);
-    if word & KIND == UNKNOWN {
-        word = uncopied::run::<F>(packet, word & !KIND);
+fn unknown_connection<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // The connection may be half-open.
+    verdict = stray::run::<F>(packet, verdict & !KIND);
+    if verdict & KIND == UNKNOWN {
+        // An upgrade may not have copied its record yet.
+        verdict = uncopied::run::<F>(packet, verdict & !KIND);
     }
-    if word & KIND == UNKNOWN {
-        word = unrouted::steer::<F>(packet, word);
+    if verdict & KIND == UNKNOWN {
+        // It may have gone back to the VIP's owner, for lack of a route to the client.
+        verdict = unrouted::steer::<F>(packet, verdict);
     }
-    if word & KIND == UNKNOWN {
-        word = second_chance::run::<F>(packet, word & !KIND);
+    if verdict & KIND == UNKNOWN {
+        // It may be on a host that had its slot before.
+        verdict = second_chance::run::<F>(packet, verdict & !KIND);
     }
-    word
+    verdict
 }
 
-/// Stages for a packet that matches no frontend. `word` is the verdict of `nat_reply`.
+/// Runs the stages for a packet to one of our addresses that matches no frontend, starting from the result of
+/// `nat_reply`. They take and return a packed [`Verdict`], whose `KIND` bits name the next stage.
 #[inline(always)]
-fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut word: u64) -> u64 {
-    if word & KIND == UNBALANCED {
-        word = egress_reply::run::<F>(packet, word);
+fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    if verdict & KIND == UNBALANCED {
+        // It may be a reply to a connection that a Pod has opened from a VIP.
+        verdict = egress_reply::run::<F>(packet, verdict);
     }
-    if word & KIND == UNBALANCED {
-        word = unbalanced::run::<F>(packet, word);
+    if verdict & KIND == UNBALANCED {
+        verdict = unbalanced::run::<F>(packet, verdict);
     }
 
-    if word & KIND == DIRECT {
-        word = direct::run::<F>(packet, word);
-        if word & KIND == DIRECT_PORT {
-            word = direct_port::run::<F>(packet, word);
+    // It is for a local backend's own address, and its port may collide with a balanced flow.
+    if verdict & KIND == DIRECT {
+        verdict = direct::run::<F>(packet, verdict);
+        if verdict & KIND == DIRECT_PORT {
+            verdict = direct_port::run::<F>(packet, verdict);
         }
     }
 
-    if word & KIND == GUARDED {
-        word = guarded::run::<F>(packet, word);
+    // At a Service address, only replies may reach the kernel.
+    if verdict & KIND == GUARDED {
+        verdict = guarded::run::<F>(packet, verdict);
     }
-    if word & KIND == PROBE {
-        word = probe::run::<F>(packet, word);
+    if verdict & KIND == PROBE {
+        verdict = probe::run::<F>(packet, verdict);
     }
-    word
+    verdict
 }
 
 #[inline(always)]

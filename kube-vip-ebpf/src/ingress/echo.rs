@@ -16,8 +16,8 @@ use crate::{count, ownership};
 const V4: ([u8; 2], u8) = ([8, 0], 0);
 const V6: ([u8; 2], u8) = ([128, 0], 129);
 
-/// Turns an echo request into its reply, or drops it if this host must not answer. `None` if the packet is not an echo
-/// request.
+/// Turns an ICMP echo request for a VIP into its reply, or drops it if this host must not answer. Returns `None` if the
+/// packet is not an echo request.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,
@@ -26,6 +26,7 @@ pub(super) fn handle<F: Family>(
     cursor: &mut Cursor<'_>,
     vip: &Vip,
 ) -> Option<Action> {
+    // `request` is an ICMP type and code, and `reply` is a type.
     let (request, reply) = if F::ICMP == protocol::ICMP { V4 } else { V6 };
     if cursor.peek::<[u8; 2]>()? != request {
         return None;

@@ -21,8 +21,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// Tunnels a reply to the node that has its port block, or else passes it to nftables. `None` if the packet cannot be
-/// such a reply.
+/// Handles a reply to a connection that a Pod has opened with a VIP as its source. Each node owns blocks of 256 source
+/// ports, so the destination port identifies the node that has the connection.
+///
+/// The reply is tunnelled to that node if necessary, and otherwise passed to nftables. Returns `None` if the packet
+/// cannot be such a reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -37,7 +40,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
     let block = reply_block::<F>(ctx, &mut cursor, protocol)?;
-    // One tunnel at most, even while hosts disagree about a block.
+    // A packet that came out of a tunnel never enters another, even while hosts disagree about who owns a block.
     if !node::is_tunnelled(&ethernet.src_addr)
         && let Some(node) = maps::egress_tunnel(&address, block)
     {
@@ -50,8 +53,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     Some(Verdict::done(Action::Pass))
 }
 
-/// The block of the destination port, of an echo reply's identifier, or of the packet that an error quotes. A block is
-/// the high byte of such a number. `None` if the packet cannot be a reply to egress.
+/// Returns the port block of a reply to a Pod's outgoing connection, which identifies the node that has the connection.
+/// Returns `None` if the packet cannot be such a reply.
+///
+/// A block is the high byte of a port or an ICMP echo identifier. For an ICMP error, it comes from the quoted packet.
+/// Protocols without ports share the block `PORTLESS`.
 #[inline(always)]
 fn reply_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
     /// Ports below this are system ports (RFC 6335 §6).

@@ -58,15 +58,18 @@ pub(super) fn parse<'a, F: Family>(
         return None;
     }
 
+    // Each `Head` is four 16-bit fields. `error` is the ICMP checksum.
     let [type_and_code, error, _, _] = cursor.take::<Head>()?;
     let quoted = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
+    // The quoted transport header begins with the ports. For UDP, the length and the checksum follow.
     let [source, destination, _, check] = cursor.take::<Head>()?;
 
-    // Bytes beyond the IP length are not covered by the checksum.
+    // The error must be addressed to the quoted packet's sender. Bytes beyond the IP length are not covered by the
+    // checksum.
     let end = cursor.offset(ctx) - size_of::<EthHdr>();
     if F::source(quoted) != F::destination(ip) || end as u64 > F::length(ip).into() {
         return None;
@@ -90,8 +93,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// Delivers an ICMP error to the local backend of the flow that it quotes, or forwards it to the host that should have
-/// that flow. `None` if the quoted packet belongs to no frontend.
+/// Routes an ICMP error about a backend's reply, which arrives at the VIP, to that backend. If the flow is on this
+/// host, the error is rewritten and delivered; otherwise it is forwarded to the host that should have the flow. Returns
+/// `None` if the quoted packet belongs to no frontend.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -111,6 +115,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
 
+    // The error selects the same Maglev slot as the client's packets. It is ours if a peer has forwarded it here, or
+    // the slot is local or empty.
     let slot = pick::slot(frontend, balance::hash::<F>(frontend, client, vip, ports));
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
     let is_ours = from_agent || slot.node() == THIS_NODE || !slot.is_some();
@@ -157,7 +163,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         }
 
         if is_ours {
-            // Follow a stray report, or a connection whose slot has moved could not discover its path MTU.
+            // Another host may have reported that it has this connection, although the slot has moved. Forward the
+            // error there, or that connection could not discover its path MTU.
             let is_first_attempt = F::ttl(ip) == mark::ttl(0) || mark::entry(F::ttl(ip)) == 0;
             if is_first_attempt
                 && !is_for_other_host(ctx, ethernet)

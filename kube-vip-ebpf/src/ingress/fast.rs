@@ -29,10 +29,12 @@ use crate::packet::{Packet, length};
 use crate::plain::{self, ACK, FIN, FLAGS, Headers, RST, SYN, decline, expected, is_udp, ports};
 use crate::{abandoned, count, ethertype, flow_cache, record, relay_cache};
 
-/// Balances a plain IPv4 or IPv6 packet. `None` leaves it to the general path.
+/// The ingress fast path: balances an IPv4 or IPv6 packet whose headers have fixed offsets. Returns `None` to leave the
+/// packet to the general path, as `decline` and a failed `expected!` do.
 #[inline(always)]
 pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
+    // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
     let headers = expected!(Cursor::new(packet).take::<Headers<V4>>());
     let Both(ethernet, _) = headers;
     if ethernet.ether_type == ethertype::IPV4 {
@@ -45,8 +47,10 @@ pub(super) fn handle(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     balance::<V6>(ctx, expected!(Cursor::new(packet).take()))
 }
 
-/// Passes an unrelated packet, forwards one whose slot is on a peer, and delivers one of an established flow. For
-/// others, it names the next stage. `None` leaves the packet to the general path.
+/// Balances a TCP or UDP packet on the fast path. It passes an unrelated packet, forwards one whose Maglev slot is on a
+/// peer, and delivers one of an established flow. For others, the verdict names the next processing stage.
+///
+/// Returns `None` to leave the packet to the general path, as `decline` and a failed `expected!` do.
 #[inline(always)]
 fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdict> {
     let Both(ethernet, Both(ip, transport)) = headers;
@@ -54,6 +58,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         return decline();
     }
 
+    // A bitmap of hashed addresses and ports rules out most unrelated packets.
     let filter = expected!(FILTER.get(TRANSPORT));
     let bit = F::bit(F::destination(ip));
     if !bit.is_set(filter) && !bit.with_port(ports::<F>(ip, transport).destination).is_set(filter) {
@@ -67,7 +72,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         maps::cached_frontend(F::frontend_key(F::destination(ip), ports::<F>(ip, transport)))
     else {
         cold_path();
-        // Without a cached frontend, the fast path can only relay a reply to Pod egress.
+        // Without a cached frontend, the fast path can only relay a reply to a Pod's outgoing connection.
         return relay_cache::relay::<F>(ctx, headers).map(|()| Verdict::done(Action::Transmit));
     };
     if frontend.flags & CLIENT_AFFINITY != 0 {
@@ -75,6 +80,8 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         return with_affinity::<F>(ip, transport);
     }
 
+    // Peers mark the packets that they forward with a reserved TTL. Of all TTLs in or near that range, only a peer's
+    // first forwarding is handled here.
     let slot = if loops::is_near_mark(F::ttl(ip)) {
         if !is_marked::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
             return decline();
@@ -82,7 +89,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         // The peer has selected this host, so an established flow needs no slot.
         Slot::NONE
     } else {
-        // The general path checks whether a new flow has come by a successor's route.
+        // The general path checks whether the agent is gone, and another program's route has brought a new flow.
         if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
             && abandoned::watches_routes(!is_udp::<F>(ip))
         {
@@ -125,6 +132,7 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     };
 
     if !opens::<F>(ip, transport) {
+        // These stages look for a flow that is not established here.
         return Some(if is_udp::<F>(ip) {
             Verdict::resume(chosen)
         } else {
@@ -144,8 +152,9 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     Some(verdict)
 }
 
-/// Sends a packet with session affinity on to the `located` stage. Such packets need [`balance`](super::balance), but
-/// rarely the stages before it.
+/// Sends a packet for a frontend with session affinity straight to the stage that selects its backend,
+/// [`balance`](super::balance). Returns `None` if it also needs the general path's earlier checks: its TTL may be a
+/// peer's mark, or the agent's routes must be watched.
 #[inline(always)]
 fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Option<Verdict> {
     if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(true) {
@@ -170,8 +179,9 @@ fn is_marked<F: Family>(ip: &F::Header) -> bool {
     F::ttl(ip) == mark::ttl(0)
 }
 
-/// Forwards a client's packet to the slot's host on the same link, or names the NAT or tunnel stage. `None` leaves it
-/// to the general path.
+/// Forwards a client's packet on the fast path to the peer that `slot` names. On the same link, this rewrites the MAC
+/// addresses and marks the packet with a reserved TTL; otherwise the verdict names the NAT or tunnel stage. Returns
+/// `None` (`decline`) to leave the packet to the general path.
 #[inline(always)]
 fn forward<F: Family>(
     ctx: impl Hook,
@@ -182,12 +192,12 @@ fn forward<F: Family>(
 ) -> Option<Verdict> {
     if slot.has_history() {
         cold_path();
-        // The flow may still be on this host, or on one that has reported it.
+        // The slot has moved, so the flow may still be on this host, or on one that has reported it.
         if slot.was_here() || (is_udp::<F>(ip) && visit::may_know_better(frontend)) {
             return decline();
         }
     }
-    // Such a low TTL needs another position in the mark.
+    // A low TTL needs a special mark, so that delivery does not raise it.
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
@@ -254,6 +264,7 @@ fn deliver<F: Family>(
     Some(delivered::<F>(ctx, ip, frontend, backend))
 }
 
+/// Counts a packet that was rewritten for a local backend, and passes it to the kernel.
 #[inline(always)]
 fn delivered<F: Family>(
     ctx: impl Hook,
@@ -286,7 +297,7 @@ fn track_close(endpoint: &mut impl Record, bits: u8) -> Option<()> {
     Some(())
 }
 
-/// Readdresses a plain packet to `endpoint`, and returns the backend's id.
+/// Readdresses a fast-path packet to the backend in `endpoint`, and returns that backend's id.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: impl Hook,
@@ -295,6 +306,7 @@ fn rewrite<F: Family>(
     protocol: u8,
     endpoint: &F::Endpoint,
 ) -> u32 {
+    // The pseudo-header's sum shows whether the transport checksum may be partial (offloaded).
     let transport_length = F::length(ip).wrapping_sub(size_of::<F::Header>() as u32) as u16;
     let pseudo_header = F::pseudo(F::source(ip), F::destination(ip), protocol, transport_length);
 

@@ -67,8 +67,11 @@ impl TunnelTarget {
     }
 }
 
-/// Forwards the packet to its slot's host, or names the NAT stage if replies would bypass our programs.
-/// `may_be_translated` says that an older NAT flow may exist, which is checked first if the slot was here.
+/// Forwards the packet to the peer that has its chosen backend. If the backend's replies would bypass our eBPF programs
+/// there, the verdict names the NAT stage instead.
+///
+/// `may_be_translated` says that an older NAT flow may exist, which is checked first if the slot was on this host
+/// before.
 #[inline(always)]
 pub(super) fn handle<F: Family>(
     ctx: impl Hook,
@@ -91,6 +94,8 @@ pub(super) fn handle<F: Family>(
         return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
+    // NAT is needed if the node has no agent, if the client runs on that node, or if the client came through a
+    // secondary interface to which the node may have no route.
     if hop.way == NAT || is_from_node || is_client_of::<F>(ip, node) || ctx.is_from_side_device() {
         return Verdict::nat(chosen);
     }
@@ -111,7 +116,8 @@ pub(super) fn is_address_of<F: Family>(client: F::Bytes, node: &Node) -> bool {
     client == F::of_node(node) || F::is_pod_of(node, client)
 }
 
-/// Forwards the packet to its target through `hop`.
+/// Forwards the packet to a peer through the next hop `hop`: directly on the same link, or by a verdict for the tunnel
+/// stage. Drops it if it is for another host, has no TTL left, or would return to its sender.
 #[inline(always)]
 pub(super) fn to<F: Family>(
     ctx: impl Hook,
@@ -145,7 +151,8 @@ pub(super) fn to<F: Family>(
     towards::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
 }
 
-/// Rewrites the MAC addresses for `hop` and sets the TTL mark to `position`.
+/// Sends the packet to a peer on the same link: rewrites the MAC addresses for `hop`, and sets the reserved TTL that
+/// marks it as forwarded. `position` is the attempt number in that mark.
 #[inline(always)]
 pub(super) fn towards<F: Family>(
     ctx: impl Hook,
@@ -169,6 +176,7 @@ pub(super) fn out(ctx: impl Hook, hop: &Hop) -> Verdict {
     Verdict::redirect(hop.ifindex)
 }
 
+/// Counts and logs the drop of a frame from the source address `mac`, and returns the verdict for it.
 #[inline(always)]
 pub(super) fn dropped(ctx: impl Hook, reason: Reason, mac: [u8; 6]) -> Verdict {
     count::reason(reason);

@@ -29,7 +29,8 @@ pub(super) fn begin<F: Family>(ip: &F::Header, id: u32) {
     maps::keep_fragment(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
 }
 
-/// Records a first fragment's packed verdict and rewritten headers.
+/// Records how a packet's first fragment was handled, so that later fragments, which have no ports, can be treated the
+/// same. Returns the packed `verdict` unchanged.
 #[inline(always)]
 fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     if record_fate::<F>(packet, verdict).is_none()
@@ -39,15 +40,19 @@ fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -
         let _ = FRAGS_REF.remove(key);
     }
 
+    // Count the entry, so that the agent enlarges the table in time.
     budget::spend(Group::Fragments);
     verdict
 }
 
-/// Stores the verdict and the rewritten headers for later fragments. `None` if nothing was stored.
+/// Stores a first fragment's packed `verdict` and its rewritten addresses and TTL, for the packet's later fragments.
+/// Returns `None` if nothing was stored.
 #[inline(always)]
 fn record_fate<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Option<()> {
+    // The key was saved before the fragment was rewritten.
     let key = maps::kept_fragment()?;
     let mut cursor = Cursor::new(packet);
+    // These twelve bytes are the destination and source MAC addresses.
     let link = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
     // Skip the EtherType.
     cursor.take::<[u8; 2]>()?;
@@ -83,7 +88,8 @@ fn later_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 
     apply_fate::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
 }
 
-/// Rewrites a later fragment as its first one was, and returns the same packed verdict. `None` drops it.
+/// Rewrites a non-first fragment as its packet's first fragment was rewritten, and returns the same packed verdict.
+/// `None` drops it.
 #[inline(always)]
 fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     const PASS: u64 = Verdict::done(Action::Pass).pack();
@@ -105,6 +111,7 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     }
 
     let key = F::fragment_key(F::source(ip), F::destination(ip), cursor.fragment, ARRIVED);
+    // `fate` holds the first fragment's verdict, and its addresses and TTL after rewriting.
     let Some(fate) = maps::fate(&FragmentKey::from_words(key)) else {
         // Unknown fragments to a host address or the service proxy are left for the kernel to reassemble.
         if vip.flags & (VIRTUAL | PROXIED) != VIRTUAL {
@@ -128,6 +135,7 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
         // `link` holds the destination and the source MAC address in three words.
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
         let next_mac = [a, b, c, d, e, f];
+        // Sending the fragment back to its sender must not form a loop either.
         if next_mac == ethernet.src_addr
             && mark_progress(F::ttl(ip).into(), fate.ttl, vip.owner) != FORWARD
         {
@@ -161,8 +169,12 @@ const BACKWARD: u32 = 0;
 const UNCERTAIN: u32 = 1;
 const FORWARD: u32 = 2;
 
-/// Compares the TTLs with which a fragment arrives and would leave. Returns [`FORWARD`], [`UNCERTAIN`] or [`BACKWARD`].
-/// `owner` is the VIP's index into `NODES`. A global function, which the verifier checks once.
+/// Checks whether forwarding a fragment again could form a loop. Peers count forwarding attempts in a reserved TTL
+/// range, so this compares the TTL that it `arrived` with to the `next` one. `owner` is the node index of the VIP's
+/// owner.
+///
+/// Returns [`FORWARD`] if the fragment certainly makes progress, [`BACKWARD`] if two hosts could bounce it forever, and
+/// otherwise [`UNCERTAIN`]. As a global function, it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
@@ -173,6 +185,8 @@ extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
     let returns_to_owner = (arrived, next) == (0, unrouted::RETURNED)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();
+    // A UDP datagram that has looked for its session on this host also goes back on purpose. An advance by only one is
+    // uncertain, because a peer's kernel lowers the TTL by one when it routes a packet back.
     if returns_to_owner || visit::is_return(arrived, next) || next > arrived + 1 {
         FORWARD
     } else if next > arrived && !visit::is_visit(next) {

@@ -13,9 +13,11 @@ use crate::packet::Packet;
 
 stage!(run[guarded4, guarded6, tc_guarded4, tc_guarded6] = raw(stage));
 
+/// Filters a packet to a Service address that matches no Service port. Replies to the host's own connections pass, and
+/// anything that would open a new one is dropped. Returns a packed [`Verdict`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    let (reason, action) = match begins::<F>(packet) {
+    let (reason, action) = match opens_flow::<F>(packet) {
         Some(false) => (Reason::PassedUp, Action::Pass),
         _ => (Reason::NotServed, Action::Drop),
     };
@@ -26,7 +28,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 
 /// Whether the packet opens a new flow; `None` if it has no readable transport header.
 #[inline(always)]
-fn begins<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
+fn opens_flow<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;

@@ -87,7 +87,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     find::<F>(packet).map_or(0, TransportOffset::to_bits)
 }
 
-/// Also accepts first fragments. `None` if there is no TCP or UDP header.
+/// Skips IP options and extension headers, and returns the location of the TCP or UDP header, also in a first fragment.
+/// Returns `None` if there is no such header.
 #[inline(always)]
 fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset> {
     let ctx = packet.context();
@@ -103,20 +104,21 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
     }
 }
 
-/// The headers of a TCP or UDP packet.
+/// Parses the Ethernet, IP and transport headers of a TCP or UDP packet. [`run`] finds the offset of the last one.
 #[inline(always)]
 pub(super) fn headers<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
 ) -> Option<Headers<'a, F>> {
-    let word = run::<F>(packet, 0);
-    located::<F>(packet, word)
+    let packed_offset = run::<F>(packet, 0);
+    located::<F>(packet, packed_offset)
 }
 
-/// Like [`headers`], given the result of [`run`].
+/// Parses the headers of a TCP or UDP packet. `packed_offset` is the location of its transport header as [`run`]
+/// returns it, or 0 if there is none.
 #[inline(always)]
 pub(super) fn located<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
-    word: u64,
+    packed_offset: u64,
 ) -> Option<Headers<'a, F>> {
-    TransportOffset::from_bits(word).headers::<F>(packet).filter(|_| word != 0)
+    TransportOffset::from_bits(packed_offset).headers::<F>(packet).filter(|_| packed_offset != 0)
 }

@@ -14,16 +14,19 @@ stage!(run[located4, located6, tc_located4, tc_located6] = raw(stage));
 /// Flag in the stage's argument, above the packed [`TransportOffset`]: the packet was decapsulated.
 pub(super) const FROM_TUNNEL: u64 = 1 << 40;
 
+/// Entry point of the stage that selects a backend. `word` packs the location of the transport header, and whether the
+/// packet came out of a tunnel. Returns a packed [`Verdict`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let offset = TransportOffset::from_bits(word);
     let arrival = if word & FROM_TUNNEL == 0 { Arrival::Link } else { Arrival::Tunnel };
 
     // A packet with a truncated header matches no frontend.
-    let word = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::UNBALANCED).pack();
-    if offset.is_sctp() { untranslated(word) } else { word }
+    let verdict = handle::<F>(packet, offset, arrival).unwrap_or(Verdict::UNBALANCED).pack();
+    if offset.is_sctp() { without_nat(verdict) } else { verdict }
 }
 
+/// Parses the packet's headers and balances it. Returns `None` if they are truncated.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -35,16 +38,18 @@ fn handle<F: Family>(
     Some(balance::handle::<F>(arrival, ctx, ethernet, ip, transport))
 }
 
-/// Replaces NAT verdicts for SCTP, whose checksum prevents port rewriting (RFC 9260 §6.8). It works on the packed
-/// verdict, because LLVM leaves parts of the enum uninitialised.
+/// Replaces a packed verdict that would lead to NAT. It is used for SCTP, whose checksum prevents port rewriting (RFC
+/// 9260 §6.8): a packet that needs NAT is refused, and one without a flow record skips the NAT lookup.
+///
+/// It works on the packed verdict, because LLVM leaves parts of the enum uninitialised.
 #[inline(always)]
-fn untranslated(word: u64) -> u64 {
-    match word & KIND {
+fn without_nat(verdict: u64) -> u64 {
+    match verdict & KIND {
         NAT | NAT_OPEN => {
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
-            Chosen::unpack(word).refuse(refusal).pack()
+            Chosen::unpack(verdict).refuse(refusal).pack()
         }
-        STRAY => Verdict::unestablished(Chosen::unpack(word)).pack(),
-        _ => word,
+        STRAY => Verdict::unestablished(Chosen::unpack(verdict)).pack(),
+        _ => verdict,
     }
 }

@@ -47,28 +47,32 @@ pub(super) fn is_near_mark(ttl: u8) -> bool {
     (mark::ttl(0) - MAX_ROUTERS..=mark::ttl(mark::POSITIONS - 1)).contains(&ttl)
 }
 
-/// Drops a packet for a VIP if it circles. `word` is the verdict that stands unless the packet circles.
+/// Drops a packet for a VIP that is caught in a routing loop, and otherwise returns the packed `verdict` unchanged.
+///
+/// Forwarding to a peer raises the TTL to a reserved value, so such a packet would never expire. It is recognised by a
+/// TTL near that value, and by arriving again and again.
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     let mut cursor = Cursor::new(packet);
     let (Some(ethernet), Some(ip)) = (cursor.take::<EthHdr>(), cursor.take::<F::Header>()) else {
-        return word;
+        return verdict;
     };
 
     if !is_near_mark(F::ttl(ip)) || agent::is_from_peer::<F>(ethernet, ip) {
-        return word;
+        return verdict;
     }
     if maps::vip(&F::address(F::destination(ip))).is_none_or(|vip| vip.flags & VIRTUAL == 0) {
-        return word;
+        return verdict;
     }
 
     if count_arrival(hash_payload(&mut cursor)) == 0 {
-        return word;
+        return verdict;
     }
     count::reason(Reason::BackToSender);
     Verdict::done(Action::Drop).pack()
 }
 
+/// Hashes the first words after the IP header, to recognise a packet that arrives repeatedly.
 #[inline(always)]
 fn hash_payload(cursor: &mut Cursor<'_>) -> u64 {
     const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;

@@ -115,24 +115,25 @@ pub use self::refuse::Refusal;
 pub(crate) use self::verdict::FIRST_FRAGMENT;
 pub use self::verdict::{Action, Verdict};
 
-/// Entry point: processes one incoming frame.
+/// Entry point: processes one incoming frame. It tries the fast path, and continues on the general path unless that has
+/// reached a final verdict.
 #[inline(always)]
 pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
-    let word = match fast::handle(packet).map(Verdict::pack) {
-        Some(word) if Verdict::is_final(word) => return Action::from_number(word),
-        Some(word) => word,
+    let verdict = match fast::handle(packet).map(Verdict::pack) {
+        Some(verdict) if Verdict::is_final(verdict) => return Action::from_number(verdict),
+        Some(verdict) => verdict,
         None => {
             // LLVM would reserve a register for this constant throughout the fast path.
             core::hint::black_box(Verdict::CLASSIFY.pack())
         }
     };
-    general(packet, word)
+    general(packet, verdict)
 }
 
-/// The general path: removes VLAN tags, runs the stages for the frame's protocol, and restores the tags. `word` is the
-/// packed verdict that names an IP packet's first stage.
+/// The general path: removes VLAN tags, runs the stages for the frame's protocol, and restores the tags. The packed
+/// `verdict` names the first stage for an IP packet.
 #[inline(always)]
-fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
+fn general(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     capture::arrival(packet);
     let mut cursor = Cursor::new(packet);
     let Some(mut ethernet) = cursor.take::<EthHdr>() else {
@@ -154,13 +155,13 @@ fn general(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
     }
 
     let action = match ethernet.ether_type {
-        ethertype::IPV4 => finish::<V4>(packet, word),
+        ethertype::IPV4 => finish::<V4>(packet, verdict),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
         // Solicitations go to a multicast address, which the filter would not match.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(&cursor) => {
             Action::from_number(nd::run(packet))
         }
-        ethertype::IPV6 => finish::<V6>(packet, word),
+        ethertype::IPV6 => finish::<V6>(packet, verdict),
         ethertype::ARP => Action::from_number(arp::run(packet)),
         _ => Action::Next,
     };

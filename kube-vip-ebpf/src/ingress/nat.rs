@@ -29,13 +29,14 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Translates a packet of an existing NAT flow. Without one, the verdict opens a NAT flow or continues the search for
-/// the connection. `word` is the packed verdict that has led here. `None` if the headers cannot be parsed.
+/// Translates a client's packet of an existing NAT flow. If there is none, the verdict opens one, or continues the
+/// search for the connection in other tables. `packed_verdict` has led here, and holds the chosen backend. Returns
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_verdict: u64) -> Option<Verdict> {
     let ctx = packet.context();
     // Unpacked lazily to save stack.
-    let chosen = || Chosen::unpack(core::hint::black_box(word));
+    let chosen = || Chosen::unpack(core::hint::black_box(packed_verdict));
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let is_mid_connection = transport.is_tcp() && !transport.opens;
@@ -57,7 +58,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
         }
     }
 
-    let cannot_open = Verdict::is_stray(word) || Verdict::is_maybe_nat(word) || is_mid_connection;
+    // Some packets only came here to check for an existing NAT flow.
+    let cannot_open = Verdict::is_stray(packed_verdict)
+        || Verdict::is_maybe_nat(packed_verdict)
+        || is_mid_connection;
     Some(if cannot_open {
         Verdict::unestablished(chosen())
     } else {
@@ -65,8 +69,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
     })
 }
 
-/// Whether a second-chance packet came from the VIP's new owner, which also hosts the flow's backend. The flow cannot
-/// continue: its SNAT source is the VIP, and that host's kernel drops packets from a local address.
+/// Whether the VIP has moved to the host of this NAT flow's backend, and that host has sent the packet here in search
+/// of its connection. The flow cannot continue: its SNAT source is the VIP, and that host's kernel drops packets from a
+/// local address.
 #[inline(always)]
 fn is_backend_on_new_owner<F: Family>(
     ethernet: &EthHdr,
@@ -76,11 +81,13 @@ fn is_backend_on_new_owner<F: Family>(
 ) -> bool {
     chosen.is_second_chance()
         && !entry.is_reply()
+        // The frame comes from the MAC address to which the flow's packets are sent.
         && is_for(entry.link().addresses, addresses(ethernet))
         && !agent::owned::<F>(F::destination(ip))
 }
 
-/// Whether the NAT entry is stale, so that this packet starts a new flow.
+/// Whether the NAT entry is stale, so that this packet starts a new flow: its connection has ended or timed out, or its
+/// backend is no longer in service.
 #[inline(always)]
 pub(super) fn is_over<F: Family>(entry: &F::Nat, transport: &Transport<'_>) -> bool {
     let NatState { state, seen } = entry.tracking();
@@ -100,7 +107,9 @@ pub(super) fn is_over<F: Family>(entry: &F::Nat, transport: &Transport<'_>) -> b
         )
 }
 
-/// Translates a packet of an existing flow; `None` if the opposite entry is gone. `chosen` is `None` for replies.
+/// Translates and sends a packet of an existing NAT flow, whose `entry` has the key `flow`, and updates its connection
+/// state. `chosen` is the backend selection for a client's packet, and `None` for a reply. Returns `None` if the entry
+/// for the opposite direction is gone.
 #[inline(always)]
 pub(super) fn known<F: Family>(
     ctx: impl Hook,
@@ -152,14 +161,13 @@ fn renew<F: Family>(
     }
 
     let tracking = NatState { state: state as u16, seen: maps::clock() };
-    // Timestamp-only updates are not replicated.
     let has_new_state = tracking.state != entry.tracking().state;
     if entry.tracking().state & nat::ESTABLISHED == 0 {
         let events = handshake::of_nat(entry.tracking().state, tracking.state, entry.is_reply());
         handshake::count(entry.backend(), events);
     }
 
-    // An unknown link leaves an entry's next hop as it is.
+    // A client's packet also refreshes the next hops. `UNKNOWN` leaves an entry's next hop as it is.
     let mut to_backend = Link::UNKNOWN;
     let mut to_client = Link::UNKNOWN;
     if packed_chosen != NOT_BALANCED {
@@ -172,7 +180,8 @@ fn renew<F: Family>(
         }
     }
 
-    // Only a client's packet checks the next hops, so replies must leave its entry due for a refresh.
+    // Only a client's packet checks the next hops, and only if its entry's timestamp is old. So a reply sets that
+    // timestamp one second back.
     let lag_seconds =
         u32::from(packed_chosen == NOT_BALANCED && tracking.seen != entry.tracking().seen);
     F::nat_update(flow, tracking, to_backend);
@@ -182,6 +191,7 @@ fn renew<F: Family>(
         to_client,
     );
 
+    // Tell the agent, which copies the flow to other hosts. Timestamp-only updates are not replicated.
     if has_new_state {
         record::replicate::<F>(flow);
     }
@@ -191,11 +201,16 @@ fn renew<F: Family>(
 /// Notifies the agent if the client's packet came from a different next hop than replies use. The agent verifies
 /// which is correct.
 #[inline(never)]
-fn check_client_hop<F: Family>(ctx: impl Hook, ethernet: &EthHdr, flow: &F::Tuple, word: u64) {
+fn check_client_hop<F: Family>(
+    ctx: impl Hook,
+    ethernet: &EthHdr,
+    flow: &F::Tuple,
+    packed_chosen: u64,
+) {
     let Some(entry) = F::translation(flow) else { return };
     let Some(reverse) = F::translation(&reverse_tuple::<F>(entry, flow)) else { return };
     let known = reverse.link();
-    let current = client_link(ctx, ethernet, Chosen::unpack(word));
+    let current = client_link(ctx, ethernet, Chosen::unpack(packed_chosen));
 
     if known.ifindex != 0 && current.ifindex != 0 && known != current {
         let (client, ..) = F::tuple_parts(flow);
@@ -228,7 +243,7 @@ pub(super) fn drop_verdict<F: Family>(
     None
 }
 
-/// Rewrites the packet and sends it on.
+/// Rewrites the packet's addresses and ports as the NAT `entry` says, decrements its TTL, and sends it to the next hop.
 #[inline(always)]
 pub(super) fn send<F: Family>(
     ctx: impl Hook,
@@ -291,25 +306,26 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
     F::nat_remove(flow);
 }
 
-/// The slot's next hop, or unknown if the slot has another backend than the flow. Their ids would not tell, because
-/// ids are reused.
+/// Returns the current next hop to a NAT flow's backend, taken from the packet's Maglev slot. It is unknown if that
+/// slot now has another backend. Backends are compared by address, because their ids are reused.
 #[inline(always)]
 fn link_to_backend<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
+    // The key is only built for its first two words, which are the backend's address.
     let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(0));
     let node = maps::NODES.get(node_of_address(chosen.slot.to_bits(), high, low));
     node.map_or(Link::UNKNOWN, |node| link(F::hop(node)))
 }
 
-/// The slot's index into `NODES` if its backend has this address, or else an invalid one. As a global function it is
-/// verified only once.
+/// Returns the index into `NODES` of the host or next hop in the packed `slot`, if the slot's backend has the address
+/// `high` and `low`. Otherwise returns an invalid index. As a global function it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn node_of_address(slot: u32, high: u64, low: u64) -> u32 {
     let slot = Slot::from_bits(slot);
     let Some(backend) = maps::BACKENDS.get(slot.backend()) else { return u32::MAX };
 
-    let [its_high, its_low] = crate::frame::numbers(&backend.address.octets);
-    if its_high == high && its_low == low { maps::node_index(slot) } else { u32::MAX }
+    let [backend_high, backend_low] = crate::frame::numbers(&backend.address.octets);
+    if backend_high == high && backend_low == low { maps::node_index(slot) } else { u32::MAX }
 }
 
 #[inline(always)]
@@ -317,7 +333,8 @@ pub(super) fn link(hop: &Hop) -> Link {
     Link { ifindex: hop.ifindex, addresses: addresses_of(hop) }
 }
 
-/// The next hop back to the client; unknown if a peer forwarded the frame.
+/// Returns the next hop for replies to the client: the frame's interface, with its MAC addresses swapped. It is unknown
+/// (interface index 0) if a peer has forwarded the frame, or the frame is not unicast.
 #[inline(always)]
 pub(super) fn client_link(ctx: impl Hook, ethernet: &EthHdr, chosen: Chosen) -> Link {
     let addresses = reversed(addresses(ethernet));

@@ -22,21 +22,24 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Inserts the forward entry with source port `port`, and sends the first packet. `None` if parsing or a map lookup
-/// fails.
+/// Completes a new NAT flow for which the source port `port` has been reserved: inserts the entry for the client's
+/// direction, and translates and sends the first packet. Returns `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
     chosen: Chosen,
     port: u16,
 ) -> Option<Verdict> {
+    const INITIAL_STATE: u16 = 0;
+    const IS_REPLY: bool = false;
+
     let ctx = packet.context();
     let offset = locate::run::<F>(packet, 0);
     let (_, ip, transport) = locate::located::<F>(packet, offset)?;
     let ports = transport.ports;
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
 
-    let state = nat::next(0, false, transport.signs);
+    let state = nat::next(INITIAL_STATE, IS_REPLY, transport.signs);
     let forward_entry = forward_entry::<F>(F::destination(ip), ports, chosen, port, state)?;
     if !F::nat_insert(&flow, &forward_entry) {
         // This releases the reply entry, with which the port was reserved.
@@ -53,7 +56,8 @@ fn handle<F: Family>(
     Some(send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
 }
 
-/// Builds the forward NAT entry with source port `port`.
+/// Builds the NAT entry for a client's packets to `vip`. It rewrites their destination to the `chosen` backend, and
+/// their source to the frontend's SNAT address and `port`.
 #[inline(always)]
 fn forward_entry<F: Family>(
     vip: F::Bytes,
@@ -77,7 +81,8 @@ fn forward_entry<F: Family>(
     }))
 }
 
-/// The SNAT address and port range of a frontend.
+/// Returns the source address and the range of source ports for NAT flows of the frontend at `vip`. The address is the
+/// VIP itself, unless the frontend asks for this host's address.
 #[inline(always)]
 pub(super) fn source<F: Family>(
     vip: F::Bytes,

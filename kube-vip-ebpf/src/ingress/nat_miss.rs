@@ -11,8 +11,8 @@ use crate::record;
 
 stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 
-/// Forwards the segment to its slot's host, unless it completes a handshake here. `None` if parsing or the node lookup
-/// fails.
+/// Handles a TCP segment whose Maglev slot has moved to a peer, and which has no NAT flow here. It is forwarded to that
+/// peer, unless it completes a handshake that began on this host. Returns `None` if parsing or the node lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -20,6 +20,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if !transport.opens && completes_local_handshake::<F>(ip, &transport) {
         return Some(Verdict::unestablished(chosen));
     }
+
     let hop = F::hop(maps::node(chosen.slot)?);
     Some(forward::to::<F>(ctx, ethernet, ip, hop, forward::Target::of(chosen.slot)))
 }
@@ -29,16 +30,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 #[inline(always)]
 fn completes_local_handshake<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> bool {
     let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);
-    let is_settling = maps::frontend(F::frontend_key(vip, ports))
+    let has_just_changed = maps::frontend(F::frontend_key(vip, ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
-    if !is_settling || transport.acknowledges == 0 {
+    if !has_just_changed || transport.acknowledges == 0 {
         return false;
     }
 
     let Some(backend) = record::half_open_flow::<F>(&F::tuple(client, vip, ports)) else {
         return false;
     };
+
+    // The segment must acknowledge the backend's SYN-ACK.
     let reply = record::reply_tuple::<F>(F::source(ip), ports, &backend);
     maps::in_place(F::half(), &reply)
-        .is_some_and(|origin| origin.answer() == transport.acknowledges)
+        .is_some_and(|reply_record| reply_record.answer() == transport.acknowledges)
 }

@@ -22,12 +22,13 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, word).unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Checks that this host may translate a new flow, and then starts the search for its port. `None` if parsing or a map
-/// lookup fails.
+/// Admits a new NAT flow, and returns the verdict that starts the search for its source port. Only the VIP's owner may
+/// translate, unless the VIP is routed to all hosts. `packed_chosen` holds the selected backend. Returns `None` if
+/// parsing or a map lookup fails.
 #[inline(always)]
-fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Verdict> {
+fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_chosen: u64) -> Option<Verdict> {
     let ctx = packet.context();
-    let chosen = Chosen::unpack(word);
+    let chosen = Chosen::unpack(packed_chosen);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if is_for_other_host(ctx, ethernet) {
         return Some(Verdict::done(flooded()));
@@ -52,7 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<Ve
         return Some(refusal);
     }
 
-    Some(Verdict::first_nat_port(word))
+    Some(Verdict::first_nat_port(packed_chosen))
 }
 
 /// Forwards the packet to the VIP's owner. Only the owner gets the replies, so only it may translate.
@@ -64,6 +65,7 @@ fn hand_over<F: Family>(
     chosen: Chosen,
     owner: u32,
 ) -> Verdict {
+    // A packet that a peer has forwarded here is not passed on again.
     if chosen.from_agent() {
         return dropped(ctx, Reason::NatNotOwner, ethernet);
     }
@@ -76,6 +78,7 @@ fn hand_over<F: Family>(
     }
 }
 
+/// Counts and logs the drop of a frame, and returns the verdict for it.
 #[inline(always)]
 fn dropped(ctx: impl Hook, reason: Reason, ethernet: &EthHdr) -> Verdict {
     count::reason(reason);

@@ -17,7 +17,8 @@ use crate::packet::Packet;
 
 stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
 
-/// Runs one round of the port search. If it finds no port, the verdict asks for another round, up to [`MAX_ROUNDS`].
+/// Runs one round of the search for a new NAT flow's source port. `word` packs the chosen backend and the round's
+/// number. If no port is free, the packed verdict asks for another round, up to [`MAX_ROUNDS`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
@@ -53,10 +54,15 @@ pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
 /// From this round on, ports are scarce.
 const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 
-/// Tries a few ports, and reserves a free one by inserting the flow's reply entry. Returns that port, or 0 if none was
-/// free. `None` if parsing or a map lookup fails.
+/// Tries a few source ports for a new NAT flow, and reserves a free one by inserting the flow's reply entry. Returns
+/// that port, 0 if none was free, or `None` if parsing or a map lookup fails.
+///
+/// `word` packs the chosen backend with either the round of the search or the port of the connection that is replaced.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u16> {
+    const INITIAL_STATE: u16 = 0;
+    const IS_REPLY: bool = false;
+
     let ctx = packet.context();
     let chosen = Chosen::unpack(word);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
@@ -74,7 +80,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
         backend: chosen.slot.backend(),
         reply: true,
         link: client_link(ctx, ethernet, chosen),
-        tracking: NatState { state: nat::next(0, false, transport.signs), seen: maps::clock() },
+        tracking: NatState {
+            state: nat::next(INITIAL_STATE, IS_REPLY, transport.signs),
+            seen: maps::clock(),
+        },
     });
 
     let backend = BACKENDS.get(chosen.slot.backend())?;
@@ -82,6 +91,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     let first_port = Verdict::former_port_or(word, ports.source);
     let reply_ports =
         Ports { source: backend.port, destination: first_port, protocol: ports.protocol };
+    // After many failed rounds, the ports of recently closed connections are taken too.
     let is_scarce = u32::from(Verdict::round(word)) >= SCARCE_ROUND;
 
     let backend_address = F::bytes(&backend.address);
@@ -96,11 +106,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     ))
 }
 
-/// Reserves a port by inserting `reply_entry`; returns 0 if none was free. `ports` holds the server's port
-/// and the first to try.
+/// Tries a few SNAT ports in `range`, and reserves a free one by inserting `reply_entry`. Returns that port, or 0.
 ///
-/// That is normally the client's, since it is random (RFC 6056) and usually free. Only the reply tuple must be
-/// unique, so each server has the full range.
+/// `ports` are those of a reply: the source is the server's port, and the destination is the first port to try. That is
+/// normally the client's, since it is random (RFC 6056) and usually free. Only the reply tuple must be unique, so each
+/// server has the full range. With `is_scarce`, recently closed connections give up their ports too.
 #[inline(always)]
 fn reserve_port<F: Family>(
     ctx: impl Hook,
@@ -124,11 +134,12 @@ fn reserve_port<F: Family>(
     0
 }
 
-/// Whether the reply tuple is available. Deletes an expired flow that holds it.
+/// Whether a new NAT flow can use this 5-tuple for its replies. Deletes an expired flow that holds it; if ports are
+/// scarce, a connection that both ends have closed counts as expired.
 #[inline(never)]
 fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
-        // A connection of this host may be older than the reservation of the NAT ports.
+        // A socket of this host may have taken the port before the NAT ports were reserved.
         return !F::has_connection(ctx, reply);
     };
 

@@ -36,13 +36,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let Some(entry) = F::translation(&flow).filter(|entry| entry.is_reply()) else {
         let vip = maps::vip(&F::address(F::destination(ip)));
-        // nftables drops unknown packets to egress ports, so no RST can follow.
+        // Ports that Pods use for outgoing connections are left to nftables. It drops unknown packets to them, so no
+        // RST can follow.
         if vip.is_some_and(|vip| vip.flags & EGRESS != 0)
             && egress::is_usable(egress::block(transport.ports.destination))
         {
             return None;
         }
 
+        // The entry may be missing only because an upgrade, or the VIP's previous owner, is still copying flows.
         let may_be_pending = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
         if !may_be_pending
             || transport.ports.destination < FIRST_PORT
@@ -60,6 +62,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
+    // A backend's refusal of a connection may be hidden from the client, so that it retries.
     if transport.signs.rst
         && !is_for_other_host(ctx, ethernet)
         && withhold_refusal::<F>(&flow, transport.acknowledges)
@@ -70,7 +73,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     nat::known::<F>(ctx, ethernet, ip, transport, &flow, entry, None)
 }
 
-/// Returns whether a reset must be dropped. Its flow is then gone, so the next SYN selects a backend afresh.
+/// Decides whether to drop the RST with which a NAT backend refuses a connection, so that the client repeats its SYN.
+/// If so, the flow is deleted, and that SYN selects a backend afresh. `acknowledgement` is 0 if the RST has none.
 #[inline(never)]
 fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledgement: u64) -> bool {
     let Some(entry) = F::translation(reply) else { return false };

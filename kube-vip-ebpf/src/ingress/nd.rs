@@ -51,8 +51,9 @@ pub(super) fn is_solicitation_or_advertisement(cursor: &Cursor<'_>) -> bool {
     })
 }
 
-/// Drops another host's illegitimate claim to a VIP. Turns a solicitation for a VIP into its advertisement if this host
-/// owns the VIP, and otherwise drops it.
+/// Handles an incoming IPv6 neighbour solicitation or advertisement that concerns a VIP. Drops a claim to the VIP by a
+/// host that does not own it. Turns a solicitation for the VIP into its advertisement if this host owns it, and
+/// otherwise drops the solicitation.
 #[inline(always)]
 fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     let ctx = packet.context();
@@ -151,6 +152,7 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
         return None;
     }
 
+    // Start the ICMPv6 checksum with the pseudo-header, the ICMP header and the target address.
     let [t0, t1, t2, t3] = target.numbers();
     let mut sum = V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
         .add(u32::from_ne_bytes(icmp_header[0]))
@@ -177,6 +179,7 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
             continue;
         }
 
+        // The first two bytes are the option's type, and its length in units.
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
             // The MAC address follows those two bytes.
@@ -241,6 +244,7 @@ fn advertise(
     let _head = cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
+    // A solicitation from the unspecified address is duplicate address detection, whose answer goes to all nodes.
     let is_unspecified = source == Halves::of(&UNSPECIFIED);
     let destination = if is_unspecified { Halves::of(&ALL_NODES) } else { source };
     let flags = if is_unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
@@ -256,6 +260,7 @@ fn advertise(
     V6::write(ip, target, destination, protocol::ICMPV6, LENGTH as u16);
     ip.hop_limit = HOP_LIMIT;
 
+    // The message is the ICMP header, the flags, the target address, and an option with this host's MAC address.
     let [t0, t1, t2, t3] = target.numbers();
     let [kind, units] = TARGET_LINK_LAYER;
     let [a, b, c, d, e, f] = own_mac.bytes();

@@ -25,8 +25,10 @@ pub(super) fn is_in_use() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & USES_NETFILTER != 0)
 }
 
-/// Labels, records and passes the first packet of a flow. If its frontend does not use netfilter, the usual stage
-/// continues. `None` drops the packet.
+/// Handles the first packet of a flow whose address translation is left to netfilter. The packet gets a label that
+/// tells the agent's DNAT rule which backend was chosen, and is then recorded and passed to the kernel.
+///
+/// If the frontend does not use netfilter, the verdict continues with the usual stage. `None` drops the packet.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -53,8 +55,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(Verdict::done(Action::Pass))
 }
 
-/// Records a new flow that the programs do not rewrite, and counts its handshake. `None` if an insert fails. Replies
-/// come from the frontend, so both directions have the same record, and no other flow has their tuple.
+/// Records a new flow as half-open and counts its handshake, for a flow whose addresses netfilter translates instead of
+/// these programs. Returns `None` if an insert fails.
+///
+/// Its replies come from the frontend's address, so both directions have the same record, `endpoint`, and no other flow
+/// can have their tuple.
 #[inline(always)]
 pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
@@ -88,22 +93,24 @@ pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> O
     if ports.protocol == protocol::UDP {
         *endpoint.stamp() = maps::clock();
     } else {
-        // An earlier connection from the same port would get the handshake's last ACK.
+        // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
         F::nat_remove(flow);
     }
     flow_cache::refer_to_table::<F>(flow);
     F::half().insert(flow, endpoint, 0).ok()
 }
 
-/// The label for a new flow to backend `id`; 0 if the programs translate it themselves.
+/// Returns the label, a hash of backend `id`, that tells netfilter's DNAT rule where to send a new flow. Returns 0 if
+/// the flow's frontend does not use netfilter.
 #[inline(always)]
 pub(crate) fn label_for<F: Family>(flow: &F::Tuple, id: u32) -> u32 {
     let (_, vip, ports) = F::tuple_parts(flow);
-    let [high, low, rest] = F::frontend_key(vip, ports);
-    new_flow_label(high, low, rest, id)
+    let [key_high, key_low, key_port] = F::frontend_key(vip, ports);
+    new_flow_label(key_high, key_low, key_port, id)
 }
 
-/// The record of a flow with this label.
+/// Builds the record of a flow that netfilter translates to backend `id`. It holds the frontend's own address, so the
+/// programs leave the packets unchanged. Some bits of the backend's `label` show later whether that id has been reused.
 #[inline(always)]
 pub(crate) fn endpoint<F: Family>(flow: &F::Tuple, id: u32, label: u32) -> F::Endpoint {
     let (_, vip, ports) = F::tuple_parts(flow);
@@ -119,6 +126,8 @@ pub(super) fn label_of<F: Family>(endpoint: &F::Endpoint) -> u32 {
     recorded_label(id, endpoint.marks().into())
 }
 
+/// Puts a backend's `label` where netfilter's DNAT rule reads it: into the packet's priority at TC, and into the source
+/// MAC address at XDP, which has no such field.
 #[inline(always)]
 pub(super) fn attach(ctx: impl Hook, ethernet: &mut EthHdr, label: u32) {
     match ctx.raw() {
@@ -128,17 +137,20 @@ pub(super) fn attach(ctx: impl Hook, ethernet: &mut EthHdr, label: u32) {
     }
 }
 
-/// As a global function it is verified only once.
+/// Returns the label that selects backend `id` in netfilter's DNAT rule, or 0 if the frontend does not use netfilter.
+/// The first three arguments are the frontend's key. As a global function it is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn new_flow_label(high: u64, low: u64, rest: u64, id: u32) -> u32 {
-    let frontend = maps::frontend([high, low, rest]);
+extern "C" fn new_flow_label(key_high: u64, key_low: u64, key_port: u64, id: u32) -> u32 {
+    let frontend = maps::frontend([key_high, key_low, key_port]);
     if frontend.is_none_or(|frontend| frontend.flags & THROUGH_NETFILTER == 0) {
         return 0;
     }
     BACKENDS.get(id).map_or(0, |backend| label::of(&backend.address, backend.port))
 }
 
+/// Returns the netfilter label of an existing flow's backend `id`. Returns 0 if that backend is out of service, or if
+/// the label bits in the flow record's `flags` show that the id now belongs to another backend.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn recorded_label(id: u32, flags: u32) -> u32 {

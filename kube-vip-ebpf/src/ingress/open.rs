@@ -15,18 +15,19 @@ use crate::packet::Packet;
 
 stage!(run[open4, open6, tc_open4, tc_open6] = chosen(handle));
 
-/// Selects the local backend of a new flow, and checks the source ranges and the rate limit. The verdict records the
-/// flow, refuses it, or passes it on. `None` if the headers cannot be parsed.
+/// Admits a new flow that this host is to serve: selects its local backend, and checks the source ranges and the rate
+/// limit. The verdict records the flow, refuses it, or passes it on. Returns `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
     let mut slot = chosen.slot;
+    // Such a datagram has already been to other hosts, in search of an existing session.
     let has_visited = transport.is_udp() && chosen.is_second_chance();
-    // A datagram that returns from a visit to an empty slot was not sent here for a local backend.
+    // A peer has sent the flow here although this host's slot is not local, so choose among the local backends. The
+    // exception is a datagram that merely returns from its search to an empty slot.
     if chosen.from_agent() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
-        // The peer has sent the flow here although this host's slot is not local, so choose among the local backends.
         slot = local_slot::<F>(ip, transport.ports);
 
         // SCTP is not translated.
@@ -57,6 +58,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(Verdict::begin(Chosen { slot, ..chosen }, 0))
 }
 
+/// Whether the slot's backend can only be reached by NAT: its host has no agent, or the client runs on that host.
 #[inline(always)]
 fn needs_nat<F: Family>(ip: &F::Header, slot: Slot) -> bool {
     slot.is_some()
@@ -64,7 +66,8 @@ fn needs_nat<F: Family>(ip: &F::Header, slot: Slot) -> bool {
             .is_some_and(|node| F::hop(node).way == NAT || is_client_of::<F>(ip, node))
 }
 
-/// Selects a local backend for a packet from a peer whose slot maps to another host.
+/// Selects one of this host's own backends, for a packet that a peer has sent here although this host's table names
+/// another host. Returns an empty slot if there is none.
 #[inline(always)]
 fn local_slot<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
@@ -84,6 +87,7 @@ fn no_backend<F: Family>(ip: &F::Header, transport: &Transport<'_>, chosen: Chos
     } else if !transport.is_tcp() {
         Refusal::Unreachable(Reason::NoBackendUnreachable)
     } else if chosen.from_agent() {
+        // A forwarded frame does not show the route to the client, so the kernel must send the RST.
         Refusal::Closed(Reason::NoBackendReset)
     } else {
         Refusal::Reset(Reason::NoBackendReset)

@@ -15,10 +15,14 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
     Slot::from_bits(table_slot(frontend.id, frontend.slots, hash.value()))
 }
 
-/// Like [`slot`], without a call; `None` if there is no table.
+/// Looks up the slot for `hash` in the frontend's Maglev table, inlined for the fast path. Returns `None` if there is
+/// no table (`expected!` works like `?`).
+///
+/// A table is stored in one of three ways: in an array of the default size, in a pool that small tables share, or in an
+/// array of another size.
 #[inline(always)]
 pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
-    // The slots begin at line 1, after the table's header.
+    // An array consists of lines of `SLOTS_PER_LINE` slots. They begin at line 1, after the table's header.
     if frontend.slots == DEFAULT_TABLE_SLOTS {
         let index = hash.slot(DEFAULT_TABLE_SLOTS);
         let table = expected!(TABLES.get(frontend.id));
@@ -67,18 +71,24 @@ pub(super) fn node(frontend: Frontend, hash: FlowHash) -> u16 {
 
 // Global functions, so that the verifier walks the three kinds of table only once.
 
+/// Returns the packed slot for `hash` in a Maglev table, or 0 if there is none. The table is that of frontend `id`, and
+/// has `slots` slots. A small table is in a shared pool, and any other has an array of its own.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
+    /// Line 0 of an array is the table's header.
+    const FIRST_SLOT_LINE: u32 = 1;
+
     let table = Table { id, slots };
     let index = FlowHash::new(hash).slot(slots);
     match table.pooled() {
         Some(pooled) => entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
-        None => table.word(1, index),
+        None => table.word(FIRST_SLOT_LINE, index),
     }
 }
 
-/// The packed slot of one of the table's local backends, selected by `hash`; 0 if there is none.
+/// Selects one of a Maglev table's local backends by `hash`, and returns its packed slot, or 0 if there is none. The
+/// table is that of frontend `id`, and has `slots` slots.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
@@ -89,6 +99,7 @@ extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
         return pooled.locals.get(index).map_or(0, |slot| slot.to_bits());
     }
 
+    // The table is not in the shared pool. Its header, in line 0, says where the list of local backends is.
     match table.line(0).map(|first| Geometry::of(line::header(first))) {
         Some(geometry) if geometry.locals != 0 => {
             table.word(geometry.locals_start(), hash.slot(geometry.locals))
@@ -97,6 +108,8 @@ extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
     }
 }
 
+/// Returns the time of a Maglev table's last change in `CLOCK` seconds, or 0. The table is that of frontend `id`, and
+/// has `slots` slots. It is either in the shared pool, or in an array with a header in line 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
@@ -107,7 +120,8 @@ extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
     }
 }
 
-/// The [`History`] of the slot for `hash`, packed with its first node in the lowest 16 bits.
+/// Returns the previous hosts of the slot for `hash` in a Maglev table: four node indices of 16 bits, the most recent
+/// in the lowest bits. The table is that of frontend `id`, and has `slots` slots.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
@@ -117,6 +131,7 @@ extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
         Some(pooled) => {
             entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
         }
+        // The table is not in the shared pool. Its header, in line 0, says at which line the histories start.
         None => match table.line(0).map_or(0, |first| line::header(first).histories) {
             // No slot of this table has a history.
             0 => 0,
@@ -147,6 +162,7 @@ impl Table {
         POOL.get(cell / CHUNK_CELLS)?.get(cell % CHUNK_CELLS)
     }
 
+    /// Returns an element of the table's own array. Tables of the default size are in another outer map than the rest.
     #[inline(always)]
     fn line(self, index: u32) -> Option<&'static Line> {
         match self.slots {

@@ -32,10 +32,17 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
-/// Turns a peer's probe into its answer. `None` if the packet is not a valid request from a peer.
+/// Answers a peer's liveness probe without involving the agent, by rewriting the packet into a UDP reply. Returns
+/// `None` if the packet is not a valid request from a peer.
+///
+/// A plain probe comes by UDP or in a TCP segment. A path probe has a foreign source address, so it names its sender in
+/// the payload.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
+    const NANOS_PER_SECOND: u64 = 1_000_000_000;
+
     let ctx = packet.context();
+    // Make the headers, the message and a trailing address directly accessible.
     packet.pull(size_of::<(EthHdr, F::Header, UdpHdr, [Word; WORDS], [u8; 16])>());
 
     let mut cursor = Cursor::new(packet);
@@ -46,7 +53,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ip_protocol = F::bare(ip)?;
     let is_tcp = ip_protocol == protocol::TCP;
 
-    // TCP has its ports in the same place.
+    // TCP has its ports in the same place as UDP, so a UDP header serves to read both.
     let mut request_udp = *cursor.take::<UdpHdr>()?;
     if is_tcp {
         cursor.skip(size_of::<TcpHdr>() - size_of::<UdpHdr>());
@@ -70,8 +77,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     let requester = match request.kind {
         Kind::Question => F::source(ip),
-        // A path probe names its sender after the message. Without the digest, any client could have answers sent to a
-        // peer.
+        // A path probe names its sender after the message. It must know the cluster's digest, or any client could have
+        // answers sent to a peer.
         Kind::PathProbe if request.digest == settings.digest => F::bytes(&match F::ICMP {
             protocol::ICMP => Address::from_v4(cursor.peek()?),
             _ => Address::from_v6(cursor.peek()?),
@@ -80,6 +87,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     };
 
     let peer_index = maps::peer_at(&F::address(requester))? & !LINKED;
+    // The peer asks for a SYN-ACK that a firewall between the hosts sees, but that never arrives.
     if is_tcp && request.age == SEND_SYN_ACK {
         return Some(Verdict::done(syn_ack::send_astray::<F>(packet).unwrap_or(Action::Drop)));
     }
@@ -90,7 +98,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         _ => None,
     };
 
-    let now = (helpers::boot_time() / 1_000_000_000) as u32;
+    // The answer's `age` is the time in seconds since this host's agent last set the clock.
+    let now = (helpers::boot_time() / NANOS_PER_SECOND) as u32;
     let answer = Message {
         kind: Kind::Answer,
         hash: HASH_VERSION,
@@ -118,6 +127,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     F::write(ip, own_address, requester, protocol::UDP, udp_length);
     *body = answer.words();
 
+    // Write the UDP header with swapped ports, first with a zero checksum and then with the computed one.
     let [s0, s1] = request_udp.dst;
     let [d0, d1] = request_udp.src;
     let [l0, l1] = udp_length.to_be_bytes();

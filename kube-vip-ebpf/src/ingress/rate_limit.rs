@@ -9,7 +9,8 @@ use kube_vip_common::stats::Reason;
 use crate::family::{Family, Ports};
 use crate::{count, maps};
 
-/// Takes a token from the client's bucket. Returns true and counts the drop if it is empty.
+/// Applies the frontend's per-client limit on new connections, by taking a token from the client's bucket. Returns true
+/// and counts the drop if the bucket is empty.
 #[inline(always)]
 pub(super) fn exceeded<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {

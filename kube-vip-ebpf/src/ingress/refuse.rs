@@ -56,8 +56,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
     Verdict::done(answer::<F>(packet, refusal)).pack()
 }
 
-/// Rate-limits ICMP errors, against reflection by spoofed sources (RFC 1812 §4.3.2.8, RFC 4443 §2.4 (f)). MTU errors
-/// are exempt, as in Linux (`icmpv4_mask_allow`, net/ipv4/icmp.c).
+/// Whether an ICMP error may be sent now. Errors are rate-limited against reflection by spoofed sources (RFC 1812
+/// §4.3.2.8, RFC 4443 §2.4 (f)). MTU errors are exempt, as in Linux (`icmpv4_mask_allow`, net/ipv4/icmp.c).
 #[inline(always)]
 fn may_send_error() -> bool {
     // The Linux default for `icmp_msgs_per_sec`.
@@ -69,7 +69,8 @@ fn may_send_error() -> bool {
         || maps::admits(&bucket, INTERVAL)
 }
 
-/// Rejects the packet as the packed [`Refusal`] says, and counts its reason.
+/// Rejects the packet with a TCP RST, an ICMP error or a silent drop, as the packed [`Refusal`] says, and counts the
+/// reason.
 #[inline(always)]
 fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
     // The layout of `Refusal::pack`.
@@ -77,6 +78,8 @@ fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action
     const REASON_SHIFT: u32 = 8;
     const REASON_MASK: u32 = 0xff_ffff;
     const MTU_SHIFT: u32 = 32;
+    /// Selects "destination unreachable" instead of "packet too big".
+    const NO_MTU: u16 = 0;
 
     let ctx = packet.context();
     let ethernet = Cursor::new(packet).peek::<EthHdr>();
@@ -90,7 +93,7 @@ fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action
             count::reason(Reason::ErrorLimited);
             return Action::Drop;
         }
-        UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), 0),
+        UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), NO_MTU),
         TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> MTU_SHIFT) as u16),
         DROPPED => Some(Action::Drop),
         _ => closed::answer::<F>(packet.reborrow()),

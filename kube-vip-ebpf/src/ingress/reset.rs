@@ -16,7 +16,8 @@ const ACK: u8 = 0x10;
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
-/// Turns the segment into its RST. `None` if the segment must not or cannot be answered.
+/// Rewrites a TCP segment in place into the RST that answers it (RFC 9293 §3.10.7.1). Returns `None` if the segment
+/// must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
@@ -60,17 +61,17 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, vip, client, protocol::TCP, length);
 
-    let [d0, d1] = tcp.dest;
-    let [s0, s1] = tcp.source;
+    let [dst0, dst1] = tcp.dest;
+    let [src0, src1] = tcp.source;
     // Five words of header, no window, no urgent pointer.
     let offset_and_flags = [5 << 4, flags, 0, 0];
-    let words = [[d0, d1, s0, s1], sequence, acknowledgement, offset_and_flags];
+    let words = [[dst0, dst1, src0, src1], sequence, acknowledgement, offset_and_flags];
 
     let sum = words.into_iter().fold(F::pseudo(vip, client, protocol::TCP, length), |sum, word| {
         sum.add(u32::from_ne_bytes(word))
     });
-    let [c0, c1] = sum.checksum().to_ne_bytes();
+    let [check0, check1] = sum.checksum().to_ne_bytes();
     let [ports, sequence, acknowledgement, offset_and_flags] = words;
-    *segment = [ports, sequence, acknowledgement, offset_and_flags, [c0, c1, 0, 0]];
+    *segment = [ports, sequence, acknowledgement, offset_and_flags, [check0, check1, 0, 0]];
     Some(Action::Transmit)
 }

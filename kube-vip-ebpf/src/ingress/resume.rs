@@ -14,10 +14,14 @@ stage!(run[resume4, resume6, tc_resume4, tc_resume6] = chosen(handle));
 /// Seconds after which a client that still sends without an answer has a one-way session.
 const ONE_WAY_SECONDS: u32 = 2;
 
-/// Delivers a datagram whose session is on this host. Otherwise it goes to NAT, starts a flow, or is forwarded. `None`
+/// Handles a UDP datagram that the table of established flows has not delivered. If its session is on this host after
+/// all, it is delivered. Otherwise it goes to NAT, starts a new flow, or is forwarded to another host. Returns `None`
 /// if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
+    /// This function has already looked for a NAT flow.
+    const MAY_BE_TRANSLATED: bool = false;
+
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     // Only datagrams get here. The test spares the verifier the other protocols.
@@ -26,11 +30,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
-    // A session that this host cannot answer must not keep its client from an owner that can.
+    // Ignore a local session if this host has no route to the client, because the VIP's owner may be able to answer.
     if !unrouted::lacks_route::<F>(ip)
         && let Some(endpoint) = local_session::<F>(&flow)
     {
-        // Conntrack may have forgotten the session sooner.
+        // If netfilter translates this flow, label the datagram with its backend. Conntrack may have forgotten it.
         if endpoint.marks() & UNTRANSLATED != 0 {
             netfilter::attach(ctx, ethernet, netfilter::label_of::<F>(&endpoint));
         }
@@ -39,7 +43,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
 
-    // If a peer has sent the datagram, a NAT entry here is only a replica.
+    // Look for a live NAT flow. If a peer has sent the datagram, an entry here is only a replica of that peer's.
     if !chosen.from_agent()
         && F::translation(&flow).is_some_and(|entry| !nat::is_over::<F>(entry, &transport))
     {
@@ -50,14 +54,19 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     if chosen.is_ours() {
         return Some(Verdict::open(chosen));
     }
+
+    // A host other than the slot's may have reported that it has this session.
     if let Some(verdict) = visit::to_reporter::<F>(ctx, ethernet, ip, transport.ports, chosen) {
         return Some(verdict);
     }
-    Some(forward::handle::<F>(ctx, ethernet, ip, chosen, false))
+    Some(forward::handle::<F>(ctx, ethernet, ip, chosen, MAY_BE_TRANSLATED))
 }
 
-/// The backend of the datagram's session; `None` if there is no session, or it has timed out or lost its backend.
-/// Refreshes an established record, and confirms a half-open one that was answered or has lasted.
+/// Returns the backend of a datagram's UDP session on this host, or `None` if there is no session, or it has timed out
+/// or lost its backend.
+///
+/// An established session is refreshed. A half-open one becomes established once the backend has answered, or the
+/// client has kept sending for [`ONE_WAY_SECONDS`].
 #[inline(always)]
 fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     let established = record::flow::<F>(flow);
@@ -80,6 +89,7 @@ fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
         return Some(endpoint);
     }
 
+    // The session is half-open. It has timed out if both directions are idle; a start time of 0 is unknown.
     let reply_record = maps::in_place(F::half(), &reply)?;
     let start_time = endpoint.seen();
     if start_time != 0
@@ -98,16 +108,18 @@ fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     Some(endpoint)
 }
 
+/// Whether the backend in a UDP flow's record, `endpoint`, can still take its datagrams.
 #[inline(always)]
 fn has_backend<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
+    // For a flow that netfilter translates, a label of 0 means that the backend is out of service.
     if endpoint.marks() & UNTRANSLATED != 0 {
         return netfilter::label_of::<F>(endpoint) != 0;
     }
     deliver::is_in_service::<F>(endpoint) || is_left_to_kernel::<F>(flow, endpoint)
 }
 
-/// Whether the flow is delivered unchanged, as for the service proxy. Conntrack then knows its Pod, so it continues
-/// when the proxy gets no more new flows.
+/// Whether the flow's record leaves its destination unchanged, as it does for a service proxy such as kube-proxy.
+/// Conntrack then knows the flow's Pod, so the flow continues even when that proxy gets no more new ones.
 #[inline(always)]
 fn is_left_to_kernel<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);

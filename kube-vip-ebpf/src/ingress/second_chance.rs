@@ -37,8 +37,9 @@ pub(super) const NO_RANK: u32 = u32::MAX;
 /// routes it lowers the position by one, which still allows no second return.
 pub(super) const RETURNED: u8 = mark::LAST - 1;
 
-/// Tries another host for a packet of an unknown connection, then its sender, and otherwise refuses it. `None` if the
-/// headers cannot be parsed.
+/// Handles a packet whose connection this host does not know, because the Maglev table may have changed. It tries
+/// another host that may have the connection, then the peer that sent the packet, and otherwise refuses it. Returns
+/// `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -53,21 +54,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(verdict);
     }
 
+    // No host is left to try. The match is on whether a peer has forwarded the packet.
     Some(chosen.refuse(match chosen.from_agent() {
         // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
         // differ.
         _ if begins || is_settling::<F>(ip, ports) => Refusal::Dropped(Reason::Unsettled),
-        // These tables may lack the host that comes next in the sender's history.
+        // This host's agent is away, so its tables may lack the host that the sender would try next.
         true if chosen.is_second_chance() && abandoned::may_be_restarting() => {
             Refusal::Dropped(Reason::Unsettled)
         }
+        // A forwarded frame does not show the route to the client, so the kernel must send the RST.
         true => Refusal::Closed(Reason::NoFlowReset),
         false => Refusal::Reset(Reason::NoFlowReset),
     }))
 }
 
-/// Sends a segment back to the peer that has forwarded it, if it has had at most one second chance. Either host may
-/// have missed a table, so the sender may have the connection or know its host.
+/// Sends a segment of an unknown connection back to the peer that has forwarded it, unless it has been passed on more
+/// than once since its first forwarding (`position` counts that). Either host may have missed a table change, so the
+/// sender may have the connection or know its host.
 #[inline(always)]
 fn return_to_sender<F: Family>(
     ctx: impl Hook,
@@ -85,8 +89,9 @@ fn return_to_sender<F: Family>(
     Some(verdict)
 }
 
-/// Whether flow state may be incomplete: after a table change or failover, during an upgrade or partition, or while
-/// no backend is in reach.
+/// Whether a connection may be unknown here only for the moment, so that its segments should be dropped instead of
+/// reset. That is so after a table change or failover, during an upgrade or network partition, and while no backend is
+/// reachable.
 #[inline(always)]
 fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports));
@@ -101,8 +106,12 @@ fn is_settling<F: Family>(ip: &F::Header, ports: Ports) -> bool {
         || maps::is_cut_off()
 }
 
-/// Forwards to the next candidate host: the one that has reported the connection, or else the next of the slot's
-/// current and previous hosts. `None` if there is none. `begins` says that the packet may start a flow.
+/// Forwards a packet of an unknown connection to the next host that may have it. That is the host that has reported the
+/// connection as its own (`stray_node`), or else the next of the Maglev slot's current and previous hosts. Returns
+/// `None` if there is no candidate.
+///
+/// `begins` says that the packet may start a new flow. Hosts are tried in the order of their rank, which all agree on,
+/// and the `position` in the TTL mark counts the attempts.
 #[inline(always)]
 fn forward_to_next<F: Family>(
     ctx: impl Hook,
@@ -112,7 +121,7 @@ fn forward_to_next<F: Family>(
     chosen: Chosen,
     begins: bool,
 ) -> Option<Verdict> {
-    // New flows ignore stray reports and slot history.
+    // New flows ignore reports and previous hosts.
     let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
     // Without a report or a history, a local slot has no other candidate.
     if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
@@ -164,14 +173,17 @@ fn forward_to_next<F: Family>(
         }
     };
 
+    // The VIP's owner may have got the packet from a host that merely routed it back, and must correct the count.
     let may_be_routed = chosen.from_agent() && is_owner::<F>(ip);
     let position = skip_position(position.into(), sender_rank, node.into(), may_be_routed.into());
     send::<F>(ctx, ethernet, ip, node, position as u8)
 }
 
-/// Returns `position`, plus one if the step from this host to `node` skips the sender of a packet that `may_be_routed`.
-/// Hosts that do not know the VIP route a packet back to its owner, which lowers the position. The owner makes up for
-/// that, or it would alternate between two such hosts forever.
+/// Returns the attempt number `position`, plus one if the step from this host to `node`, in the cyclic order of ranks,
+/// passes over the sender of a packet that `may_be_routed`.
+///
+/// The number is kept in the TTL. A host that does not know the VIP routes the packet back to the owner, which lowers
+/// it by one. The owner makes up for that, or it would alternate between two such hosts forever.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_routed: u32) -> u32 {
@@ -189,7 +201,8 @@ pub(super) fn is_owner<F: Family>(ip: &F::Header) -> bool {
     maps::vip(&F::address(F::destination(ip))).is_some_and(|vip| vip.owner == THIS_NODE.into())
 }
 
-/// Forwards the packet to a peer, marked with `position`; `None` if there is no path.
+/// Forwards the packet to the peer `node`, directly or through a tunnel, with `position` as the attempt number in its
+/// TTL mark. Returns `None` if there is no path.
 #[inline(always)]
 pub(super) fn send<F: Family>(
     ctx: impl Hook,
@@ -198,7 +211,7 @@ pub(super) fn send<F: Family>(
     node: u16,
     position: u8,
 ) -> Option<Verdict> {
-    // Only this host is known to reach that client, so no peer has its flows.
+    // The client is on a secondary interface that only this host is known to reach, so no peer has its flows.
     if ctx.is_from_side_device() {
         return None;
     }
@@ -210,7 +223,8 @@ pub(super) fn send<F: Family>(
     })
 }
 
-/// Like [`send`], for the peer that has sent the packet.
+/// Returns the packet to the peer `sender`, with `position` as the attempt number in its TTL mark. On a shared link, it
+/// goes back the way it came; otherwise it is forwarded by [`send`].
 #[inline(always)]
 pub(super) fn send_back<F: Family>(
     ctx: impl Hook,
@@ -226,7 +240,8 @@ pub(super) fn send_back<F: Family>(
         return send::<F>(ctx, ethernet, ip, sender, position);
     }
 
-    // The sender's next hop may be on another link, where its reverse path filter would reject the client.
+    // Do not use the configured next hop: it may be on another link, where the sender's reverse path filter would
+    // reject the client's address.
     swap_macs(ethernet);
     F::set_ttl(ctx, ip, mark::ttl(position));
     Some(Verdict::done(Action::Transmit))
@@ -246,6 +261,8 @@ pub(super) fn hop<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop,
     hop_for_client::<F>(F::source(ip), node)
 }
 
+/// Returns the next hop to `node`, and that node's rank in the order in which hosts are tried. Returns `None` if the
+/// node is unreachable or needs NAT, which includes the case that `client` runs on it.
 #[inline(always)]
 fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Hop, u32)> {
     let node = NODES.get(node.into())?;
@@ -255,7 +272,8 @@ fn hop_for_client<F: Family>(client: F::Bytes, node: u16) -> Option<(&'static Ho
     is_reachable.then_some((hop, node.rank))
 }
 
-/// The rank that [`hop`] returns. It calls global functions, which the verifier checks once and not for each candidate.
+/// Returns the rank of `node`, its place in the order in which hosts are tried, if this packet can be forwarded to it
+/// without NAT. The check runs in a global function, so that it is verified once and not for each candidate.
 #[inline(always)]
 pub(super) fn reachable_rank<F: Family>(ip: &F::Header, node: u16) -> Option<u32> {
     let [high, low] = numbers(&F::address(F::source(ip)).octets);
@@ -275,6 +293,8 @@ extern "C" fn rank6(high: u64, low: u64, node: u32) -> u32 {
     rank_for_client::<V6>(high, low, node)
 }
 
+/// Returns the rank of `node`, its place in the order in which hosts are tried, or [`NO_RANK`] if a client's packets
+/// cannot be forwarded to it. `high` and `low` are the halves of the client's address.
 #[inline(always)]
 fn rank_for_client<F: Family>(high: u64, low: u64, node: u32) -> u32 {
     let mut client = Address::default();

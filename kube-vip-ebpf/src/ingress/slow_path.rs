@@ -13,6 +13,8 @@ use crate::packet::Packet;
 
 stage!(run[unusual4, unusual6, tc_unusual4, tc_unusual6] = raw(stage));
 
+/// Entry point of the stage that classifies fragments, extension headers, and protocols other than TCP and UDP. Returns
+/// a packed [`Verdict`], with a flag for a first fragment.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     let mut fragment_flag = 0;
@@ -20,8 +22,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     verdict.pack() | fragment_flag
 }
 
-/// Names the stage for a later fragment, an ICMP error or a packet with ports. For a first fragment, it also saves the
-/// key and sets `fragment_flag`.
+/// Classifies a packet that is not plain TCP or UDP, and returns the verdict that names its next stage: for a non-first
+/// fragment, an ICMP error, a packet with ports, or anything else.
+///
+/// For a first fragment, this also saves the key by which later fragments find it, and sets `fragment_flag`.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64) -> Verdict {
     let ctx = packet.context();

@@ -14,7 +14,8 @@ use crate::frame::numbers;
 use crate::hook::Hook;
 use crate::{count, maps};
 
-/// A drop verdict if the client is outside all ranges, otherwise `None`.
+/// Enforces the frontend's allowed source ranges. Returns a drop verdict if the client is outside all of them, and
+/// otherwise `None`.
 #[inline(always)]
 pub(super) fn refusal<F: Family>(
     ctx: impl Hook,
@@ -25,7 +26,8 @@ pub(super) fn refusal<F: Family>(
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
     let client = numbers(&F::address(F::source(ip)).octets);
 
-    // Recheck the flag: the agent clears it before deleting the ranges.
+    // Recheck the flag, because the agent clears it before deleting the ranges. The client is looked up as a /128,
+    // since an IPv4 address is in mapped form.
     if frontend.flags & RESTRICTED == 0
         || maps::may_use(frontend.id, client, source::bits(false, 128))
     {

@@ -12,8 +12,8 @@ use crate::{budget, count, maps, record};
 
 stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 
-/// Delivers a segment of a half-open connection, which its last ACK promotes. Any other packet is unknown. `None` if
-/// the headers cannot be parsed.
+/// Delivers a segment of a half-open connection. The handshake's last ACK also makes the flow established. For any
+/// other packet, the verdict says that its connection is unknown. Returns `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
@@ -36,7 +36,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
 }
 
-/// The slot's backend, if the segment acknowledges its SYN-ACK. The flow cache may lose a handshake to a race or a flood.
+/// Returns the backend that the table selects for this segment, if the segment acknowledges that backend's SYN-ACK.
+/// This recovers a handshake that the IPv4 flow cache has lost to a race or a flood.
 #[inline(always)]
 fn answered_by_slot<F: Family>(
     flow: &F::Tuple,
@@ -51,16 +52,16 @@ fn answered_by_slot<F: Family>(
     let backend = maps::BACKENDS.get(id)?;
     let endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
 
-    let origin = record::half_open_reply::<F>(flow, &endpoint)?;
-    (origin.answer() == transport.acknowledges).then_some(endpoint)
+    let reply_record = record::half_open_reply::<F>(flow, &endpoint)?;
+    (reply_record.answer() == transport.acknowledges).then_some(endpoint)
 }
 
-/// Promotes a half-open flow if the packet acknowledges the backend's sequence number, which a spoofing client cannot
-/// know. The error is the verdict on a packet that is not delivered.
+/// Makes a half-open flow established if the packet acknowledges the backend's sequence number, which a spoofing client
+/// cannot know. `Ok` means that the packet is delivered, and `Err` holds the verdict if it is not.
 ///
-/// Other segments go to the backend without promotion, unless the connection may be on another host. An RST without
-/// ACK always does: the client sends it before retrying when the backend mistook its SYN for an old connection's (RFC
-/// 9293 §3.10.7.3).
+/// Other segments go to the backend without promotion, unless the connection may be on another host. An RST without ACK
+/// is always delivered: the client sends it before retrying when the backend mistook its SYN for an old connection's
+/// (RFC 9293 §3.10.7.3).
 #[inline(always)]
 fn promote_or_admit<F: Family>(
     flow: &F::Tuple,
@@ -70,8 +71,9 @@ fn promote_or_admit<F: Family>(
 ) -> Result<(), Verdict> {
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
-    let origin = maps::in_place(F::half(), &reply);
-    let expected_ack = origin.map_or(0, F::Endpoint::answer);
+    let reply_record = maps::in_place(F::half(), &reply);
+    // This and `transport.acknowledges` are 0 if there is no such number.
+    let expected_ack = reply_record.map_or(0, F::Endpoint::answer);
 
     // During an upgrade, the expected number may still be only in the old maps.
     let is_uncopied = expected_ack == 0 && maps::takes_over();
@@ -84,7 +86,7 @@ fn promote_or_admit<F: Family>(
             count::reason(Reason::FlowTableGrowing);
             return Err(Verdict::done(Action::Drop));
         }
-        if !record::confirm::<F>(flow, endpoint, &reply, origin) {
+        if !record::confirm::<F>(flow, endpoint, &reply, reply_record) {
             count::reason(Reason::FlowTableFull);
         }
     } else if !is_bare_reset && chosen.may_be_elsewhere() {

@@ -22,8 +22,9 @@ const ACKNOWLEDGED: u32 = 1 + WORDS as u32 * 4;
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
 const MIN_FRAME: usize = 60;
 
-/// Turns the SYN into a SYN-ACK that leaves this host but does not reach the peer. The SYN-ACK has the SYN's sequence
-/// number, so that the peer can acknowledge it.
+/// Turns the SYN of a peer's probe into a SYN-ACK that leaves this host but never reaches the peer. A stateful firewall
+/// thus sees what it sees of a client's forwarded connection, whose replies bypass the peer. The SYN-ACK has the SYN's
+/// sequence number, so that the peer can acknowledge it.
 #[inline(always)]
 pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
@@ -38,7 +39,8 @@ pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
     let ip = cursor.take::<F::Header>()?;
     let segment = cursor.take::<[Word; 5]>()?;
 
-    // The last router ends its TTL. On a link, a switch returns no frame to its port (IEEE 802.1Q §8.6.1).
+    // Behind routers, the reply gets a TTL that expires at the last one. On a shared link, it is addressed to this
+    // host's own MAC, and a switch never returns a frame to the port it came from (IEEE 802.1Q §8.6.1).
     let router_count = DEFAULT_TTL.saturating_sub(F::ttl(ip));
     if router_count > 0 {
         swap_macs(ethernet);
@@ -52,6 +54,7 @@ pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
     F::write(ip, own_address, peer, protocol::TCP, length);
     F::set_ttl(ctx, ip, router_count.max(1));
 
+    // Write the TCP header with swapped ports. Its last word gets the checksum below.
     let [[s0, s1, d0, d1], sequence, ..] = *segment;
     let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(ACKNOWLEDGED);
     *segment = [[d0, d1, s0, s1], sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];

@@ -21,6 +21,7 @@ pub(super) fn is_on() -> bool {
     TRACES.load() != 0
 }
 
+/// Logs the action for a packet if tracing is on. Unrelated packets (`Action::Next`) are left out.
 #[inline(always)]
 pub(super) fn verdict(packet: &mut Packet<'_, impl Hook>, action: Action) {
     if is_on() && action != Action::Next {

@@ -82,6 +82,8 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             acknowledges,
         })
     } else if protocol == protocol::SCTP {
+        // The common header has the ports, the verification tag and the checksum. The first chunk's type follows it.
+        // The tag plays the role of TCP's acknowledgement number.
         let Both(Both(source, destination), Both(tag, Both(check, _))) = cursor.take::<Sctp>()?;
         let opens = cursor.peek::<u8>() == Some(INIT);
         let acknowledges = sequence(u32::from_be_bytes(*tag));
@@ -123,7 +125,8 @@ fn ports(source: [u8; 2], destination: [u8; 2], protocol: u8) -> Ports {
 }
 
 impl<'a> Transport<'a> {
-    /// Wraps a plain header for rewriting; its flags are not read.
+    /// Borrows the ports and the checksum of a fast-path TCP or UDP header, for rewriting. The TCP flags are not read.
+    /// `pseudo_header` is the sum that tells whether the checksum may be partial (offloaded).
     #[inline(always)]
     pub(super) fn plain(
         ctx: impl Hook,
@@ -211,6 +214,7 @@ impl<'a> Transport<'a> {
         *self.destination = destination;
     }
 
+    /// Sets the source port and updates the checksum.
     #[inline(always)]
     pub(super) fn set_source(&mut self, ctx: impl Hook, port: u16) {
         let new = port.to_be_bytes();

@@ -23,6 +23,8 @@ use crate::packet::{Packet, length};
 
 stage!(run[tunnel4, tunnel6, tc_tunnel4, tc_tunnel6] = raw(stage));
 
+/// Entry point of the stage that encapsulates a packet for a peer behind a router. `word` is a packed [`TunnelTarget`],
+/// and the result a packed [`Verdict`]. A failure drops the packet.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let ctx = packet.context();
@@ -30,7 +32,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     verdict.unwrap_or_else(|| forward::dropped(ctx, Reason::TunnelFailed, [0; 6])).pack()
 }
 
-/// Marks the packet, adds an outer header and sends it to the target's node. `None` if parsing fails or there is no
+/// Encapsulates the packet in IP-in-IP and sends it to the target's node. The inner packet gets the reserved TTL that
+/// marks it as forwarded, with `position` as its attempt number. Returns `None` if parsing fails, or there is no
 /// headroom for the outer header.
 #[inline(always)]
 fn handle<F: Family>(

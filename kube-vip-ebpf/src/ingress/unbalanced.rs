@@ -23,8 +23,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).pack()
 }
 
-/// Decides on a packet without a frontend. At a host address it may be a probe or a direct connection. At a VIP, echo
-/// requests are answered, and the rest reaches the kernel only if this host holds the address.
+/// Decides on a packet to one of our addresses that matches no frontend.
+///
+/// At one of the host's own addresses, it may be a peer's probe, or a direct connection to a local backend. At a VIP,
+/// echo requests are answered, and the rest reaches the kernel only if the address is assigned to this host (`HELD`).
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let ctx = packet.context();
@@ -41,6 +43,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::done(Action::Pass);
     }
 
+    // Read the ports, if there are any. The payload kind is kept in packed form for the sake of older verifiers.
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     let mut is_for_backend = false;
     let mut may_be_tcp_probe = false;
@@ -63,8 +66,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let from_agent = agent::position::<F>(ethernet, ip).is_some();
     let is_host_address = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
     if from_agent && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
-        // The frontend is not known here yet. The kernel would route the packet in a loop, and an RST would kill a
-        // valid connection. Dropping also keeps tunnels from reaching the host's own ports.
+        // A peer has forwarded this for a frontend that is not known here yet. The kernel would route the packet in a
+        // loop, and an RST would kill a valid connection. Dropping also keeps tunnels from reaching the host's own
+        // ports.
         count::reason(Reason::UnknownFromAgent);
         log::rare(ctx, Reason::UnknownFromAgent, ethernet.src_addr);
         return Verdict::done(Action::Drop);
@@ -84,13 +88,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     }
 
     if vip.flags & HELD == 0 {
-        // A retry may succeed in a moment, whereas a reset would be final.
+        // The address is changing hands. A retry may succeed in a moment, whereas a reset would be final.
         if may_regain_address(vip) || (opens_connection && has_moved(vip)) {
             count::reason(Reason::Unsettled);
             return Verdict::done(Action::Drop);
         }
         return reject_not_held::<F>(ethernet, payload.payload());
     }
+    // At a Service address, only replies may reach the kernel.
     if vip.flags & GUARDED != 0 {
         return Verdict::GUARDED;
     }
@@ -111,12 +116,12 @@ fn is_probe(port: u16) -> bool {
     port != 0 && SETTINGS.get(0).is_some_and(|settings| settings.probe_port == port)
 }
 
-/// Whether this host may be about to hold the address again, as after its agent's restart. Its kernel then still has
-/// the connections, which a reset would end.
+/// Whether a VIP that is not assigned to this host now may be assigned again in a moment, as after the agent's restart.
+/// The kernel then still has the connections, which a reset would end.
 #[inline(always)]
 fn may_regain_address(vip: &Vip) -> bool {
     let has_other_owner = match vip.owner {
-        // Without an election, the owner is never known.
+        // The owner is unknown. Without an election it always is, and is then assumed to be another host.
         0 => SETTINGS
             .get(0)
             .is_none_or(|settings| settings.flags & (ADDRESSES_EXPIRE | REPLICATES) == 0),
@@ -124,6 +129,7 @@ fn may_regain_address(vip: &Vip) -> bool {
         owner => owner != THIS_NODE.into(),
     };
 
+    // Routed VIPs have no single owner. A host that has owned the VIP for a while would have assigned it already.
     vip.flags & (VIRTUAL | ROUTED) == VIRTUAL && !has_other_owner && !ownership::is_settled(vip)
 }
 

@@ -17,8 +17,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, chosen).unwrap_or(Verdict::unknown(chosen)).pack()
 }
 
-/// Records the connection as established with its slot's backend, and delivers the segment. `None` if no copy is in
-/// progress, the flow is new, or the connection may be on another host.
+/// Adopts a connection that is unknown only because an upgrade is still copying flow records from the old maps. It is
+/// recorded as established with the backend that the table selects, and the segment is delivered.
+///
+/// Returns `None` if no copy is in progress, the flow is new, or the connection may be on another host.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();

@@ -36,7 +36,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let ethernet = *cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
-    // The quotation has the IP headers and two more words.
+    // The error quotes the IP headers and eight more bytes. Lengths here are in words of four bytes.
     let quoted_words = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
     let client = F::source(ip);
     let vip = F::destination(ip);

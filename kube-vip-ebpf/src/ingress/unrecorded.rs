@@ -12,17 +12,19 @@ use crate::packet::Packet;
 
 stage!(run[unrecorded4, unrecorded6, tc_unrecorded4, tc_unrecorded6] = chosen(handle));
 
-/// Passes a new flow for the service proxy without a record. `None` drops any other.
+/// Handles a new flow for which the flow tables have no room yet. One that is left to a service proxy such as
+/// kube-proxy needs no record, and passes to the kernel. `None` drops any other.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let (_, ip, transport) = transport::headers::<F>(packet)?;
 
+    // The proxy appears as a backend with the frontend's own address and port.
     let id = chosen.slot.backend();
     let is_for_proxy = chosen.host_address
         && !chosen.from_agent()
         && deliver::is_backend::<F>(id, F::destination(ip), transport.ports.destination);
 
-    // The later segments of such a connection would be sent to the slot's previous hosts.
+    // If the slot has previous hosts, the later segments of an unrecorded TCP connection would be sent to them.
     if is_for_proxy && (transport.is_udp() || !chosen.slot.has_history()) {
         return Some(Verdict::done(Action::Pass));
     }

@@ -44,19 +44,26 @@ const NO_SERVER: u32 = 0;
 const SERVICE_PROXY: u32 = 1;
 const LOCAL_BACKEND: u32 = 2;
 
-/// `word` is the verdict on the first packet of a flow, or on a segment of an unknown connection. It usually stands.
+/// Diverts a peer's packet if the backend's host has no route to the client, so that the VIP's owner can give it to its
+/// service proxy.
+///
+/// `verdict` is the packed verdict on the first packet of a flow, or on a segment of an unknown connection. It is
+/// usually returned unchanged.
 #[inline(always)]
-fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
-    let chosen = Chosen::unpack(word);
+fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
+    let chosen = Chosen::unpack(verdict);
     if !chosen.from_agent() || !maps::has_service_proxy() {
-        return word;
+        return verdict;
     }
-    handle::<F>(packet, chosen, word & KIND == OPEN).map_or(word, Verdict::pack)
+    handle::<F>(packet, chosen, verdict & KIND == OPEN).map_or(verdict, Verdict::pack)
 }
 
-/// Steers a peer's packet whose client may lack a route. The backend's host returns it to the owner. The owner gives a
-/// returned flow to its service proxy or its own backend, or else sends it back at the last position. `None` leaves the
-/// verdict as it is.
+/// Handles a peer's packet from a client to which the backend's host may have no route. Returns `None` to continue as
+/// usual. `is_new` says that the packet starts a flow.
+///
+/// The backend's host returns such a packet to the VIP's owner. The owner gives a returned flow to its service proxy or
+/// to a backend of its own. If it can do neither, it sends the packet back with a TTL mark (`LAST`) that forbids
+/// further forwarding.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -94,7 +101,10 @@ fn handle<F: Family>(
     Some(verdict)
 }
 
-/// The position at which the backend's host returns a packet; `None` if it keeps it.
+/// Decides whether the backend's host returns a packet to the VIP's owner, mainly because it has no route to the
+/// client. Returns the position (attempt number) for the packet's TTL mark, or `None` if this host keeps the packet.
+///
+/// `sender` is the peer that has forwarded it, and `is_new` says that it starts a flow.
 #[inline(always)]
 fn return_position<F: Family>(
     ip: &F::Header,
@@ -103,7 +113,7 @@ fn return_position<F: Family>(
     sender: u16,
     is_new: bool,
 ) -> Option<u8> {
-    // A peer without programs would route the packet to the owner again.
+    // The owner never returns a packet: a peer without eBPF programs would route it to the owner again.
     if is_owner::<F>(ip) {
         return None;
     }
@@ -116,7 +126,8 @@ fn return_position<F: Family>(
         return needs_reset.then_some(LAST);
     }
 
-    // The second chance follows a report, unless that leads back to the sender.
+    // If a host has reported that it has this connection, a later stage forwards the packet there. That stage skips the
+    // sender, so the packet is returned here if the sender is that host.
     let reporter = if is_new { NO_NODE } else { stray_node::<F>(ip, ports) };
     if reporter != NO_NODE {
         return (visit::rank(reporter) == visit::rank(sender)).then_some(RETURNED);
@@ -135,7 +146,8 @@ fn return_position<F: Family>(
     Some(RETURNED)
 }
 
-/// Whether the packet comes back from the host of its slot.
+/// Whether the packet was sent back by the host that its Maglev slot names, which has no route to the client. Hosts are
+/// compared by rank, because one host may have several entries in `NODES`.
 #[inline(always)]
 fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
     let sender_rank = visit::rank(visit::sender(ethernet));
@@ -143,7 +155,9 @@ fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
         && maps::node(chosen.slot).is_some_and(|node| node.rank == sender_rank)
 }
 
-/// Records a returned flow as one of the service proxy, and passes its first packet. `None` drops it.
+/// Gives a flow to this host's service proxy, such as kube-proxy, after the backend's host has returned it for lack of
+/// a route to the client. The flow is recorded with its destination unchanged, and its first packet passes to the
+/// kernel. `None` drops the packet.
 #[inline(always)]
 fn leave_to_proxy<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -153,7 +167,7 @@ fn leave_to_proxy<F: Family>(
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let ports = transport.ports;
 
-    // The session may have begun on the slot's previous host.
+    // If the slot has moved, a previous host may have reported that it has this UDP session.
     if transport.is_udp() && chosen.slot.has_history() {
         let reporter = stray_node::<F>(ip, ports);
         if visit::can_visit::<F>(ip, reporter, visit::rank(visit::sender(ethernet))) {
@@ -170,6 +184,7 @@ fn leave_to_proxy<F: Family>(
         return None;
     }
 
+    // Replace the TTL with which the peer has marked the packet.
     F::set_ttl(ctx, ip, DELIVERED_TTL);
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
     let mut proxy_endpoint = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
@@ -188,10 +203,12 @@ pub(super) fn lacks_route<F: Family>(ip: &F::Header) -> bool {
 
 // Global functions, which the verifier checks only once.
 
+/// Returns what can serve a returned flow on this host: the [`SERVICE_PROXY`], a [`LOCAL_BACKEND`], or [`NO_SERVER`].
+/// The arguments are the three words of the frontend's key.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn own_server(high: u64, low: u64, rest: u64) -> u32 {
-    match maps::frontend([high, low, rest]) {
+extern "C" fn own_server(key_high: u64, key_low: u64, key_port: u64) -> u32 {
+    match maps::frontend([key_high, key_low, key_port]) {
         Some(frontend) if frontend.flags & PROXY_CAN_SERVE != 0 => SERVICE_PROXY,
         Some(frontend) if pick::local(frontend, FlowHash::new(0)).is_some() => LOCAL_BACKEND,
         _ => NO_SERVER,
@@ -211,16 +228,20 @@ extern "C" fn has_returned_flows(high: u64, low: u64, rest: u64) -> u32 {
     UNROUTED.get_ptr(FrontendKey::from_words([high, low, rest])).is_some().into()
 }
 
-/// Returns 0 if the map is full.
+/// Records in `UNROUTED` that a frontend has a client to which this host has no route. The frontend's key and the
+/// client's address are passed as words. Returns 1 on success, and 0 if the map is full.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_unrouted(
-    high: u64,
-    low: u64,
-    rest: u64,
+    key_high: u64,
+    key_low: u64,
+    key_port: u64,
     client_high: u64,
     client_low: u64,
 ) -> u32 {
     let client = Address { octets: octets([client_high, client_low]) };
-    UNROUTED.insert(FrontendKey::from_words([high, low, rest]), client, 0).is_ok().into()
+    UNROUTED
+        .insert(FrontendKey::from_words([key_high, key_low, key_port]), client, 0)
+        .is_ok()
+        .into()
 }

@@ -104,11 +104,11 @@ impl Verdict {
     /// A peer's probe.
     pub const PROBE: Self = Self::new(PROBE);
 
+    /// Wraps a packed verdict. `word` is never zero, because no kind or action is; the fallback only avoids a panic.
     #[inline(always)]
     const fn new(word: u64) -> Self {
         match NonZeroU64::new(word) {
             Some(word) => Self(word),
-            // No kind or action is zero.
             None => Self(NonZeroU64::MIN),
         }
     }

@@ -80,7 +80,12 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, Chosen::unpack(word), needs_nat).map_or(word, Verdict::pack)
 }
 
-/// Sends a datagram on its next visit, or back from one. `None` if it stays on this host.
+/// Looks for a UDP datagram's session on other hosts before it starts a new flow here. Returns `None` if the datagram
+/// stays on this host.
+///
+/// The datagram is sent on up to two visits to hosts that may have the session, and a host without it sends the
+/// datagram back. The `position` in the TTL mark shows how far this search has come. `needs_nat` says that the new flow
+/// would use NAT.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -97,6 +102,7 @@ fn handle<F: Family>(
         return None;
     }
 
+    // Either this host is being visited and lacks the session, or it is the one that searches.
     let mut step = if is_visit(position) {
         end_visit::<F>(ethernet, ip, transport.ports, position)
     } else {
@@ -120,7 +126,9 @@ fn handle<F: Family>(
     Some(verdict)
 }
 
-/// This host was visited in vain. It passes the datagram on if it knows the session's host, and otherwise returns it.
+/// Chooses where a datagram goes after it has looked for its UDP session on this host in vain. On the first of its two
+/// visits, it may go on to a host that has reported the session. Otherwise it returns to its sender, with the
+/// `position` in its TTL mark lowered by one.
 #[inline(always)]
 fn end_visit<F: Family>(ethernet: &EthHdr, ip: &F::Header, ports: Ports, position: u8) -> Step {
     let sender = sender(ethernet);
@@ -133,8 +141,11 @@ fn end_visit<F: Family>(ethernet: &EthHdr, ip: &F::Header, ports: Ports, positio
     Step::to(sender, position - 1)
 }
 
-/// Selects the next host to visit: the session's reporter, then the slot's host, then its previous hosts.
-/// `visited_rank` is the rank of the host that has returned the datagram.
+/// Chooses the next host on which a datagram looks for its UDP session: the host that has reported the session, then
+/// the Maglev slot's current host, then its previous hosts. `Step::STAY` ends the search.
+///
+/// `visited_rank` identifies the host that has just returned the datagram, which is skipped. `needs_nat` says that a
+/// new flow would use NAT.
 #[inline(always)]
 fn next_visit<F: Family>(
     ip: &F::Header,
@@ -149,11 +160,11 @@ fn next_visit<F: Family>(
     let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
     let visit_position = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
 
-    // This is another host only while the sender's table differs.
+    // For a peer's datagram, the slot names another host only while the sender's table differs from this one.
     let slot_node =
         if chosen.from_agent() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
     if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local(frontend, hash).is_some() {
-        // No flow can start here, so that host continues as if this one had returned the datagram.
+        // This host has no backend, so the slot's host takes over the search, as if the datagram returned from a visit.
         return Step::to(slot_node, visit_position - 1);
     }
 
@@ -180,10 +191,11 @@ fn next_visit<F: Family>(
     Step::STAY
 }
 
-/// Whether previous hosts may have sessions that they have not reported.
+/// Whether a datagram should look for its UDP session on the previous hosts of its Maglev slot. It should while they
+/// may have sessions that they have not reported: shortly after a table change, or if reports are unavailable.
 #[inline(always)]
 fn searches_history(frontend: Frontend, chosen: Chosen, needs_nat: bool) -> bool {
-    // With session affinity, the table still names a silent host, from which no datagram would return.
+    // With session affinity, the table may still name an unresponsive host, from which no datagram would return.
     const HAS_SILENT_HOST: u32 = CLIENT_AFFINITY | SILENT;
     if frontend.flags & HAS_SILENT_HOST == HAS_SILENT_HOST {
         return false;
@@ -193,7 +205,8 @@ fn searches_history(frontend: Frontend, chosen: Chosen, needs_nat: bool) -> bool
         return true;
     }
 
-    // A visit keeps a new flow from its NAT backend, or from being refused.
+    // The search would keep a new flow from its NAT backend, or from being refused. In those cases it lasts only until
+    // all hosts have the new table.
     let seconds = if needs_nat || !chosen.slot.is_some() { 0 } else { SEARCH_SECONDS };
     pick::has_changed_within(seconds, frontend)
 }
@@ -204,7 +217,10 @@ pub(super) fn may_know_better(frontend: &Frontend) -> bool {
     recently_moved(frontend.id, frontend.slots) != 0
 }
 
-// A global function, so that the verifier walks it only once.
+/// Returns 1 if this host may know of UDP sessions that their slots' new hosts do not know of. Hosts must exchange
+/// reports of sessions, and either the table has changed recently, or a peer has no agent to take part.
+///
+/// The table is that of frontend `id`, and has `slots` slots. As a global function, this is verified only once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn recently_moved(id: u32, slots: u32) -> u32 {
@@ -213,7 +229,8 @@ extern "C" fn recently_moved(id: u32, slots: u32) -> u32 {
     u32::from(has_moved && maps::replicates())
 }
 
-/// Forwards a client's datagram to the host that has reported its session, if that is not the slot's host.
+/// Forwards a client's datagram to the peer that has reported having its UDP session, if that is not the host that the
+/// Maglev slot names. Returns `None` otherwise.
 #[inline(always)]
 pub(super) fn to_reporter<F: Family>(
     ctx: impl Hook,
@@ -222,13 +239,14 @@ pub(super) fn to_reporter<F: Family>(
     ports: Ports,
     chosen: Chosen,
 ) -> Option<Verdict> {
-    // A datagram that a peer has routed back must not circle.
+    // A datagram that a peer has routed back has a low TTL or one near the forwarding mark, and must not circle.
     let may_have_returned = F::ttl(ip) <= DELIVERED_TTL || loops::is_near_mark(F::ttl(ip));
     if may_have_returned || !maps::replicates() {
         return None;
     }
 
     let reporter = reporter::<F>(ip, ports);
+    // Peers have higher indices than this host, and 0 means that there is no report.
     if reporter <= THIS_NODE || reporter == chosen.slot.node() || is_for_other_host(ctx, ethernet) {
         return None;
     }
@@ -238,7 +256,8 @@ pub(super) fn to_reporter<F: Family>(
     Some(verdict)
 }
 
-/// The host that has reported the session, or [`NO_NODE`]. Keeps the report from expiring.
+/// Returns the index of the peer that has reported having this UDP session, or [`NO_NODE`]. Refreshes the report's
+/// timestamp, so that it does not expire.
 #[inline(always)]
 fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);

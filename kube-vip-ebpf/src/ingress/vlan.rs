@@ -26,7 +26,8 @@ type Addresses = [Word; 3];
 /// Two raw VLAN tags (TPID and TCI), with the outer one in the low half. An absent tag is 0.
 type Tags = u64;
 
-/// Removes and returns the tags; 0 if the frame is unrelated and was left unchanged.
+/// Removes up to two VLAN tags from the frame and returns them. Returns 0 if the frame is unrelated and was left
+/// unchanged, and always at TC, where the outer tag is metadata.
 #[inline(always)]
 pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
     #[unsafe(no_mangle)]
@@ -41,7 +42,8 @@ pub fn pop(packet: &mut Packet<'_, impl Hook>) -> Tags {
     }
 }
 
-/// Removes one or two tags and returns them. `None` if the frame is truncated or unrelated.
+/// Removes one or two VLAN tags, and returns them with the outer one in the low half. Returns `None` if the frame is
+/// truncated, or concerns none of our addresses.
 #[inline(always)]
 fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
     let mut cursor = Cursor::new(packet);
@@ -61,6 +63,7 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
         return None;
     }
 
+    // Shorten the frame at its front, and write the MAC addresses again at the new start.
     packet.adjust_head(Headroom::Bytes(-tags_length(inner)))?;
     *Cursor::new(packet).take::<Addresses>()? = addresses;
     Some(u64::from(outer) | u64::from(inner) << 32)
@@ -72,7 +75,8 @@ const fn tags_length(inner: u32) -> i32 {
     (if inner == 0 { size_of::<Word>() } else { 2 * size_of::<Word>() }) as i32
 }
 
-/// Whether the payload's relevant addresses match the filter.
+/// Whether the packet at the cursor may concern one of our addresses, according to their bitmap `filter`. IP packets
+/// are matched by destination, and ARP by sender and target.
 #[inline(always)]
 fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     match ether_type {
@@ -96,7 +100,7 @@ fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     }
 }
 
-/// Restores the tags. Returns `action`, or a drop on failure.
+/// Puts back the VLAN tags that [`pop`] has removed. Returns `action`, or a drop on failure.
 #[inline(always)]
 pub fn push(packet: &mut Packet<'_, impl Hook>, tags: Tags, action: u32) -> u32 {
     #[unsafe(no_mangle)]

@@ -79,6 +79,7 @@ static FLOW_CACHE: ArrayOfMaps<Array<Bucket, 1, { MAP_FLAGS as usize }>, 1> = Ar
 #[btf_map]
 pub static CACHE_SEEDS: Array<Seeds, 1> = Array::new();
 
+/// Returns a bucket of the flow cache, or `None` if the agent has not installed the cache's array.
 #[inline(always)]
 pub fn cache_bucket(index: u32) -> Option<&'static mut Bucket> {
     // SAFETY: the types are the maps', and the array stays allocated while the program runs. Buckets tolerate races.
@@ -110,7 +111,7 @@ impl<K, V> Entries<K, V> for FlowTable<K, V> {
     }
 }
 
-/// Borrows a value, which saves the stack space of a copy.
+/// Looks up `key` in a flow table and borrows its value, which saves the stack space of a copy.
 #[inline(always)]
 pub fn in_place<K, V>(table: &FlowTable<K, V>, key: &K) -> Option<&'static V> {
     // SAFETY: the types are the table's, and the element stays allocated while the program runs. If it is evicted
@@ -188,6 +189,7 @@ fn result(code: i64) -> Result<(), i64> {
     if code == 0 { Ok(()) } else { Err(code) }
 }
 
+/// Returns the inner map at `index` of an array of maps, or `None` if there is none.
 #[inline(always)]
 unsafe fn inner(table: Raw, index: u32) -> Option<Raw> {
     // SAFETY: an array's key is a `u32`.
@@ -195,6 +197,8 @@ unsafe fn inner(table: Raw, index: u32) -> Option<Raw> {
     (!map.is_null()).then_some(map)
 }
 
+/// Looks up `key` in a flow table, and returns a pointer to its value, or null. While the agent resizes the table, it
+/// has two maps: the current one is tried first, and then the previous one.
 #[inline(always)]
 unsafe fn find(table: Raw, key: Raw) -> Raw {
     // SAFETY: guaranteed by the caller.
@@ -216,7 +220,8 @@ unsafe fn find_shared(table: Raw, key: Raw) -> Raw {
     unsafe { find(table, key) }
 }
 
-/// Inserts into the current map. With [`NO_EXIST`], the key must be absent from the previous map too.
+/// Inserts into a flow table's current map, and returns 0 or a negative errno. With [`NO_EXIST`], the key must also be
+/// absent from the previous map, which exists while the agent resizes the table.
 #[inline(never)]
 unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
     // SAFETY: guaranteed by the caller.
@@ -230,7 +235,8 @@ unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
     }
 }
 
-/// The previous map comes first, so that the agent notices the removal of an entry that it is copying.
+/// Deletes `key` from both maps that a flow table has while it is resized. Returns 0 if either had it, and otherwise a
+/// negative errno. The previous map comes first, so that the agent notices the removal of an entry that it is copying.
 #[inline(always)]
 unsafe fn remove(table: Raw, key: Raw) -> i64 {
     // SAFETY: guaranteed by the caller.

@@ -266,13 +266,14 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
     unsafe { VIPS.get(address) }
 }
 
-/// Looks up a frontend by the words of its key.
+/// Looks up a frontend (a balanced address and port) by the words of its key: first in the array cache, and then in the
+/// hash map.
 ///
-/// `FRONTEND_LIST` entries are written in place, but only while `FRONTEND_IDS` does not refer to them. A racing
-/// reader sees either a mismatched key or the new value, as a slightly later packet would.
+/// The cache's `FRONTEND_LIST` entries are written in place, but only while `FRONTEND_IDS` does not refer to them. A
+/// racing reader sees either a mismatched key or the new value, as a slightly later packet would.
 ///
-/// The entry is copied, because a pointer into one of two maps would make the verifier walk the rest of the program
-/// twice. Each branch makes its own copy: the Linux 7.3 verifier cannot bound a merged pointer, and restarts
+/// The entry is copied (`whole`), because a pointer into one of two maps would make the verifier walk the rest of the
+/// program twice. Each branch makes its own copy: the Linux 7.3 verifier cannot bound a merged pointer, and restarts
 /// verification.
 #[inline(always)]
 pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
@@ -291,10 +292,11 @@ pub fn is_frontend(key: [u64; 3]) -> bool {
     cached_frontend(key).is_some() || hashed(key).is_some()
 }
 
-/// Looks only in the cache.
+/// Looks up a frontend in the array cache only, which is faster than the hash map. Returns `None` on a miss or a hash
+/// collision; `expected!` and `decline` mark those paths as cold.
 #[inline(always)]
 pub fn cached_frontend(key: [u64; 3]) -> Option<&'static Frontend> {
-    // An empty bucket gives an index beyond the list.
+    // A bucket holds the frontend's id plus one, so an empty bucket gives an index beyond the list.
     let id = plain::expected!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
     let listed = plain::expected!(FRONTEND_LIST.get(id));
     if is_same(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
@@ -323,7 +325,8 @@ pub fn peer(mac: [u8; 6]) -> Option<u32> {
     unsafe { PEERS.get(PeerKey::new(mac)).map(|peer| peer.node) }
 }
 
-/// The index into `NODES` of the agent with that IP address, and whether it is `LINKED`.
+/// Returns the index into `NODES` of the peer with this IP address. The result includes the flag `LINKED` if that peer
+/// shares a link with this host.
 #[inline(always)]
 pub fn peer_at(address: &Address) -> Option<u32> {
     let (map, key) = (&raw const PEER_IPS, core::ptr::from_ref(address));
@@ -352,7 +355,8 @@ pub fn vip_mac(vip: &Address, ifindex: u32) -> Option<[u8; 6]> {
     unsafe { VIP_MACS.get(vip).or_else(|| UPLINKS.get(ifindex)).map(|uplink| uplink.mac.octets) }
 }
 
-/// A slot's index into `NODES`.
+/// Returns the index into `NODES` of a slot's host. A slot has only a byte for it, so the value `FAR` means that the
+/// index is in `FAR_NODES`.
 #[inline(always)]
 pub fn node_index(slot: Slot) -> u32 {
     if slot.node() != FAR {
@@ -368,8 +372,9 @@ pub fn node(slot: Slot) -> Option<&'static Node> {
     NODES.get(node_index(slot))
 }
 
-/// The node for a block in `EGRESS_TUNNELS`, or in `FAR_TUNNELS` if its index does not fit there. `None` if the block's
-/// replies need no tunnel.
+/// Returns the node to which replies for a `block` of a VIP's outgoing source ports must be tunnelled, or `None` if
+/// they need no tunnel. `EGRESS_TUNNELS` has a byte for each block, and the value `FAR` there means that the index is
+/// in `FAR_TUNNELS`.
 #[inline(always)]
 pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u16> {
     let (near, far) = (&raw const EGRESS_TUNNELS, &raw const FAR_TUNNELS);
@@ -401,16 +406,17 @@ pub fn bond_or_self(ifindex: u32) -> u32 {
     }
 }
 
-/// The client's session affinity override if it has one, otherwise `own`.
+/// Returns the slot that session affinity has pinned this client to, if there is one, and otherwise `hashed`, the slot
+/// that its address hashes to.
 #[inline(always)]
-pub fn affinity(client: Address, frontend: u32, own: Slot) -> Slot {
+pub fn affinity(client: Address, frontend: u32, hashed: Slot) -> Slot {
     if SETTINGS.get(0).is_none_or(|settings| settings.flags & HAS_AFFINITIES == 0) {
-        return own;
+        return hashed;
     }
     let [high, low] = numbers(&client.octets);
     match lookup_affinity(high, low, frontend) {
-        0 => own,
-        slot => Slot::from_bits(slot).instead_of(own),
+        0 => hashed,
+        slot => Slot::from_bits(slot).instead_of(hashed),
     }
 }
 
@@ -446,7 +452,8 @@ pub fn replicates() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & REPLICATES != 0)
 }
 
-/// Whether a peer may have UDP sessions that it cannot report.
+/// Whether a peer may have UDP sessions that it cannot report to this host: the agents exchange no reports, or some
+/// peer has no running agent.
 #[inline(always)]
 pub fn lacks_reports() -> bool {
     SETTINGS
@@ -466,7 +473,8 @@ pub fn lacks_routes() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & LACKS_ROUTES != 0)
 }
 
-/// Clears `FILTER`, so that no packet is balanced.
+/// Clears the bitmaps of our addresses and ports in `FILTER`, so that every packet counts as unrelated and none is
+/// balanced.
 #[inline(always)]
 pub fn empty_filters() {
     for part in 0..FILTERS * WORDS / PART {
@@ -477,13 +485,14 @@ pub fn empty_filters() {
 /// Words cleared per call. The verifier walks every loop iteration, but checks a global function only once.
 const PART: usize = 64;
 
-/// Clears one chunk of [`PART`] words in `FILTER`.
+/// Clears one chunk of [`PART`] words in the `FILTER` bitmaps. `part` numbers the chunks of all bitmaps in sequence.
+/// Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn empty_part(part: u32) -> u32 {
-    const PARTS: u32 = (WORDS / PART) as u32;
-    let Some(filter) = FILTER.get_ptr_mut(part / PARTS) else { return 0 };
-    let first = (part % PARTS) as usize * PART;
+    const PARTS_PER_FILTER: u32 = (WORDS / PART) as u32;
+    let Some(filter) = FILTER.get_ptr_mut(part / PARTS_PER_FILTER) else { return 0 };
+    let first = (part % PARTS_PER_FILTER) as usize * PART;
     for word in first..first + PART {
         // SAFETY: the element stays allocated, and `word` is in bounds. Volatile, or LLVM would emit a `memset` call,
         // which eBPF lacks.
@@ -529,10 +538,11 @@ pub fn fate(key: &FragmentKey) -> Option<Fate> {
     endpoint(&FRAGS_REF, key)
 }
 
-/// Whether a frontend's source ranges cover the whole prefix given by an address and its
-/// [`bits`](kube_vip_common::source::bits).
+/// Whether a frontend's allowed source ranges cover a whole prefix. That is given by the two halves of its address, and
+/// by its length as [`bits`](kube_vip_common::source::bits) returns it.
 #[inline(always)]
 pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
+    // Build the trie key from aligned words: the prefix length, the frontend's id, and the address.
     let ([a, b, c, d], [e, f, g, h]) = (bits.to_ne_bytes(), frontend.to_ne_bytes());
     let words = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), high, low];
     const { assert!(size_of::<lpm_trie::Key<Source>>() == size_of::<[u64; 3]>()) };
@@ -541,7 +551,8 @@ pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
     SOURCE_RANGES.get(key).is_some()
 }
 
-/// Takes a token from the client's bucket; false if it is empty.
+/// Takes a token from the client's rate-limit bucket, which gains one every `interval` nanoseconds. Returns false if it
+/// is empty.
 #[inline(always)]
 pub fn admits(client: &Client, interval: u32) -> bool {
     let now = boot_time();
@@ -557,6 +568,7 @@ pub fn admits(client: &Client, interval: u32) -> bool {
     let Some(first_allowance) = Allowance::default().take(now, interval) else {
         return false;
     };
+    // Count the new entry, so that the agent enlarges the table in time.
     budget::spend(Group::Rates);
     // Fail open if the insert fails.
     let _ = RATES_REF.insert(client, first_allowance, 0);

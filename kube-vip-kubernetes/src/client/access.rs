@@ -98,6 +98,8 @@ impl Access {
         self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner).get(lease).cloned()
     }
 
+    /// Records why this host cannot take part in the election for `lease` (`NAMESPACE/NAME`).
+    /// `None` clears the error.
     pub(crate) fn set_lease_error(&self, lease: String, error: Option<String>) {
         let mut errors = self.lease_errors.lock().unwrap_or_else(PoisonError::into_inner);
         match error {
@@ -106,7 +108,8 @@ impl Access {
         };
     }
 
-    /// Loads the client configuration with [`connect`]. Sends no API request.
+    /// Loads the current client configuration with [`connect`], and logs the API server's URL when
+    /// it changes. Sends no API request.
     pub async fn look(&self) -> Result<Config, ConnectError> {
         if let Some(config) = &self.fixed {
             return Ok(config.lock().unwrap_or_else(PoisonError::into_inner).clone());
@@ -148,6 +151,8 @@ impl Access {
         self.client_on(config, slot)
     }
 
+    /// Builds a client that uses the HTTP/2 connection in `slot`. Its middleware counts requests,
+    /// retries denied ones with `super-admin.conf`, and limits the size of responses.
     fn client_on(&self, config: Config, slot: Arc<Slot>) -> kube::Result<Client> {
         let fallback = FallbackLayer::new(self.clone(), config.connect_timeout);
         let client = transport::builder(config, slot).map_err(add_v1_certificate_hint)?;

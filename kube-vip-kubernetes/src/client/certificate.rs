@@ -21,7 +21,8 @@ fn certificate_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a webpki:
     iter::successors(Some(error), |error| cause(*error)).find_map(|error| error.downcast_ref())
 }
 
-/// Like [`Error::source`], which skips the error inside each of these wrappers.
+/// Returns the next error in the chain of causes. Unlike [`Error::source`], it does not skip the
+/// error directly inside a `ConnectFailed`, an I/O error or a TLS certificate error.
 fn cause<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a (dyn Error + 'static)> {
     if let Some(ConnectFailed(inner)) = error.downcast_ref() {
         return Some(&**inner);

@@ -67,8 +67,10 @@ pub(super) async fn connect_to(options: &ClientOptions, address: SocketAddr) -> 
     Some(config)
 }
 
-/// Loads the context's credentials, and points the configuration at the context's server, or at the
-/// local one in place of a VIP.
+/// Builds a client configuration from the context's credentials and server address.
+///
+/// A control-plane node uses its own API server if the credentials point at a VIP, because the VIP
+/// may have no owner yet.
 async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, ConnectError> {
     let mut config = match context.credentials {
         Credentials::ServiceAccount => {
@@ -80,6 +82,7 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
     };
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
 
+    // `AsTheySay` stands for the address in the kubeconfig or the Pod's environment.
     let server = match (context.server, options.own_server()) {
         (Server::AsTheySay, Some(own)) if resolves_to_vip(options, &config).await => own,
         (server, _) => server,
@@ -89,7 +92,14 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
         config.proxy_url = None;
     }
 
+    set_server(config, server).await
+}
+
+/// Points `config` at `server`. A loopback address is verified under the TLS name `kubernetes`,
+/// because the server's certificate may not list the address.
+async fn set_server(mut config: Config, server: Server) -> Result<Config, ConnectError> {
     let (address, tls_server_name) = match server {
+        // Keep the address from the kubeconfig or the Pod's environment.
         Server::AsTheySay => return Ok(config),
         Server::At(address) => (address, None),
         Server::Alias { port } if host_addresses(SERVER_NAME).await.is_ok() => {
@@ -150,6 +160,7 @@ pub fn own_namespace() -> Option<String> {
     std::fs::read_to_string(Path::new(SERVICE_ACCOUNT).join("namespace")).ok()
 }
 
+/// Finds out which kubeconfig files exist, and whether this is a Pod with a service account.
 fn discover(options: &ClientOptions) -> CredentialSources {
     let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
     let home = home.map(|home| Path::new(&home).join(".kube/config"));
@@ -161,13 +172,15 @@ fn discover(options: &ClientOptions) -> CredentialSources {
     CredentialSources { files, home, in_cluster }
 }
 
+/// Loads the client configuration from the current context of the kubeconfig at `path`.
 async fn read(path: &Path) -> Result<Config, KubeconfigError> {
     let file = Kubeconfig::read_from(path)?;
     warn_of_hidden_files(path, &file);
     Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await
 }
 
-/// Manifests hide kubeadm's `pki` directory, so a file that is missing here may well exist on the node.
+/// Warns once if the kubeconfig refers to missing files in kubeadm's `pki` directory. The Pod
+/// manifests hide that directory, so such a file may well exist on the node.
 fn warn_of_hidden_files(path: &Path, kubeconfig: &Kubeconfig) {
     static WARNING: Once = Once::new();
 
@@ -187,7 +200,8 @@ fn warn_of_hidden_files(path: &Path, kubeconfig: &Kubeconfig) {
     });
 }
 
-/// The files of the current context.
+/// The paths of the CA, client certificate, key and token that the kubeconfig's current context
+/// refers to. `None` if that context is incomplete.
 fn referenced_files(kubeconfig: &Kubeconfig) -> Option<Vec<&str>> {
     let current = kubeconfig.current_context.as_ref()?;
     let context = kubeconfig.contexts.iter().find(|context| context.name == *current)?;

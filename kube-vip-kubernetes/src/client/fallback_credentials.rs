@@ -70,6 +70,7 @@ where
         self.inner.poll_ready(context)
     }
 
+    /// Sends the request, and repeats it with the fallback credentials if it gets HTTP 403.
     fn call(&mut self, request: Request<Body>) -> Pending {
         let copy = copy(&request);
         let fallback = self.fallback.clone();

@@ -96,7 +96,7 @@ async fn connect_tcp(url: Uri) -> Result<TcpStream, BoxError> {
     Ok(connector.oneshot(url).await?.into_inner())
 }
 
-/// The connector sets the port.
+/// Resolves a host name for the HTTP connector. The port is 0, because the connector sets it.
 async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
     let addresses = host_addresses(name.as_str()).await?;
     let sockets: Vec<_> =
@@ -104,6 +104,7 @@ async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
     Ok(sockets.into_iter())
 }
 
+/// Sends HTTP/2 pings periodically, and returns when one is not answered in time.
 async fn ping_until_silent(mut pings: PingPong) {
     loop {
         let due = Instant::now() + timeouts::PING_INTERVAL;
@@ -127,6 +128,7 @@ impl Connection {
         self.sender.clone().ready().await.is_ok()
     }
 
+    /// Sends a request on a new HTTP/2 stream. The response's body is streamed.
     pub(super) async fn send(self, request: Request<Body>) -> Result<Response, BoxError> {
         let (head, body) = request.into_parts();
         let body = body.collect_bytes().await?;
@@ -146,6 +148,8 @@ impl Connection {
         Ok(response.map(|stream| self.body(stream)))
     }
 
+    /// Turns an HTTP/2 stream into a response body, which reopens the flow-control window as it is
+    /// read.
     fn body(self, mut stream: RecvStream) -> Box<DynBody> {
         Box::new(StreamBody::new(poll_fn(move |context| {
             let data = stream.poll_data(context).map_err(|error| self.error(error));
@@ -156,6 +160,7 @@ impl Connection {
         })))
     }
 
+    /// Reports `error` as a ping timeout if an unanswered ping is what closed the connection.
     fn error(&self, error: h2::Error) -> BoxError {
         if self.timed_out.load(Ordering::Acquire) {
             Timeout("HTTP/2 ping", timeouts::REPLY).into()

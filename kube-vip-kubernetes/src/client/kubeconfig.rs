@@ -86,7 +86,8 @@ impl fmt::Display for NoCredentials {
 }
 
 impl ClientOptions {
-    /// Selects the available credentials with the highest precedence, and their server.
+    /// Selects the credentials and the API server address. The first source that exists wins: the
+    /// configured kubeconfig, kubeadm's `admin.conf`, `~/.kube/config`, the Pod's service account.
     pub fn context(&self, sources: &CredentialSources) -> Result<KubeContext, NoCredentials> {
         let exists = |path: &Path| sources.files.iter().any(|file| file == path);
         let server = self.address.clone().map_or(Server::AsTheySay, Server::At);

@@ -41,6 +41,8 @@ impl Readiness {
         Some(status)
     }
 
+    /// Builds a client for this server. `None` if that fails, or if the configuration disables
+    /// certificate verification: credentials must not be sent to an unverified server.
     async fn connect(&self) -> Option<Client> {
         let config = connect_to(&self.access.options, self.address).await?;
         if config.accept_invalid_certs {

@@ -50,6 +50,7 @@ where
         self.0.poll_ready(context)
     }
 
+    /// Sends the request, and limits the size of its response unless it is a watch.
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let is_watch = super::is_watch(request.uri());
         let response = self.0.call(request);
@@ -64,6 +65,7 @@ where
     }
 }
 
+/// Wraps `body` so that reading more than `max_bytes` fails with [`ResponseTooLarge`].
 fn bounded(body: Box<DynBody>, max_bytes: usize) -> Box<DynBody> {
     let limited = Limited::new(body, max_bytes).map_err(|error: BoxError| {
         if error.is::<LengthLimitError>() { ResponseTooLarge.into() } else { error }

@@ -28,8 +28,9 @@ struct Identity {
 }
 
 impl SharedSlot {
-    /// The newest connection slot if it has the same TLS identity and room for another client, or
-    /// else a new one.
+    /// Returns the slot that holds the HTTP/2 connection for a new client. The client shares the
+    /// most recent slot if that has the same server and TLS credentials and is not full. Otherwise
+    /// it gets a new slot, which later clients may share.
     pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
         let user = &config.auth_info;
         let file = user.client_certificate.as_ref().and_then(|path| fs::read(path).ok());

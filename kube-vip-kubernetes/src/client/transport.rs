@@ -80,7 +80,9 @@ enum Protocol {
 }
 
 impl Transport {
-    /// Sends a request on the current channel. A failure or a server error retires that channel.
+    /// Sends a request on the current channel (an HTTP/2 connection or HTTP/1 pool). After a
+    /// failure, a 5xx or a 401, the channel is marked as retired, so that later requests open a new
+    /// one.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
         let channel = with_timeout(timeouts::REQUEST, "connecting", self.channel()).await??;
 
@@ -99,8 +101,11 @@ impl Transport {
         Ok(response)
     }
 
-    /// The locks are taken in a task, which ends with the request. A caller may stop polling a request without
-    /// dropping it, as `select!` does with a stream, and would otherwise block all clients of the slot.
+    /// Returns a usable connection, and connects if there is none.
+    ///
+    /// This runs in a task of its own, which ends with the request, because it takes locks. A
+    /// caller may stop polling a request without dropping it, as `select!` does with a stream, and
+    /// would otherwise block all clients that share the connection.
     async fn channel(self: &Arc<Self>) -> Result<Arc<Channel>, BoxError> {
         let transport = Arc::clone(self);
         let mut task = JoinSet::new();
@@ -132,8 +137,11 @@ impl Transport {
         Ok(channel)
     }
 
-    /// The slot's HTTP/2 channel, which is connected if necessary; `None` if the server lacks
-    /// HTTP/2. Requests that `began` before an attempt to connect ended share its result.
+    /// Returns the shared HTTP/2 connection, and connects if necessary; `None` if the server lacks
+    /// HTTP/2.
+    ///
+    /// `began` is when the request started to wait. If an attempt to connect has failed since then,
+    /// the request shares that result instead of trying again.
     async fn http2_channel(&self, began: Instant) -> Result<Option<Arc<Channel>>, ConnectFailed> {
         let mut last = self.slot.0.lock().await;
         if let Some(Attempt { result, ended }) = &*last {
@@ -155,6 +163,8 @@ impl Transport {
         attempt.result.clone()
     }
 
+    /// Sends a request over HTTP/2 with a timeout. Only the response body of a watch may stay idle
+    /// indefinitely.
     async fn send_http2(
         &self,
         connection: &http2::Connection,
@@ -166,6 +176,8 @@ impl Transport {
         Ok(response.map(|body| if is_watch { body } else { limit_idle(body, timeouts::REQUEST) }))
     }
 
+    /// Wraps `connection` in the layers that add the server's URL, the credentials and extra
+    /// headers to each request.
     fn authenticated(&self, connection: http2::Connection) -> Service {
         let service = ServiceBuilder::new()
             .layer(self.config.base_uri_layer())
@@ -204,6 +216,8 @@ impl Channel {
         Arc::new(Self { protocol, retired: AtomicBool::new(false) })
     }
 
+    /// Whether new requests may use this channel: no request has failed on it, and it is still
+    /// open.
     async fn is_usable(&self) -> bool {
         if self.retired.load(Ordering::Relaxed) {
             return false;
@@ -223,6 +237,8 @@ struct Pending<'a> {
 }
 
 impl Drop for Pending<'_> {
+    /// Stops new requests from using the connection if this one has waited for at least `MIN_WAIT`
+    /// without getting a response.
     fn drop(&mut self) {
         if self.since.is_some_and(|since| since.elapsed() >= MIN_WAIT) {
             self.channel.retired.store(true, Ordering::Relaxed);

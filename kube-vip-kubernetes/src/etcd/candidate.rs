@@ -112,7 +112,9 @@ impl Candidate {
         }
     }
 
-    /// Handles an event at `now` (time since boot), and returns the actions to execute.
+    /// Advances the election with an event at `now` (time since boot). Returns the actions to
+    /// execute: a change of this host's ownership of the VIP, if any, and then the next request to
+    /// etcd, if one is due.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match event {
             Event::Wake => {}
@@ -152,13 +154,14 @@ impl Candidate {
 
     /// When to take the next step, if nothing happens before.
     pub fn wake(&self) -> Duration {
-        let next = if self.pending.is_some() { Duration::MAX } else { self.next_request_at };
-        let ends = self.offered.map_or(Duration::MAX, |term| term.until);
-        let begins = match self.offered {
-            None if self.is_first() => self.free_at,
+        let next_request =
+            if self.pending.is_some() { Duration::MAX } else { self.next_request_at };
+        let ownership_ends = self.offered.map_or(Duration::MAX, |term| term.until);
+        let ownership_begins = match self.offered {
+            None if self.has_oldest_key() => self.free_at,
             _ => Duration::MAX,
         };
-        next.min(ends).min(begins)
+        next_request.min(ownership_ends).min(ownership_begins)
     }
 
     /// This host's election state.
@@ -176,28 +179,35 @@ impl Candidate {
         self.session.is_none() && self.pending.is_none()
     }
 
-    fn is_first(&self) -> bool {
+    fn has_oldest_key(&self) -> bool {
         let entered = self.session.and_then(|session| session.entered);
         entered.is_some() && entered == self.first.as_ref().map(|first| first.revision)
     }
 
-    /// The ownership deadline, if this host is the owner. Its key stays the oldest while its lease lasts.
+    /// When this host's ownership ends; `None` if it is not the owner. The owner is the host with
+    /// the oldest key, and a key stays the oldest for as long as its etcd lease lasts.
     fn owned_until(&self, now: Duration) -> Option<Duration> {
         let session = self.session?;
-        let owns = self.fit && self.is_first() && now >= self.free_at && !session.leaving;
-        (owns && session.until > now).then_some(session.until)
+        let wants_to_own = self.fit && !session.leaving;
+        let has_won = self.has_oldest_key() && now >= self.free_at;
+        let is_lease_valid = session.until > now;
+        (wants_to_own && has_won && is_lease_valid).then_some(session.until)
     }
 
-    /// Extends the current term or starts a new epoch. The same key may own again after an etcd outage.
+    /// Returns this host's term of ownership, ending at `until`. If the host has just become the
+    /// owner, the term gets a new epoch: the revision of its etcd key, but always more than the
+    /// previous epoch, because the same key may win again after an etcd outage.
     fn extend_term(&mut self, until: Duration) -> Term {
         if self.offered.is_none() {
-            let entered = self.session.and_then(|session| session.entered);
-            self.epoch = entered.unwrap_or_default().max(self.epoch + 1);
+            let key_revision = self.session.and_then(|session| session.entered);
+            self.epoch = key_revision.unwrap_or_default().max(self.epoch + 1);
         }
         Term { epoch: self.epoch, until }
     }
 
-    /// The request that this host's session needs next; `None` if it is ineligible and has left.
+    /// Chooses the next request to etcd. An eligible host obtains a lease, creates its key
+    /// (`Enter`), and then polls the oldest key (`Look`) between renewals. An ineligible host
+    /// revokes its lease (`Leave`), after which the result is `None`.
     fn next_request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
             return self.fit.then(|| Request::Grant(self.next_lease_id()));
@@ -231,7 +241,8 @@ impl Candidate {
         self.random >> 32
     }
 
-    /// Applies the answer to the request that was `sent` then, and schedules the next request.
+    /// Updates this host's etcd lease and key from etcd's `answer`, and schedules the next request.
+    /// `sent` is when the answered request was sent.
     fn on_response(&mut self, sent: Duration, answer: Answer, now: Duration) {
         let entered = self.session.and_then(|session| session.entered);
         // By default, send the next request immediately.
@@ -264,8 +275,10 @@ impl Candidate {
         }
     }
 
-    /// Notes the election's oldest key. If this host succeeds an unfenced owner, it must wait a
-    /// whole lease first.
+    /// Records the oldest key in etcd, whose host is the owner.
+    ///
+    /// If this host takes over from an unfenced owner, meaning one whose kernel may keep answering
+    /// for the VIP after its lease has expired, it must first wait for a whole lease duration.
     fn observe_first_key(&mut self, first: Option<Entry>, now: Duration) {
         let before = std::mem::replace(&mut self.first, first);
         let lowest_revision = self.first.as_ref().map(|first| first.revision);
@@ -280,7 +293,7 @@ impl Candidate {
 
         let follows_unfenced_owner =
             before.is_some_and(|before| !before.fenced && before.name != self.name);
-        if self.is_first() && follows_unfenced_owner {
+        if self.has_oldest_key() && follows_unfenced_owner {
             self.free_at = now + self.timing.lease;
         }
     }

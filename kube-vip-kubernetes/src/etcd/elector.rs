@@ -75,6 +75,8 @@ impl Protocol for EtcdProtocol {
         self.candidate.standing(now)
     }
 
+    /// Starts a request to the current etcd endpoint, with a timeout; `None` if there is no
+    /// endpoint.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let client = self.clients.get(self.current)?.clone();
         let prefix = self.prefix.clone();
@@ -93,6 +95,8 @@ impl Protocol for EtcdProtocol {
         }))
     }
 
+    /// Turns the result of a request into an event for the state machine. After an error, the next
+    /// request goes to another endpoint.
     async fn on_response(&mut self, _: Duration, result: Self::Response) -> Event {
         let (answer, error) = match result {
             Ok(answer) => (answer, None),

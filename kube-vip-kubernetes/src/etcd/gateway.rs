@@ -24,11 +24,14 @@ impl KeyPrefix {
         Self { election, name }
     }
 
-    /// The etcd lease ID: a 31-bit hash that marks the agent `name` as fenced, followed by `number`. Go kube-vip
-    /// derives its IDs differently.
+    /// Builds the etcd lease ID of the host `name`: a 31-bit hash of the election and the name,
+    /// followed by the low 32 bits of `number`.
+    ///
+    /// Go kube-vip derives its IDs differently. So the hash shows other hosts that this agent is
+    /// fenced: its kernel stops answering for the VIP before the lease expires.
     fn lease(&self, name: &str, number: u64) -> u64 {
-        let all = [self.election.as_bytes(), b"/", name.as_bytes(), b"/fenced"].concat();
-        let mark = fnv(&all) >> 33;
+        let hashed = [self.election.as_bytes(), b"/", name.as_bytes(), b"/fenced"].concat();
+        let mark = fnv(&hashed) >> 33;
         (mark << 32) | (number & u64::from(u32::MAX))
     }
 
@@ -36,11 +39,12 @@ impl KeyPrefix {
         format!("{}/", self.election)
     }
 
-    /// Path and body of a request.
-    pub(super) fn encode(&self, request: Request, length: Duration) -> (&'static str, Value) {
+    /// Returns the URL path and JSON body of `request` for etcd's gateway. `ttl` applies to a new
+    /// lease.
+    pub(super) fn encode(&self, request: Request, ttl: Duration) -> (&'static str, Value) {
         match request {
             Request::Grant(lease) => {
-                let seconds = length.as_secs().to_string();
+                let seconds = ttl.as_secs().to_string();
                 ("/v3/lease/grant", json!({ "ID": self.own_id(lease), "TTL": seconds }))
             }
             Request::Renew(lease) => ("/v3/lease/keepalive", json!({ "ID": self.own_id(lease) })),
@@ -82,7 +86,7 @@ impl KeyPrefix {
         })
     }
 
-    /// Parses a response; `None` if it is malformed.
+    /// Parses etcd's JSON response to `request`; `None` if it is malformed.
     pub(super) fn parse_response(&self, request: Request, body: &Value) -> Option<Answer> {
         Some(match request {
             Request::Grant(_) => parse_lease_response(body),
@@ -91,23 +95,27 @@ impl KeyPrefix {
             Request::Enter(_) if body["succeeded"] == true => {
                 Answer::Entered(number(&body["header"], "revision"))
             }
+            // The transaction found that this host's key exists already, and has read it.
             Request::Enter(_) => {
                 let existing = body.pointer("/responses/0/response_range/kvs/0")?;
                 Answer::Entered(number(existing, "create_revision"))
             }
             Request::Look => Answer::First(match body.pointer("/kvs/0") {
-                Some(entry) => Some(self.entry(entry)?),
+                Some(entry) => Some(self.parse_entry(entry)?),
                 None => None,
             }),
         })
     }
 
-    fn entry(&self, entry: &Value) -> Option<Entry> {
+    /// Parses a candidate's key-value pair: the key ends in its lease ID in hexadecimal, and the
+    /// value is its node name.
+    fn parse_entry(&self, entry: &Value) -> Option<Entry> {
         let name = from_base64(entry.get("value")?)?;
         let key = from_base64(entry.get("key")?)?;
 
         let lease = key.strip_prefix(&self.prefix())?;
         let lease = u64::from_str_radix(lease, 16).ok();
+        // Only agents whose kernel enforces the lease's expiry derive their IDs in this way.
         let fenced = lease.is_some_and(|lease| lease == self.lease(&name, lease));
         Some(Entry { revision: number(entry, "create_revision"), name, fenced })
     }

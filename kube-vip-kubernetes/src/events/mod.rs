@@ -155,16 +155,18 @@ struct Series {
 }
 
 impl Writer {
+    /// Writes queued events until the queue is closed and empty. Drops the events of a namespace in
+    /// which RBAC has recently denied a write.
     async fn run(mut self, shared: Arc<SharedQueue>) {
         loop {
             let next = shared.queue().next(Instant::now());
             let event = match next {
                 Next::Event(event) => event,
                 Next::End => return,
-                Next::At(at) => {
+                Next::At(next_due) => {
                     tokio::select! {
                         () = shared.notify.notified() => {}
-                        () = sleep_until(at.unwrap_or_else(Instant::now)), if at.is_some() => {}
+                        () = sleep_until(next_due.unwrap_or_else(Instant::now)), if next_due.is_some() => {}
                     }
                     continue;
                 }
@@ -192,7 +194,8 @@ impl Writer {
         }
     }
 
-    /// Creates an event, or counts it as a repeat in the series of an equal one.
+    /// Creates an Event object. If an equal event was written recently, increments the count in
+    /// that object's `series` instead.
     async fn write(&mut self, event: &Event) -> kube::Result<()> {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
@@ -201,7 +204,8 @@ impl Writer {
         if let Some(known) = self.series.get_mut(event) {
             known.seen = now;
             // Frequent repeats are only counted, and written with a later one.
-            if known.count >= SERIES_BURST && now.duration_since(known.written) < SERIES_INTERVAL {
+            let is_frequent = known.count >= SERIES_BURST;
+            if is_frequent && now.duration_since(known.written) < SERIES_INTERVAL {
                 known.count += 1;
                 return Ok(());
             }
@@ -231,6 +235,8 @@ impl Writer {
         Ok(())
     }
 
+    /// Remembers that `event` was written as the object `name`, so that repeats can be counted
+    /// there. At the size limit, forgets the event that was seen least recently.
     fn start_series(&mut self, event: &Event, name: String, now: Timestamp) {
         if self.series.len() >= MAX_SERIES {
             let oldest = self.series.values().map(|series| series.seen).min();
@@ -272,7 +278,8 @@ impl Event {
     }
 }
 
-/// Writes one warning about an object that [`Subject`] cannot name.
+/// Writes a single Warning event about the object `regarding`, without queueing or retries. It is
+/// meant for objects other than this host's Node and Services.
 pub(crate) async fn warn_about(
     client: kube::Client,
     node: &str,

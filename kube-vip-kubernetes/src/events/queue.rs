@@ -55,8 +55,10 @@ impl Queue {
         self.ended = true;
     }
 
-    /// Queues an event, or holds it back if its kind is over the rate limit; a held event is
-    /// replaced by a newer one. Returns false if the namespace's queue is full.
+    /// Queues an event, and returns false if its namespace's queue is full.
+    ///
+    /// Events are rate-limited by object and reason. One that is over the limit is held back until
+    /// it is due, and a newer one with the same object and reason replaces it.
     pub(super) fn put(&mut self, event: Event, now: Instant) -> bool {
         let kind = (event.about.clone(), event.reason);
         if let Some((_, held)) = self.held.get_mut(&kind) {

@@ -79,7 +79,9 @@ impl LeaseApi {
         self.api = Api::namespaced(client, &self.name.namespace);
     }
 
-    /// Remembers the object's metadata, and extracts its version and record.
+    /// Converts a Lease from the API server into its `resourceVersion` and election record. Also
+    /// passes it to the observer, and keeps its metadata, so that a later write preserves labels
+    /// and annotations.
     pub(super) fn observe(&mut self, lease: Option<Lease>) -> ObservedLease {
         if let (Some(observer), Some(lease)) = (&self.observer, &lease) {
             observer.observe_annotations(lease.annotations());
@@ -99,7 +101,8 @@ impl LeaseApi {
         ObservedLease { lease: Some((version, record)) }
     }
 
-    /// Prepares a request; what it resolves to goes to [`Self::classify_response`].
+    /// Returns a future that reads, replaces or creates the Lease, as `request` asks. Pass its
+    /// result to [`Self::classify_response`].
     pub(super) fn send(
         &self,
         request: Request,
@@ -108,9 +111,9 @@ impl LeaseApi {
         let name = self.name.name.clone();
         let write = match request {
             Request::Look => None,
-            Request::Write { over, record } => {
-                let exists = over.is_some();
-                Some((exists, self.object(over, &record)))
+            Request::Write { over: expected_version, record } => {
+                let exists = expected_version.is_some();
+                Some((exists, self.object(expected_version, &record)))
             }
         };
 
@@ -126,7 +129,8 @@ impl LeaseApi {
         }
     }
 
-    /// Classifies the result of a request. Conflicts are expected, and are not returned as errors.
+    /// Converts the result of a read or write into an answer for the election state machine, and an
+    /// error to log. A write conflict is normal in an election, so it yields no error.
     pub(super) fn classify_response(
         &mut self,
         is_read: bool,
@@ -176,6 +180,7 @@ impl LeaseApi {
             metadata.owner_references = Some(vec![owner.clone()]);
         }
 
+        // Only the first of several Leases that share the addresses records their number.
         let shard_annotation = self.number.map(|number| shards::written(number, record));
         if !self.annotations.is_empty() || shard_annotation.is_some() {
             let annotations = metadata.annotations.get_or_insert_default();
@@ -192,7 +197,8 @@ impl LeaseApi {
     }
 }
 
-/// Missing fields default to empty or zero, as in client-go.
+/// Extracts the election record from a Lease's `spec`. Missing fields default to empty or zero, as
+/// in client-go.
 pub(super) fn record(spec: &LeaseSpec) -> Record {
     Record {
         holder: spec.holder_identity.clone().unwrap_or_default(),

@@ -97,8 +97,8 @@ pub struct Candidate {
     pub(super) timing: Timing,
     /// Whether the eBPF programs enforce the end of a term.
     fenced: bool,
-    pub(super) fit: bool,
-    pub(super) waits: bool,
+    pub(super) is_eligible: bool,
+    pub(super) gives_head_start: bool,
     /// No other host would take a free Lease sooner.
     is_unopposed: bool,
     /// This host is the first of a group's successors, so it needs no jitter.
@@ -164,14 +164,16 @@ const MAX_UNCONFIRMED: usize = 64;
 const HEAD_START: Duration = Duration::from_secs(1);
 
 impl Candidate {
-    /// `name` is the `holderIdentity` and must be unique. `seed` seeds the jitter.
+    /// Creates a candidate that has not read the Lease yet. `name` is its `holderIdentity` and must
+    /// be unique. `fenced` says whether the kernel stops answering for the VIPs when a term ends.
+    /// `seed` seeds the jitter.
     pub fn new(name: String, timing: Timing, fenced: bool, seed: u64) -> Self {
         Self {
             name,
             timing,
             fenced,
-            fit: true,
-            waits: false,
+            is_eligible: true,
+            gives_head_start: false,
             is_unopposed: false,
             is_first: false,
             permission: Permission::WhenFree(None),
@@ -218,7 +220,7 @@ impl Candidate {
 
     /// Whether this host has released the Lease and has no writes outstanding.
     pub fn is_out(&self) -> bool {
-        !self.fit && !self.holds() && self.pending.is_none() && self.unconfirmed.is_empty()
+        !self.is_eligible && !self.holds() && self.pending.is_none() && self.unconfirmed.is_empty()
     }
 
     /// Handles an event, and returns the actions to execute.
@@ -229,25 +231,25 @@ impl Candidate {
         actions
     }
 
-    /// Updates the state for an event, and adds the resulting actions. Requests that are merely due
-    /// are left to [`Self::send`].
+    /// Updates the election state for an event, and adds the resulting actions to `actions`. The
+    /// caller then uses [`Self::send`] to start the next scheduled request.
     pub(super) fn apply(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
             Event::Heard(observed) => self.on_watch_event(now, observed, actions),
             Event::Answered(answer) => self.on_response(now, answer, actions),
-            Event::Fit(fit) => {
-                if self.fit != fit {
-                    self.fit = fit;
+            Event::Fit(is_eligible) => {
+                if self.is_eligible != is_eligible {
+                    self.is_eligible = is_eligible;
                     self.next_request_at = now.boot;
                 }
-                if !fit {
+                if !is_eligible {
                     self.withdraw(actions);
                 }
             }
             Event::Waits(waits) => {
-                let has_changed = self.waits != waits;
-                self.waits = waits;
+                let has_changed = self.gives_head_start != waits;
+                self.gives_head_start = waits;
                 if has_changed && !self.holds() && self.observed.is_some() {
                     self.schedule(now);
                 }
@@ -260,14 +262,15 @@ impl Candidate {
         }
     }
 
-    /// Adds the request that is due, if any.
+    /// Adds the next API request to `actions`, if one is due and none is in flight. Before a write
+    /// that releases the Lease, the kernel is told to stop answering for the VIPs.
     pub(super) fn send(&mut self, now: Now, actions: &mut Vec<Action>) {
         if self.pending.is_some() {
             return;
         }
         let Some(request) = self.start_request(now) else { return };
 
-        // An agent that was killed may have left a term that this one knows nothing of.
+        // Withdraw even without a term: a killed agent may have left one in the kernel.
         let releases =
             matches!(&request, Request::Write { record, .. } if record.holder.is_empty());
         if releases && !actions.contains(&Action::Withdraw) {
@@ -276,6 +279,8 @@ impl Candidate {
         actions.push(Action::Ask(request));
     }
 
+    /// Sets which writes to the Lease are allowed, and reschedules the next request if that may
+    /// allow a new one.
     pub(super) fn permit(&mut self, now: Now, permission: Permission) {
         let has_changed = self.permission != permission;
         self.permission = permission;
@@ -284,10 +289,12 @@ impl Candidate {
         }
     }
 
+    /// Records whether no other host would take a free Lease sooner. If so, this host skips the
+    /// head start that it would give others.
     pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
         let has_changed = self.is_unopposed != is_unopposed;
         self.is_unopposed = is_unopposed;
-        if has_changed && self.waits && !self.holds() {
+        if has_changed && self.gives_head_start && !self.holds() {
             self.schedule(now);
         }
     }
@@ -313,15 +320,17 @@ impl Candidate {
         if self.fenced { usable } else { usable.min(self.timing.renew) }
     }
 
-    /// Whether this host holds the Lease, or held it until its deletion and should recreate it.
+    /// Whether the last known Lease names this host and was written by it. After the Lease's
+    /// deletion, this stays true while the host is eligible, so that it recreates the Lease.
     pub(super) fn holds(&self) -> bool {
         let Some(observed) = &self.observed else { return false };
         let is_ours = observed.ours && observed.record.holder == self.name;
-        is_ours && (self.fit || observed.version.is_some())
+        is_ours && (self.is_eligible || observed.version.is_some())
     }
 
-    /// Adopts the Lease from a watch event if that is safe, and otherwise keeps it for a read to
-    /// verify.
+    /// Handles a version of the Lease from the watch. It becomes the known state if that is safe
+    /// even for a stale event. Otherwise it is set aside, and the next request reads the Lease to
+    /// verify it.
     fn on_watch_event(&mut self, now: Now, observed: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&observed) {
             return;
@@ -353,20 +362,23 @@ impl Candidate {
         }
     }
 
-    /// Applies the answer to the pending request, and schedules the next request.
+    /// Handles the API server's answer to the request in flight, and schedules the next request.
+    /// After a write conflict, it reads the Lease again at once, unless the watch has delivered the
+    /// newer version.
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
         let Some(pending) = self.pending.take() else { return };
 
         match answer {
             Answer::Is(observed) => {
-                // An unexplained conflict keeps its retry delay, so that writes cannot loop.
+                // If the read after a conflict finds the Lease unchanged, keep the retry delay, so
+                // that writes cannot loop.
                 let must_back_off =
                     self.is_known(&observed) && pending == (Pending::Look { after_conflict: true });
                 self.observe(now, observed, actions);
                 if !must_back_off {
                     self.schedule(now);
                 }
-                if !self.fit {
+                if !self.is_eligible {
                     // Lost writes may never be confirmed, and must not block shutdown.
                     self.unconfirmed.clear();
                 }
@@ -409,8 +421,9 @@ impl Candidate {
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
-    /// Adopts a version of the Lease. One of this host's own writes extends its term; losing the
-    /// Lease, or an edit that shortens it, withdraws the term.
+    /// Makes `lease` the known state of the Lease, and updates this host's term of ownership. A
+    /// confirmed write of this host extends the term. Losing the Lease, or a manual edit that
+    /// shortens it, ends the term.
     fn observe(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&lease) {
             return;
@@ -427,7 +440,8 @@ impl Candidate {
         let (observed, is_shortened) =
             self.after_write(now, before.as_ref(), version, record, own_write_sent.is_some());
         let record = &observed.record;
-        // A restored etcd can return the record of this host's previous agent, which is no namesake.
+        // An etcd restored from backup can return an old record of this host's previous agent. That
+        // must not be mistaken for another host with the same name.
         let is_restored = record.holder == self.name
             && before.is_some_and(|last| is_newer(last.record.transitions, record.transitions));
         if observed.ours || is_restored {
@@ -444,7 +458,9 @@ impl Candidate {
         }
     }
 
-    /// The state of a deleted Lease. Its holder keeps its term, and recreates the Lease when it notices.
+    /// The known state after the Lease was found missing. Its holder keeps its term and recreates
+    /// the Lease when it notices, so other hosts must wait a whole lease duration if they knew a
+    /// record `before`.
     fn after_deletion(&self, now: Now, before: Option<Observed>) -> Observed {
         let ours = self.term.is_some_and(|term| now.boot < term.until);
         let (record, free_at) = match before {
@@ -457,7 +473,10 @@ impl Candidate {
         Observed { version: None, record, since: now.boot, free_at, ours }
     }
 
-    /// The state of a new version of the Lease, and whether an edit has shortened this host's term.
+    /// Compares a new version of the Lease with the state `before`, to determine whether this host
+    /// holds it (`ours`) and when it may be acquired (`free_at`).
+    ///
+    /// The second result is true if a manual edit has shortened this host's own lease.
     fn after_write(
         &self,
         now: Now,
@@ -506,12 +525,14 @@ impl Candidate {
         (observed, is_shortened)
     }
 
-    /// When the Lease becomes available, given that `record` was first observed at `now`.
+    /// When this host may acquire the Lease, given that `record` was first observed at `now`:
+    /// normally once the record's duration has passed.
     fn free_after_write(&self, now: Now, record: &Record, before: &Observed) -> Duration {
         // A client-go process that resumes after a long pause may release another host's Lease. Give that holder time
         // to notice.
-        let doubtful = record.is_released_by_client_go() && !before.ours;
-        now.boot + if doubtful { self.timing.retry } else { record.term() }
+        let is_doubtful_release = record.is_released_by_client_go() && !before.ours;
+        let wait = if is_doubtful_release { self.timing.retry } else { record.term() };
+        now.boot + wait
     }
 
     /// When the unconfirmed write of `record` was sent.
@@ -519,20 +540,25 @@ impl Candidate {
         self.unconfirmed.iter().find(|write| write.record == *record).map(|write| write.sent)
     }
 
+    /// Lets the kernel answer for the VIPs until `term` ends, unless this host is ineligible or the
+    /// term is already over.
     fn extend(&mut self, now: Now, term: Term, actions: &mut Vec<Action>) {
-        if self.fit && term.until > now.boot {
+        if self.is_eligible && term.until > now.boot {
             self.term = Some(term);
             actions.push(Action::Offer(term));
         }
     }
 
+    /// Ends this host's term, if it has one, and tells the kernel to stop answering for the VIPs.
     fn withdraw(&mut self, actions: &mut Vec<Action>) {
         if self.term.take().is_some() {
             actions.push(Action::Withdraw);
         }
     }
 
-    /// Schedules the next request after the Lease has changed.
+    /// Sets the time of the next request. A forced overwrite or a release is due at once, and a
+    /// renewal one retry period after the last. A follower polls the Lease, or tries to acquire it
+    /// once it is free.
     fn schedule(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
         let may_write = self.permission != Permission::None;
@@ -541,34 +567,36 @@ impl Candidate {
             Permission::WhenFree(_) | Permission::None => false,
         };
 
-        let must_release = !self.fit;
+        let must_release = !self.is_eligible;
 
         self.next_request_at = if must_overwrite {
             now.boot
         } else if self.holds() && (may_write || must_release) {
             // Renew immediately after an agent restart or a deletion of the Lease.
-            let has_current_term = self.fit && self.term.is_some() && observed.version.is_some();
+            let has_current_term =
+                self.is_eligible && self.term.is_some() && observed.version.is_some();
             if has_current_term { observed.since + self.timing.retry } else { now.boot }
         } else {
             self.draw_follower_request_time(now, observed.free_at, may_write)
         };
     }
 
-    /// Picks the time of a follower's next request. The Lease becomes available at `free`.
+    /// Picks the time of a follower's next request, with jitter: a poll of the Lease, or an attempt
+    /// to acquire it if that is permitted and comes sooner. The Lease becomes available at `free`.
     fn draw_follower_request_time(
         &mut self,
         now: Now,
         free: Duration,
         may_write: bool,
     ) -> Duration {
-        // Poll only if the watch stops delivering the holder's renewals.
+        // The holder renews once per retry period, so this fires only if the watch stops delivering.
         let poll = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
 
         // Jitter lets the other candidates see the first write before they try.
         let jitter_fraction = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
         let jitter = self.timing.retry.mul_f64(jitter_fraction);
 
-        if self.fit && may_write {
+        if self.is_eligible && may_write {
             let acquisition = (free + self.head_start()).max(now.boot) + jitter;
             poll.min(acquisition)
         } else {
@@ -583,7 +611,7 @@ impl Candidate {
 
     /// Whether another host may be a better holder.
     pub(super) fn defers(&self) -> bool {
-        self.waits && !self.is_unopposed
+        self.gives_head_start && !self.is_unopposed
     }
 
     /// The jittered delay before retrying a failed request.
@@ -591,7 +619,9 @@ impl Candidate {
         self.timing.retry.mul_f64(0.5 + self.next_random() / 2.0)
     }
 
-    /// Marks the request that is due as pending, and returns it.
+    /// Returns the request that is due, if any, and marks it as in flight. It is a write if this
+    /// host may renew, release or acquire the Lease. It is a read otherwise, or if a watch event
+    /// must be verified first.
     fn start_request(&mut self, now: Now) -> Option<Request> {
         let must_verify = self.unverified.take().is_some();
         if !must_verify && now.boot < self.next_request_at {
@@ -618,16 +648,18 @@ impl Candidate {
         Some(Request::Write { over, record })
     }
 
-    /// The record that renews, releases or acquires the Lease; `None` if this host must not write.
+    /// Builds the Lease record that renews, releases or acquires the Lease; `None` if this host
+    /// must not write now.
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
         let renew_time = next_renew_time(self.last_renew_time, now.wall);
-        // Other hosts round up too, and an unchanged timestamp would look like a manual edit.
+        // Another host may have chosen the same timestamp, because all of them round up. An
+        // unchanged timestamp would look like a manual edit.
         let renew_time =
             if renew_time == observed.record.renewed { renew_time + 1 } else { renew_time };
 
         let holds = self.holds();
         let last = &observed.record;
-        if !self.fit {
+        if !self.is_eligible {
             return holds.then(|| last.released(renew_time));
         }
 
@@ -642,7 +674,9 @@ impl Candidate {
         })
     }
 
-    /// The epoch of a renewal or an acquisition; `None` if neither is permitted now.
+    /// The epoch (`leaseTransitions`) for this host's next write: unchanged for a renewal,
+    /// incremented for an acquisition, but at least the minimum that the permission sets. `None` if
+    /// this host may not write now.
     fn epoch_to_write(&self, now: Now, observed: &Observed) -> Option<u32> {
         let min_epoch = match self.permission {
             Permission::None => return None,

@@ -29,6 +29,8 @@ pub async fn control_planes(
     Ok(leases.iter().flat_map(parse_addresses).collect())
 }
 
+/// Parses the annotation that lists the control plane's VIPs, and pairs each with the Lease's name.
+/// Invalid entries are skipped.
 fn parse_addresses(lease: &Lease) -> impl Iterator<Item = (IpAddr, LeaseName)> + '_ {
     let list = lease.annotations().get(ADDRESSES).map_or("", String::as_str);
     let addresses = list.split(',').filter_map(|word| word.trim().parse::<IpAddr>().ok());

@@ -11,8 +11,10 @@ use crate::client::{Access, LazyClient};
 /// The prefix of Go kube-vip's field manager, which derives from its executable name.
 const GO_MANAGER_PREFIX: &str = "kube-vip";
 
-/// Describes the owner of a foreign Lease, as a phrase to follow "is". `None` if the Lease does not exist or is a
-/// Service Lease of Rust or Go kube-vip.
+/// Checks whether a Lease belongs to another program or to the control plane, in which case a
+/// Service must not use it. Returns a description such as "owned by X"; `None` if the Lease does
+/// not exist or is a Service Lease of Rust or Go kube-vip. `is_node` tells whether a name is that
+/// of a Node.
 pub async fn stranger(
     server: &Access,
     lease: &LeaseName,

@@ -67,7 +67,8 @@ impl Machine {
         }
     }
 
-    /// Waits until the group has news. Cancel safe.
+    /// Waits until messages or probes of other agents require another step of this election. Never
+    /// completes for an election outside a group of agents. Cancel safe.
     async fn changed(&self) {
         match self {
             Self::Strict(_) => std::future::pending().await,
@@ -107,7 +108,9 @@ pub fn stand_observed(
     stand_in_group(client, settings, fence, observer, None)
 }
 
-/// Like [`stand_observed`]. With a `group`, the Lease is also kept and taken over without the API server.
+/// Spawns the task that campaigns for a Lease. `observer` is shown each version of the Lease. With
+/// a `group` of agents that exchange messages, ownership can also be kept and taken over while the
+/// API server is down.
 pub fn stand_in_group(
     client: Client,
     settings: Settings,
@@ -133,6 +136,8 @@ impl Protocol for LeaseProtocol {
 
     const WAKE: Event = Event::Wake;
 
+    /// Passes an event to the election's state machine at `boot` (time since boot), and returns its
+    /// actions. Also logs takeover decisions and misconfigurations.
     fn step(&mut self, boot: Duration, event: Event) -> Vec<Action> {
         let now = Now { boot, wall: wall_clock() };
         let actions = match &mut self.machine {
@@ -202,6 +207,8 @@ impl Protocol for LeaseProtocol {
         }))
     }
 
+    /// Converts the result of a request into an event for the state machine. Logs changes in the
+    /// API server's availability, and reloads the credentials if they were rejected.
     async fn on_response(&mut self, now: Duration, (is_read, result): Self::Response) -> Event {
         let (answer, error) = self.api.classify_response(is_read, result);
 
@@ -221,6 +228,8 @@ impl Protocol for LeaseProtocol {
         Event::Answered(answer)
     }
 
+    /// Converts the elector's settings into events: whether this host gives others a head start
+    /// (`Waits`, only when that changes), and whether it is eligible (`Fit`).
     fn on_control(&mut self, control: Control) -> Vec<Event> {
         let mut events = Vec::new();
         if self.waits != control.waits() {
@@ -231,10 +240,10 @@ impl Protocol for LeaseProtocol {
         events
     }
 
-    /// Rewrites this host's record of `epoch` to last at most `seconds`. Returns whether that
-    /// succeeded.
+    /// Rewrites the Lease to last at most `seconds`, provided that this host still holds it with
+    /// `epoch` as its `leaseTransitions`. Returns whether that succeeded.
     async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
-        // A renewal that is still in flight causes one conflict.
+        // Try twice, because a renewal that is still in flight causes one conflict.
         for _ in 0..2 {
             let read = self.api.send(Request::Look).await;
             let (answer, _) = self.api.classify_response(/* is_read */ true, read);
@@ -256,6 +265,8 @@ impl Protocol for LeaseProtocol {
         false
     }
 
+    /// Waits for the next version of the Lease from the watch, or for news from the other agents.
+    /// Watch errors are only logged.
     async fn watched(&mut self) -> Event {
         loop {
             let change = tokio::select! {
@@ -273,6 +284,7 @@ impl Protocol for LeaseProtocol {
 }
 
 impl Drop for LeaseProtocol {
+    /// Clears the error that this election has published for the status.
     fn drop(&mut self) {
         if self.obstacle.is_some() {
             self.settings.server.set_lease_error(self.settings.lease.to_string(), None);
@@ -312,6 +324,9 @@ impl LeaseProtocol {
         }
     }
 
+    /// Sets up the watch, the API client and the state machine for one Lease. With a `group`, the
+    /// state machine also uses the other agents' messages, so that ownership can outlast the API
+    /// server.
     fn new(client: Client, settings: Settings, group: Option<Membership>, now: Duration) -> Self {
         let Settings { lease, name, annotations, timing, fenced, number, service, .. } =
             settings.clone();
@@ -320,7 +335,8 @@ impl LeaseProtocol {
         let seed = RandomState::new().build_hasher().finish();
         let changes = Box::pin(changes(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
-        if settings.many.as_ref().is_some_and(|many| many.delivers(&lease)) {
+        if settings.many.as_ref().is_some_and(|shared_watch| shared_watch.delivers(&lease)) {
+            // Postpone the first read, because the watch is about to deliver the Lease.
             candidate = candidate.told_by(now + timing.retry);
         }
 
@@ -401,10 +417,11 @@ fn wall_clock() -> i64 {
     i64::try_from(wall.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// Watches the Lease.
+/// Watches the Lease, through the watch that many elections share if there is one, and otherwise on
+/// a connection of its own.
 fn changes(settings: &Settings) -> Changes {
-    if let Some(many) = &settings.many {
-        return Box::pin(many.follow(&settings.server, &settings.lease).map(Ok));
+    if let Some(shared_watch) = &settings.many {
+        return Box::pin(shared_watch.follow(&settings.server, &settings.lease).map(Ok));
     }
     let LeaseName { namespace, name } = settings.lease.clone();
     Box::pin(relist::watch(settings.server.clone(), relist::Connection::Dedicated, move |client| {

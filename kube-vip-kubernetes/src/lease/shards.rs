@@ -36,10 +36,12 @@ fn shard_count(first: &Lease) -> u32 {
     recorded_shard_count(first).unwrap_or(1)
 }
 
+/// Parses the annotation `COUNT TRANSITIONS` on the first of the Leases that addresses are sharded
+/// over. `None` if it is missing, or was written for an earlier holder's `leaseTransitions`.
 fn recorded_shard_count(first: &Lease) -> Option<u32> {
-    let (number, tenure) = first.annotations().get(KEY)?.split_once(' ')?;
+    let (number, written_for) = first.annotations().get(KEY)?.split_once(' ')?;
     let transitions = record_of(first).transitions;
-    if tenure != transitions.to_string() {
+    if written_for != transitions.to_string() {
         return None;
     }
     number.parse().ok()
@@ -91,7 +93,8 @@ impl Shards {
         (0..self.number).map(|index| self.name(index))
     }
 
-    /// The shard count in a Lease name; `None` for the first shard and unrelated Leases.
+    /// Parses the shard count `N` from a Lease name of the form `FIRST-INDEX-of-N`; `None` for the
+    /// first shard and unrelated Leases.
     fn number_of(&self, name: &str) -> Option<u32> {
         let suffix = name.strip_prefix(&self.first.name)?.strip_prefix('-')?;
         let (index, number) = suffix.split_once("-of-")?;
@@ -166,7 +169,8 @@ impl ShardChecker {
         }
     }
 
-    /// Describes a Lease with a conflicting shard count, if there is one.
+    /// Checks, with a timeout, whether another host shards the addresses over a different number of
+    /// Leases. Returns a description of the conflict, if there is one.
     pub async fn look(&mut self) -> Result<Option<String>, String> {
         let found = match timeout(self.request_timeout, self.check()).await {
             Ok(checked) => checked.map_err(|error| error::of_request(&error)),
@@ -179,8 +183,8 @@ impl ShardChecker {
         found
     }
 
-    /// Lists the Leases, releases the expired shards of other counts, and describes the first
-    /// conflict, if any.
+    /// Looks for Leases of a host that is configured with a different shard count, and describes
+    /// the first that is in use. Those that have expired are released.
     async fn check(&mut self) -> kube::Result<Option<String>> {
         let Shards { first, number } = &self.shards;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
@@ -204,8 +208,8 @@ impl ShardChecker {
         Ok(conflict)
     }
 
-    /// Finds the shards that were written with a different shard count than this host's. Returns a
-    /// description of the first one in use, and those that have expired.
+    /// Finds the Leases that were written with a different shard count than this host's. Returns a
+    /// description of the first one that is in use, and the list of those that have expired.
     fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
         let mut conflict = None;
         let mut expired = Vec::new();
@@ -241,8 +245,9 @@ impl ShardChecker {
         (conflict, expired)
     }
 
-    /// The shard count that a Lease was written with, if it is not this host's. Only the first
-    /// shard counts without a holder.
+    /// The shard count that a Lease was written with, if it differs from this host's. The first
+    /// shard has the count in an annotation. The others have it in their name, and are ignored
+    /// unless they have a `holder`.
     fn differing_count(&self, lease: &Lease, name: &str, holder: &str) -> Option<u32> {
         let number = if name == self.shards.first.name {
             shard_count(lease)

@@ -30,7 +30,8 @@ impl SharedGroup {
         Self(Arc::new(Inner { state, due: Notify::new() }))
     }
 
-    /// Reads or changes the group, and wakes the tasks that this concerns.
+    /// Runs `access` on the locked group. Then wakes the elections whose Leases it has affected,
+    /// and the group's I/O task if that has new or earlier work.
     pub fn with<T>(&self, access: impl FnOnce(&mut Group) -> T) -> T {
         let State { group, elections } = &mut *self.lock();
         let previous_wake = group.wake();
@@ -92,6 +93,8 @@ impl Membership {
 }
 
 impl Drop for Membership {
+    /// Removes this election from the group, unless a newer election for the same Lease has
+    /// replaced it.
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         if self.is_current(&state) {

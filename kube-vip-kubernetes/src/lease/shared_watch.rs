@@ -63,7 +63,8 @@ impl SharedWatch {
         Arc::clone(&self.turns).acquire_owned().await.ok()
     }
 
-    /// Subscribes to changes of a Lease.
+    /// Returns a stream of the versions of a Lease, with `None` for a missing one. The stream keeps
+    /// the namespace's shared watch running.
     pub(super) fn follow(
         &self,
         server: &Access,
@@ -112,6 +113,7 @@ impl Drop for Namespace {
     }
 }
 
+/// Watches all Leases of a namespace, and forwards their changes to the subscribers in `followed`.
 async fn listen(server: Access, namespace: String, followed: Subscriptions) {
     let logged_namespace = namespace.clone();
     let events = relist::watch(server, relist::Connection::Dedicated, move |client| {
@@ -134,6 +136,8 @@ impl Subscriptions {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Subscribes to the Lease `name`. If its state is known already, the receiver yields that
+    /// first.
     fn follow(&self, name: &str) -> watch::Receiver<Option<LeaseUpdate>> {
         let mut follower = self.lock().latest.entry(name.to_owned()).or_default().subscribe();
         if follower.borrow().is_some() {

@@ -42,6 +42,7 @@ pub trait Observer: Send + Sync + 'static {
 }
 
 impl Snapshot {
+    /// Extracts the election record, a short UID and kube-vip's annotations from a Lease.
     pub(crate) fn of(lease: &Lease) -> Self {
         let record = lease.spec.as_ref().map(api::record).unwrap_or_default();
         let age = Timestamp::now().as_microsecond().saturating_sub(record.renewed);
@@ -51,6 +52,7 @@ impl Snapshot {
         Self {
             uid: uid.chars().take(8).collect(),
             age: Duration::from_micros(age.try_into().unwrap_or(0)),
+            // Current agents repeat `renewTime` in this annotation; older ones leave it unchanged.
             is_legacy: lease.annotations().get(WRITTEN_AT) != Some(&record.renewed.to_string()),
             verified: verified.split(',').filter_map(|address| address.parse().ok()).collect(),
             record,
@@ -58,7 +60,8 @@ impl Snapshot {
     }
 }
 
-/// The annotations that accompany a record.
+/// The annotations to write along with `record`: a copy of its renewal time, which tells this
+/// agent's writes from those of older ones, and any addresses that have passed conflict detection.
 pub(super) fn annotations(
     observer: &dyn Observer,
     record: &Record,

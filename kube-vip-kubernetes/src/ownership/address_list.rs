@@ -30,7 +30,8 @@ pub(super) fn encode(addresses: &BTreeSet<IpAddr>) -> String {
     text
 }
 
-/// Appends an address. `separator` divides it from the `previous` one, if there is one.
+/// Appends an address to the list, after `separator` if there is a `previous` one. Once the text is
+/// long, it saves space by writing `+` and the hexadecimal distance from `previous`.
 fn push_address(text: &mut String, separator: char, previous: Option<IpAddr>, address: IpAddr) {
     if previous.is_some() {
         text.push(separator);
@@ -42,8 +43,8 @@ fn push_address(text: &mut String, separator: char, previous: Option<IpAddr>, ad
     };
 }
 
-/// Parses a list, and subtracts the number of its addresses from `budget`. `None` for an invalid
-/// list, or one that exceeds the budget.
+/// Parses a comma-separated list of addresses and ranges (`FIRST-LAST`), and subtracts the number
+/// of addresses from `budget`. `None` for an invalid list, or one that exceeds the budget.
 pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>> {
     let mut addresses = Vec::new();
     for item in text.split(',') {
@@ -53,12 +54,14 @@ pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>>
         let last = parse_address(last, Some(first))?;
         let span = distance(first, last)?;
 
-        *budget = budget.checked_sub(usize::try_from(span).ok()?)?.checked_sub(1)?;
+        let count = usize::try_from(span).ok()?.checked_add(1)?;
+        *budget = budget.checked_sub(count)?;
         addresses.extend((0..=span).filter_map(|offset| add(first, offset)));
     }
     Some(addresses.into_iter().collect())
 }
 
+/// Parses an IP address, or `+` and a hexadecimal distance from the `previous` one.
 fn parse_address(word: &str, previous: Option<IpAddr>) -> Option<IpAddr> {
     match word.strip_prefix('+') {
         Some(distance) => add(previous?, u128::from_str_radix(distance, 16).ok()?),
@@ -66,6 +69,7 @@ fn parse_address(word: &str, previous: Option<IpAddr>) -> Option<IpAddr> {
     }
 }
 
+/// How far `to` is above `from`; `None` if it is lower or of the other IP version.
 fn distance(from: IpAddr, to: IpAddr) -> Option<u128> {
     match (from, to) {
         (IpAddr::V4(from), IpAddr::V4(to)) => {
@@ -76,6 +80,7 @@ fn distance(from: IpAddr, to: IpAddr) -> Option<u128> {
     }
 }
 
+/// The address that is `offset` above `address`; `None` on overflow.
 fn add(address: IpAddr, offset: u128) -> Option<IpAddr> {
     Some(match address {
         IpAddr::V4(v4) => {

@@ -63,6 +63,7 @@ impl RegistryApi {
         Self { server, name, timeout, metadata: None, retry_at: now, list_retry_at: now }
     }
 
+    /// Waits for any `Retry-After` pause to end, and then returns the API client.
     async fn client(&mut self) -> Result<Client, Failure> {
         if Instant::now() < self.retry_at {
             sleep_until(self.retry_at).await;
@@ -75,6 +76,8 @@ impl RegistryApi {
         result.inspect_err(|failure| self.back_off(failure))
     }
 
+    /// Handles a failed request: delays further ones as its `Retry-After` asks, and reconnects if
+    /// that may help.
     fn back_off(&mut self, failure: &Failure) {
         if let Some(pause) = failure.retry_after {
             self.retry_at = self.retry_at.max(Instant::now() + pause);
@@ -82,7 +85,9 @@ impl RegistryApi {
         self.renew_after(failure);
     }
 
-    /// Reconnects with fresh credentials, unless the server is only busy.
+    /// Drops the client after a failure, so that the next request reconnects with fresh
+    /// credentials. That is skipped for the expected status codes 403, 404 and 409, and if the
+    /// server is only busy.
     fn renew_after(&mut self, failure: &Failure) {
         if !matches!(failure.code(), Some(403 | 404 | 409)) {
             debug!(error = failure.text, "address registry request failed");
@@ -92,8 +97,9 @@ impl RegistryApi {
         }
     }
 
-    /// Reads Leases one by one into `leases`, where `None` means that a Lease does not exist.
-    /// Returns those that RBAC does not allow to `get`.
+    /// Reads Leases with one request each into `leases`, where `None` means that a Lease does not
+    /// exist. Other failures leave no entry, and a `Retry-After` stops the remaining requests.
+    /// Returns the Leases that RBAC does not allow to `get`.
     async fn get_leases<'a>(
         &mut self,
         client: &Client,
@@ -131,7 +137,9 @@ impl RegistryApi {
         forbidden
     }
 
-    /// Reads Leases with one request for each namespace. `names` must be grouped by namespace.
+    /// Reads Leases into `leases` with one `list` request for each namespace; `names` must be
+    /// grouped by namespace. A missing Lease is stored as `None`, and a failed request leaves no
+    /// entry.
     async fn list_leases(&mut self, client: &Client, names: &[&LeaseName], leases: &mut Leases) {
         if Instant::now() < self.list_retry_at {
             return;
@@ -147,7 +155,8 @@ impl RegistryApi {
         for names in by_namespace(names) {
             let items = match responses.next().await {
                 Some(Ok(list)) => list.items,
-                // Agents share a service account, so none can renew these Leases either.
+                // Treat these Leases as missing: agents share a service account, so no other agent can
+                // renew them either.
                 Some(Err(failure)) if matches!(failure.code(), Some(403 | 404)) => Vec::new(),
                 Some(Err(failure)) => {
                     self.renew_after(&failure);
@@ -169,6 +178,8 @@ impl RegistryApi {
 }
 
 impl Api for RegistryApi {
+    /// Reads the address registry, a text that is stored in an annotation of a Lease. Empty if that
+    /// Lease does not exist.
     async fn read_registry(&mut self) -> Result<String, ApiError> {
         // The metadata is kept for the next write, which creates the registry if there is none.
         self.metadata = None;
@@ -184,6 +195,8 @@ impl Api for RegistryApi {
         Ok(text.unwrap_or_default())
     }
 
+    /// Stores the address registry's `text` in an annotation of its Lease. Fails with a conflict if
+    /// that Lease has changed since the last read.
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
         let requests = requests(&self.name.namespace);
         let exists = self.metadata.is_some();
@@ -255,11 +268,13 @@ impl From<Failure> for ApiError {
     }
 }
 
-/// Whether a write was refused, and would be again. Admission policies and webhooks choose their own status codes.
+/// Whether a write was refused, and would be again. Admission policies and webhooks choose their
+/// own status codes, so their denials are recognised by the message.
 fn is_refusal(Status { code, message, .. }: &Status) -> bool {
     let is_transient = matches!(code, 401 | 408 | 409 | 429 | 500..);
-    !is_transient
-        || ["denied request", "denied the request"].iter().any(|phrase| message.contains(phrase))
+    let is_admission_denial =
+        message.contains("denied request") || message.contains("denied the request");
+    !is_transient || is_admission_denial
 }
 
 fn requests(namespace: &str) -> kube::core::Request {
@@ -279,7 +294,10 @@ fn by_namespace<'a, 'n>(names: &'a [&'n LeaseName]) -> impl Iterator<Item = &'a 
     names.chunk_by(|one, next| one.namespace == next.namespace)
 }
 
-/// Like [`Client::request`], which drops the headers: an overloaded server sends `Retry-After` with a plain-text body.
+/// Sends a request with a timeout, and parses the JSON response.
+///
+/// Unlike [`Client::request`], it keeps the `Retry-After` header, which an overloaded server sends
+/// with a plain-text body.
 async fn send<T: DeserializeOwned>(
     client: Client,
     request: Request,

@@ -113,7 +113,9 @@ pub struct Claimer<K, A, L> {
 }
 
 impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
-    /// `claimant` identifies this agent across restarts.
+    /// Creates the writer of this node's entries in the address registry. `claimant` identifies
+    /// this agent there across restarts. `legacy` detects agents that do not use the registry, such
+    /// as Go kube-vip.
     pub fn new(ownership: Shared<K>, api: A, legacy: L, claimant: &str, timing: Timing) -> Self {
         Self {
             ownership,
@@ -131,7 +133,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Why an address of a held Lease is not answered, or why claims are not recorded.
+    /// A message for the operator: why this node does not answer for an address although it holds
+    /// its Lease, or why it may not write the address registry.
     pub fn notice(&self) -> Option<String> {
         if let Some(obstacle) = &self.obstacle {
             return Some(obstacle.clone());
@@ -144,7 +147,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         ))
     }
 
-    /// Makes one attempt to record this node's claims, and returns when the next is due. Sends no
+    /// Makes one attempt to record this node's addresses in the cluster's address registry, which
+    /// it must do before it answers for them. Returns when the next attempt is due. Sends no
     /// request while everything is recorded.
     pub async fn round(&mut self) -> Outcome {
         self.obstacle = None;
@@ -160,6 +164,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
 
         match self.record().await {
             Ok(unchecked) => {
+                // New addresses are recorded in the next round, unless an older agent has them.
                 let has_cleared = self.check_for_legacy_owners(&unchecked).await;
                 if has_cleared || self.obstacle.is_none() {
                     Outcome::Progress
@@ -183,12 +188,15 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.ownership.lock().pending().next().is_some()
     }
 
-    /// Revokes the addresses that another host answers for again, and remembers them as yielded.
+    /// Stops answering for the addresses that were taken over from a silent host which now answers
+    /// for them again. They are remembered as `yielded`, so that they are probed for before this
+    /// node claims them again.
     fn yield_to_returned_hosts(&mut self) {
         let grants = self.ownership.lock().grants().clone();
         let returned = self.legacy.returned(|address| grants.contains_key(address));
 
         let mut ownership = self.ownership.lock();
+        // Forget the addresses that this node has regained, or that no Service uses any more.
         self.yielded.retain(|address| {
             !grants.contains_key(address) && ownership.assignments().contains_key(address)
         });
@@ -202,8 +210,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Revokes outdated grants, notes an address that is left to a legacy agent as the obstacle,
-    /// and returns whether the registry needs a round.
+    /// Returns whether the address registry must be read and updated: because it may list too many
+    /// of this node's addresses, lacks some, or a denied request is due for a retry.
+    ///
+    /// First drops the addresses that this node may no longer answer for, and reports in `obstacle`
+    /// if one is left to an agent that does not use the registry.
     fn refresh_and_find_work(&mut self) -> bool {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
@@ -230,16 +241,19 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         *forbidden_at + FORBIDDEN_RETRY <= ownership.now()
     }
 
-    /// Reads the registry, writes the claims that are available, and grants them. Returns the
-    /// addresses that must be checked for legacy owners first.
+    /// Updates this node's entries in the address registry, and then lets the kernel answer for the
+    /// recorded addresses. Addresses that another node still claims are left out.
+    ///
+    /// Also left out, and returned, are new addresses that must first be checked for a legacy
+    /// owner: an agent that does not use the registry, such as Go kube-vip.
     async fn record(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
         let text = self.api.read_registry().await;
         let mut registry = Registry::parse(&self.tolerate_forbidden(text)?);
         let is_ours = |entry: &&Entry| entry.claimant.as_ref() == Some(&self.claimant);
         let own_entries: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
 
-        // The claims are taken after the read, so that a tenure that runs now proves that every other
-        // recorded tenure of its Lease has ended.
+        // Collect the claims after the read: holding a Lease now proves that every other holder
+        // that the registry lists for it has stopped.
         let (mut claims, grants) = {
             let mut ownership = self.ownership.lock();
             ownership.refresh();
@@ -272,15 +286,16 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Ok(unchecked)
     }
 
-    /// Removes the addresses that were given back to another host from the released entries, because
-    /// inheriting them would skip the probe.
+    /// Removes the addresses that were given back to another host from the registry's released
+    /// entries. Otherwise this node could inherit them from there without probing for that host.
     fn disinherit_yielded(&self, registry: &mut Registry) {
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_none()) {
             entry.addresses.retain(|address| !self.yielded.contains(address));
         }
     }
 
-    /// Grants the claims that the registry has accepted.
+    /// Lets the kernel answer for the addresses in `claims`, which the address registry has
+    /// accepted.
     fn grant(&self, claims: &[Claim]) {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
@@ -289,7 +304,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Removes the new addresses from `claims` that may still have a legacy owner.
+    /// Removes from `claims` the new addresses that have not been checked for an owner outside the
+    /// registry, such as Go kube-vip. An address is new unless this node answers for it already or
+    /// inherits it from the Lease's previous holder. Returns the new addresses, divided into
+    /// cleared and unchecked ones.
     fn drop_unchecked(
         &self,
         registry: &Registry,
@@ -318,8 +336,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         new
     }
 
-    /// Returns the text of the next revision. If the `new` addresses would make it too long, they are removed from
-    /// `claims`.
+    /// Returns the text of the address registry with `claims` added. If the `new` addresses would
+    /// make it too long, they are removed from `claims`, and the problem is reported in `obstacle`.
     fn fit_into_registry(
         &mut self,
         registry: &Registry,
@@ -341,8 +359,11 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         self.merged(registry, claims).to_string()
     }
 
-    /// The RBAC rules of earlier releases do not cover the registry, and changing only the image must keep working.
-    /// The same goes for admission policies that allow only known Leases.
+    /// Turns a denied request for the address registry into a success with a default value, and
+    /// remembers the error for the operator.
+    ///
+    /// The RBAC rules of earlier releases do not cover the registry, and changing only the image
+    /// must keep working. The same goes for admission policies that allow only known Leases.
     fn tolerate_forbidden<T: Default>(
         &mut self,
         result: Result<T, ApiError>,
@@ -352,7 +373,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Ok(T::default())
     }
 
-    /// Releases this agent's entries, which `claims` replace, and conflicting entries whose tenure has ended.
+    /// Marks entries of this copy of the address registry as released, by clearing their claimant.
+    /// That applies to this agent's own entries, which `claims` replace, and to other nodes'
+    /// entries that are in the way and whose Lease has expired or changed hands.
     async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
         let held_uids: BTreeMap<_, _> =
             claims.iter().map(|claim| (&claim.lease, &claim.tenure.uid)).collect();
@@ -398,7 +421,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         remove_addresses(claims, &taken);
     }
 
-    /// The next revision. Released entries keep only the addresses that a successor may inherit.
+    /// Builds the next revision of the address registry, with an entry for each of `claims`.
+    /// Released entries keep only the addresses that the next holder of their Lease may inherit.
     fn merged(&self, registry: &Registry, claims: &[Claim]) -> Registry {
         let claimed = addresses(claims);
         let assignments = self.ownership.lock().assignments().clone();
@@ -422,6 +446,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Registry { revision: registry.revision.wrapping_add(1), entries }
     }
 
+    /// Converts this node's claims into entries of the address registry, skipping those without
+    /// addresses.
     fn entries(&self, claims: &[Claim]) -> impl Iterator<Item = Entry> {
         claims.iter().filter(|claim| !claim.addresses.is_empty()).map(|claim| Entry {
             lease: claim.lease.clone(),
@@ -433,8 +459,9 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         })
     }
 
-    /// Marks as cleared the addresses that no legacy agent's Lease covers and no other host answers
-    /// for. Returns whether any was cleared and the registry has room for it.
+    /// Checks whether new `addresses` are in use by a host that does not record them in the address
+    /// registry, such as Go kube-vip: first by its Leases, and then by probing the link. The free
+    /// ones are remembered as `cleared`. Returns whether any is free and the registry has room.
     async fn check_for_legacy_owners(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.is_empty() {
             return false;
@@ -469,7 +496,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         !free.is_empty() && !self.is_registry_full
     }
 
-    /// Describes why a legacy agent may still answer for `address` under the Lease `name`, if one may.
+    /// If an agent that does not use the address registry may still answer for `address` under the
+    /// Lease `name`, returns a message that says so. `leases` were read during `read_period`.
     fn legacy_obstacle(
         &mut self,
         address: &IpAddr,
@@ -493,6 +521,8 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         ))
     }
 
+    /// Reads the Leases, and also returns the period from before the request until after the
+    /// response.
     async fn read_leases(&mut self, names: BTreeSet<LeaseName>) -> (Leases, Range<Duration>) {
         let sent = self.now();
         let leases =
@@ -515,7 +545,9 @@ fn remove_addresses(claims: &mut [Claim], unwanted: &BTreeSet<IpAddr>) {
     }
 }
 
-/// Whether a claim follows an entry with no other holder in between: an ordinary failover.
+/// Whether the registry's `entry` was written by the direct predecessor of `claim`, as in an
+/// ordinary failover: for the same Lease object, and in the same or the previous epoch
+/// (`leaseTransitions`).
 pub(super) fn precedes(entry: &Entry, claim: &Claim) -> bool {
     claim.may_inherit
         && entry.uid == claim.tenure.uid

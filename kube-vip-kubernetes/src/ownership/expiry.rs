@@ -21,8 +21,11 @@ struct Observation {
 }
 
 impl Expiry {
-    /// Whether the tenure of a claim is over. `read` spans the request that returned `lease`, which must have been sent
-    /// after the claim was read.
+    /// Whether the node that wrote the registry's `entry` has lost its Lease: the Lease has changed
+    /// hands, been released, or gone unrenewed for its duration.
+    ///
+    /// `read` spans the request that returned `lease`, which must have been sent after the entry
+    /// was read.
     pub(super) fn has_ended(
         &mut self,
         entry: &Entry,
@@ -39,7 +42,9 @@ impl Expiry {
         is_superseded || idle >= Duration::from_secs(entry.seconds).min(Timing::LONGEST)
     }
 
-    /// Whether a legacy agent holds a Lease, or has released it so recently that another one may be about to take it.
+    /// Whether a legacy agent (Go kube-vip, or a release without the address registry) holds
+    /// `lease`, or has released it so recently that another one may be about to take it. `read`
+    /// spans the request that returned `lease`.
     pub(super) fn is_in_legacy_use(
         &mut self,
         name: &LeaseName,
@@ -65,7 +70,9 @@ impl Expiry {
         self.0.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
     }
 
-    /// Notes a read. Returns the time from the first response that showed `record` until the latest request.
+    /// Records that the request spanning `read` returned `record` for a Lease, and returns for how
+    /// long that has certainly been unchanged: from the first response that showed it until the
+    /// start of this request.
     fn track_idle_time(
         &mut self,
         name: &LeaseName,

@@ -42,7 +42,8 @@ pub(super) struct Entry {
 }
 
 impl Registry {
-    /// Skips invalid lines: an edit must not stop all failovers.
+    /// Parses the address registry: a line `revision N`, and a line for each entry. Invalid lines
+    /// are skipped, because a manual edit must not stop all failovers.
     pub(super) fn parse(text: &str) -> Self {
         let revision =
             text.lines().find_map(|line| line.trim().strip_prefix("revision ")?.parse().ok());
@@ -51,7 +52,8 @@ impl Registry {
         Self { revision: revision.unwrap_or(0), entries: entries.collect() }
     }
 
-    /// The entry of a Lease's most recent tenure. Parses no other Lease's line.
+    /// Finds the entry of a Lease's most recent holder in the registry's `text`: an unreleased one
+    /// if there is any, and then the highest epoch. Parses no other Lease's line.
     pub(super) fn latest_entry(text: &str, lease: &LeaseName) -> Option<Entry> {
         let prefix = format!("{lease} ");
         let mut budget = MAX_ADDRESSES;
@@ -73,6 +75,8 @@ pub fn claims(annotations: &BTreeMap<String, String>) -> Vec<Claim> {
 }
 
 impl Entry {
+    /// Parses a line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`. `budget` limits the number of
+    /// addresses, and is reduced by it.
     fn parse(line: &str, budget: &mut usize) -> Option<Self> {
         let mut fields = line.splitn(6, ' ');
         Some(Self {

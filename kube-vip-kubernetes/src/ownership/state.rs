@@ -131,7 +131,8 @@ impl<K> Clone for Shared<K> {
 }
 
 impl<K> Shared<K> {
-    /// The caller must have ended the terms that an earlier process left in the kernel.
+    /// Creates the state of a node that owns no address yet. The caller must have cleared any
+    /// ownership deadlines that an earlier process left in the kernel.
     pub fn new(kernel: K, timing: Timing) -> Self {
         Self(Arc::new(Mutex::new(Ownership {
             kernel,
@@ -152,9 +153,12 @@ impl<K> Shared<K> {
 }
 
 impl<K: Kernel> Ownership<K> {
-    /// Assigns an address to a Lease and its companions, or to none. [`Self::refresh`] applies the consequences.
+    /// Sets the Lease that decides who owns `address`, or removes the assignment. The second part
+    /// of `to` holds the companions: the Leases of other Services that share the address.
+    /// [`Self::refresh`] applies the consequences.
     pub fn assign(&mut self, address: IpAddr, to: Option<(&LeaseName, &BTreeSet<LeaseName>)>) {
-        // An address that is granted under its old Lease stays granted there while it moves.
+        // If this node answers for the address under its old Lease, it keeps doing so until the
+        // move is complete.
         if let Some(old) = self.assignments.get(&address).cloned() {
             let state = self.state(&old);
             state.assigned.remove(&address);
@@ -178,7 +182,9 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Notes a version of a Lease; `node` is this node's name. Returns whether the kind of holder has changed.
+    /// Records who holds the Lease `name`: no other node, a peer that uses the address registry, or
+    /// a legacy agent that does not. `node` is this node's name. Returns whether that category has
+    /// changed.
     pub fn observe(&mut self, name: &LeaseName, lease: &Snapshot, node: &str) -> bool {
         let Record { holder, renewed, .. } = &lease.record;
         let state = self.state(name);
@@ -202,7 +208,9 @@ impl<K: Kernel> Ownership<K> {
         has_changed
     }
 
-    /// Accepts a term of the Lease object `uid`. Returns whether it starts a tenure, which has to be recorded.
+    /// Applies a `term` that this node has obtained by acquiring or renewing the Lease with this
+    /// `uid`. Returns whether the address registry must be updated, because the node has newly
+    /// become the holder or has resumed renewing.
     pub fn offer(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         // Another node may have removed the claims of a Lease that was not renewed.
         let was_kept = std::mem::take(&mut self.state(lease).is_kept);
@@ -210,9 +218,12 @@ impl<K: Kernel> Ownership<K> {
         self.accept(lease, uid, term) || was_kept
     }
 
-    /// Accepts a term that the Lease's record does not back. A new tenure inherits the addresses that `registry`, the
-    /// last known text, records for this Lease. With `None` there is no registry, and it takes all of the Lease's.
-    /// Returns whether it starts a tenure.
+    /// Applies a `term` that this node has given itself without the API server. Returns whether it
+    /// has newly become the Lease's holder.
+    ///
+    /// A new holder inherits the addresses that `registry`, the last known text of the address
+    /// registry, lists for this Lease. With `None` there is no registry, and it takes all of the
+    /// Lease's addresses.
     pub fn keep(
         &mut self,
         lease: &LeaseName,
@@ -237,8 +248,9 @@ impl<K: Kernel> Ownership<K> {
         self.start_kept_tenure(lease, uid, term, registry)
     }
 
-    /// Starts a tenure that the Lease's record does not back, and grants it the addresses that it
-    /// inherits. Returns whether the tenure runs.
+    /// Makes this node the holder of a Lease that it has taken over without the API server. It
+    /// answers for the addresses that `registry` lists for the Lease, or for all assigned ones if
+    /// there is no registry. Returns whether it now holds the Lease.
     fn start_kept_tenure(
         &mut self,
         lease: &LeaseName,
@@ -267,9 +279,9 @@ impl<K: Kernel> Ownership<K> {
         true
     }
 
-    /// Grants a tenure that is not recorded yet the addresses of its predecessor in `registry`. The
-    /// API server may fail after this node has won a Lease, and before it has recorded the
-    /// addresses.
+    /// Lets this node answer for the addresses that `registry` lists for the Lease's previous
+    /// holder, unless it has recorded its own. This covers an API server that fails after this node
+    /// has won the Lease, but before it has written the address registry.
     fn inherit_unrecorded(&mut self, lease: &LeaseName, registry: &str) {
         let state = self.state(lease);
         if state.is_recorded() {
@@ -291,8 +303,9 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Extends the running tenure and its grants to `term`, or starts a new tenure if the UID or
-    /// the epoch differs. Returns whether it has started one.
+    /// Applies a new `term` of a Lease. With the same UID and epoch, it extends this node's tenure
+    /// (its uninterrupted hold on the Lease) and the kernel's deadlines for the addresses.
+    /// Otherwise it starts a new tenure, and returns true.
     fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         self.expire(lease);
         self.last_tenure_id += 1;
@@ -318,7 +331,8 @@ impl<K: Kernel> Ownership<K> {
         false
     }
 
-    /// Passes a Lease's term to the kernel for the addresses that are `granted` under it.
+    /// Lets the kernel answer for the `granted` addresses of a Lease until `term` ends. Each
+    /// address keeps its own epoch.
     fn extend_all(&mut self, granted: &CowSet<IpAddr>, term: Term) {
         let terms: Vec<_> = if granted.len() == self.grants.len() {
             // One Lease for all addresses, which need no lookups then.
@@ -332,9 +346,10 @@ impl<K: Kernel> Ownership<K> {
         log_failure(self.kernel.offer_all(&terms));
     }
 
-    /// Ends the tenure of a Lease.
+    /// Stops answering for the addresses of a Lease, and forgets that this node holds it.
     ///
     /// # Errors
+    ///
     /// The kernel still answers for some address, so the Lease must not be released.
     pub fn withdraw(&mut self, lease: &LeaseName) -> io::Result<()> {
         self.revoke_all(lease)?;
@@ -349,7 +364,9 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Revokes the grants that have expired, or that another node should have.
+    /// Stops answering for addresses whose Lease has expired, that have moved to no Lease or to
+    /// another agent's, or that a legacy agent such as Go kube-vip serves under the Lease of
+    /// another Service.
     pub fn refresh(&mut self) {
         let held = self.leases.iter().filter(|(_, state)| state.tenure.is_some());
         let held: Vec<_> = held.map(|(lease, _)| Arc::clone(lease)).collect();
@@ -376,7 +393,9 @@ impl<K: Kernel> Ownership<K> {
         used.map(|(lease, _)| &**lease).chain(self.companions.values().flatten())
     }
 
-    /// How to compete for Leases that are only companions: they follow the owner of their address.
+    /// Decides how this node competes for companion Leases, which belong to further Services at a
+    /// shared address and govern no address themselves. They should go to the address's owner: this
+    /// node takes them if it is the owner, leaves them if a peer is, and otherwise waits.
     pub fn companion_parts(&self) -> BTreeMap<LeaseName, Participation> {
         let mut parts = BTreeMap::new();
         for (address, companions) in &self.companions {
@@ -409,7 +428,9 @@ impl<K: Kernel> Ownership<K> {
         &self.assignments
     }
 
-    /// The addresses of held Leases that are not granted under the current tenure.
+    /// The addresses that this node still has to record in the address registry: those of its
+    /// Leases that it does not answer for yet, and all of a Lease that it has acquired since its
+    /// last entry.
     pub(super) fn pending(&self) -> impl Iterator<Item = &IpAddr> {
         self.leases.values().filter(|state| state.tenure.is_some()).flat_map(|state| {
             let unrecorded = state.granted.iter().take_while(|_| !state.is_recorded());
@@ -417,8 +438,11 @@ impl<K: Kernel> Ownership<K> {
         })
     }
 
-    /// One claim for each held Lease. A moving address is in both: if the response to the write is lost, it stays
-    /// granted under the old one.
+    /// What this node wants recorded in the address registry: one claim for each Lease that it
+    /// holds.
+    ///
+    /// An address that is moving between two of them is in both claims, because it stays under the
+    /// old Lease if the response to the write is lost.
     pub(super) fn claims(&self) -> Vec<Claim> {
         let mut claims = Vec::new();
         for (lease, state) in &self.leases {
@@ -438,11 +462,13 @@ impl<K: Kernel> Ownership<K> {
         claims
     }
 
-    /// Grants what the registry has accepted, as far as it is still wanted.
+    /// Applies a claim that the address registry has accepted: the kernel then answers for those of
+    /// its addresses that are still wanted (they are granted), and for no others of that Lease.
+    /// Sets `has_surplus` if the registry now lists too much.
     pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
         let running = self.tenure(lease).filter(|running| running.id == tenure.id);
         let Some(current) = running.cloned() else {
-            // The claim's tenure has ended meanwhile.
+            // This node has lost the Lease since it made the claim.
             self.has_surplus |= !addresses.is_empty();
             return;
         };
@@ -474,7 +500,8 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Grants an address under `lease`. One that moves from another Lease keeps its grant and its epoch.
+    /// Lets the kernel answer for `address` under `lease` until `term` ends. An address that moves
+    /// from another of this node's Leases keeps its epoch, and is not interrupted.
     fn grant(&mut self, lease: &LeaseName, address: &IpAddr, term: Term) {
         if let Some(old) = self.moving.remove(address) {
             self.state(&old).granted.remove(address);
@@ -491,9 +518,12 @@ impl<K: Kernel> Ownership<K> {
         self.companions.get(address)?.iter().find(|lease| self.holder(lease) == Holder::Legacy)
     }
 
-    /// Whether an address may be claimed: no legacy agent holds one of its companion Leases, and
-    /// all are secured or have had time to be. A companion that cannot be written must not keep the
-    /// address down.
+    /// Whether this node may claim `address` as far as its companions are concerned, which are the
+    /// Leases of other Services at that address. Go kube-vip would answer under any of them, so
+    /// none may be held by such an agent, and this node or a peer should hold them first.
+    ///
+    /// That wait is limited, because a companion that cannot be written must not keep the address
+    /// down.
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
         let Some(companions) = self.companions.get(address) else { return true };
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
@@ -512,6 +542,8 @@ impl<K: Kernel> Ownership<K> {
         self.tenure(lease).is_some() || (self.is_used(lease) && self.holder(lease) == Holder::Peer)
     }
 
+    /// Extends the kernel's deadline for `address` to the end of `term`, if this node answers for
+    /// it.
     fn extend(&mut self, address: &IpAddr, term: Term) {
         if let Some(term) = self.granted_term(address, term) {
             log_failure(self.kernel.offer(address, term));
@@ -523,6 +555,8 @@ impl<K: Kernel> Ownership<K> {
         Some(Term { epoch: *self.grants.get(address)?, ..term })
     }
 
+    /// Forgets that this node holds the Lease if its term has ended. Stops answering for its
+    /// addresses once the term under which they were recorded has ended.
     fn expire(&mut self, lease: &LeaseName) {
         let now = self.now();
         let state = self.state(lease);
@@ -532,6 +566,8 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
+    /// Stops answering for all addresses of a Lease. If the kernel cannot be updated, the state
+    /// stays unchanged.
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
         let granted = Vec::from_iter(self.state(lease).granted.iter().copied());
         self.kernel.withdraw_all(&granted)?;
@@ -545,13 +581,16 @@ impl<K: Kernel> Ownership<K> {
         Ok(())
     }
 
-    /// After an error the address stays granted, and so in the registry.
+    /// Stops answering for an address. If the kernel cannot be updated, the address still counts as
+    /// this node's, and so stays in the address registry.
     pub(super) fn revoke(&mut self, address: &IpAddr) -> io::Result<()> {
         self.kernel.withdraw(address)?;
         self.remove_grant(address);
         Ok(())
     }
 
+    /// Forgets that this node answers for `address`, and notes that the address registry needs an
+    /// update.
     fn remove_grant(&mut self, address: &IpAddr) {
         let lease = self.moving.remove(address).or_else(|| self.assignments.get(address).cloned());
         if let Some(lease) = lease {
@@ -565,7 +604,8 @@ impl<K: Kernel> Ownership<K> {
         self.leases.get(lease)?.tenure.as_ref()
     }
 
-    /// A late watch event does not count against a running tenure.
+    /// Which kind of other agent holds a Lease. While this node holds it, the answer is none,
+    /// whatever a late watch event has shown.
     fn holder(&self, lease: &LeaseName) -> Holder {
         match self.leases.get(lease) {
             Some(state) if state.tenure.is_none() => state.holder,
@@ -577,6 +617,7 @@ impl<K: Kernel> Ownership<K> {
         self.leases.get(lease).is_some_and(LeaseState::is_used)
     }
 
+    /// A shared copy of the Lease's name, which reuses the key in `leases` if there is one.
     fn key(&self, lease: &LeaseName) -> Arc<LeaseName> {
         match self.leases.get_key_value(lease) {
             Some((key, _)) => Arc::clone(key),

@@ -109,6 +109,8 @@ impl Obstacles {
 type Problems = BTreeMap<Name, Problem>;
 
 impl Allocator {
+    /// Starts watching the pools in the configured ConfigMap, and spawns the task that competes for
+    /// the allocator Lease and allocates addresses while it holds it.
     pub fn start(client: Client, settings: Settings) -> Self {
         let sources =
             Sources { config_map: Some(settings.config_map.clone()), ..Sources::default() };
@@ -122,7 +124,9 @@ impl Allocator {
         Self::within(client, settings, pools, None)
     }
 
-    /// Like [`Self::with_policy`], beside other load balancers.
+    /// Spawns the task that competes for the allocator Lease and allocates from `pools`. In a
+    /// cluster with other load balancers, `scope` selects the Services to serve and the Lease to
+    /// use.
     #[doc(hidden)]
     pub fn within(
         client: Client,
@@ -167,8 +171,9 @@ struct Candidate {
 }
 
 impl Candidate {
-    /// Campaigns for whichever Lease the scope names, and starts over when that changes. Returns
-    /// once the sender of `ended` is dropped.
+    /// Competes for the allocator Lease until the sender of `ended` is dropped. Beside other load
+    /// balancers, `scope` supplies the Lease's name: the election restarts when that changes, and
+    /// pauses while there is none.
     async fn run(mut self, mut ended: watch::Receiver<()>) {
         let Some(mut leases) = self.scope.as_ref().map(|scope| scope.lease.clone()) else {
             return self.campaign(ended).await;
@@ -195,8 +200,9 @@ impl Candidate {
         }
     }
 
-    /// Competes for the allocator Lease until the sender of `ended` is dropped. While it holds the
-    /// Lease, it allocates, and publishes the pools' status and record.
+    /// Competes for the allocator Lease until the sender of `ended` is dropped. While this host
+    /// holds the Lease, it allocates addresses, updates the pools' status, and stores their last
+    /// valid definitions.
     async fn campaign(&self, mut ended: watch::Receiver<()>) {
         let Self { client, settings, pools, problems, .. } = self;
         let server = &settings.election.server;
@@ -274,6 +280,8 @@ struct Update {
 }
 
 impl<'a> Leader<'a> {
+    /// Sets up the state for one term as the allocating host. It lists the Services afresh, so that
+    /// it sees all writes of its predecessors.
     fn new(
         epoch: u64,
         fence: &'a AllocatorFence,
@@ -305,12 +313,14 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Allocates until this host's election state changes, or until shutdown.
+    /// Runs an allocation pass and writes its results whenever Services, pools or Nodes change.
+    /// Returns when this host's election state changes, or at shutdown.
     async fn run(mut self, mut state: watch::Receiver<Standing>, mut ended: watch::Receiver<()>) {
         loop {
             let started = Instant::now();
             let (mut due, all_reported) = self.plan();
             let is_idle = due.is_empty();
+            // A Service exceeds its rate limit when another controller keeps reverting its address.
             let contested = self.remove_contested(&mut due);
             self.report_contested(&contested).await;
             let pause = started.elapsed() * PAUSE_FACTOR;
@@ -340,7 +350,9 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Runs an allocation pass. Returns the updates to write, and whether all problems were reported.
+    /// Runs an allocation pass on the cached Services, pools and Nodes, once all are known. Returns
+    /// the Service updates to write, and whether an event could be queued for every allocation
+    /// failure.
     fn plan(&mut self) -> (Vec<Update>, bool) {
         let services = self.services.borrow_and_update();
         let policy = self.pools.policy.borrow_and_update();
@@ -370,12 +382,13 @@ impl<'a> Leader<'a> {
         };
         let Allocation { mut wanted, problems } = allocate(expected, policy, is_ours, reserved);
 
-        // Unless this host holds the cloud provider's Lease, that may be running, and removes its own
-        // finalizers.
+        // Unless this host holds its Lease, Go kube-vip's cloud provider may be running too. Leave
+        // its Services and their finalizers to it.
         if self.settings.election.lease.name != CLOUD_PROVIDER_LEASE {
             wanted.retain(|name, _| {
                 let service = &services[name];
-                let releases_our_address = !service.stays && service.assignment.from_pool.is_some();
+                let releases_our_address =
+                    !service.is_active_load_balancer && service.assignment.from_pool.is_some();
                 is_ours(service) || releases_our_address
             });
         }
@@ -414,7 +427,8 @@ impl<'a> Leader<'a> {
         Some(Arc::clone(&service.uid))
     }
 
-    /// Sends the updates concurrently, unless this host's term could end before they time out.
+    /// Sends the Service updates concurrently. Sends nothing if this host's hold on the allocator
+    /// Lease could expire before they time out.
     async fn write(&mut self, updates: &[Update]) {
         let client = match self.server.client().await {
             Ok(client) => client,
@@ -469,6 +483,7 @@ impl<'a> Leader<'a> {
         self.log(name, result);
     }
 
+    /// Logs a new error from updating a Service, or the recovery once no update fails any more.
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
         self.errors.record(
@@ -527,12 +542,14 @@ fn due_updates(
     due
 }
 
-/// The UIDs of the Services within the scope. A new one waits until the agent's own watch has shown it.
+/// The UIDs of the Services that this installation serves, as opposed to another load balancer. A
+/// new Service is left out until the agent's own watch has classified it.
 fn admitted(scope: &mut Scope, services: &BTreeMap<Name, Service>) -> HashSet<Arc<str>> {
     let verdicts = scope.services.borrow_and_update().clone();
     let mut uids = scope::admitted(&verdicts.unwrap_or_default());
 
-    // Other namespaces have no verdict, so they are served only in place of the cloud provider.
+    // The agent does not classify Services outside its namespace. They get addresses only if this
+    // allocator has replaced Go kube-vip's cloud provider, by using its Lease.
     if let Some(namespace) = &scope.namespace
         && scope.lease.borrow().as_deref() == Some(CLOUD_PROVIDER_LEASE)
     {
@@ -557,7 +574,8 @@ async fn write(client: Client, update: &Update) -> kube::Result<()> {
     api.patch(&update.name.name, &PatchParams::default(), &patch).await.map(drop)
 }
 
-/// Writes exactly what MetalLB's controller would.
+/// Writes `addresses` to the Service's status and the name of their `pool` to an annotation,
+/// exactly as MetalLB's controller would.
 async fn write_status(
     client: Client,
     update: &Update,

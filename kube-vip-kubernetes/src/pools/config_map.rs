@@ -20,6 +20,8 @@ pub(super) struct Pools {
 }
 
 impl From<BTreeMap<String, String>> for Pools {
+    /// Parses the pools in a ConfigMap's `cidr-*` and `range-*` keys. Blank values are ignored, and
+    /// an invalid pool is stored as its error.
     fn from(mut texts: BTreeMap<String, String>) -> Self {
         texts.retain(|_, text| !text.trim().is_empty());
         let skips_ends = texts.get("skip-end-ips-in-cidr").is_some_and(|text| is_true(text));

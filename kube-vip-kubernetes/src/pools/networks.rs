@@ -71,6 +71,7 @@ impl Cached for ClusterIps {
         name_of(object)
     }
 
+    /// The Service's cluster IPs as host prefixes; `None` if it has none.
     fn read(object: &Service) -> Option<Self> {
         let texts = object.spec.cluster_ips.iter();
         // Skips the `None` of a headless Service.
@@ -93,7 +94,8 @@ impl Cached for Allowed {
     }
 }
 
-/// Watches `ServiceCIDR` objects (Kubernetes 1.33 and later), or else the cluster IPs of all Services.
+/// Watches the networks that cluster IPs come from: the `ServiceCIDR` objects (Kubernetes 1.33 and
+/// later), or if those cannot be listed, the cluster IPs of all Services.
 pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<ServiceNetworks>> {
     let sender = Part::required(server.saved(), "service-networks");
     let receiver = sender.subscribe();
@@ -108,7 +110,8 @@ pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<Service
             return forward_updates(followed, &sender, Clone::clone).await;
         }
 
-        // Keep restored networks: an API server that has just started denies everything.
+        // Publish an empty value unless one was restored from saved state. That one is kept, because
+        // an API server that has just started denies everything.
         sender.set(sender.get().unwrap_or_default());
         let probe = wait_until_listable::<ClusterIps>(&server, Api::all, /* gives_up */ false);
         tokio::select! {
@@ -157,6 +160,7 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
 
 type Followed<K> = watch::Receiver<Option<BTreeMap<<K as Cached>::Name, K>>>;
 
+/// Watches all objects of a kind in the cluster. `what` names them in the log.
 fn follow_all<K: Cached>(server: Access, what: &'static str) -> Followed<K>
 where
     K::Object: kube::Resource<DynamicType = ()>,

@@ -12,7 +12,8 @@ use crate::error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Returns once listing Nodes has been forbidden for `long`, as it is with a namespaced Role.
+/// Waits until RBAC has forbidden listing Nodes for the duration `long`, as it does with a
+/// namespaced Role. Never returns if a list succeeds.
 pub async fn without_nodes(server: &Access, long: Duration) {
     let mut server = LazyClient::new(server.clone());
     let mut forbidden_since = None;

@@ -20,7 +20,8 @@ pub struct Preview {
     pub problems: BTreeMap<Name, String>,
 }
 
-/// Allocates to the Services in `ours`, and writes nothing.
+/// Shows which addresses the allocator would give to the Services in `ours`, without writing
+/// anything. `services` are all Services as JSON, and `reserved` addresses are not allocated.
 pub fn preview(
     services: &[Value],
     ours: &BTreeSet<Name>,

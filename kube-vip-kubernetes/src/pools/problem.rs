@@ -62,7 +62,8 @@ pub(super) enum Problem {
 }
 
 impl Problem {
-    /// Why these ranges of the pool `key` have no address to give.
+    /// Explains why the `ranges` of the pool `key` have no address of `family` to give: they have
+    /// none at all, only reserved ones, or all are taken.
     pub(super) fn no_address<'a>(
         key: String,
         ranges: impl Iterator<Item = &'a Pool>,
@@ -108,7 +109,9 @@ impl<'a> ProblemReporter<'a> {
         Self { events, source, known: BTreeMap::new() }
     }
 
-    /// Reports those of the current `problems` that are new. Returns false if the event queue was full.
+    /// Writes an event for each Service whose allocation problem is new, and one log line for each
+    /// distinct problem. `problems` has each Service's UID and problem. Returns false if the event
+    /// queue was full.
     pub(super) fn report(&mut self, problems: BTreeMap<Name, (Arc<str>, Problem)>) -> bool {
         self.known.retain(|name, known| problems.get(name) == Some(known));
 

@@ -40,7 +40,7 @@ pub(super) struct Service {
     pub(super) version: Option<String>,
     pub(super) created: Option<Time>,
     /// The Service is of type LoadBalancer, and is not being deleted.
-    pub(super) stays: bool,
+    pub(super) is_active_load_balancer: bool,
     /// The annotation `kube-vip.io/ignore` is true.
     pub(super) ignored: bool,
     /// Its `loadBalancerClass`.
@@ -49,7 +49,7 @@ pub(super) struct Service {
     /// `spec.ipFamilies`, primary first.
     pub(super) families: Vec<Family>,
     /// `ipFamilyPolicy` is `RequireDualStack`.
-    pub(super) needs_all: bool,
+    pub(super) requires_dual_stack: bool,
     /// The addresses in `status.loadBalancer.ingress`.
     pub(super) ingress_ips: Vec<IpAddr>,
     pub(super) assignment: AddressFields,
@@ -70,6 +70,9 @@ pub(super) struct Sharing {
 }
 
 impl Sharing {
+    /// Reads what the Service needs in order to share an address; `None` without MetalLB's
+    /// annotation `allow-shared-ip`. With `externalTrafficPolicy: Local`, only Services with the
+    /// same selector may share, so that becomes part of the key.
     fn read(object: &Object) -> Option<Self> {
         let spec = &object.spec;
         let key = metallb_annotation(object, "allow-shared-ip")?;
@@ -80,6 +83,8 @@ impl Sharing {
         Some(Self { key: (key, selector), ports })
     }
 
+    /// Whether `service` may join the users of this address: it has the same sharing key, and
+    /// different ports.
     pub(super) fn admits(&self, service: &Service) -> bool {
         service
             .sharing
@@ -144,7 +149,9 @@ impl AddressFields {
         is_ours.then_some(addresses)
     }
 
-    /// If a user has changed the request since the allocation, returns a copy that adopts it.
+    /// If a user has changed the requested address since the allocation, returns a copy that has
+    /// the request as its allocated address. Also removes a `loadBalancerIP` that merely repeats
+    /// MetalLB's annotation. `None` if nothing changes.
     pub(super) fn with_changed_request(&self) -> Option<Self> {
         let allocated = self.allocated_addresses()?;
         let requested = self.request()?.as_str();
@@ -177,7 +184,8 @@ impl AddressFields {
         Self { label: Some(OURS.to_owned()), ..self.clone() }
     }
 
-    /// Returns a labelled copy. If it has no addresses, it takes the requested ones as allocated.
+    /// Returns a copy with the label that marks the Service as managed by kube-vip. If it has no
+    /// addresses yet, the requested ones count as allocated.
     pub(super) fn adopted(&self) -> Self {
         let mut adopted = self.with_label();
         if self.addresses.is_none()
@@ -189,7 +197,8 @@ impl AddressFields {
         adopted
     }
 
-    /// Returns a copy with the allocated `addresses`.
+    /// Returns a copy with the allocated `addresses` in both annotations, the first of them as
+    /// `loadBalancerIP`, and kube-vip's label. `interface` applies only if none is set.
     pub(super) fn with_addresses(&self, addresses: &[IpAddr], interface: Option<&str>) -> Self {
         let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         Self {
@@ -256,7 +265,9 @@ impl Cached for Service {
         name_of(object)
     }
 
-    /// A Service changed to another type keeps its allocated addresses, in case it changes back.
+    /// Extracts the fields that allocation needs; `None` for a Service that is no load balancer.
+    /// One that kube-vip has managed before is kept, so that it still has its addresses if its type
+    /// changes back.
     fn read(object: &Object) -> Option<Self> {
         let Object { metadata, spec, status } = object;
         let assignment = AddressFields::read(object);
@@ -279,12 +290,12 @@ impl Cached for Service {
             uid: object.uid().unwrap_or_default().into(),
             version: object.resource_version(),
             created: metadata.creation_timestamp.clone(),
-            stays: is_load_balancer && metadata.deletion_timestamp.is_none(),
+            is_active_load_balancer: is_load_balancer && metadata.deletion_timestamp.is_none(),
             ignored: ignore.and_then(|text| boolean(&text)) == Some(true),
             class: spec.load_balancer_class.clone(),
             ports: spec.ports.iter().filter_map(|port| u16::try_from(port.port?).ok()).collect(),
             families: ip_families(object),
-            needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
+            requires_dual_stack: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             ingress_ips: ingress_ips.collect(),
             assignment,
         })

@@ -53,6 +53,8 @@ pub(crate) const SLICES: Format<Slices> = Format {
 pub(crate) mod backends {
     use super::{Arc, Backend, Deserialize as _, Deserializer, Serializer, Symbol};
 
+    /// Writes the backends, except unready ones, as compact arrays of address, port, weight and
+    /// node.
     pub(crate) fn serialize<S: Serializer>(all: &[Backend], out: S) -> Result<S::Ok, S::Error> {
         // Older agents would take unready endpoints for terminating ones, and send them connections.
         let serving = all.iter().filter(|backend| !backend.is_unready());
@@ -61,6 +63,7 @@ pub(crate) mod backends {
         }))
     }
 
+    /// Reads backends from arrays of address, port, weight and node.
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
         input: D,
     ) -> Result<Arc<[Backend]>, D::Error> {

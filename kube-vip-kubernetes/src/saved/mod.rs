@@ -94,15 +94,17 @@ impl SavedState {
         })))
     }
 
-    /// Whether an earlier agent has saved any of the required parts. They may be unusable.
+    /// Whether an earlier agent has saved any of the caches that are needed to start without the
+    /// API server. They may be unusable.
     pub fn exists(&self) -> bool {
         self.0.as_ref().is_some_and(|shared| {
             shared.required().iter().any(|part| shared.storage.exists(&part.spec().name))
         })
     }
 
-    /// Restores the required parts that the API server has not delivered. Returns false, and changes nothing, if one
-    /// of them is unusable or this is not the first call.
+    /// Fills the caches that are needed to start, and that the API server has not delivered yet,
+    /// from the state saved on disk. Returns false, and changes nothing, if one of them is unusable
+    /// or this is not the first call.
     pub async fn restore(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
         let was_attempted = shared.is_restore_attempted.swap(true, Ordering::Relaxed);
@@ -125,7 +127,9 @@ impl SavedState {
         self.0.as_ref().is_some_and(|shared| shared.freshness.saved_age().is_some())
     }
 
-    /// A view of `watch` that stays `None` while restored state is in use, for components that write to the API.
+    /// Returns a copy of `watch` that stays `None` while any cache still holds state restored from
+    /// disk, and for `SETTLE_TIME` afterwards. It is for components that write to the API server,
+    /// and must not act on outdated data.
     pub fn confirmed<T: Clone + Send + Sync + 'static>(
         &self,
         mut watch: watch::Receiver<Option<T>>,
@@ -179,7 +183,8 @@ impl Shared {
         self.parts().into_iter().filter(|part| part.spec().is_required).collect()
     }
 
-    /// Fills all of `parts` that are empty, or none.
+    /// Loads the saved values of those `parts` (caches) that are still empty, either all of them or
+    /// none. Returns whether that succeeded, and logs a failure.
     async fn restore(self: &Arc<Self>, mut parts: Vec<Arc<dyn AnyPart>>) -> bool {
         parts.retain(|part| part.is_empty());
 
@@ -192,7 +197,8 @@ impl Shared {
         result.is_ok()
     }
 
-    /// Reads and decodes all parts, and publishes them only if every one is usable.
+    /// Reads and decodes the saved value of each cache in `parts`, and publishes the values only if
+    /// every one is usable.
     fn restore_blocking(&self, parts: &[Arc<dyn AnyPart>]) -> Result<(), String> {
         let mut decoded = Vec::new();
         let mut newest_age = Duration::MAX;

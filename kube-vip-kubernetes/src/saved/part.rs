@@ -79,6 +79,8 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
         *lock(&self.restored) = None;
     }
 
+    /// Decodes a saved value, where empty content stands for none. Returns a closure that publishes
+    /// it, unless the cache has been filled by then, and reports the resource as stale.
     fn decode(&self, content: &[u8]) -> serde_json::Result<Publish<'_>> {
         let saved = if content.is_empty() { None } else { Some((self.format.read)(content)?) };
 
@@ -97,6 +99,8 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
         }))
     }
 
+    /// Writes the value to `storage` if it has changed since the last save. After an error, it
+    /// still counts as changed.
     fn save(&self, storage: &dyn Storage) -> Result<(), String> {
         if !self.is_dirty.swap(false, Ordering::SeqCst) {
             return Ok(());
@@ -128,7 +132,7 @@ impl Registration {
         }
     }
 
-    /// A complete list has replaced the value.
+    /// Notes that a complete list from the API server has replaced any value restored from disk.
     pub(crate) fn listed(&self) {
         if let Some((_, part)) = &self.0 {
             part.confirm();
@@ -137,7 +141,9 @@ impl Registration {
 }
 
 impl SavedState {
-    /// Makes a channel's value a part, in place of any earlier one of that name.
+    /// Includes a channel's `value` in the saved state under the name in `spec`, replacing any
+    /// earlier one of that name. An optional value is restored in the background if the agent has
+    /// started during an outage.
     pub(crate) fn register<T: Clone + Send + Sync + 'static>(
         &self,
         spec: Spec,
@@ -162,8 +168,9 @@ impl SavedState {
     }
 }
 
-/// Restores only in an outage that has lasted since the start. Later, the part may be left from a Service that was
-/// deleted long ago.
+/// Restores an optional cache from disk, but only in an API outage that has lasted since the
+/// agent's start. At other times, the saved value may be left from a Service that was deleted long
+/// ago.
 async fn restore_optional(shared: Arc<Shared>, part: Arc<dyn AnyPart>) {
     sleep_until(shared.created + STARTUP_TIMEOUT).await;
     let is_outage = !shared.requests.has_succeeded() || shared.freshness.saved_age().is_some();
@@ -192,7 +199,8 @@ where
         Self::new(state, Spec::optional(name))
     }
 
-    /// A part that the API server cannot replace, and that therefore starts with the previous agent's value. Blocks.
+    /// Creates a saved value that starts as the previous agent left it, for data that the API
+    /// server cannot supply again. Blocks while it reads from disk.
     pub fn inherited(state: &SavedState, name: &str) -> Self {
         let part = Self::optional(state, name);
         if let Some(shared) = &state.0

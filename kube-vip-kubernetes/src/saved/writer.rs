@@ -22,8 +22,8 @@ const BURST: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Saves the changed parts after each change, with pauses that bound the time spent writing, until
-/// saving is closed.
+/// Writes the changed caches to disk after each change, until saving is closed. Each write earns a
+/// pause in proportion to its duration, which bounds the share of time spent writing.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_failing = false;
     let mut has_api_answered = false;
@@ -63,7 +63,8 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Records which parts this agent runs without, as when RBAC forbids their lists.
+/// Schedules saving the required caches that have no value, as when RBAC forbids their lists. That
+/// records that the agent runs without them, so that a later restore does not miss them.
 fn mark_empty_parts_dirty(shared: &Shared) {
     for part in shared.required() {
         if part.is_empty() {
@@ -72,6 +73,8 @@ fn mark_empty_parts_dirty(shared: &Shared) {
     }
 }
 
+/// Saves the changed caches; `None` if saving has been closed. Holds the lock while it writes, so
+/// that closing waits for it.
 fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
     let is_closed = lock(&shared.is_closed);
     if *is_closed {
@@ -80,7 +83,7 @@ fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
     Some(save(shared))
 }
 
-/// Waits for a write in progress, and prevents further ones.
+/// Waits for a write in progress, saves once more if `flush` is set, and prevents further writes.
 pub(super) fn close(shared: &Shared, flush: bool) {
     let mut is_closed = lock(&shared.is_closed);
     if flush && let Err(error) = save(shared) {

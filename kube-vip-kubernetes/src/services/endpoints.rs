@@ -44,6 +44,8 @@ pub enum Omission {
 }
 
 impl Slice {
+    /// Converts an EndpointSlice into its cached form. An invalid one becomes an empty slice, with
+    /// the reason in `lacks`.
     pub(super) fn read(object: &EndpointSlice) -> Self {
         let name = object.name_any().into();
         match ports_and_backends(object) {
@@ -88,13 +90,14 @@ impl Slice {
         self.ports.get(place)
     }
 
-    /// The backends of a Service port.
+    /// The serving backends for a Service port, with that port's target port; `None` if the slice
+    /// does not have the port.
     pub fn of(&self, port: &Port) -> Option<Arc<[Backend]>> {
         let port = self.find(port)?.port;
         if self.is_unready() {
             return Some(Arc::default());
         }
-        // The stored backends have the first port, and can be shared if this is that port.
+        // The backends are stored with the slice's first target port, so that one needs no copy.
         if self.backends.first().is_none_or(|backend| backend.port == port) {
             return Some(Arc::clone(&self.backends));
         }
@@ -111,8 +114,9 @@ impl Slice {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
-    /// Drops the ports that are not in `asked`, and gives the backends the first remaining port.
-    /// Returns true if none was dropped.
+    /// Drops the ports that are not in `asked`, the Service's ports. The backends, which are stored
+    /// with the slice's first target port, are updated to match. Returns true if no port was
+    /// dropped.
     pub(super) fn retain_ports(&mut self, asked: &[Port]) -> bool {
         let asked: HashSet<_> = asked.iter().map(key).collect();
         if self.ports.iter().all(|port| asked.contains(&key(port))) {
@@ -124,7 +128,7 @@ impl Slice {
         self.backends = match self.ports.first() {
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
             Some(first) => with_port(first.port, &self.backends),
-            // One is enough for `lacks_service_ports`.
+            // Keep one backend, so that `lacks_service_ports` can tell that the slice has endpoints.
             None => self.backends.iter().take(1).copied().collect(),
         };
         false
@@ -140,7 +144,8 @@ fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
     backends.iter().map(|backend| Backend { port, ..*backend }).collect()
 }
 
-/// Parses the slice's ports and backends.
+/// Parses the slice's ports, sorted by name and protocol, and its backends, sorted by address and
+/// carrying the first port. An invalid port or address is an error.
 fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
     let mut ports = Vec::new();
     for port in object.ports.iter().flatten() {

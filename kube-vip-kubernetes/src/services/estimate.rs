@@ -10,7 +10,8 @@ use crate::objects;
 
 const SAMPLE_SIZE: u32 = 32;
 
-/// Extrapolates the ports of all Services of type LoadBalancer from the first Services. `None` if there is no sample.
+/// Estimates the total number of ports of all LoadBalancer Services from one small page of
+/// Services. `None` if the request fails or there are no Services.
 #[doc(hidden)]
 pub async fn estimate_ports(server: &Access, namespace: Option<&str>) -> Option<usize> {
     let client = LazyClient::new(server.clone()).client().await.ok()?;

@@ -22,11 +22,13 @@ pub enum FollowError {
     Request(#[from] kube::Error),
 }
 
-/// Sets the annotation on a Service if the agents may use Leases, and returns whether it is new.
-/// `scope` is the namespace to which the agents are confined.
+/// Gives a Service its own Lease by setting the annotation `kube-vip.io/follow-pods`, after
+/// checking that RBAC lets the agents use Leases in `scope` (a namespace, or all). Returns false if
+/// the annotation was set already.
 ///
 /// # Errors
-/// Nobody could hold the Lease, the user has ruled it out, or a request fails.
+///
+/// RBAC forbids using Leases, the user has set the annotation to another value, or a request fails.
 pub async fn request(
     server: &Access,
     scope: Option<&str>,
@@ -55,7 +57,7 @@ pub async fn request(
         }
     }
 
-    // As in `statuses`, an update of the status writes annotations too.
+    // An update of the status subresource writes annotations too.
     service.annotations_mut().insert(ANNOTATION.to_owned(), "true".to_owned());
     api.replace_status(&name.name, &PostParams::default(), &service).await?;
     Ok(true)

@@ -28,7 +28,8 @@ struct Kind {
 }
 
 impl Cluster {
-    /// Applies a JSON object, and returns whether a cache changed.
+    /// Applies a Node, Service or EndpointSlice in JSON to its cache, as a watch would, and returns
+    /// whether that changed. Objects that the API server would reject are ignored.
     pub fn hear(&mut self, object: &[u8]) -> bool {
         match from_slice(object).map(|Kind { kind }| kind).as_deref() {
             Ok("Node") => set::<Node, _>(&mut self.nodes, read(object)),
@@ -73,6 +74,8 @@ fn read<O: kube::Resource + DeserializeOwned>(object: &[u8]) -> Option<O> {
     has_names.then_some(object)
 }
 
+/// Whether `name` is a valid object name: at most 63 characters, in groups of lowercase letters and
+/// digits that are separated by `-` or `.`.
 fn is_valid_name(name: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
     let mut parts = name.split(['-', '.']);

@@ -39,6 +39,7 @@ pub struct Placement {
     pub selector: String,
 }
 
+/// Watches the data of one ConfigMap. The inner option is `None` if it does not exist.
 pub fn entries(server: Access, name: &Name) -> Watch<Option<Entries>> {
     cache::follow::<Entries, _>(
         server,
@@ -60,8 +61,11 @@ pub fn node_addresses(server: Access, selector: &str) -> Watch<BTreeMap<String, 
     cache::follow::<NodeAddress, _>(server, "nodes", Api::all, Config::default().labels(selector))
 }
 
+/// Reads which node a Pod runs on, and its `nodeSelector` as a label selector.
+///
 /// # Errors
-/// The Pod could not be read.
+///
+/// The Pod could not be read, or is not scheduled.
 pub async fn placement(server: Access, pod: &Name) -> Result<Placement, String> {
     let get = async {
         let client = LazyClient::new(server).client().await?;
@@ -107,6 +111,7 @@ impl Cached for Subsets {
         name_of(object)
     }
 
+    /// Converts each subset of an Endpoints object into a slice with its ready addresses.
     fn read(object: &Self::Object) -> Option<Self> {
         let slices = object.subsets.iter().enumerate().map(|(index, subset)| {
             let mut slice = objects::EndpointSlice {

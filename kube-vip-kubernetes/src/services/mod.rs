@@ -53,7 +53,8 @@ pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option
     follow_with(server, namespace, true)
 }
 
-/// Like [`follow`]. Without `reads_spec`, `loadBalancerIP` is only a request to the allocator, and is left out.
+/// Watches the LoadBalancer Services of one or all namespaces, like [`follow`]. If `reads_spec` is
+/// false, `spec.loadBalancerIP` is left out, because it is then only a request to the allocator.
 #[doc(hidden)]
 pub fn follow_with(
     server: Access,
@@ -76,6 +77,7 @@ pub fn follow_with(
     receiver
 }
 
+/// Returns a function that makes an [`Api`] for one namespace, or for all if `namespace` is `None`.
 pub(crate) fn api<K>(namespace: Option<&str>) -> impl Fn(Client) -> Api<K> + Send + Sync + use<K>
 where
     K: Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope> + DeserializeOwned,

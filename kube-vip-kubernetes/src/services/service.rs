@@ -23,20 +23,22 @@ const WRITTEN: [&str; 4] =
 /// The maximum number of unknown annotations reported per Service.
 const MAX_UNKNOWN: usize = 4;
 
+/// Converts an entry of `status.loadBalancer.ingress`; `None` if it has neither an IP address nor a
+/// host name.
 fn read_ingress(entry: &LoadBalancerIngress) -> Option<Ingress> {
-    let place = entry.ip.as_ref().or(entry.hostname.as_ref())?;
+    let host = entry.ip.as_ref().or(entry.hostname.as_ref())?;
     // Normalize IPv6 addresses, so that they compare as strings.
-    let place = match place.parse::<IpAddr>() {
+    let host = match host.parse::<IpAddr>() {
         Ok(address) => address.to_string(),
-        Err(_) => place.clone(),
+        Err(_) => host.clone(),
     };
 
     let ports = entry.ports.iter().filter_map(read_port);
     let ports = ports.map(|port| IngressPort { port: port.port, protocol: port.protocol });
-    Some(Ingress { place: place.into(), ports: collect_exact(ports) })
+    Some(Ingress { place: host.into(), ports: collect_exact(ports) })
 }
 
-/// `None` if the port number is missing or out of range. The protocol defaults to TCP.
+/// Converts a port; `None` if its number is missing or out of range. The protocol defaults to TCP.
 pub(super) fn read_port(port: &objects::Port) -> Option<Port> {
     let number = u16::try_from(port.port?).ok().filter(|number| *number > 0)?;
     // The API server does not validate the protocol in a status, so intern it as untrusted.
@@ -56,6 +58,8 @@ impl Cached for Service {
         name_of(object)
     }
 
+    /// Extracts the fields that kube-vip uses from a Service; `None` unless it is of type
+    /// LoadBalancer.
     fn read(object: &Object) -> Option<Self> {
         let Object { spec, status, .. } = object;
         if spec.kind != "LoadBalancer" {
@@ -68,7 +72,7 @@ impl Cached for Service {
         let has_family = |name| spec.ip_families.iter().any(|family| family == name);
         let policy = spec.external_traffic_policy.as_deref();
 
-        // These two are stored like annotations.
+        // Who wrote the status, and any Cilium feature in use, are stored among the annotations.
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
         let feature = proxy_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
 
@@ -112,7 +116,8 @@ fn proxy_feature(object: &Object) -> Option<&'static str> {
     None
 }
 
-/// Who has written the load balancer status; `None` if it is the usual [`MANAGER`].
+/// The field manager that has written the Service's load balancer status. `None` if the status is
+/// empty, or the manager is unknown or kube-vip's own [`MANAGER`].
 fn status_manager(object: &Object) -> Option<&str> {
     let manager = object.managed_fields().first().and_then(|entry| entry.manager.as_deref());
     if object.status.load_balancer.ingress.is_empty() || manager == Some(MANAGER) {

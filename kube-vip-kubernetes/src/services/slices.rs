@@ -55,6 +55,8 @@ impl Cached for Labelled {
         name_of(object)
     }
 
+    /// Converts an EndpointSlice, along with its Service's name; `None` if it has no Service label
+    /// or no IP addresses.
     fn read(object: &EndpointSlice) -> Option<Self> {
         let name = service(object)?.into();
         // FQDN slices contain no IP addresses.
@@ -93,11 +95,12 @@ impl Slices {
     /// The Services whose slices changed since the counter was `changes`. `None` if the change log is too short.
     pub fn changed_since(&self, changes: u64) -> Option<impl Iterator<Item = &Name>> {
         let missed = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
-        let known = self.recent.len().checked_sub(missed)?;
-        Some(self.recent.range(known..))
+        let first_missed = self.recent.len().checked_sub(missed)?;
+        Some(self.recent.range(first_missed..))
     }
 
-    /// Adds a slice, or replaces the one of the same name.
+    /// Adds a slice to a Service, or replaces the one of the same name. Updates the namespace's
+    /// total of cached endpoints and ports, and the change log.
     pub fn add(&mut self, service: Name, slice: Slice) {
         let amount = self.amounts.entry(Arc::clone(&service.namespace)).or_default();
         *amount += slice.size();
@@ -124,7 +127,8 @@ impl Slices {
         self.record_change(service);
     }
 
-    /// Removes a slice by name, and returns whether it existed.
+    /// Removes a slice by name, and returns whether it existed. Its Service is normally a prefix of
+    /// that name; the exceptions are in `misnamed`.
     pub fn remove(&mut self, namespace: &str, name: &str) -> bool {
         let slice_name = Name { namespace: namespace.into(), name: name.into() };
         if let Some(service) = self.misnamed.remove(&slice_name)
@@ -162,6 +166,8 @@ impl Slices {
         self.amounts.get(namespace).copied().unwrap_or_default()
     }
 
+    /// Subtracts a slice's endpoints and ports from its namespace's total, which the cache limit
+    /// applies to.
     fn release_quota(&mut self, namespace: &str, slice: &Slice) {
         if let Some(amount) = self.amounts.get_mut(namespace) {
             *amount -= slice.size();
@@ -179,7 +185,9 @@ impl Slices {
         self.recent.push_back(service);
     }
 
-    /// Trims a slice to its Service's ports, and applies the cache limits.
+    /// Reduces a slice to what should be cached: only the ports that its Service uses. Without a
+    /// LoadBalancer Service, or beyond the limits per namespace and Service, only a placeholder
+    /// with its name remains. `lacks` records why something was dropped.
     fn trim(&self, name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
         let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
         if slice.lacks.is_none() {
@@ -211,7 +219,9 @@ impl Slices {
         self.services_to_relist_among(&all, services, retry)
     }
 
-    /// Like [`Self::services_to_relist`], for the Services in `names` only.
+    /// Returns those of the Services in `names` whose cached slices are incomplete and must be
+    /// listed again, and frees the slices of those that are no longer in `services`. `retry`
+    /// includes slices that exceeded a cache limit and may fit now.
     pub(super) fn services_to_relist_among(
         &mut self,
         names: &[Name],
@@ -248,6 +258,8 @@ impl Slices {
         })
     }
 
+    /// Frees the slices of a Service that no longer needs them. Their names are kept, so that they
+    /// can be listed again if it does.
     fn replace_with_placeholders(&mut self, service: Name) {
         let Some(mut slices) = self.all.remove(&service) else { return };
         for slice in &mut slices {
@@ -263,6 +275,8 @@ fn possible_service_names(slice: &str) -> impl Iterator<Item = &str> {
     slice.rmatch_indices('-').map(|(end, _)| &slice[..end]).chain([slice])
 }
 
+/// A hash of the ports' names and protocols, to detect that a Service's ports have changed since
+/// its slices were trimmed.
 fn digest(ports: &[Port]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for Port { name, protocol, .. } in ports {
@@ -278,6 +292,8 @@ impl Cache<Labelled> for Slices {
         self.add(service, slice);
     }
 
+    /// Inserts, replaces or removes a slice, after trimming it to what its Service uses. Returns
+    /// whether the cache changed.
     fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
         let Some(cached) = cached else { return self.remove(&namespace, &name) };
         let service = Name { namespace, name: cached.name };
@@ -299,6 +315,8 @@ impl Cache<Labelled> for Slices {
         self.all = std::mem::take(&mut self.all).into_iter().collect();
     }
 
+    /// Prepares this freshly listed cache to replace `before` by continuing its change counter, and
+    /// returns whether they differ.
     fn supersede(&mut self, before: Self) -> bool {
         let changed = self.all != before.all;
         // The change log does not span a relist.

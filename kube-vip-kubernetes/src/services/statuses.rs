@@ -54,14 +54,15 @@ impl<W: Wanted> Statuses<W> {
         Self::start_with(server, node, services, false)
     }
 
-    /// Like [`Self::start`]. With `is_record`, the status is the allocator's record, so a Service without
-    /// [its own addresses](Service::has_own_addresses) gets only annotations.
+    /// Starts the task that writes Service statuses, like [`Self::start`]. With
+    /// `allocator_owns_status`, the address allocator stores its results in the status, so a
+    /// Service without [its own addresses](Service::has_own_addresses) gets only annotations.
     #[doc(hidden)]
     pub fn start_with(
         server: Access,
         node: &str,
         services: watch::Receiver<Option<Services>>,
-        is_record: bool,
+        allocator_owns_status: bool,
     ) -> Self {
         let (wanted, updates) = watch::channel(CowMap::default());
         let conflicts = ConflictReporter::start(server.clone(), node, "its status");
@@ -69,7 +70,7 @@ impl<W: Wanted> Statuses<W> {
         let writer = Writer {
             server: LazyClient::new(server),
             services,
-            is_record,
+            allocator_owns_status,
             compared: Compared::default(),
             last_attempts: BTreeMap::new(),
             limiter: RateLimiter::new(RATE),
@@ -98,7 +99,7 @@ impl<W> Drop for Statuses<W> {
 struct Writer<W> {
     server: LazyClient,
     services: watch::Receiver<Option<Services>>,
-    is_record: bool,
+    allocator_owns_status: bool,
     compared: Compared<W>,
     /// The last attempted write and its time, for each Service that does not match yet.
     last_attempts: BTreeMap<Name, (W, Instant)>,
@@ -130,14 +131,20 @@ impl<W> Default for Compared<W> {
 }
 
 impl<W: Wanted> Compared<W> {
-    /// Compares what has changed on either side.
-    fn update(&mut self, wanted: &CowMap<Name, W>, services: Services, is_record: bool) {
+    /// Updates the set of Services whose status or annotations differ from the `wanted` ones. Only
+    /// Services that have changed on either side since the last call are compared.
+    fn update(
+        &mut self,
+        wanted: &CowMap<Name, W>,
+        services: Services,
+        allocator_owns_status: bool,
+    ) {
         let changed_wanted = self.wanted.changes(wanted).map(|change| change.key);
         let changed_services = self.services.changes(&services).map(|change| change.key);
         for name in changed_wanted.chain(changed_services) {
             if let Some(wanted) = wanted.get(name)
                 && let Some(service) = services.get(name)
-                && !is_up_to_date(service, wanted, is_record)
+                && !is_up_to_date(service, wanted, allocator_owns_status)
             {
                 self.outdated.insert(name.clone());
             } else {
@@ -214,10 +221,12 @@ impl<W: Wanted> Writer<W> {
         retries.min()
     }
 
-    /// Finds the outdated statuses, and forgets the attempts and errors that no longer apply.
+    /// Finds the Services whose status must be written now. Those over their rate limit are
+    /// returned as `contested`, since another controller probably keeps reverting them. One that
+    /// was just written waits for `RETRY_INTERVAL`.
     fn plan_writes(&mut self, wanted: &CowMap<Name, W>) -> WritePlan<W> {
         let services = self.services.borrow_and_update().clone();
-        self.compared.update(wanted, services.unwrap_or_default(), self.is_record);
+        self.compared.update(wanted, services.unwrap_or_default(), self.allocator_owns_status);
 
         let Compared { services, outdated, .. } = &self.compared;
         self.last_attempts.retain(|name, (attempted, _)| {
@@ -249,6 +258,7 @@ impl<W: Wanted> Writer<W> {
         WritePlan { due, rate_limit_ends, contested }
     }
 
+    /// Reports the Services whose status another controller keeps reverting.
     async fn report(&mut self, contested: Contested) {
         if contested.is_empty() {
             return;
@@ -273,7 +283,9 @@ impl<W: Wanted> Writer<W> {
             Err(error) => return self.log(due[0].name(), Err(error)),
         };
 
-        let writes = due.iter().map(|wanted| write_with_retries(&client, wanted, self.is_record));
+        let writes = due
+            .iter()
+            .map(|wanted| write_with_retries(&client, wanted, self.allocator_owns_status));
         for (wanted, result) in due.iter().zip(join_all(writes).await) {
             let result = match result {
                 // The Service was deleted, or keeps changing.
@@ -289,6 +301,8 @@ impl<W: Wanted> Writer<W> {
         }
     }
 
+    /// Logs a new error from writing a Service's status, or the recovery once no write fails any
+    /// more.
     fn log(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
         self.errors.record(
@@ -301,10 +315,10 @@ impl<W: Wanted> Writer<W> {
 }
 
 /// Whether the Service has the desired status and annotations.
-fn is_up_to_date(service: &Service, wanted: &impl Wanted, is_record: bool) -> bool {
+fn is_up_to_date(service: &Service, wanted: &impl Wanted, allocator_owns_status: bool) -> bool {
     let has_annotations =
         annotations(wanted).all(|(name, value)| service.annotations.get(name) == value.as_deref());
-    let is_allocators_status = is_record && !service.has_own_addresses();
+    let is_allocators_status = allocator_owns_status && !service.has_own_addresses();
     has_annotations && (is_allocators_status || service.ingress == wanted.ingress())
 }
 
@@ -329,25 +343,30 @@ fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
     is_changed
 }
 
-/// Repeats a write that met another edit at once, because kube-proxy refuses clients until the status has the address.
+/// Writes a Service's status, and retries at once after a conflict with another edit. The write is
+/// urgent, because kube-proxy refuses clients until the status has the address.
 async fn write_with_retries(
     client: &Client,
     wanted: &impl Wanted,
-    is_record: bool,
+    allocator_owns_status: bool,
 ) -> kube::Result<()> {
     const RETRIES: usize = 3;
     for _ in 0..RETRIES {
-        match write(client.clone(), wanted, is_record).await {
+        match write(client.clone(), wanted, allocator_owns_status).await {
             Err(kube::Error::Api(status)) if status.code == 409 => {}
             result => return result,
         }
     }
-    write(client.clone(), wanted, is_record).await
+    write(client.clone(), wanted, allocator_owns_status).await
 }
 
 /// Writes a Service's annotations and, unless the allocator owns it, its load balancer status. Uses
 /// `update`, because Go kube-vip's RBAC rules do not grant `patch`. Unknown fields are preserved.
-async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::Result<()> {
+async fn write(
+    client: Client,
+    wanted: &impl Wanted,
+    allocator_owns_status: bool,
+) -> kube::Result<()> {
     let name = wanted.name();
     let api: Api<FullService> = Api::namespaced(client, &name.namespace);
     let mut object = api.get(&name.name).await?;
@@ -361,7 +380,7 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     annotate(&mut object, wanted);
     let own_addresses = object.annotations().get("kube-vip.io/loadbalancerIPs");
     let has_own_addresses = own_addresses.is_some_and(|text| !text.trim().is_empty());
-    if !is_record || has_own_addresses {
+    if !allocator_owns_status || has_own_addresses {
         let ingress: Vec<Value> = wanted
             .ingress()
             .iter()
@@ -381,6 +400,7 @@ async fn write(client: Client, wanted: &impl Wanted, is_record: bool) -> kube::R
     Ok(())
 }
 
+/// An entry of `status.loadBalancer.ingress` as JSON. With `is_proxied`, it has `ipMode: Proxy`.
 fn entry(ingress: &Ingress, is_proxied: bool) -> Value {
     let ports =
         ingress.ports.iter().map(|port| json!({ "port": port.port, "protocol": &*port.protocol }));

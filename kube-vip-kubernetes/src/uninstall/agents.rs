@@ -30,6 +30,8 @@ pub(super) struct Identity {
 }
 
 impl Identity {
+    /// The identity of agents with this instance name. Any name but the two standard ones stands
+    /// for a named installation.
     pub(super) fn from_instance(instance: &str) -> Self {
         let role = match instance {
             SERVICES_INSTANCE => Role::Services,
@@ -39,7 +41,9 @@ impl Identity {
         Self { instance: instance.to_owned(), role }
     }
 
-    /// Derives an agent's role and instance name from its container's settings and liveness probe.
+    /// Derives an agent's identity from its container's settings and liveness probe: its role
+    /// (control plane, Services, or a named installation), and the instance name under which it
+    /// keeps its state on the node.
     pub(super) fn from_container(container: &Value) -> Self {
         let probed = probed_instance(container);
         let has_services = is_enabled(container, "svc_enable", "services")
@@ -55,7 +59,7 @@ impl Identity {
             .or_else(|| setting(container, "instance_name", "instanceName"))
             .or_else(|| setting(container, "INSTANCE_NAME", "instanceName"));
         if let Some(name) = explicit_instance {
-            // As in the names of the agent's files.
+            // Normalize the name as the agent does for its file names.
             identity.instance =
                 name.to_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
             identity.instance.truncate(32);
@@ -73,7 +77,7 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// Includes static Pods, and those of other namespaces.
+    /// Lists the Pods of Rust and Go kube-vip in all namespaces, including static Pods.
     pub(super) async fn list(cluster: &Cluster) -> Result<Vec<Self>> {
         const PODS: &str = "/api/v1/pods";
 
@@ -88,6 +92,8 @@ impl Agent {
         Ok(pods.into_iter().filter_map(Self::from_pod).collect())
     }
 
+    /// Recognises an unfinished Pod as an agent by its container's name or its liveness probe. Only
+    /// the probe proves that it is not Go kube-vip.
     fn from_pod(pod: Value) -> Option<Self> {
         if matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed") {
             return None;
@@ -101,6 +107,7 @@ impl Agent {
         Some(Self { pod, identity, is_ours })
     }
 
+    /// The name of the node that the Pod runs on, or is meant for; empty if unknown.
     pub(super) fn node(&self) -> &str {
         // Until it is scheduled, a DaemonSet's Pod names its node only here.
         const AFFINITY: &str = "/spec/affinity/nodeAffinity/\
@@ -109,6 +116,7 @@ impl Agent {
         self.pod.pointer("/spec/nodeName").or(self.pod.pointer(AFFINITY)).map_or("", text)
     }
 
+    /// Whether the Pod is owned by the DaemonSet that is being uninstalled.
     pub(super) fn belongs_to(&self, target: &Target) -> bool {
         let mut owners = items(&self.pod["metadata"]["ownerReferences"]);
         namespace_of(&self.pod) == target.namespace
@@ -125,7 +133,8 @@ impl Agent {
     }
 }
 
-/// The instance that our manifests name in their liveness probe.
+/// The value of `--instance` in the container's liveness probe, if that runs `kube-vip` as in our
+/// manifests.
 pub(super) fn probed_instance(container: &Value) -> Option<&str> {
     let probe: Vec<_> = items(&container["livenessProbe"]["exec"]["command"]).map(text).collect();
     if !probe.first()?.ends_with("kube-vip") {
@@ -134,7 +143,8 @@ pub(super) fn probed_instance(container: &Value) -> Option<&str> {
     probe.into_iter().skip_while(|word| *word != "--instance").nth(1)
 }
 
-/// `None` if the value comes from a source outside the manifest.
+/// The value of a boolean setting in a container's environment `variable` or command-line `flag`,
+/// which is false if unset. `None` if it is invalid, or may come from a ConfigMap or Secret.
 pub(super) fn is_enabled(container: &Value, variable: &str, flag: &str) -> Option<bool> {
     if let Some(value) = setting(container, variable, flag) {
         return boolean(value);
@@ -147,7 +157,8 @@ pub(super) fn is_enabled(container: &Value, variable: &str, flag: &str) -> Optio
     if is_external { None } else { Some(false) }
 }
 
-/// The value of a variable, or else of a flag.
+/// The value of a container's environment `variable`, or else of its command-line `flag` (given
+/// without dashes).
 pub(super) fn setting<'a>(container: &'a Value, variable: &str, flag: &str) -> Option<&'a str> {
     let value = named(&container["env"], variable).map_or("", |entry| text(&entry["value"]));
     if !value.is_empty() {

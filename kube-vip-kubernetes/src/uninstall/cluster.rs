@@ -54,6 +54,7 @@ impl Cluster {
         if_found(self.send(format!("read {path}/{name}"), request).await)
     }
 
+    /// Lists the objects at an API path that match `selection`, fetching all pages.
     pub(super) async fn list(&self, path: &str, selection: ListParams) -> Result<Vec<Value>> {
         let mut page = selection.limit(PAGE_SIZE);
         let mut objects = Vec::new();
@@ -109,8 +110,9 @@ impl Cluster {
         if_found(self.send(format!("delete {path}/{name}"), request).await).map(drop)
     }
 
-    /// Sends a request, and retries temporary failures for [`RETRY_PERIOD`]. `operation` describes
-    /// it in errors.
+    /// Sends a request, and retries temporary failures for [`RETRY_PERIOD`], because the API
+    /// server's VIP may move during the uninstallation. `operation` describes the request in
+    /// errors.
     async fn send(
         &self,
         operation: String,
@@ -140,7 +142,7 @@ impl Cluster {
                 Err(_) => format!("timeout after {REQUEST_TIMEOUT:?}"),
             };
 
-            // A wrong kubeconfig is not worth waiting for.
+            // If the server has never answered, the kubeconfig is probably wrong, so do not retry.
             if !self.0.has_answered.load(Ordering::Relaxed) || Instant::now() >= deadline {
                 return Err(UninstallError::Unreachable { operation, cause });
             }

@@ -37,7 +37,8 @@ impl DaemonSet {
         Self::read(&Cluster::connect().await?, namespace, name, &Overrides::default()).await
     }
 
-    /// Like [`Self::find`], in a given cluster.
+    /// Reads the agents' DaemonSet, and derives from it how to clean up their nodes. `None` if it
+    /// does not exist.
     ///
     /// # Errors
     ///
@@ -77,18 +78,19 @@ impl DaemonSet {
         is_enabled(&self.container, "cp_enable", "controlplane") != Some(false)
     }
 
-    /// Checks that the agents' image is ours, by running `cleanup --help` in a Pod unless the liveness
-    /// probe shows it. Go kube-vip's manifests also work with our image.
+    /// Checks that the DaemonSet runs this program and not Go kube-vip, whose manifests work with
+    /// either image. Our liveness probe is proof enough; otherwise it runs `cleanup --help` from
+    /// that image in a Pod.
     ///
     /// # Errors
     ///
-    /// The image has not shown by the deadline that it is ours.
+    /// That Pod has failed, or has not succeeded by the deadline.
     pub async fn check_image(&self, deadline: Instant) -> Result<()> {
         if probed_instance(&self.container).is_some() {
             return Ok(());
         }
 
-        // A node with an agent has the image.
+        // Prefer a node with an agent, since it has pulled the image already.
         let agents = Agent::list(&self.cluster).await?;
         let nodes = self.reachable_nodes().await?;
         let with_agent = nodes.iter().find(|node| {
@@ -127,8 +129,9 @@ impl DaemonSet {
         Ok(self.start_standby_pods(deadline).await?.len() as u64)
     }
 
-    /// Starts Pods that clean up when the DaemonSet is deleted, even if the API server vanishes with it. Returns the
-    /// nodes that lack one at the deadline.
+    /// Starts a Pod on each node that waits for the DaemonSet's deletion and then cleans up, even
+    /// if the API server's VIP vanishes with it. Nodes where another agent uses the same state are
+    /// skipped. Returns the nodes whose Pod is not running at the deadline.
     ///
     /// # Errors
     ///
@@ -172,13 +175,15 @@ impl DaemonSet {
         Ok(nodes_without_pod)
     }
 
-    /// Deletes it, and waits until it is gone or the deadline has passed. Its Pods stop afterwards.
+    /// Deletes the DaemonSet, and waits until it is gone or the deadline has passed. Its Pods stop
+    /// afterwards.
     ///
     /// # Errors
     ///
     /// The DaemonSet cannot be deleted.
     pub async fn delete(self, deadline: Instant) -> Result<()> {
-        // In the foreground, a dead node would delay the deletion, which would then hit a reinstallation.
+        // A foreground deletion would wait for the Pods of dead nodes, and could then hit a
+        // reinstalled DaemonSet.
         let uid = self.object["metadata"]["uid"].as_str().map(str::to_owned);
         let options =
             DeleteParams::background().preconditions(Preconditions { uid, resource_version: None });
@@ -190,7 +195,7 @@ impl DaemonSet {
         Ok(())
     }
 
-    /// Waits until someone else deletes it.
+    /// Waits until someone else deletes the DaemonSet.
     ///
     /// # Errors
     ///
@@ -205,11 +210,12 @@ impl DaemonSet {
         Ok(())
     }
 
-    /// The [`leftover_cleanup_warning`] of every DaemonSet but the named one.
+    /// Warns of every DaemonSet but the named one in which an interrupted uninstallation has left
+    /// an init container. See [`leftover_cleanup_warning`].
     ///
     /// # Errors
     ///
-    /// They cannot be listed.
+    /// The list request fails.
     pub async fn warnings_about_others(
         cluster: &Cluster,
         namespace: &str,
@@ -220,7 +226,8 @@ impl DaemonSet {
         Ok(others.iter().filter_map(leftover_cleanup_warning).collect())
     }
 
-    /// Each DaemonSet of our agents, as the arguments that `uninstall` takes.
+    /// Lists each DaemonSet that runs this program as `NAME -n NAMESPACE`, the arguments that
+    /// `uninstall` takes.
     ///
     /// # Errors
     ///
@@ -235,6 +242,7 @@ impl DaemonSet {
         Ok(installed)
     }
 
+    /// Whether this very DaemonSet still exists, as opposed to a new one of the same name.
     async fn exists(&self) -> Result<bool> {
         let current = self.cluster.get(&path(&self.target.namespace), &self.target.name).await?;
         let uid = &self.object["metadata"]["uid"];
@@ -251,6 +259,7 @@ impl DaemonSet {
         Ok(nodes.iter().map(|node| name_of(node).to_owned()).collect())
     }
 
+    /// The manifest of a Pod that waits on `node`, and cleans it up once the DaemonSet is deleted.
     fn standby_pod(&self, node: &str) -> Value {
         let endpoint = self.control_plane_endpoint();
         let mut flags = vec!["--standby"];
@@ -263,6 +272,8 @@ impl DaemonSet {
         pod
     }
 
+    /// The control plane's first VIP and port as `HOST:PORT`, from the agents' settings; `None` if
+    /// they have no VIP.
     fn control_plane_endpoint(&self) -> Option<String> {
         let addresses = setting(&self.container, "address", "address")
             .or_else(|| setting(&self.container, "vip_address", "vip"))?;

@@ -7,7 +7,9 @@ use super::target::references;
 
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// The Job and its permissions. It may not delete the DaemonSet, so that it is harmless beside a reinstallation.
+/// The manifests of a Job that runs `kube-vip uninstall` once the DaemonSet is deleted, and of its
+/// permissions. The Job may not delete the DaemonSet itself, so that it is harmless beside a
+/// reinstallation.
 pub fn job(
     namespace: &str,
     daemon_set: &str,

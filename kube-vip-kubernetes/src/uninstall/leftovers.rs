@@ -14,8 +14,9 @@ use crate::annotation::PEER;
 
 const COORDINATION: &str = "/apis/coordination.k8s.io/v1";
 
-/// Deletes the target's peer annotations and Leases, except those that other agents still use.
-/// Returns a line about each Lease.
+/// Deletes the Node annotations and Leases that the uninstalled agents (the `target`) have written,
+/// except those that other agents still use. `outcomes` are the results of cleaning the nodes.
+/// Returns a line for the user about each Lease.
 pub(super) async fn remove(
     cluster: &Cluster,
     target: &Target,
@@ -26,7 +27,8 @@ pub(super) async fn remove(
         Role::Services => Some(Installation::default()),
         Role::Installation(name) => match Installation::new(name) {
             Ok(installation) => Some(installation),
-            // An invalid installation name was only an instance's, which has no objects of its own.
+            // A name that is invalid for an installation was only an instance name, and such agents
+            // have no objects of their own.
             Err(_) => return Ok(Vec::new()),
         },
     };
@@ -51,7 +53,8 @@ pub(super) async fn remove(
     remove_leases(cluster, &installation, shared_nodes.first().copied()).await
 }
 
-/// The nodes where other agents of ours may have the target's role.
+/// The nodes where agents outside the uninstalled DaemonSet may have the same role, and so still
+/// need its Node annotation and Leases. Go kube-vip does not count.
 fn nodes_of_other_agents<'a>(
     target: &Target,
     agents: &'a [Agent],
@@ -65,7 +68,8 @@ fn nodes_of_other_agents<'a>(
     }
 
     for agent in agents {
-        // An agent of ours would have held the instance's lock and prevented the cleanup.
+        // If the node was cleaned under this agent's instance name, it must be Go kube-vip: an agent
+        // of ours would have held the instance's lock and prevented that.
         let is_go = !agent.is_ours
             && agent.identity.instance == target.instance()
             && outcomes.get(agent.node()) == Some(&Outcome::Cleaned);
@@ -76,8 +80,9 @@ fn nodes_of_other_agents<'a>(
     nodes
 }
 
-/// Deletes the installation's Leases, unless another agent on `shared_node` needs them or they
-/// record external state. Returns a line about each.
+/// Deletes the installation's Leases, and returns a line for the user about each. All are kept if
+/// another agent still needs them, on `shared_node`. So is one that records state outside the
+/// cluster, such as DHCP leases.
 async fn remove_leases(
     cluster: &Cluster,
     installation: &Installation,
@@ -105,6 +110,8 @@ async fn remove_leases(
     Ok(lines)
 }
 
+/// Whether the Lease with this name belongs to the installation alone, either for an election or as
+/// a store for shared records.
 fn owns_lease(installation: &Installation, lease: &str) -> bool {
     let is_services_lease =
         lease.strip_prefix(&installation.services_lease()).is_some_and(is_lock_suffix);
@@ -121,7 +128,9 @@ fn owns_lease(installation: &Installation, lease: &str) -> bool {
     stores.iter().any(|store| installation.store(store) == lease)
 }
 
-/// Matches nothing, `-N-of-M` and `-pool-X`. Any other suffix may belong to an installation with a longer name.
+/// Whether `suffix` can follow the Services Lease's name in a Lease of the same installation: it is
+/// empty, `-N-of-M` or `-pool-X`. Any other suffix may belong to an installation with a longer
+/// name.
 fn is_lock_suffix(suffix: &str) -> bool {
     match suffix.split('-').collect::<Vec<_>>()[..] {
         [""] | ["", "pool", _, ..] => true,
@@ -130,7 +139,8 @@ fn is_lock_suffix(suffix: &str) -> bool {
     }
 }
 
-/// What a Lease records about other machines. Only with it can a later installation renew or release that.
+/// Describes the state outside the cluster that a Lease records, such as DHCP leases; `None` if it
+/// records none. A later installation needs that record to renew or release the state.
 fn external_state(installation: &Installation, lease: &Value) -> Option<&'static str> {
     lease["metadata"].get("annotations")?;
 

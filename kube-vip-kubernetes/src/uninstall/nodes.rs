@@ -35,6 +35,8 @@ pub enum Outcome {
 /// By node name.
 pub type Outcomes = BTreeMap<String, Outcome>;
 
+/// The Nodes to clean up: all that match the user's selector, except those that run Windows. A
+/// selector that matches none is an error.
 pub(super) async fn list(cluster: &Cluster, target: &Target) -> Result<Vec<Value>> {
     let selection = ListParams::default().labels(&target.node_selector);
     let mut nodes = cluster.list(NODES, selection).await?;
@@ -46,6 +48,7 @@ pub(super) async fn list(cluster: &Cluster, target: &Target) -> Result<Vec<Value
     Ok(nodes)
 }
 
+/// Whether the Node's kubelet still reports, so that it can run a cleanup Pod.
 pub(super) fn is_reachable(node: &Value) -> bool {
     // A kubelet that reports `False`, as without a network plugin, still runs Pods on the host's network.
     !items(&node["status"]["conditions"])
@@ -98,6 +101,8 @@ struct Cleanup {
 }
 
 impl Cleanup {
+    /// Starts tracking the cleanup of a Node. An unreachable one is finished at once; for any
+    /// other, later steps replace the initial outcome.
     fn new(node: &Value) -> Self {
         Self {
             node: name_of(node).to_owned(),
@@ -113,8 +118,9 @@ impl Cleanup {
         !self.is_finished && self.pod.is_none()
     }
 
-    /// Creates this node's cleanup Pod, unless the target's agent still runs there or another agent
-    /// uses the same instance.
+    /// Creates this node's cleanup Pod. It waits for a later call if the uninstalled agent still
+    /// runs there, and skips the node if another agent uses the same instance name, and so the same
+    /// state.
     async fn start(&mut self, pods: &Pods<'_>, agents: &[Agent], deadline: Instant) -> Result<()> {
         let agents: Vec<_> = agents.iter().filter(|agent| agent.node() == self.node).collect();
         if let Some(own) = agents.iter().find(|agent| agent.belongs_to(pods.target)) {
@@ -122,14 +128,15 @@ impl Cleanup {
             return Ok(());
         }
 
-        // Its lock would not protect that agent's data plane during a restart.
+        // That agent's lock file would not protect its data plane from the cleanup while it restarts.
         if let Some(other) = agents.iter().find(|agent| agent.shares_instance_with(pods.target)) {
             self.outcome = Outcome::InUse(other.describe());
             self.is_finished = true;
             return Ok(());
         }
 
-        // The node's clock may be ahead of ours.
+        // The Pod refuses to clean up after an expiry time. The node's clock may be ahead of ours, so
+        // count from the last failure that it has reported, if that is later.
         let now = Timestamp::now().max(self.failed_at.unwrap_or_default());
         self.attempts += 1;
         let mut pod = pods.expiring(&self.node, now.as_second() + START_SECONDS * self.attempts);
@@ -172,7 +179,8 @@ impl Cleanup {
         }
     }
 
-    /// `outcome` is final if no attempt is left.
+    /// Records a failed attempt, so that another Pod is started. `outcome` is final if no attempt
+    /// is left.
     fn retry(&mut self, outcome: Outcome) {
         self.outcome = outcome;
         self.is_finished = self.attempts == MAX_ATTEMPTS;

@@ -98,6 +98,7 @@ pub(super) enum State {
 }
 
 impl State {
+    /// Derives a cleanup Pod's state from its `status`.
     fn new(status: &Value) -> Self {
         let container = &status["containerStatuses"][0]["state"];
         if let Some(end) = container.get("terminated") {

@@ -22,7 +22,9 @@ pub struct Removal<'a> {
 }
 
 impl<'a> Removal<'a> {
-    /// Writes the record for the targets of one DaemonSet, and deletes the Pods of an earlier run.
+    /// Starts an uninstallation by storing the `targets` of one DaemonSet in the cluster, as a
+    /// `PodTemplate` (the record). With it, a later run can finish the work after the DaemonSet is
+    /// gone. Also deletes the cleanup Pods of an earlier run.
     ///
     /// # Errors
     ///
@@ -73,7 +75,8 @@ impl<'a> Removal<'a> {
         leftovers::remove(self.cluster, target, outcomes).await
     }
 
-    /// Deletes the record, unless another run needs it for the nodes in `failures`.
+    /// Deletes the `PodTemplate` that records this uninstallation. If some nodes have `failures`,
+    /// it is kept for another run instead, and annotated with their names.
     ///
     /// # Errors
     ///

@@ -44,7 +44,8 @@ pub struct Target {
 }
 
 impl Target {
-    /// `agent` is the agents' Pod template, and `container` their container in it.
+    /// Describes what to clean up for the DaemonSet `name`. `agent` is its Pod template, and
+    /// `container` the agent's container in that.
     pub(super) fn new(namespace: &str, name: &str, agent: &Value, container: &Value) -> Self {
         Self {
             namespace: namespace.to_owned(),
@@ -55,11 +56,13 @@ impl Target {
         }
     }
 
-    /// The targets for a DaemonSet that is gone: two, if its name is usual for both roles.
+    /// Works out what to clean up for a DaemonSet that is gone: from the record of an earlier run,
+    /// the user's `--instance`, or else the DaemonSet's name. A name that is usual for both
+    /// control-plane and Service agents gives two targets.
     ///
     /// # Errors
     ///
-    /// A request fails, or nothing tells the instance.
+    /// A request fails, or the instance name cannot be determined.
     pub async fn for_deleted(
         cluster: &Cluster,
         namespace: &str,
@@ -98,6 +101,8 @@ impl Target {
         Ok(targets)
     }
 
+    /// Replaces the instance name, node selector, image and pull secrets with those that the user
+    /// has given.
     pub(super) fn apply(&mut self, overrides: &Overrides) {
         if let Some(instance) = &overrides.instance {
             self.identity.instance.clone_from(instance);
@@ -123,8 +128,11 @@ impl Target {
         text(&self.template["spec"]["containers"][0]["image"])
     }
 
-    /// A `PodTemplate` runs nothing. Unlike a ConfigMap, only administrators may write it, so that no one else can
-    /// choose what the next run starts on the nodes.
+    /// The object that stores the cleanup Pods' template and the agents' `identities` for a later
+    /// run.
+    ///
+    /// It is a `PodTemplate`, which runs nothing. Unlike a ConfigMap, only administrators may write
+    /// it, so that no one else can choose what the next run starts on the nodes.
     pub(super) fn record(&self, identities: &[&Identity]) -> Value {
         json!({
             "apiVersion": "v1",
@@ -154,7 +162,8 @@ pub(super) fn references(names: &[String]) -> Value {
     names.iter().map(|name| json!({ "name": name })).collect()
 }
 
-/// A forgotten `--namespace` must not look like a success.
+/// Fails if some namespace has a DaemonSet of our agents with this name, because a forgotten
+/// `--namespace` must not look like a success.
 async fn check_other_namespaces(cluster: &Cluster, name: &str) -> Result<()> {
     let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
     for daemon_set in cluster.list(ALL_DAEMON_SETS, by_name).await? {
@@ -165,7 +174,8 @@ async fn check_other_namespaces(cluster: &Cluster, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The instances of the printed manifests, the kustomize bases and the chart.
+/// Guesses the agents' instance names from a DaemonSet's name, following the naming of the printed
+/// manifests, the kustomize bases and the Helm chart.
 fn implied_instances(name: &str) -> Result<Vec<&str>> {
     if name == "kube-vip-ds" || name == "kube-vip" || name.ends_with("-kube-vip") {
         return Ok(vec![SERVICES_INSTANCE, CONTROL_PLANE_INSTANCE]);
@@ -179,7 +189,8 @@ fn implied_instances(name: &str) -> Result<Vec<&str>> {
     }
 }
 
-/// The parts of our manifests' Pod template that [`cleanup_template`] reads.
+/// A stand-in for the Pod template of a deleted DaemonSet, with the parts of our standard manifests
+/// that [`cleanup_template`] reads.
 fn usual_agent(image: &str) -> Value {
     json!({
         "metadata": { "annotations": { format!("{APP_ARMOR}/{CONTAINER}"): "unconfined" } },

@@ -8,25 +8,28 @@ use std::net::IpAddr;
 
 use kube_vip_common::table::Slot;
 
-use super::nodes::{link, primary_address};
+use super::nodes::{self, primary_address};
 use super::{AlternatePath, HopKind, NextHop, Node, paths};
 use crate::config::{Config, Forwarding, Peer};
 use crate::view::{Link, PathState, View};
 
 type AlternatePaths = BTreeMap<String, AlternatePath>;
 
-/// Each path uses one of the `NODES` entries that fit into a slot. Above this limit, per-link paths are dropped in favour of the
-/// default link.
+/// Each path uses one of the `NODES` entries that fit into a slot. Above this limit, per-link paths are dropped in
+/// favour of the default link.
 const MAX_ALTERNATE_PATHS: usize = 128;
 
-/// Plans the forced tunnels, and the per-link paths if all of them fit.
+/// Plans the paths to peers that exist besides each peer's default path: tunnels for load balancers whose forwarding
+/// method demands one, and paths over the link of each VIP. The latter are omitted unless all of them fit.
 pub(super) fn plan(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
-    let mut alternate_paths = tunnels(view, nodes);
-    let links = links(view, nodes);
+    let mut alternate_paths = forced_tunnels(view, nodes);
+    let link_paths = paths_over_vip_links(view, nodes);
 
+    // Hosts and alternate paths each take an entry of the eBPF map `NODES`, and a slot of a Maglev table can refer to
+    // only so many entries.
     let free_entries = (Slot::MAX_NODES as usize - 1).saturating_sub(nodes.len());
-    if alternate_paths.len() + links.len() <= MAX_ALTERNATE_PATHS.min(free_entries) {
-        alternate_paths.extend(links);
+    if alternate_paths.len() + link_paths.len() <= MAX_ALTERNATE_PATHS.min(free_entries) {
+        alternate_paths.extend(link_paths);
     }
     alternate_paths
 }
@@ -36,8 +39,9 @@ pub(super) fn asks_for_tunnels(config: &Config) -> bool {
     config.load_balancers.iter().any(|balancer| balancer.forwarding == Forwarding::Tunnel)
 }
 
-/// Tunnels to on-link peers, if any load balancer forces them.
-fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
+/// Plans an IP tunnel to each peer on a local link, if the forwarding method of any load balancer demands tunnels. The
+/// default path to such a peer has no tunnel.
+fn forced_tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     if !asks_for_tunnels(&view.config) {
         return AlternatePaths::new();
     }
@@ -58,7 +62,9 @@ fn tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     AlternatePaths::from_iter(tunnels)
 }
 
-/// A tunnel over the link to an on-link peer. Both hosts need an address of the IP family.
+/// Turns the direct next hop to an on-link peer into a tunnel over the same link, for IPv4 if `v4` and else for IPv6.
+///
+/// Returns `None` if the peer is not on-link, or if either host lacks an address of that family for its tunnel end.
 fn tunnel_hop(view: &View, peer: &Peer, node: &Node, v4: bool) -> Option<NextHop> {
     let hop = node.hop(v4)?;
     let has_endpoints = primary_address(&view.config.local_peer, v4).is_some()
@@ -70,9 +76,11 @@ fn tunnel_hop(view: &View, peer: &Peer, node: &Node, v4: bool) -> Option<NextHop
     Some(NextHop { through: HopKind::Tunnel, ..*hop })
 }
 
-/// Paths over each VIP's own link. Arriving on the link that the reply leaves by satisfies strict reverse path
-/// filtering (RFC 3704 §2.2) and avoids MTU mismatches.
-fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
+/// Plans a path to each peer over every interface that has VIPs, where that is not the peer's default path.
+///
+/// A request then arrives on the link that its reply leaves by, which satisfies strict reverse path filtering (RFC 3704
+/// §2.2) and avoids MTU mismatches.
+fn paths_over_vip_links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let config = &view.config;
     if config.link_addresses.is_empty() {
         return AlternatePaths::new();
@@ -81,28 +89,28 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let interfaces = vip_interfaces(view);
     let mut alternate_paths = AlternatePaths::new();
     for peer in config.probed_peers() {
-        let are_other_links_blocked = [true, false]
-            .into_iter()
-            .any(|v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked);
+        let are_other_links_blocked = are_other_links_blocked(view, peer);
         let Some(addresses) = config.link_addresses.get(&peer.id) else { continue };
         let Some(node) = nodes.get(&peer.id) else { continue };
 
         for (name, interface) in &interfaces {
             // The default path already uses this link.
-            if node.hop(true).is_some_and(|usual| usual.interface == interface.index) {
+            if node.hop4.as_ref().is_some_and(|default| default.interface == interface.index) {
                 continue;
             }
 
-            let mut hops = addresses.iter().filter_map(|address| link(view, *address));
-            let link_hop = hops.find(|hop| hop.interface == interface.index);
-            let is_peer_on_link = link_hop.is_some() || has_subnet_of(interface, addresses);
+            let mut hops = addresses.iter().filter_map(|address| nodes::link(view, *address));
+            let direct_hop = hops.find(|hop| hop.interface == interface.index);
+            let is_peer_on_link = direct_hop.is_some() || has_subnet_of(interface, addresses);
             if !is_peer_on_link {
                 continue;
             }
 
-            let (hop4, hop6) = match link_hop {
+            let (hop4, hop6) = match direct_hop {
+                // The peer's MAC address serves both IP families.
                 Some(hop) if !are_other_links_blocked => (Some(hop.clone()), Some(hop)),
-                // The link has failed. Open connections are found through this entry, so it takes the default path.
+                // The link has failed. The entry must stay, because open connections refer to it, so it is given the
+                // next hops of the default path.
                 _ => (node.hop4.clone(), node.hop6.clone()),
             };
             let path = AlternatePath { peer: peer.id.clone(), hop4, hop6 };
@@ -112,6 +120,13 @@ fn links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     alternate_paths
 }
 
+/// Whether the probes of either IP family show that packets do not reach `peer` over its non-default links.
+fn are_other_links_blocked(view: &View, peer: &Peer) -> bool {
+    let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
+    [true, false].into_iter().any(is_blocked)
+}
+
+/// The existing interfaces on which VIPs are configured, each once and with its name.
 fn vip_interfaces(view: &View) -> Vec<(&String, &Link)> {
     let config = &view.config;
     let names: BTreeSet<&String> =
@@ -120,6 +135,7 @@ fn vip_interfaces(view: &View) -> Vec<(&String, &Link)> {
     names.into_iter().filter_map(|name| view.links.get_key_value(name)).collect()
 }
 
+/// Whether any of `addresses` lies in a subnet of `interface`.
 fn has_subnet_of(interface: &Link, addresses: &[IpAddr]) -> bool {
     interface
         .addresses

@@ -34,6 +34,8 @@ pub struct Announcement {
     pub address: IpAddr,
 }
 
+/// Plans how this host attracts traffic for its VIPs: by gratuitous ARP or neighbour advertisements on its links, and
+/// by routes.
 pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
     let link = view.config.vips.addresses().flat_map(|vip| on_link(view, vips, vip));
     Announcements {
@@ -43,7 +45,7 @@ pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
     }
 }
 
-/// Updates the previous announcements for the `changed` addresses.
+/// Like [`plan`], but starts from the `last` plan and recomputes the link announcements only for the `changed` VIPs.
 pub(super) fn replan(
     view: &View,
     vips: &Vips,
@@ -60,7 +62,8 @@ pub(super) fn replan(
     Announcements { link, link_interval: view.config.announce_interval, routing }
 }
 
-/// The announcements of an owned VIP, one for each of its links that is up.
+/// The gratuitous ARP or neighbour advertisements to send for a VIP, one for each of its interfaces that is up. There
+/// are none unless this host owns the VIP.
 fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
     let is_on_link =
         view.config.vips.get(vip).is_some_and(|record| record.announce == Announce::Link);
@@ -69,7 +72,8 @@ fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
     }
 
     let mut announcements = Vec::new();
-    for link in vips::other_links(view, vip).map(|(_, link)| link).chain(vips::link(view, vip)) {
+    let other_links = vips::other_links(view, vip).map(|(_, link)| link);
+    for link in other_links.chain(vips::link(view, vip)) {
         // Wait for carrier, or the initial burst would be lost.
         if link.up && link.carrier {
             let mac = view.config.vips.macvlan(vip).map_or(link.mac, |macvlan| Mac(macvlan.mac));

@@ -78,7 +78,8 @@ impl<'a> Topology<'a> {
         }
     }
 
-    /// Whether several other hosts have an address of this family, and none answers there.
+    /// Whether this host seems isolated in IPv4 (if `v4`) or IPv6: at least two peers have an address of that family,
+    /// and none of them answers ARP or neighbour discovery. The result is cached.
     pub(super) fn is_cut_off(&self, v4: bool) -> bool {
         *self.is_cut_off[usize::from(v4)].get_or_init(|| {
             let peers = self.view.config.probed_peers();
@@ -96,8 +97,9 @@ impl<'a> Topology<'a> {
 
     /// The paths to the nodes of a Service port's Pods, for traffic to `vip`.
     ///
-    /// In a small cluster, all ports share the paths to all nodes. In a large one, any node's change would then
-    /// replace every frontend, and each port that changes alone would keep a copy.
+    /// In a small cluster, the result is a cached map of all nodes, which the ports share. In a large one, each port
+    /// gets a map of only its own nodes. A map of all nodes would cost too much there: a change to any node would alter
+    /// every frontend, and each port that is replanned on its own would hold another copy of the map.
     pub(super) fn node_paths(&self, balancer: &LoadBalancer, vip: IpAddr) -> Arc<NodePaths> {
         let config = &self.view.config;
         if config.remote_peers.len() > MAX_SHARED_PATHS {
@@ -110,7 +112,7 @@ impl<'a> Topology<'a> {
             v4: vip.is_ipv4(),
             interface: config.interface_of(&vip),
             preserves_client_ip: nat::preserves_client_ip(balancer),
-            avoids_blocked_peers: self.blocked_peers.affect(self.view, balancer),
+            avoids_blocked_peers: self.blocked_peers.must_be_avoided_by(self.view, balancer),
         };
         let mut cache = self.path_cache.borrow_mut();
         let paths =
@@ -136,7 +138,10 @@ impl<'a> Topology<'a> {
         Arc::new(paths.collect())
     }
 
-    /// The path to a host's Pods: through its data plane if that is usable, or else by NAT if the port allows it.
+    /// Chooses how packets for `vip` reach the Pods on `host`.
+    ///
+    /// They are normally forwarded to the load balancer on that host. If it cannot take them, this host uses NAT
+    /// instead, unless the Service must preserve the client's address.
     fn path_to_node(&self, host: &Peer, balancer: &LoadBalancer, vip: IpAddr) -> ForwardingPath {
         if host.id == self.view.config.local_peer.id {
             return ForwardingPath::Here;
@@ -152,7 +157,8 @@ impl<'a> Topology<'a> {
         nat::path_to_pods(self.view, host, vip.is_ipv4()).unwrap_or(ForwardingPath::None(reason))
     }
 
-    /// Why a port's packets cannot be forwarded to a peer's data plane.
+    /// Explains why the packets of `balancer` cannot be forwarded to `peer` over IPv4 (if `v4`) or IPv6. Returns `None`
+    /// if they can.
     pub(super) fn obstacle(
         &self,
         balancer: &LoadBalancer,
@@ -186,7 +192,9 @@ impl<'a> Topology<'a> {
         Backend::new(peer.map(|peer| Symbol::from(&peer.id)), backend.weight, path)
     }
 
-    /// The path to a backend at one of this host's addresses; `None` for any other address.
+    /// The path to a backend whose address belongs to this host. Returns `None` for any other address.
+    ///
+    /// A VIP does not count merely because it is assigned here at the moment.
     fn path_to_own_address(&self, address: IpAddr) -> Option<ForwardingPath> {
         let is_configured = self.view.config.local_peer.addresses.contains(&address);
         let is_assigned = self.view.is_assigned(address);
@@ -249,7 +257,8 @@ impl<'a> Topology<'a> {
         }
     }
 
-    /// The path to a backend on a peer, as far as the forwarding method and the peer's state allow one.
+    /// Chooses the path to a backend that runs on `peer`. If the load balancer's forwarding method or the peer's state
+    /// rules out every path, the result is `ForwardingPath::None` with the reason.
     fn path_via_peer(
         &self,
         balancer: &LoadBalancer,
@@ -284,7 +293,8 @@ impl<'a> Topology<'a> {
         self.to_peer(peer, vip)
     }
 
-    /// Reaches a backend on an unusable peer like one on a host without an agent.
+    /// The NAT path to a backend whose host cannot take forwarded packets. `None` if the forwarding method is not
+    /// `Auto`, or if NAT is impossible too.
     fn nat_fallback(
         &self,
         balancer: &LoadBalancer,
@@ -300,7 +310,8 @@ impl<'a> Topology<'a> {
         }
     }
 
-    /// Infers a backend's host from the Pod CIDRs, or else from the next hop to its address.
+    /// Infers the name of the host on which a backend runs: from the hosts' Pod CIDRs, or else from the kernel's next
+    /// hop to the backend's address.
     fn host_of(&self, address: IpAddr) -> Option<&str> {
         let view = self.view;
         let config = &view.config;
@@ -312,9 +323,12 @@ impl<'a> Topology<'a> {
 
         match view.hops.get(&address)? {
             Hop::Neighbour { mac, interface } if uplinks::is_uplink_index(view, *interface) => {
-                self.by_mac.get_or_init(|| nodes::senders(view)).get(mac).map(String::as_str)
+                // A neighbour on an uplink is the peer that has this MAC address, if any.
+                let peers_by_mac = self.by_mac.get_or_init(|| nodes::senders(view));
+                peers_by_mac.get(mac).map(String::as_str)
             }
             Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => {
+                // A neighbour behind a local veth or bridge is a Pod on this host.
                 let mut links = view.links.values().filter(|link| link.index == *interface);
                 let is_pod_link = links.any(|link| POD_LINK_KINDS.contains(&link.kind.as_str()));
                 let is_here = is_pod_link && !uplinks::is_uplink_index(view, *interface);
@@ -329,7 +343,9 @@ impl<'a> Topology<'a> {
         }
     }
 
-    /// The path to a usable peer, for traffic to `vip`.
+    /// Chooses the path over which packets for `vip` are forwarded to `peer`: the VIP's own link if there is an
+    /// alternate path over it, or else the default path. The caller has checked that the peer accepts forwarded
+    /// packets.
     pub(super) fn to_peer(&self, peer: &Peer, vip: IpAddr) -> ForwardingPath {
         // However a packet reached the peer, its reply would leave by the VIP's link.
         if let Some(name) = self.view.config.interface_of(&vip)
@@ -340,9 +356,14 @@ impl<'a> Topology<'a> {
         }
 
         let v4 = vip.is_ipv4();
-        match self.nodes.get(&peer.id).and_then(|node| node.hop(v4)) {
-            Some(_) => self.over_link(vip, peer).map_or(ForwardingPath::Peer, ForwardingPath::Link),
-            None => ForwardingPath::None(nodes::no_next_hop_reason(self.view, peer, v4)),
+        let next_hop = self.nodes.get(&peer.id).and_then(|node| node.hop(v4));
+        if next_hop.is_none() {
+            return ForwardingPath::None(nodes::no_next_hop_reason(self.view, peer, v4));
+        }
+
+        match self.over_link(vip, peer) {
+            Some(path_name) => ForwardingPath::Link(path_name),
+            None => ForwardingPath::Peer,
         }
     }
 

@@ -16,15 +16,21 @@ use crate::view::{Link, View};
 /// Above this many changes, a full plan is faster.
 const MAX_CHANGES: usize = 64;
 
+/// The new definition of each Service, by name; `None` if the Service was deleted.
+type ChangedServices<'a> = BTreeMap<&'a Name, Option<&'a Arc<Service>>>;
+
 /// The changes that affect VIP ownership and Service statuses.
 pub(super) struct Changes<'a> {
     /// Addresses whose configuration, owner or assignment changed.
     pub(super) addresses: BTreeSet<IpAddr>,
-    /// Services that changed or use a changed address; `None` if deleted.
-    pub(super) services: BTreeMap<&'a Name, Option<&'a Arc<Service>>>,
+    /// Services that changed or use a changed address.
+    pub(super) services: ChangedServices<'a>,
 }
 
 impl<'a> Changes<'a> {
+    /// Finds the addresses and Services that must be planned again because their inputs have changed since the `last`
+    /// plan.
+    ///
     /// Returns `None` if a full plan is needed: the changes are too many, or affect all addresses.
     pub(super) fn since(last: &PreviousPlan<'a>, view: &'a View) -> Option<Self> {
         if !has_same_global_inputs(last.view, view) {
@@ -34,7 +40,8 @@ impl<'a> Changes<'a> {
         let mut addresses = changed_vips(last.view, view)?;
         let services = changed_services(last.view, view, &addresses)?;
 
-        // Added last, because Service statuses do not depend on address assignment.
+        // Addresses that appeared on or left an interface are added only now, because they do not affect any Service's
+        // status.
         for (before, now) in last.view.links.values().zip(view.links.values()) {
             let diff = AddressDiff::between(&before.addresses, &now.addresses)?;
             addresses.extend(diff.removed.iter().chain(&diff.added).map(IpNet::addr));
@@ -61,12 +68,13 @@ impl<'a> Changes<'a> {
     }
 }
 
-/// The VIPs whose owner or configuration changed; `None` if there are too many.
+/// The VIPs whose election result or configuration differs between the views; `None` if there are too many.
 fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
     let with_new_role = old.standings.changes(&new.standings).map(|change| change.key);
     let reconfigured = old.config.vips.differences(&new.config.vips);
     let mut vips = collect_bounded(with_new_role.chain(reconfigured).copied())?;
 
+    // A VIP's "reach" is the further interfaces that answer for it, and the aggregate routes announced for it.
     let old_reaches = old.config.features.reaches();
     let new_reaches = new.config.features.reaches();
     vips.extend(old_reaches.changes(&new_reaches).map(|change| *change.key));
@@ -74,12 +82,12 @@ fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
     Some(BTreeSet::from_iter(vips))
 }
 
-/// The Services that changed or use one of `vips`; `None` if a full plan is needed.
+/// The Services that changed themselves, or that use one of `changed_vips`. Returns `None` if a full plan is needed.
 fn changed_services<'a>(
     old: &'a View,
     new: &'a View,
-    vips: &BTreeSet<IpAddr>,
-) -> Option<BTreeMap<&'a Name, Option<&'a Arc<Service>>>> {
+    changed_vips: &BTreeSet<IpAddr>,
+) -> Option<ChangedServices<'a>> {
     let services = &new.config.services;
     let changes = collect_bounded(old.config.services.changes(services))?;
     let mut changed: BTreeMap<_, _> =
@@ -91,23 +99,30 @@ fn changed_services<'a>(
         }
     }
 
-    // Services whose VIP was added or removed are already in `changed`.
-    let mut kept_vips = Vec::from_iter(vips);
-    kept_vips.retain(|vip| old.config.vips.contains(vip) == new.config.vips.contains(vip));
-    if kept_vips.is_empty() {
+    // A VIP is added or removed only with a change of its Services, which are in `changed` already. The Services of the
+    // other VIPs must be searched for.
+    let mut vips_to_search = Vec::from_iter(changed_vips);
+    vips_to_search.retain(|vip| {
+        let is_added_or_removed = old.config.vips.contains(vip) != new.config.vips.contains(vip);
+        !is_added_or_removed
+    });
+    if vips_to_search.is_empty() {
         return Some(changed);
     }
 
     for service in services.values() {
-        if service.vips.iter().any(|vip| kept_vips.contains(&vip)) {
+        if service.vips.iter().any(|vip| vips_to_search.contains(&vip)) {
             changed.insert(&service.name, Some(service));
         }
     }
     Some(changed)
 }
 
-/// Whether the address driver must relist: another process may have changed the host's addresses, or a changed VIP is
-/// on an interface where the last plan did not put it.
+/// Whether the interfaces may have addresses that the `last` plan does not account for, so that the address driver must
+/// list them again.
+///
+/// That is so if another process may have changed the host's addresses, or if a reconfigured VIP is on an interface
+/// where the last plan did not put it.
 pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
     let changed_vips = last.view.config.vips.differences(&view.config.vips);
     // With too many changes to examine, relisting is the safe answer.
@@ -131,15 +146,20 @@ pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
     false
 }
 
-/// Whether an interface's addresses changed in a way that the last plan does not explain.
+/// Whether an interface's addresses changed in a way that applying the last plan does not explain, so that another
+/// program must have changed them.
 fn has_unplanned_change(last: &PreviousPlan<'_>, name: &str, before: &Link, now: &Link) -> bool {
     let Some(diff) = AddressDiff::between(&before.addresses, &now.addresses) else { return true };
 
+    // An address that is in both lists has only changed its position, and is ignored.
+    //
+    // The agent removes only /32 and /128 addresses that its plan does not have. Any other removal is foreign.
     let mut removed = diff.removed.iter().filter(|net| !diff.added.contains(net));
     if removed.any(|net| !is_host_prefix(net) || is_planned(last, name, net)) {
         return true;
     }
 
+    // The agent adds only the addresses that its plan has.
     let mut added = diff.added.iter().filter(|net| !diff.removed.contains(net));
     added.any(|net| !is_planned(last, name, net))
 }
@@ -167,20 +187,28 @@ fn is_host_prefix(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 
-/// Whether the inputs that affect all addresses and Services are unchanged.
+/// Whether the inputs that affect all addresses and Services are unchanged, so that the plan can be updated in parts.
 fn has_same_global_inputs(old: &View, new: &View) -> bool {
-    old.leads == new.leads
-        && old.fenced == new.fenced
-        && old.forwards == new.forwards
+    let has_same_main_lease_role = old.leads == new.leads;
+    let has_same_kernel_fence = old.fenced == new.fenced;
+    let has_same_ip_forwarding = old.forwards == new.forwards;
+    // A load balancer that is not bound to VIPs needs entries for the hosts' own addresses, which only a full plan
+    // computes.
+    let binds_only_vips = new.config.load_balancers.iter().all(|balancer| balancer.bind_to_vip);
+
+    binds_only_vips
+        && has_same_main_lease_role
+        && has_same_kernel_fence
+        && has_same_ip_forwarding
         && old.inherited_addresses() == new.inherited_addresses()
         && ownership::omits_addresses(old) == ownership::omits_addresses(new)
         && routes::is_server_up(old) == routes::is_server_up(new)
         && has_same_global_settings(&old.config, &new.config)
-        && new.config.load_balancers.iter().all(|balancer| balancer.bind_to_vip)
         && agent_liveness(old).eq(agent_liveness(new))
         && has_same_links(old, new)
 }
 
+/// Whether the settings that affect the plan of every VIP are unchanged.
 fn has_same_global_settings(old: &Config, new: &Config) -> bool {
     old.election == new.election
         // IPv6 Service addresses are not VIPs while the programs lack IPv6 support.
@@ -226,7 +254,8 @@ impl AddressDiff {
             new = &new[..new.len() - 1];
         }
 
-        // Each old address either consumes the next new one, or has been removed. The rest have been added.
+        // Walk both lists in step. An old address that is not the next new one counts as removed, and the new addresses
+        // that are left at the end count as added.
         let mut rest_of_new = new.iter().copied().peekable();
         let unmatched_old = old.iter().copied().filter(|net| rest_of_new.next_if_eq(net).is_none());
         let removed = collect_bounded(unmatched_old)?;

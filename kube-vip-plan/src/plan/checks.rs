@@ -8,13 +8,14 @@ use kube_vip_types::quorum::CheckResult;
 use crate::config::{AllDown, Backend, Config, HttpBackend, HttpBalancer, LoadBalancer, Probe};
 use crate::view::{Check, Health, View};
 
-/// All configured health checks, deduplicated.
+/// All health checks that this host must run, without duplicates: those of L4 backends, of HTTP backends, and of the
+/// local server.
 pub fn checks(config: &Config) -> BTreeSet<Check> {
     let proxied = config.http_balancers.iter().flat_map(|balancer| {
-        balancer.backends.iter().filter_map(|backend| of_proxied(balancer, backend))
+        balancer.backends.iter().filter_map(|backend| http_check(balancer, backend))
     });
 
-    balanced(config).chain(proxied).chain(local_server(config)).collect()
+    l4_checks(config).chain(proxied).chain(local_server(config)).collect()
 }
 
 /// The health check of [`Config::local_server`].
@@ -22,13 +23,16 @@ pub fn local_server(config: &Config) -> Option<Check> {
     config.local_server.clone().map(|(backend, how)| Check { backend, how })
 }
 
-/// The L4 backends' health, to report to peers. HTTP backends are excluded, since each proxy decides locally.
+/// This host's health check results for L4 backends, to report to its peers. The key is [`Check::question`], the text
+/// that identifies a check on all hosts.
+///
+/// HTTP backends are excluded, since each host's proxy judges them alone.
 pub fn check_results(
     config: &Config,
     health: &BTreeMap<Check, Health>,
 ) -> BTreeMap<String, CheckResult> {
     let mut results = BTreeMap::new();
-    for check in balanced(config) {
+    for check in l4_checks(config) {
         let result = match health.get(&check) {
             Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
             Some(health) if !health.up && !health.is_pending() => CheckResult::Down,
@@ -42,28 +46,34 @@ pub fn check_results(
     results
 }
 
-/// The backends that fail local checks, by [`Check::question`].
+/// The backends that fail a health check of this host. Each is named by [`Check::question`], the text that identifies
+/// its check on all hosts.
 pub fn unready(config: &Config, health: &BTreeMap<Check, Health>) -> BTreeSet<String> {
-    balanced(config)
+    l4_checks(config)
         .filter(|check| health.get(check).is_some_and(|health| !health.up))
         .map(|check| check.question())
         .collect()
 }
 
-fn balanced(config: &Config) -> impl Iterator<Item = Check> {
+/// The health checks of all backends of the configured L4 load balancers.
+fn l4_checks(config: &Config) -> impl Iterator<Item = Check> {
     let balancers = config.load_balancers.iter();
     balancers.flat_map(|balancer| {
-        balancer.backends.iter().filter_map(|backend| of(config, balancer, backend))
+        balancer.backends.iter().filter_map(|backend| l4_check(config, balancer, backend))
     })
 }
 
 /// The health check of an HTTP backend.
-pub(super) fn of_proxied(balancer: &HttpBalancer, backend: &HttpBackend) -> Option<Check> {
+pub(super) fn http_check(balancer: &HttpBalancer, backend: &HttpBackend) -> Option<Check> {
     balancer.health_check.clone().map(|how| Check { backend: backend.address, how })
 }
 
 /// The health check of an L4 backend.
-pub(super) fn of(config: &Config, balancer: &LoadBalancer, backend: &Backend) -> Option<Check> {
+pub(super) fn l4_check(
+    config: &Config,
+    balancer: &LoadBalancer,
+    backend: &Backend,
+) -> Option<Check> {
     let backend = SocketAddr::new(backend.address, backend.port);
     config.check_of(balancer, &backend).cloned().map(|how| Check { backend, how })
 }
@@ -79,7 +89,8 @@ pub fn is_left_to_host(balancer: &LoadBalancer, health: &BTreeMap<Check, Health>
     falls_back_to_host(balancer, |check| health.get(check).is_some_and(Health::is_unreachable))
 }
 
-/// Whether the balancer has [`AllDown::Local`], and its health check finds all backends unreachable.
+/// Whether a load balancer hands its port back to this host's own network stack. It does if it is configured with
+/// [`AllDown::Local`], and `is_unreachable` holds for the health check of every backend.
 fn falls_back_to_host(balancer: &LoadBalancer, is_unreachable: impl Fn(&Check) -> bool) -> bool {
     if balancer.all_down != AllDown::Local {
         return false;
@@ -92,19 +103,21 @@ fn falls_back_to_host(balancer: &LoadBalancer, is_unreachable: impl Fn(&Check) -
     })
 }
 
-/// The regular backends whose check does nothing but connect to the balanced port.
+/// The backends, other than backups, whose health check only opens and closes a TCP connection to the port that gets
+/// the traffic.
 pub fn checked_by_connecting(config: &Config, balancer: &LoadBalancer) -> Vec<SocketAddr> {
     let options = config.options_of(&balancer.name);
 
     let mut addresses = Vec::new();
     for backend in balancer.backends.iter() {
-        let Some(check) = of(config, balancer, backend) else { continue };
+        let Some(check) = l4_check(config, balancer, backend) else { continue };
         let how = &check.how;
-        let only_connects =
-            how.probe == Probe::Tcp && how.test().is_none() && how.trust().is_none() && !how.held;
+        let is_plain_tcp = how.probe == Probe::Tcp && how.test().is_none() && how.trust().is_none();
+        let keeps_connection_open = how.held;
+        let probes_traffic_port = check.address() == check.backend;
         let is_backup = options.backup_rank(&check.backend).is_some();
 
-        if only_connects && !is_backup && check.address() == check.backend {
+        if is_plain_tcp && !keeps_connection_open && probes_traffic_port && !is_backup {
             addresses.push(check.backend);
         }
     }

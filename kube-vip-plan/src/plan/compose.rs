@@ -21,7 +21,8 @@ pub fn plan(view: &View) -> Desired {
     replan(view, None)
 }
 
-/// Like [`plan`], but reuses the unchanged parts of the last plan.
+/// Computes the state that this host should be in, given the configuration and observations in `view`. The result
+/// equals that of [`plan`], but the unchanged parts of the `last` plan are reused.
 pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
     let changes = last.as_ref().and_then(|last| Changes::since(last, view));
     let ownership = match (&last, &changes) {
@@ -65,6 +66,7 @@ fn plan_dataplane(
     changes: Option<&Changes<'_>>,
 ) -> DataPlane {
     let config = &view.config;
+    // Peers that have stopped answering keep their last known next hops.
     let with_last_hops = silent_hosts::with_last_hops(view);
     let nodes = nodes::plan(&with_last_hops);
     let alternate_paths = alternate_paths::plan(&with_last_hops, &nodes);
@@ -114,26 +116,33 @@ fn addresses_expire(config: &Config, count: usize) -> bool {
     config.election.fails_over() && count <= MAX_EXPIRING_ADDRESSES && !config.awaits_restart()
 }
 
+/// Whether the eBPF programs may stop balancing routed VIPs some time after the agent was killed.
 fn routes_expire(view: &View) -> bool {
     let Some(routing) = &view.config.routing else { return false };
 
-    // Routes in a table outlive a killed agent, so something else must serve them.
-    routing.table.is_none() || view.has_service_proxy
+    // BGP routes end with the agent's sessions. Routes in a kernel table outlive the agent and keep attracting traffic,
+    // so the programs may then stop only if a service proxy takes over.
+    let routes_end_with_agent = routing.table.is_none();
+    routes_end_with_agent || view.has_service_proxy
 }
 
-/// Fast path for endpoint changes: updates only the `changed` ports. Returns false, leaving `desired` untouched, if
-/// other parts of the plan would be affected.
+/// Updates the plan in `desired` after only the endpoints of the `changed` Service ports have changed. This is much
+/// cheaper than planning again.
+///
+/// Returns false, leaving `desired` untouched, if other parts of the plan would be affected.
 pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
-    let affects_features = features::ALL.iter().any(|feature| feature.lists_backends(view));
+    let affects_features = features::ALL.iter().any(|feature| feature.depends_on_endpoints(view));
     if affects_features || routes::may_change(view, changed) {
         return false;
     }
+
+    // A port whose Pods this host cannot reach ("stranded") also affects other parts of the plan.
     if let Some(obstacles) = stranded::Obstacles::of(view)
         && changed.iter().any(|(port, new)| obstacles.is_stranded(&desired.dataplane, port, new))
     {
         return false;
     }
-    if !follow_frontends(view, desired, changed) {
+    if !update_frontends(view, desired, changed) {
         return false;
     }
 
@@ -143,16 +152,19 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
     true
 }
 
-/// Replaces the frontends of the `changed` ports. Returns false, changing nothing, if a full plan is needed.
-fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
+/// Brings the frontends of the `changed` Service ports up to date. Returns false, changing nothing, if that takes a
+/// full plan.
+fn update_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
     let dataplane = &desired.dataplane;
-    if frontends::by_nftables(view) {
-        // With nftables, only ports with Pods on offline nodes have frontends. Other ports need no update.
+    if view.uses_nftables() {
+        // nftables leaves Service ports to the service proxy, and has a frontend only for a port that it takes over
+        // because a node is offline. There is nothing to update unless a port has or needs such a frontend.
         let offline = frontends::OfflineNodes::of(view);
-        return changed.iter().all(|(port, balancer)| {
+        let needs_full_plan = changed.iter().any(|(port, balancer)| {
             let (vip, ..) = *port;
-            !dataplane.frontends.contains_key(port) && !offline.affect(balancer, vip)
+            dataplane.frontends.contains_key(port) || offline.require_takeover(balancer, vip)
         });
+        return !needs_full_plan;
     }
 
     let topology = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
@@ -165,8 +177,8 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
 
         let Some(old) = dataplane.frontends.get(port) else { return false };
         let new = frontends::of_service(&topology, balancer, vip);
-        // NAT next hops are computed across all ports.
-        if old.has_hops() || new.has_hops() {
+        // All ports share one list of NAT next hops, which only a full plan computes.
+        if old.has_nat_backend() || new.has_nat_backend() {
             return false;
         }
         frontends.push((*port, Arc::new(new)));
@@ -176,8 +188,10 @@ fn follow_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
     true
 }
 
-/// Whether flows are replicated to peers, for failover. With Lease election, peers are known only if there is load
-/// balancing.
+/// Whether this host copies its connection table to its peers, so that connections survive a failover. `has_ports`
+/// tells whether there is any Service port.
+///
+/// With Lease election, peers are known only if there is load balancing.
 fn replicates(config: &Config, has_ports: bool) -> bool {
     match &config.election {
         Election::Quorum(_) => !config.single_node,

@@ -167,7 +167,8 @@ impl DataPlane {
         self.nodes.iter().find(|(_, node)| node.local)
     }
 
-    /// All VIPs, each with its grant if this host owns it.
+    /// The VIPs, whose ownership is leased to one host at a time, each with the election's grant if this host is the
+    /// owner. The hosts' own addresses are also in `vips`, but have no lease and are left out.
     pub fn leases(&self) -> impl Iterator<Item = (&IpAddr, Option<Grant>)> {
         let vips = self.vips.iter().filter(|(_, vip)| !vip.host_address);
         vips.map(|(address, vip)| (address, vip.grant))
@@ -370,7 +371,10 @@ pub struct Pods {
 pub type NodePaths = BTreeMap<String, ForwardingPath>;
 
 impl Frontend {
-    /// All backends of the frontend's IP family, ready or not, including `pods`.
+    /// All backends of the frontend's IP family, ready or not.
+    ///
+    /// A frontend may store Pods in compact form, as a list in `pods` with one path per node. They are expanded here,
+    /// and merged with the entries of `backends`.
     pub fn served_by(&self) -> Cow<'_, BTreeMap<SocketAddr, Backend>> {
         let Some(Pods { balancer, v4, ways: paths }) = &self.pods else {
             return Cow::Borrowed(&self.backends);
@@ -391,7 +395,8 @@ impl Frontend {
         Cow::Owned(BTreeMap::from_iter(backends))
     }
 
-    /// Whether a backend is out of reach, and no other could take its clients. A reset would not help them.
+    /// Whether the frontend must wait for a backend to become reachable again: at least one has no forwarding path, and
+    /// none is usable. Resetting the clients' connections would then not help them.
     pub fn awaits_backend(&self) -> bool {
         let backends = self.served_by();
         let is_out_of_reach = |backend: &Backend| matches!(backend.way, ForwardingPath::None(_));
@@ -399,7 +404,7 @@ impl Frontend {
     }
 
     /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
-    pub(super) fn has_hops(&self) -> bool {
+    pub(super) fn has_nat_backend(&self) -> bool {
         self.backends.values().any(|backend| matches!(backend.way, ForwardingPath::Nat(_)))
     }
 }
@@ -426,19 +431,19 @@ impl Backend {
         Self { node, weight, way, health: None, agreed: None, excluded: false }
     }
 
-    /// Whether to exclude the backend. The cluster's verdict decides, so that tables match. For NAT backends, which
-    /// only the VIP's owner reaches, the owner's own check also counts. So does any host's for a new backend,
-    /// on which the cluster may not have voted yet.
+    /// Whether the backend counts as down. The cluster's verdict decides if there is one, so that all hosts compute the
+    /// same tables; otherwise this host's own health check does.
+    ///
+    /// A local failure overrules a healthy verdict in two cases: the backend is so new that the cluster may not have
+    /// voted on it, or this host owns the VIP and is thus the only one that reaches the backend, by NAT.
     pub(super) fn is_down(&self, owns_vip: bool) -> bool {
         let fails_locally = self.health.as_ref().is_some_and(|health| !health.up);
+        // The result is not `sure` until enough probes have completed.
         let is_new = self.health.as_ref().is_some_and(|health| !health.sure);
         let is_own_nat = owns_vip && matches!(self.way, ForwardingPath::Nat(_));
 
-        match self.agreed {
-            Some(true) => fails_locally && (is_new || is_own_nat),
-            Some(false) => true,
-            None => fails_locally,
-        }
+        let Some(is_up_for_cluster) = self.agreed else { return fails_locally };
+        !is_up_for_cluster || (fails_locally && (is_new || is_own_nat))
     }
 
     /// The effective weight for new connections: 0 if excluded.

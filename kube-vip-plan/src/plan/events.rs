@@ -11,12 +11,17 @@ use super::vips::{Vips, is_owned};
 use crate::config::Service;
 use crate::view::View;
 
+/// The Services whose Kubernetes events this host emits, by name.
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Arc<Service>> {
     let services = view.config.services.values();
     let event_services = services.filter(|service| emits_events(view, vips, service));
     event_services.map(|service| (service.name.clone(), Arc::clone(service))).collect()
 }
 
+/// Whether this host emits the Kubernetes events of a Service.
+///
+/// The owner of any of its VIPs does. A Service has no single owner if it is anycast, or if none of its VIPs has an
+/// interface. One chosen host, the reporter, then emits them; in the latter case only if there are problems to report.
 pub(super) fn emits_events(view: &View, vips: &Vips, service: &Service) -> bool {
     if service.vips.iter().any(|vip| is_owned(vips, vip)) || is_anycast_reporter(view, service) {
         return true;

@@ -40,7 +40,8 @@ impl From<String> for Obstacle {
     }
 }
 
-/// Plans these uplinks. [`XdpMode::Auto`] remains where native XDP should be tried.
+/// Chooses the ingress hook of each named uplink. All get the configured `mode`, unless one has an obstacle to XDP;
+/// then all get TC. A result of [`XdpMode::Auto`] means that native XDP is to be tried.
 pub fn choose_hooks<'a>(
     mode: XdpMode,
     names: impl IntoIterator<Item = &'a String>,
@@ -49,6 +50,8 @@ pub fn choose_hooks<'a>(
     let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
 
     let obstacles = obstacles(mode, &uplinks, links);
+    // Some obstacles only forbid attaching or detaching XDP. If all are of that kind, a native program that an earlier
+    // agent has attached may stay, although the plan says TC.
     let may_keep_native = obstacles.values().all(|obstacle| obstacle.keeps_native);
 
     let mut planned = BTreeMap::new();
@@ -102,7 +105,8 @@ fn upper_uplink<'a>(
     Some(name)
 }
 
-/// Why an uplink cannot use XDP in this mode. `upper` names an uplink that is stacked on it.
+/// Explains why the uplink `link` cannot use XDP in the configured `mode`. Returns `None` if it can, or if the mode
+/// does not ask for XDP. `upper` names another uplink that is stacked on this one.
 fn uplink_obstacle(
     mode: XdpMode,
     link: &Link,
@@ -128,12 +132,14 @@ fn uplink_obstacle(
     xdp_manager(links).or_else(|| device_obstacle(link, links))
 }
 
-/// The reason of an uplink that uses TC because another one does. Most drivers drop frames that native XDP redirects
-/// to them unless they run a program themselves.
+/// Returns the message that explains why an uplink uses TC although only the uplink `other` needs to. Most drivers drop
+/// the frames that native XDP redirects to them, unless they run an XDP program themselves.
 pub fn shares_tc_with(other: &str) -> String {
     format!("{other} uses TC, and could lose frames that XDP redirects to it")
 }
 
+/// Looks for another product that manages the XDP hook on this host, and returns it as an obstacle to using XDP. Such a
+/// product is recognised by the names of the interfaces that it creates.
 fn xdp_manager(links: &Links) -> Option<Obstacle> {
     for (product, prefixes) in XDP_MANAGERS {
         for prefix in prefixes {
@@ -181,12 +187,14 @@ fn bond_ports<'a>(link: &'a Link, links: &'a Links) -> impl Iterator<Item = &'a 
     links.values().filter(|port| link.kind == "bond" && port.controller == Some(link.index))
 }
 
+/// Whether `upper` is stacked on `lower`, directly or through other devices, as a VLAN is on its parent.
 pub(super) fn is_above(upper: &Link, lower: &Link, links: &Links) -> bool {
     std::iter::successors(lower_link(upper, links), |link| lower_link(link, links))
         .take(MAX_NESTING)
         .any(|link| link.index == lower.index)
 }
 
+/// The device on which `link` is directly stacked, if any.
 fn lower_link<'a>(link: &Link, links: &'a Links) -> Option<&'a Link> {
     // The parent of a veth is its other end.
     if link.kind == "veth" {

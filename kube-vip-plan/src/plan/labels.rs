@@ -7,24 +7,33 @@ use kube_vip_types::service_labels::{Managed, Provided};
 use super::{Desired, routes};
 use crate::view::View;
 
-/// A node provides a Service if it owns or announces one of its addresses. IPv4 is preferred.
+/// Computes, for each Service, the address to publish in this Node's labels: one that the node owns or announces, IPv4
+/// if possible. The value is `None` if the node serves none of the Service's addresses.
 pub fn service_labels(view: &View, desired: &Desired) -> Managed {
-    // Go kube-vip labels Nodes for its Services in the same way.
+    // Services that are left to another load balancer are skipped, because Go kube-vip labels Nodes for its Services in
+    // the same way.
     let services = view.config.services.values().filter(|service| !service.is_left());
     let labels = services.map(|service| {
-        let candidates = service.vips.iter().filter_map(|vip| provided(view, desired, vip));
+        let candidates = service.vips.iter().filter_map(|vip| served_address(view, desired, vip));
+        // IPv4 addresses sort before IPv6 addresses.
         let preferred = candidates.min_by_key(|candidate| candidate.address);
         (service.name.clone(), preferred)
     });
     labels.collect()
 }
 
-fn provided(view: &View, desired: &Desired, address: &IpAddr) -> Option<Provided> {
+/// Describes how this node serves an address, for the Node's label. `None` unless it owns the address or, for a routed
+/// one, announces its route.
+fn served_address(view: &View, desired: &Desired, address: &IpAddr) -> Option<Provided> {
     let vips = &desired.dataplane.vips;
     let vip = vips.get(address)?;
-    let exclusive = vip.grant.is_some();
+    let is_owner = vip.grant.is_some();
 
-    let is_here =
-        if vip.routed { routes::withheld(view, vips, address).is_none() } else { exclusive };
-    is_here.then_some(Provided { address: *address, exclusive })
+    let is_served_here = if vip.routed {
+        let reason_not_to_announce = routes::withheld(view, vips, address);
+        reason_not_to_announce.is_none()
+    } else {
+        is_owner
+    };
+    is_served_here.then_some(Provided { address: *address, exclusive: is_owner })
 }

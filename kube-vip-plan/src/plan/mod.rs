@@ -87,7 +87,7 @@ pub use self::retention::{MapState, Retained, Retention};
 pub use self::routes::{
     Routing, Withheld, aggregates_for, has_lost_all_peers, is_server_up, routes_for, withheld,
 };
-pub use self::seed::from as seed;
+pub use self::seed::hash_to_seed as seed;
 #[doc(hidden)]
 pub use self::stateful::{may_forward_tcp, path_degradation};
 #[doc(hidden)]

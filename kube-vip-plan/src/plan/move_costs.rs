@@ -8,7 +8,6 @@ use std::sync::Arc;
 use kube_vip_types::lease::LeaseName;
 
 use super::DataPlane;
-use super::frontends::by_nftables;
 use crate::config::{Owner, TransportAddr};
 use crate::view::View;
 
@@ -34,18 +33,21 @@ impl fmt::Display for MoveCost {
     }
 }
 
-/// Finds, for each Lease, one example of the connections that moving it would end.
+/// Finds the Leases that cannot move to another node without ending connections, each with one example of such
+/// connections.
 ///
-/// `local` lists the balanced ports that have connections through the service proxy all the same.
+/// `with_proxy_connections` lists the ports that kube-vip balances, but that still have open connections through the
+/// service proxy.
 pub fn move_costs(
     view: &View,
     dataplane: &DataPlane,
-    local: &BTreeSet<TransportAddr>,
+    with_proxy_connections: &BTreeSet<TransportAddr>,
 ) -> MoveCosts {
     let vips = &view.config.vips;
     let mut costs = BTreeMap::new();
 
-    let is_control_plane_balanced = !by_nftables(view) && !view.config.load_balancers.is_empty();
+    // Connections to the control plane survive a move only if the eBPF programs balance them.
+    let is_control_plane_balanced = view.uses_ebpf() && !view.config.load_balancers.is_empty();
     for vip in vips.records() {
         let is_elected_control_plane = !vip.of_service && vip.owner != Owner::Everyone;
         if is_elected_control_plane && !is_control_plane_balanced {
@@ -53,7 +55,7 @@ pub fn move_costs(
         }
     }
 
-    for (address, name) in proxied_ports(view, dataplane, local) {
+    for (address, name) in proxied_ports(view, dataplane, with_proxy_connections) {
         if let Some(vip) = vips.get(address).filter(|vip| vip.owner != Owner::Everyone) {
             costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
         }
@@ -66,18 +68,18 @@ pub fn move_costs(
 fn proxied_ports<'a>(
     view: &'a View,
     dataplane: &'a DataPlane,
-    local: &BTreeSet<TransportAddr>,
+    with_proxy_connections: &BTreeSet<TransportAddr>,
 ) -> Vec<(&'a IpAddr, &'a Arc<str>)> {
     if !view.has_service_proxy {
         return Vec::new();
     }
-    if by_nftables(view) {
+    if view.uses_nftables() {
         return view.ports.iter().map(|((address, ..), port)| (address, &port.name)).collect();
     }
 
     let mut ports = Vec::new();
     for (port, frontend) in dataplane.frontends.iter() {
-        if frontend.delegated.is_some() || local.contains(port) {
+        if frontend.delegated.is_some() || with_proxy_connections.contains(port) {
             let (address, ..) = port;
             ports.push((address, &frontend.name));
         }

@@ -12,7 +12,10 @@ const HEADER4: u32 = 20;
 const HEADER6: u32 = 40;
 const TCP: u32 = 20;
 
-/// Applies `mssClamp`, and always clamps for automatic fallback tunnels, so that clients need not rely on ICMP.
+/// Computes the TCP MSS limit for each IP family, where 0 means no limit.
+///
+/// The setting `mssClamp` gives the limits. They are lowered further, even if that setting is off, for the tunnels that
+/// the agent falls back to when the direct path to an on-link peer is blocked. Clients then need not rely on ICMP.
 pub(super) fn of(
     view: &View,
     nodes: &BTreeMap<String, Node>,
@@ -47,7 +50,8 @@ fn lower_limit(left: u16, right: u16) -> u16 {
     }
 }
 
-/// The limits that `mssClamp` asks for. A fixed value is for IPv4, and is lowered by IPv6's longer header.
+/// The TCP MSS limits that the setting `mssClamp` asks for, where 0 means no limit. A fixed value applies to IPv4, and
+/// is lowered for IPv6's longer header. `Auto` fits segments into the tunnel with the smallest MTU.
 fn plan(
     clamp: MssClamp,
     nodes: &BTreeMap<String, Node>,
@@ -75,6 +79,8 @@ fn tunnel_mss(mtu: u32, ip_header: u32) -> u16 {
     u16::try_from(mtu.saturating_sub(headers)).unwrap_or(u16::MAX)
 }
 
+/// The smallest MTU of all tunnels to peers, over IPv4 if `v4` and else over IPv6. Returns `None` if there is no
+/// tunnel.
 fn smallest_tunnel_mtu(
     nodes: &BTreeMap<String, Node>,
     alternate_paths: &BTreeMap<String, AlternatePath>,

@@ -18,7 +18,7 @@ const ANY_HOP: &str = " any";
 
 /// Whether NAT uses the host's address and `natPorts`. Frontends on host addresses must, because the kernel may use
 /// any other port.
-pub(super) fn is_from_node(balancer: &LoadBalancer) -> bool {
+pub(super) fn uses_host_address_as_source(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Node || !balancer.bind_to_vip
 }
 
@@ -27,13 +27,18 @@ pub(super) fn preserves_client_ip(balancer: &LoadBalancer) -> bool {
     balancer.nat_source == NatSource::Nobody
 }
 
-/// Whether a client's session covers all ports of the Service. With policy Local and a Pod on each node, kube-proxy
-/// gives all of them to the owner's Pod, and protocols such as FTP depend on that.
+/// Whether a client must get the same Pod on all ports of this Service. That holds with `ClientIP` session affinity and
+/// `externalTrafficPolicy: Local`.
+///
+/// Under kube-proxy, such a Service with one Pod per node sends all of a client's connections to the Pod on the VIP's
+/// owner. Protocols that use several ports, such as FTP, depend on that.
 pub fn shares_sessions(balancer: &LoadBalancer) -> bool {
-    preserves_client_ip(balancer) && balancer.affinity == Affinity::ClientIp
+    let has_policy_local = preserves_client_ip(balancer);
+    has_policy_local && balancer.affinity == Affinity::ClientIp
 }
 
-/// The NAT path to a backend; `node` is its host, if known.
+/// Plans how the backend at `address` is reached by NAT. `node` is its host, if known. If NAT is impossible, the result
+/// is `ForwardingPath::None` with the reason.
 pub(super) fn forwarding_path(
     view: &View,
     balancer: &LoadBalancer,
@@ -47,14 +52,14 @@ pub(super) fn forwarding_path(
         ));
     }
 
-    if is_from_node(balancer) && view.config.nat_ports.is_none() {
+    if uses_host_address_as_source(balancer) && view.config.nat_ports.is_none() {
         return ForwardingPath::None(format!(
             "{address} is not on a peer and needs NAT, but no source ports are configured; \
              set natPorts, or bindToVip: true"
         ));
     }
 
-    if is_from_node(balancer) && lacks_source_address(view, address) {
+    if uses_host_address_as_source(balancer) && lacks_source_address(view, address) {
         return ForwardingPath::None(format!("localPeer has no address to reach {address} from"));
     }
 
@@ -76,10 +81,14 @@ fn lacks_source_address(view: &View, backend: IpAddr) -> bool {
     hop(view, backend).is_ok_and(|hop| source(view, &hop, backend).is_none())
 }
 
-/// This host's source addresses for NAT, by next hop; see [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
+/// Finds the source addresses for NAT that replace this host's primary address, keyed by the name of the next hop for
+/// which each is used. The entry [`ANY_HOP`] has all those at which replies may arrive.
+///
+/// See [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
 pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
-    let balancers = view.config.load_balancers.iter().filter(|balancer| is_from_node(balancer));
+    let balancers =
+        view.config.load_balancers.iter().filter(|balancer| uses_host_address_as_source(balancer));
 
     for backend in balancers.flat_map(|balancer| balancer.backends.iter()) {
         let address = backend.address;
@@ -103,7 +112,8 @@ fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
     source_on(view, view.link_by_index(hop.interface)?, backend)
 }
 
-/// The address on `link` from which NAT reaches a backend; `None` if `localPeer`'s primary address is used.
+/// Chooses the address on `link` that NAT uses as the source towards `backend`. Returns `None` if the default applies,
+/// which is this host's primary address from `localPeer`.
 fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
     let config = &view.config;
     if config.routing.is_some() {
@@ -137,7 +147,8 @@ pub(super) fn path_to_pods(view: &View, peer: &Peer, v4: bool) -> Option<Forward
     hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(name(&hop)))
 }
 
-/// The NAT path for the nftables data plane, which masquerades from any port of the host's address.
+/// Plans how the nftables data plane reaches the backend at `address`, which it does by masquerading. `forwards` has,
+/// for each IP family, the reason why the kernel does not forward packets, if any.
 pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr) -> ForwardingPath {
     let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
     if let Some(reason) = obstacle {
@@ -169,10 +180,12 @@ pub fn forwarded(config: &Config) -> [bool; 2] {
     [has_v4, has_v6]
 }
 
-/// The next hop to a backend.
+/// The NAT next hop to the backend at `address`, or why there is none. A Pod on a known `node` is reached through that
+/// node, and any other backend by the route to its own address.
 fn hop_to(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, String> {
     let peer = node.and_then(|node| view.config.remote_peer(node));
-    match peer.filter(|peer| !peer.addresses.contains(&address)) {
+    let node_of_pod = peer.filter(|peer| !peer.addresses.contains(&address));
+    match node_of_pod {
         Some(peer) => hop_to_pods(view, peer, address.is_ipv4()),
         None => hop(view, address),
     }
@@ -217,7 +230,10 @@ fn name(hop: &NextHop) -> String {
     format!(" {} on {}", hop.mac, hop.interface)
 }
 
-/// The NAT next hops in use, plus those to nodes without a usable agent, where Pods may start at any time.
+/// Collects the next hops that NAT needs, by name.
+///
+/// These are the hops to the backends that are reached by NAT now. While there are Services, they include the hops to
+/// the nodes that cannot take forwarded packets, because a Pod may start there at any time.
 pub(super) fn hops(frontends: &Frontends, topology: &Topology<'_>) -> BTreeMap<String, NextHop> {
     let view = topology.view;
     let mut hops = Vec::new();

@@ -14,7 +14,8 @@ use crate::config::{LoadBalancer, ServicePorts};
 pub struct BackendNetworks(CowMap<IpNet, usize>);
 
 impl BackendNetworks {
-    /// Returns the index updated from the ports `before` to `now`.
+    /// Returns a copy of these counts of backends per subnet, adjusted for the Service ports that differ between
+    /// `before` and `now`.
     pub(super) fn updated(&self, before: &ServicePorts, now: &ServicePorts) -> Self {
         let mut networks = self.clone();
         for change in before.changes(now) {
@@ -23,7 +24,8 @@ impl BackendNetworks {
         networks
     }
 
-    /// Replaces the counts of `old`'s backends with those of `new`'s.
+    /// Updates the number of backends per subnet for a changed Service port: adds the backends of `new`, and subtracts
+    /// those of `old`. A subnet without backends is removed.
     pub(super) fn replace_balancer(
         &mut self,
         old: Option<&Arc<LoadBalancer>>,
@@ -50,12 +52,13 @@ impl BackendNetworks {
     }
 
     /// Whether an address may be a backend's.
-    pub(super) fn may_have(&self, address: IpAddr) -> bool {
+    pub(super) fn may_contain_backend(&self, address: IpAddr) -> bool {
         self.0.contains_key(&network(address))
     }
 }
 
-/// Counts consecutive backends per subnet; they are sorted, so runs are long.
+/// Yields each subnet of a load balancer's backends, with the number of backends in it. Only adjacent backends are
+/// counted together, which is efficient because they are sorted.
 fn subnet_counts(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
     let runs =
         balancer.backends.chunk_by(|one, next| network(one.address) == network(next.address));

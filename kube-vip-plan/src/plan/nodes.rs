@@ -12,6 +12,10 @@ use crate::view::{Hop, Mac, PathState, Probe, View};
 /// The IPv6 minimum MTU (RFC 8200 §5). Lower path MTUs are ignored, since ICMP errors can be forged.
 const MIN_MTU: u32 = 1280;
 
+/// An address that no real network uses (RFC 5737).
+const DOCUMENTATION_ADDRESS: [u8; 4] = [203, 0, 113, 1];
+
+/// Describes this host and each probed peer for the data plane, by host id.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     let mut nodes = vec![(view.config.local_peer.id.clone(), local_node(view))];
     for peer in view.config.probed_peers() {
@@ -20,6 +24,7 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Node> {
     BTreeMap::from_iter(nodes)
 }
 
+/// Describes this host for the data plane. Its next hop, in both IP families, is its own main interface.
 fn local_node(view: &View) -> Node {
     let uplink = view.links.get(&view.config.interface).map(|link| NextHop {
         mac: link.mac,
@@ -39,6 +44,8 @@ fn local_node(view: &View) -> Node {
     }
 }
 
+/// Describes a peer for the data plane: its addresses, its next hop in each IP family, and whether it reaches this host
+/// over a shared link without a tunnel (`linked`).
 fn remote_node(view: &View, peer: &Peer) -> Node {
     // An on-link peer's MAC address serves both IP families.
     let link = peer.addresses.iter().find_map(|address| link(view, *address));
@@ -54,7 +61,8 @@ fn remote_node(view: &View, peer: &Peer) -> Node {
     }
 }
 
-/// Chooses between a tunnel and `link`, the direct next hop of an on-link peer.
+/// The next hop to a peer over IPv4 (if `v4`) or IPv6. An on-link peer has the direct next hop `link`, which is used
+/// unless it needs a fallback tunnel. Any other peer is reached through a tunnel.
 fn next_hop(view: &View, peer: &Peer, link: Option<&NextHop>, v4: bool) -> Option<NextHop> {
     match link {
         Some(link) => fallback_tunnel(view, peer, link, v4).or_else(|| Some(link.clone())),
@@ -62,11 +70,13 @@ fn next_hop(view: &View, peer: &Peer, link: Option<&NextHop>, v4: bool) -> Optio
     }
 }
 
-/// The configured addresses, and then those on further uplinks, at which the programs answer heartbeats too.
+/// The addresses at which this host's eBPF programs answer its peers' heartbeats: the configured ones, followed by
+/// those on further uplinks that share a subnet with a peer.
 fn local_addresses(view: &View) -> Vec<IpAddr> {
     let config = &view.config;
     let mut addresses = config.local_peer.addresses.clone();
-    if config.link_addresses.is_empty() || view.forwards.is_some() {
+    let peers_have_further_links = !config.link_addresses.is_empty();
+    if !peers_have_further_links || view.uses_nftables() {
         return addresses;
     }
 
@@ -93,7 +103,8 @@ fn has_own_address_on_link(view: &View, hop: &NextHop) -> bool {
     links.any(|link| link.addresses.iter().any(|net| own.contains(&net.addr())))
 }
 
-/// Host ids by source MAC address. A host may send from a different interface than it receives on.
+/// Maps the MAC addresses from which this host and its peers may send to their host ids. A host can have several,
+/// because it may send from another interface than it receives on.
 pub(super) fn senders(view: &View) -> BTreeMap<Mac, String> {
     let config = &view.config;
     let mut senders = Vec::new();
@@ -127,7 +138,8 @@ pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
     Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
 }
 
-/// A tunnel to a peer behind a router, if that router is resolved and on an uplink.
+/// The next hop for an IP tunnel to a peer behind a router, over IPv4 if `v4` and else over IPv6. Returns `None` unless
+/// both hosts have an address of that family, and the router is resolved and on an uplink.
 fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     // The tunnel endpoints are both hosts' first addresses of the family.
     primary_address(&view.config.local_peer, v4)?;
@@ -147,10 +159,11 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
     Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full: full_mtu })
 }
 
-/// A tunnel over the link, where the network drops frames with a client's source address.
+/// A tunnel to an on-link peer, to be used instead of the direct next hop `link`. There are two reasons for one.
 ///
-/// A host that may have rebooted gets one too, because only a data plane decapsulates. Segments of unknown connections
-/// are offered to that host, and its service proxy would reset them if they arrived unencapsulated.
+/// The network may drop frames with a client's source address. Or the peer has stopped answering and may have rebooted,
+/// while it is still sent the segments of its former connections. Without the eBPF programs it ignores encapsulated
+/// segments, whereas its service proxy would reset plain ones.
 fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
     // Both hosts need an address of the family.
     primary_address(&view.config.local_peer, v4)?;
@@ -164,10 +177,13 @@ fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option
         return None;
     }
 
-    let mtu = tunnel_mtu(view, end, link.full);
+    let link_mtu = link.full;
+    let mtu = tunnel_mtu(view, end, link_mtu);
     Some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
 }
 
+/// The MTU to use for a tunnel to the address `end`. That is the `full` MTU of the route, unless probes have shown that
+/// full-sized packets are lost (`narrow`).
 fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
     match view.probes.get(&end) {
         Some(Probe::Answered(answer)) if answer.narrow => full.min(MIN_MTU),
@@ -225,8 +241,8 @@ pub(super) fn unresolved_error(address: IpAddr) -> String {
     format!("no ARP/NDP reply from {address}")
 }
 
-/// The addresses whose next hops must be resolved: hosts with an agent or a backend, and backends that are not on a
-/// known host.
+/// The addresses whose next hops this host must resolve: those of hosts with an agent or a backend, and those of
+/// backends that are not on a known host.
 pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     let of_services = ports.values().map(Arc::as_ref);
     let balancers = config.load_balancers.iter().chain(of_services);
@@ -244,10 +260,10 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
         }
     }
 
-    // Resolving a documentation address (RFC 5737) finds the default router's MAC address, which no Service may take.
-    // Nothing is sent to that address.
+    // A Service with DHCP can choose its own MAC address, and must be refused that of the default router. Resolving an
+    // address that only the default route covers reveals the router's. Nothing is sent to the address itself.
     if !config.network.dhcp.is_empty() {
-        addresses.insert(IpAddr::from([203, 0, 113, 1]));
+        addresses.insert(IpAddr::from(DOCUMENTATION_ADDRESS));
     }
 
     for peer in &config.remote_peers {
@@ -259,17 +275,20 @@ pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     addresses
 }
 
-/// Whether all backends run on hosts whose next hops are resolved in any case.
+/// Whether every backend runs on this host, or on a peer that may have an agent. The next hops to such peers are always
+/// resolved, so these backends need no further lookup.
 pub fn run_on_peers(config: &Config, backends: &[Backend]) -> bool {
     all_backends_on(config, backends, |peer| config.may_have_agent(&peer.id))
 }
 
-/// Like [`run_on_peers`], but accepts hosts without an agent that other backends have had resolved.
+/// Whether every backend runs on this host, or on a peer whose next hop is already being resolved. That is so for a
+/// peer that may have an agent, and for one that already has other backends.
 #[doc(hidden)]
 pub fn have_next_hops(view: &View, backends: &[Backend]) -> bool {
-    all_backends_on(&view.config, backends, |peer| is_watched(view, peer))
+    all_backends_on(&view.config, backends, |peer| is_next_hop_tracked(view, peer))
 }
 
+/// Whether every backend runs on this host, or on a peer for which `accepts` returns true.
 fn all_backends_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer) -> bool) -> bool {
     backends.iter().all(|backend| match backend.node.as_deref() {
         Some(node) if node == config.local_peer.id => true,
@@ -281,10 +300,10 @@ fn all_backends_on(config: &Config, backends: &[Backend], accepts: impl Fn(&Peer
 /// The other hosts that may have an agent, or have had backends.
 #[doc(hidden)]
 pub fn watched_peers(view: &View) -> impl Iterator<Item = &Peer> {
-    view.config.remote_peers.iter().filter(|peer| is_watched(view, peer))
+    view.config.remote_peers.iter().filter(|peer| is_next_hop_tracked(view, peer))
 }
 
-fn is_watched(view: &View, peer: &Peer) -> bool {
+fn is_next_hop_tracked(view: &View, peer: &Peer) -> bool {
     peer.addresses.iter().any(|address| view.hops.contains_key(address))
         || view.config.may_have_agent(&peer.id)
 }

@@ -24,20 +24,23 @@ pub struct OpenFlows {
 }
 
 impl OpenFlows {
-    /// Finds the hosts and ports whose open flows need special treatment when `dataplane` replaces `previous`.
+    /// Finds what the data plane must know to keep or end open flows when `dataplane` replaces `previous`: which hosts
+    /// have lost their flows, which run without an agent, which know of Pods that this host has missed, and which ports
+    /// return from a service proxy that dropped their traffic.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
-        let last_owned = view.config.features.data.get().cloned().unwrap_or_default();
+        // These are the VIPs that this node owned before its agent started.
+        let last_owned = view.config.features.data.get::<LastOwned>().cloned().unwrap_or_default();
         let mut flows = Self {
             last_owned,
-            lost: lost_hosts(view, dataplane),
+            lost: paths_to_lost_hosts(view, dataplane),
             dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
             ..Self::default()
         };
 
         for peer in view.config.probed_peers() {
-            if is_unattended(view, peer) {
-                flows.unattended.extend(paths_to(dataplane, &peer.id));
-            } else if view.peers_ahead().contains(&peer.id) && answers(view, peer) {
+            if answers_without_agent(view, peer) {
+                flows.unattended.extend(path_names(dataplane, &peer.id));
+            } else if view.peers_ahead().contains(&peer.id) && is_answering(view, peer) {
                 flows.ahead.insert(peer.id.clone());
             }
         }
@@ -45,26 +48,31 @@ impl OpenFlows {
     }
 }
 
-/// By port, the paths to the hosts that have lost its sessions, or its API server.
-fn lost_hosts(view: &View, dataplane: &DataPlane) -> BTreeMap<TransportAddr, BTreeSet<String>> {
+/// For each port, the hosts that can no longer serve its open flows, because their API server or the flows' Pods are
+/// gone. A host is listed by the names of all paths to it.
+fn paths_to_lost_hosts(
+    view: &View,
+    dataplane: &DataPlane,
+) -> BTreeMap<TransportAddr, BTreeSet<String>> {
     let mut lost = BTreeMap::<_, BTreeSet<_>>::new();
     for (id, host) in view.silent_hosts() {
         if host.has_lost_api_server && host.keeps_connections() {
             for port in control_plane_ports(view) {
-                lost.entry(port).or_default().extend(paths_to(dataplane, id));
+                lost.entry(port).or_default().extend(path_names(dataplane, id));
             }
         }
     }
 
     for (port, hosts) in view.lost_sessions() {
         for host in hosts {
-            lost.entry(*port).or_default().extend(paths_to(dataplane, host));
+            lost.entry(*port).or_default().extend(path_names(dataplane, host));
         }
     }
     lost
 }
 
-/// The ports that are no longer delegated to a service proxy which dropped their traffic.
+/// The Service ports that kube-vip takes back from the service proxy when `dataplane` replaces `previous`, and whose
+/// traffic that proxy was dropping.
 fn dropped_by_proxy(
     view: &View,
     previous: &DataPlane,
@@ -83,33 +91,39 @@ fn dropped_by_proxy(
     ports
 }
 
-/// New UDP flows would be lost on their visit to a peer that does not answer.
-fn answers(view: &View, peer: &Peer) -> bool {
+/// Whether a peer answers probes, and has not fallen silent since.
+fn is_answering(view: &View, peer: &Peer) -> bool {
     let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
     peer.addresses.iter().any(has_answered) && !view.silent_hosts().contains_key(&peer.id)
 }
 
-/// Whether a peer's programs answer without an agent.
-fn is_unattended(view: &View, peer: &Peer) -> bool {
-    let is_outdated = view.outdated_ports().contains_key(&peer.id);
+/// Whether a peer's eBPF programs answer probes while its agent is not running.
+fn answers_without_agent(view: &View, peer: &Peer) -> bool {
+    // A peer is listed in `outdated_ports` as soon as its agent is known to be down, which may be before its replies
+    // show it.
+    let is_agent_known_down = view.outdated_ports().contains_key(&peer.id);
 
     peer.addresses.iter().any(|address| match view.probes.get(address) {
-        Some(Probe::Answered(reply)) => is_outdated || !reply.has_agent(),
+        Some(Probe::Answered(reply)) => is_agent_known_down || !reply.has_agent(),
         _ => false,
     })
 }
 
-/// With policy Local, the proxy serves outside clients only on a node with a Pod.
+/// Whether this node's service proxy drops a port's traffic from outside clients. It does if the Service has
+/// `externalTrafficPolicy: Local` and no Pod on this node.
 fn proxy_drops(view: &View, port: &TransportAddr, frontend: &Frontend) -> bool {
     let (vip, ..) = *port;
-    let is_local = view.ports.get(port).is_some_and(|balancer| nat::preserves_client_ip(balancer));
+    let has_policy_local =
+        view.ports.get(port).is_some_and(|balancer| nat::preserves_client_ip(balancer));
 
     let backends = frontend.served_by();
+    // The backend at the VIP itself is the placeholder for the service proxy, not a Pod.
     let mut pods = backends.iter().filter(|(address, _)| address.ip() != vip);
-    is_local && pods.all(|(_, pod)| pod.way != ForwardingPath::Here)
+    has_policy_local && pods.all(|(_, pod)| pod.way != ForwardingPath::Here)
 }
 
-fn paths_to(dataplane: &DataPlane, host: &str) -> Vec<String> {
+/// The names of all forwarding paths to a host: its id, which names the default path, and those of its alternate paths.
+fn path_names(dataplane: &DataPlane, host: &str) -> Vec<String> {
     let mut paths = vec![host.to_owned()];
     for (name, path) in &dataplane.detours {
         if path.peer == host {

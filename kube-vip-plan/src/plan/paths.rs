@@ -14,7 +14,8 @@ const MAX_VIPS: usize = 4;
 /// Maximum Service ports searched for VIPs to probe, which bounds the cost of a plan.
 const MAX_PORTS: usize = 256;
 
-/// The probe results for an IP family, or for the other family if this one is not probed.
+/// What the probes have found about the network paths to a peer over IPv4 (if `v4`) or IPv6. If that family is not
+/// probed, the other's results are used. A peer that has not answered gets the default.
 pub(super) fn of(probes: &Probes, peer: &Peer, v4: bool) -> Paths {
     match probe(probes, peer, v4).or_else(|| probe(probes, peer, !v4)) {
         Some(Probe::Answered(answer)) => answer.paths,
@@ -41,8 +42,12 @@ pub(super) enum Blockage {
 }
 
 impl Blockage {
+    /// Explains to the user why packets cannot be forwarded to the peer `id`, and how to fix the network.
     pub(super) fn describe(self, id: &str, v4: bool) -> String {
-        let protocol = if v4 { 4 } else { 41 };
+        const IPV4_IN_IP: u8 = 4;
+        const IPV6_IN_IP: u8 = 41;
+
+        let protocol = if v4 { IPV4_IN_IP } else { IPV6_IN_IP };
         match self {
             Self::Replies => format!(
                 "the network drops packets that {id} sends from a VIP; allow the VIPs as source \
@@ -68,13 +73,15 @@ pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockag
     } else if paths.tunnel == PathState::Blocked {
         Some(Blockage::Tunnel)
     } else if paths.direct == PathState::Blocked && probe(probes, peer, v4).is_none() {
+        // A tunnel would help, but a family is left unprobed if one of the hosts has no address in it.
         Some(Blockage::NoTunnelAddress)
     } else {
         None
     }
 }
 
-/// Whether the network rules out even the tunnel to some peer.
+/// Whether the probes show that forwarding to some peer cannot work: the network drops tunnelled packets to it, or the
+/// replies that it sends from a VIP.
 pub(super) fn is_any_blocked(probes: &Probes) -> bool {
     probes.values().any(|probe| {
         let Probe::Answered(ProbeReply { paths, .. }) = probe else { return false };
@@ -83,7 +90,8 @@ pub(super) fn is_any_blocked(probes: &Probes) -> bool {
     })
 }
 
-/// Describes the fallback path to a peer, if any, with cause and remedy.
+/// If the network blocks the preferred path to a peer, returns a warning that names the fallback in use, the cause and
+/// the remedy.
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
     probe(probes, peer, v4)?;
@@ -108,12 +116,15 @@ pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     }
 }
 
-/// The paths to probe, by peer address. Ownership plays no part, so a host knows its paths before it takes over.
+/// Plans the probes that test whether the network delivers forwarded packets to each peer, by the peer's address.
+///
+/// A host probes whether or not it owns a VIP, so that it knows its paths before it takes one over.
 pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, PathTarget> {
     let config = &view.config;
     let of_services = view.ports.values().map(Arc::as_ref);
-    let forwards_to_peers = config.load_balancers.iter().chain(of_services).any(uses_peers);
-    if !forwards_to_peers || view.forwards.is_some() || config.wireguard.is_some() {
+    let forwards_to_peers =
+        config.load_balancers.iter().chain(of_services).any(may_forward_to_peers);
+    if !forwards_to_peers || view.uses_nftables() || config.wireguard.is_some() {
         return BTreeMap::new();
     }
 
@@ -143,7 +154,8 @@ struct SampledVips {
     of_services: BTreeSet<IpAddr>,
 }
 
-/// The next hops and VIPs with which the paths to one peer are probed; `None` without a next hop on an uplink.
+/// Plans the probes of the network paths to one peer: from this host's address `source` over each link, and from the
+/// sampled `vips`. Returns `None` if the peer has no next hop on an uplink.
 fn target(
     view: &View,
     desired: &DataPlane,
@@ -187,7 +199,8 @@ fn probe_hop(desired: &DataPlane, hop: &NextHop) -> Option<ProbeHop> {
     Some(ProbeHop { interface: hop.interface, source: uplink.mac, destination: hop.mac })
 }
 
-/// The source address and next hop of a probe from a VIP, if one can be sent.
+/// The source address and next hop for a probe that tests whether packets from `vip` reach the `target`. It is sent
+/// over the VIP's link, so the result is `None` if the peer is not reached there.
 fn vip_probe(
     view: &View,
     desired: &DataPlane,
@@ -205,22 +218,24 @@ fn vip_probe(
     Some((*vip, *hop))
 }
 
-fn uses_peers(balancer: &LoadBalancer) -> bool {
+fn may_forward_to_peers(balancer: &LoadBalancer) -> bool {
     matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute | Forwarding::Tunnel)
 }
 
-/// Samples configured VIPs to probe from.
+/// Chooses a few VIPs of the configured load balancers as source addresses for path probes.
 ///
-/// Only VIPs that a local backend replies from: some fabrics learn an address's location from any packet.
+/// Only VIPs with a backend on this host qualify, since this host sends replies from those anyway. Some networks learn
+/// an address's location from any packet, so a probe from another VIP could divert its traffic.
 fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
     let config = &view.config;
     let balancers = config
         .load_balancers
         .iter()
-        .filter(|balancer| balancer.bind_to_vip && uses_peers(balancer));
+        .filter(|balancer| balancer.bind_to_vip && may_forward_to_peers(balancer));
 
     let vips = balancers.flat_map(|balancer| {
-        balancer.on(&config.vips).filter(|vip| has_local_backend(desired, balancer, **vip))
+        let balancer_vips = balancer.on(&config.vips);
+        balancer_vips.filter(|vip| has_local_backend(desired, balancer, **vip))
     });
     sample(vips.copied(), v4)
 }
@@ -232,19 +247,24 @@ fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) 
     frontend.backends.values().any(|backend| backend.way == ForwardingPath::Here)
 }
 
-/// Samples Service VIPs to probe. Policy Cluster needs no local Pod, since one may start at any time.
+/// Chooses a few VIPs of Services as source addresses for path probes, among those that Pods on this node may send
+/// from.
 fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
+    // The ports are sorted by address, so the search starts at the lowest address of the IP family.
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let ports = view.ports.starting_at(&(lowest, 0, Protocol::Tcp)).take(MAX_PORTS);
 
     let vips = ports
-        .filter(|((vip, ..), balancer)| uses_peers(balancer) && may_send_from(view, balancer, vip))
+        .filter(|((vip, ..), balancer)| {
+            may_forward_to_peers(balancer) && local_pods_may_send_from(view, balancer, vip)
+        })
         .map(|((vip, ..), _)| *vip);
     sample(vips, v4)
 }
 
-/// Whether Pods on this node may send packets from a Service's VIP.
-fn may_send_from(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
+/// Whether Pods on this node may send packets from a Service's VIP. With `externalTrafficPolicy: Cluster` that needs no
+/// local Pod yet, since one may start at any time.
+fn local_pods_may_send_from(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> bool {
     !nat::preserves_client_ip(balancer)
         || balancer.backends.iter().any(|pod| view.is_local_pod(pod))
         || view.config.vips.get(vip).is_some_and(|record| record.egress)

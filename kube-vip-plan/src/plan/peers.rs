@@ -22,7 +22,10 @@ pub(super) enum Obstacle {
     Blocked(paths::Blockage),
 }
 
-/// Why a peer's probe results make it unusable. A host with probes still pending counts as usable.
+/// Finds what, according to its probe replies, rules out forwarding to a peer over IPv4 (if `v4`) or IPv6. `digest`
+/// identifies this host's hash seed, which the peer must share.
+///
+/// Returns `None` if the peer is usable, or if its first probe is still pending.
 pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<Obstacle> {
     // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
@@ -41,8 +44,9 @@ pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> O
     }
 }
 
-/// Describes a peer's [`obstacle`]. Frontends contain the text, so it must not change with time.
-fn unusable_reason(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
+/// Explains to the user why its probe results rule out forwarding to a peer (see [`obstacle`]). Frontends store the
+/// text and are compared between plans, so it must not change with time.
+fn describe_probe_obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     let id = &peer.id;
     let reason = match obstacle(digest, probes, peer, v4)? {
         Obstacle::Silent(address) => format!(
@@ -64,13 +68,16 @@ fn unusable_reason(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Optio
     Some(reason)
 }
 
-/// Why packets cannot be forwarded to a host, which may have no agent or an untested one; `None` if they can.
+/// Explains why packets cannot be forwarded to `peer` over IPv4 (if `v4`) or IPv6: it has no agent, the path to its new
+/// agent is still being tested, or its probe results rule it out. Returns `None` if they can.
+///
+/// `digest` identifies this host's hash seed, which the peer must share.
 pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
     if view.untested_peers().contains(&peer.id) {
         return Some(format!("the path to the new agent of {} is being tested", peer.id));
     }
     if view.config.may_have_agent(&peer.id) {
-        return unusable_reason(digest, &view.probes, peer, v4);
+        return describe_probe_obstacle(digest, &view.probes, peer, v4);
     }
 
     if let Some(address) = primary_address(peer, v4)
@@ -81,13 +88,17 @@ pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Optio
     Some(format!("{} has no agent", peer.id))
 }
 
-/// Whether a port keeps using a data plane without an agent, for as long as this host knows which changes that has
-/// missed. The service proxy would hide the clients' addresses, and give those with session affinity a new Pod.
-fn outlasts_agents(view: &View, balancer: &LoadBalancer) -> bool {
-    balancer.affinity == Affinity::ClientIp || !view.config.load_balancers.contains(balancer)
+/// Whether a load balancer may keep forwarding to a peer whose eBPF programs run without an agent. Service ports and
+/// load balancers with session affinity may, because the alternatives would hide the clients' addresses, or move
+/// clients to another backend.
+fn tolerates_missing_agent(view: &View, balancer: &LoadBalancer) -> bool {
+    balancer.affinity == Affinity::ClientIp || view.is_service_port(balancer)
 }
 
-/// Why one load balancer cannot forward to a host. Unlike [`unusable`], it may accept a data plane without an agent.
+/// Why one load balancer cannot forward to a peer; `None` if it can. `digest` identifies this host's hash seed, which
+/// the peer must share.
+///
+/// Unlike [`unusable`], this may accept a peer whose agent is down.
 pub(super) fn unusable_for(
     view: &View,
     digest: u64,
@@ -95,8 +106,9 @@ pub(super) fn unusable_for(
     peer: &Peer,
     v4: bool,
 ) -> Option<String> {
-    let ignores_missing_agent =
-        view.outdated_ports().contains_key(&peer.id) && outlasts_agents(view, balancer);
+    // A peer without an agent is safe to use only while this host tracks which port changes it has missed.
+    let tracks_missed_changes = view.outdated_ports().contains_key(&peer.id);
+    let ignores_missing_agent = tracks_missed_changes && tolerates_missing_agent(view, balancer);
     if !ignores_missing_agent {
         return unusable(view, digest, peer, v4);
     }
@@ -110,10 +122,11 @@ pub(super) fn unusable_for(
         }
         probes.insert(*address, probe);
     }
-    unusable_reason(digest, &probes, peer, v4)
+    describe_probe_obstacle(digest, &probes, peer, v4)
 }
 
-/// An error if the peer has no current frontend, as during a rolling change of the address.
+/// Why a peer has no up-to-date frontend for this port, if that is so: its agent is down and has missed a change of the
+/// port, or it does not serve the VIP yet, as during a rolling change of the address.
 pub(super) fn missing_frontend_error(
     view: &View,
     balancer: &LoadBalancer,
@@ -128,24 +141,27 @@ pub(super) fn missing_frontend_error(
         ));
     }
 
-    // Peers do not report Service VIPs: there are too many, and all hosts learn them at once.
+    // Peers report only the VIPs of configured load balancers. Services have too many, and all hosts learn of them at
+    // once. A configured load balancer is recognised by being an element of the configuration's list.
     let is_configured =
         view.config.load_balancers.iter().any(|other| std::ptr::eq(other, balancer));
     if !balancer.bind_to_vip || !is_configured {
         return None;
     }
 
-    let served = peer.addresses.iter().find_map(|address| match view.probes.get(address)? {
-        Probe::Answered(answer) => answer.served,
-        _ => None,
-    })?;
-    if served.contains(vip) {
+    let vips_of_peer =
+        peer.addresses.iter().find_map(|address| match view.probes.get(address)? {
+            Probe::Answered(answer) => answer.served,
+            _ => None,
+        })?;
+    if vips_of_peer.contains(vip) {
         return None;
     }
     Some(format!("{} has no frontend for {vip} yet", peer.id))
 }
 
-/// The VIPs for which this host has configured (non-Service) frontends.
+/// The VIPs of configured load balancers that this host has frontends for, in the form in which it reports them to its
+/// peers. Returns `None` if there are too many to report.
 fn served(config: &Config, desired: &DataPlane) -> Option<Served> {
     let balancers = config.load_balancers.iter().filter(|balancer| balancer.bind_to_vip);
     let vips = balancers.flat_map(|balancer| balancer.on(&config.vips)).copied();
@@ -158,7 +174,8 @@ fn versions(config: &Config) -> impl Iterator<Item = bool> + use<> {
     [true, false].into_iter().filter(move |v4| *v4 || ipv6)
 }
 
-/// Each peer's id and probed address, with the reason if it is unusable.
+/// Lists each probed address of each peer, as the peer's id, the address, and the reason why packets cannot be
+/// forwarded there, if any. `digest` identifies this host's hash seed, which the peers must share.
 pub fn peer_obstacles<'a>(
     config: &'a Config,
     digest: u64,
@@ -168,14 +185,15 @@ pub fn peer_obstacles<'a>(
     for peer in config.probed_peers() {
         for v4 in versions(config) {
             let Some(address) = primary_address(peer, v4) else { continue };
-            let reason = unusable_reason(digest, probes, peer, v4);
+            let reason = describe_probe_obstacle(digest, probes, peer, v4);
             obstacles.push((peer.id.as_str(), address, reason));
         }
     }
     obstacles
 }
 
-/// The peers and paths to probe.
+/// Plans this host's probing of its peers: the addresses to send from and to, the network paths to test, and the VIPs
+/// that it reports as served.
 pub fn targets(view: &View, desired: &DataPlane) -> Targets {
     let local = &view.config.local_peer;
 

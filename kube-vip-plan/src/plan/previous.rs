@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::backend_paths::Topology;
 use super::frontends::side_networks;
 use super::stateful::BlockedPeers;
-use super::{Desired, Frontend, delivery, peers};
+use super::{DataPlane, Desired, Frontend, delivery, peers};
 use crate::config::{Config, LoadBalancer, TransportAddr};
 use crate::view::View;
 use crate::view::firewall::Rule;
@@ -19,41 +19,49 @@ pub struct PreviousPlan<'a> {
 }
 
 impl<'a> PreviousPlan<'a> {
-    /// Whether all inputs to backend paths are unchanged, apart from the Services.
+    /// Whether everything that the paths to backends depend on, apart from the Services, is the same in `topology` as
+    /// it was for this plan.
     pub(super) fn has_same_paths(&self, topology: &Topology<'_>) -> bool {
         let Topology { view, seed, nodes, alternate_paths, .. } = *topology;
-        let dataplane = &self.desired.dataplane;
+        let DataPlane { digest: old_seed, nodes: old_nodes, detours: old_alternate_paths, .. } =
+            &self.desired.dataplane;
 
         has_same_path_settings(&self.view.config, &view.config)
-            && dataplane.digest == seed
-            && dataplane.nodes == *nodes
-            && dataplane.detours == *alternate_paths
+            && *old_seed == seed
+            && old_nodes == nodes
+            && old_alternate_paths == alternate_paths
             && has_same_observations(self.view, view)
+            // This node's networks on further interfaces, which a Pod's node may lack.
             && side_networks::of(self.view) == topology.side_networks
+            // The peers behind a stateful firewall.
             && BlockedPeers::of(self.view) == topology.blocked_peers
+            // The peers whose probe results rule out forwarding.
             && peer_obstacles(self.view, seed) == peer_obstacles(view, seed)
     }
 
-    /// Whether a backend's address has become, or stopped being, a VIP.
-    pub(super) fn moves_backend(&self, topology: &Topology<'_>) -> bool {
-        let mut moved: Vec<IpAddr> = Vec::new();
+    /// Whether a VIP has been added or removed whose address is also that of a Service's backend. Such a backend loses
+    /// or regains its path, because VIPs are not used as backends.
+    pub(super) fn has_vip_change_at_backend(&self, topology: &Topology<'_>) -> bool {
+        let mut candidates: Vec<IpAddr> = Vec::new();
         for change in self.desired.dataplane.vips.changes(topology.vips) {
             let is_added_or_removed = change.old.is_none() || change.new.is_none();
-            // The old index suffices, because ports with changed backends are replanned anyway.
-            if is_added_or_removed && self.desired.networks.may_have(*change.key) {
-                moved.push(*change.key);
+            // The last plan's index of backend subnets rules out most addresses cheaply. It lacks newer backends, but
+            // their ports are replanned anyway.
+            if is_added_or_removed && self.desired.networks.may_contain_backend(*change.key) {
+                candidates.push(*change.key);
             }
         }
-        if moved.is_empty() {
+        if candidates.is_empty() {
             return false;
         }
 
-        // `moved` is sorted, because changes come in key order.
+        // `candidates` is sorted, because changes come in key order.
         let mut backends = topology.view.ports.values().flat_map(|port| port.backends.iter());
-        backends.any(|backend| moved.binary_search(&backend.address).is_ok())
+        backends.any(|backend| candidates.binary_search(&backend.address).is_ok())
     }
 
-    /// Whether a Service port is unchanged, by pointer comparison.
+    /// Whether the Service port at `address` still has the very same `balancer` as in this plan, and thus the same
+    /// Pods. Only the pointers are compared.
     pub(super) fn has_same_pods(
         &self,
         address: &TransportAddr,
@@ -104,7 +112,8 @@ fn has_moved_vip(old: &Config, new: &Config) -> bool {
     false
 }
 
-/// Whether the observed state that backend paths depend on is unchanged.
+/// Whether the two views agree on everything observed about the network, the peers and the firewall that the choice of
+/// forwarding paths depends on.
 fn has_same_observations(old: &View, new: &View) -> bool {
     old.hops == new.hops
         && old.cut_off == new.cut_off
@@ -113,7 +122,7 @@ fn has_same_observations(old: &View, new: &View) -> bool {
         && old.proxy_ports() == new.proxy_ports()
         && old.stateful_paths() == new.stateful_paths()
         && old.untested_peers() == new.untested_peers()
-        && delivery::requests(old) == delivery::requests(new)
+        && delivery::requested_datapaths(old) == delivery::requested_datapaths(new)
         && forward_filters(old).eq(forward_filters(new))
         && old.dead_links() == new.dead_links()
         && links(old) == links(new)

@@ -8,7 +8,8 @@ use super::{Proxy, Upstream, backups, checks, proxy_loops};
 use crate::config::{AllDown, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health, View};
 
-/// Plans a proxy on each VIP, or on the wildcard address.
+/// Plans the user-space HTTP and TCP proxies, by listening address. A proxy's field `here` tells whether this host
+/// should listen there now.
 pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     let config = &view.config;
     let mut proxies = BTreeMap::new();
@@ -31,7 +32,8 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     proxies
 }
 
-/// An HTTP proxy's addresses, and whether this host listens at each.
+/// The addresses of an HTTP proxy, each with whether this host should listen there now. They are all VIPs, or the
+/// wildcard address if the proxy is not bound to VIPs.
 fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<(IpAddr, bool)> {
     if !balancer.bind_to_vip {
         return vec![(Ipv6Addr::UNSPECIFIED.into(), true)];
@@ -40,14 +42,18 @@ fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<(IpA
     view.config.vips.addresses().map(|vip| (*vip, listens_at(view, vips, vip))).collect()
 }
 
-/// A TCP proxy's addresses, and whether this host listens at each.
+/// The addresses of a load balancer's TCP proxy, each with whether this host should listen there now: the load
+/// balancer's VIPs, if the proxy serves those, and its `listen` addresses.
 fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<(IpAddr, bool)> {
     let options = view.config.options_of(&balancer.name);
 
     let mut listeners = Vec::new();
     if options.is_proxied && balancer.bind_to_vip {
-        for vip in balancer.on(&view.config.vips) {
-            if !options.covers(*vip) {
+        let balancer_vips = balancer.on(&view.config.vips);
+        for vip in balancer_vips {
+            // A wildcard among the `listen` addresses already accepts the connections to this VIP.
+            let has_wildcard_listener = options.covers(*vip);
+            if !has_wildcard_listener {
                 listeners.push((*vip, listens_at(view, vips, vip)));
             }
         }
@@ -57,18 +63,25 @@ fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<(IpAd
     listeners
 }
 
-/// Closing a listener ends its connections, so it stays for as long as the address.
+/// Whether a proxy should listen at a VIP: while this host owns it, and while it keeps the address as the last owner
+/// until the election names the next. Closing the listener any earlier would end its connections.
 fn listens_at(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
-    // The address may have expired while the agent was frozen.
-    let is_assigned = vips.get(vip).is_some_and(|planned| planned.held);
-    is_owned(vips, vip) || (is_assigned && view.inherited_addresses().contains(vip))
+    if is_owned(vips, vip) {
+        return true;
+    }
+
+    // The kernel may have removed the address already, if its lifetime ran out while the agent was paused.
+    let is_on_interface = vips.get(vip).is_some_and(|planned| planned.held);
+    let awaits_next_owner = view.inherited_addresses().contains(vip);
+    is_on_interface && awaits_next_owner
 }
 
+/// Plans an HTTP proxy with its backends' health checks and the certificate authorities that it trusts.
 fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
     let backends = balancer
         .backends
         .iter()
-        .map(|backend| (backend.clone(), checks::of_proxied(balancer, backend)));
+        .map(|backend| (backend.clone(), checks::http_check(balancer, backend)));
 
     Proxy {
         trust: balancer.trust.clone(),
@@ -86,7 +99,7 @@ fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
             prefix: String::new(),
             weight: backend.weight,
         };
-        (target, checks::of(&view.config, balancer, backend))
+        (target, checks::l4_check(&view.config, balancer, backend))
     });
     let mut proxy = proxy(view, &balancer.name, balancer.all_down, backends);
 
@@ -104,7 +117,10 @@ fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
     proxy
 }
 
-/// Plans a proxy that excludes its unhealthy backends, unless all have failed and `all_down` keeps them.
+/// Plans a proxy from its backends, each given with its health check. Unhealthy backends are excluded.
+///
+/// If all have failed and `all_down` is `Keep`, none is excluded: the proxy fails open. The caller sets `here` and
+/// `trust`.
 fn proxy(
     view: &View,
     name: &str,

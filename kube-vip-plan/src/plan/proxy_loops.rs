@@ -43,6 +43,8 @@ pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
     }
 }
 
+/// Builds the graph of local proxies that connect to each other. A listener has an edge for each of its backends that
+/// is itself a local listener.
 fn graph(view: &View, proxies: &Proxies) -> Graph {
     let mut graph = Graph::new();
     for (address, proxy) in proxies {

@@ -24,19 +24,24 @@ const POD_LINKS: [&str; 2] = ["veth", "netkit"];
 
 /// A VPN server may have thousands of devices. The oldest ones include the host's cards.
 const MAX_ROUTABLE: usize = 64;
+const MAX_SIDE_DEVICES: usize = MAX_ROUTABLE;
 
-/// Selects the devices that replies may leave through: named ones, overlays, and a limited number of routable ones.
+/// Plans the reply devices: the interfaces other than uplinks through which a backend's reply may leave. They get the
+/// egress program, which restores the VIP as the source.
+///
+/// Outside Kubernetes they can be side devices too, which also get the load balancer's ingress program, so that clients
+/// behind them reach the VIPs.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
-    let has_side_devices = has_side_devices(view);
+    let balances_on_reply_devices = balances_on_reply_devices(view);
     let mut devices = select(view);
     devices.sort_by_key(|(_, link)| link.index);
 
     let mut planned = BTreeMap::new();
     for (name, link) in devices {
         let mut device = reply_device(link);
-        // A side device also gets the balancer, so that the clients behind it reach the VIPs.
+        // Only the oldest devices get the ingress program. Its hook, the field `xdp`, is always TC on these.
         let is_side_device =
-            has_side_devices && planned.len() < MAX_ROUTABLE && !is_port(view, link);
+            balances_on_reply_devices && planned.len() < MAX_SIDE_DEVICES && !is_port(view, link);
         if is_side_device {
             device.xdp = XdpMode::Tc;
         }
@@ -45,25 +50,30 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     planned
 }
 
-/// Whether devices that a route can lead through need translation. Without eBPF, conntrack does that on every device.
-fn needs_routable(view: &View) -> bool {
-    view.config.reply_devices.by_kind && view.forwards.is_none() && uplinks::is_balancing(view)
+/// Whether every interface that a route could send a reply through needs the egress program. That is so if this host
+/// balances with eBPF, unless the user has turned the automatic selection off. With nftables, conntrack translates
+/// replies on all interfaces.
+fn covers_routable_devices(view: &View) -> bool {
+    let selects_automatically = view.config.reply_devices.by_kind;
+    selects_automatically && view.uses_ebpf() && uplinks::is_balancing(view)
 }
 
-/// Whether reply devices also get the balancer, so that clients behind them reach the VIPs.
-fn has_side_devices(view: &View) -> bool {
-    needs_routable(view) && view.is_plain_host() && view.config.xdp_mode != XdpMode::None
+/// Whether interfaces other than the uplinks also get the load balancer's ingress program, so that clients behind them
+/// reach the VIPs. That is done only outside Kubernetes, where the host is configured by a file.
+fn balances_on_reply_devices(view: &View) -> bool {
+    covers_routable_devices(view) && view.is_plain_host() && view.config.xdp_mode != XdpMode::None
 }
 
-/// The links, with their names, that become reply devices.
+/// Selects the interfaces, other than uplinks, through which a backend's reply may leave: those that the user has
+/// named, overlays, and a limited number of others that may lead to clients or containers.
 fn select(view: &View) -> Vec<(&String, &Link)> {
     let rules = &view.config.reply_devices;
     let tunnel_group = LinkGroups::of(&view.config.instance).wireguard();
-    let needs_routable = needs_routable(view);
-    let has_side_devices = has_side_devices(view);
+    let covers_routable_devices = covers_routable_devices(view);
+    let balances_on_reply_devices = balances_on_reply_devices(view);
 
     let mut devices = Vec::new();
-    let mut routable = Vec::new();
+    let mut others = Vec::new();
     for (name, link) in &view.links {
         let has_known_framing = link.mac != Mac::default() || link.lacks_ethernet;
         if !has_known_framing || link.group == tunnel_group || view.is_uplink(name) {
@@ -71,28 +81,31 @@ fn select(view: &View) -> Vec<(&String, &Link)> {
         }
 
         let is_overlay = OVERLAYS.contains(&link.kind.as_str());
-        if rules.name(name) || (rules.by_kind && is_overlay) {
+        let is_named_by_user = rules.name(name);
+        if is_named_by_user || (rules.by_kind && is_overlay) {
             devices.push((name, link));
             continue;
         }
 
-        let may_carry_replies = (needs_routable && is_routable(view, name, link))
-            || (has_side_devices && leads_to_containers(view, name, link));
+        let may_carry_replies = (covers_routable_devices && is_routable(view, name, link))
+            || (balances_on_reply_devices && leads_to_containers(view, name, link));
         if may_carry_replies {
-            routable.push((name, link));
+            others.push((name, link));
         }
     }
 
     // The lowest indices are the oldest devices, which include the host's cards.
-    routable.sort_by_key(|(_, link)| link.index);
-    routable.truncate(MAX_ROUTABLE);
-    devices.extend(routable);
+    others.sort_by_key(|(_, link)| link.index);
+    others.truncate(MAX_ROUTABLE);
+    devices.extend(others);
     devices
 }
 
-/// Whether a reply device gets the balancer too, provided that the uplinks use TC.
+/// Whether an interface that carries replies is also planned to get the load balancer's ingress program, so that
+/// clients behind it reach the VIPs. That takes effect only if the uplinks use TC.
 #[doc(hidden)]
 pub fn is_side_device(reply_device: &Uplink) -> bool {
+    // The field `xdp` holds the ingress hook, which is either TC or none on these interfaces.
     reply_device.xdp == XdpMode::Tc
 }
 
@@ -101,7 +114,9 @@ fn reply_device(link: &Link) -> Uplink {
     Uplink { index, mac, xdp: XdpMode::None, lacks_ethernet, ..Uplink::default() }
 }
 
-/// Whether a route can lead through the device to a client, without passing an uplink.
+/// Whether replies to a client can be routed out of this device without passing an uplink. That excludes devices that
+/// stay within the host or lead to Pods, the target of traffic mirroring, ports of another device, and devices stacked
+/// on an uplink.
 fn is_routable(view: &View, name: &str, link: &Link) -> bool {
     let is_mirror = view.config.mirror.as_ref().is_some_and(|mirror| mirror.target == name);
     let is_local = LOCAL.contains(&link.kind.as_str()) || leads_to_pod(name, link);
@@ -121,8 +136,9 @@ fn is_port(view: &View, link: &Link) -> bool {
     view.links.values().any(|other| link.controller == Some(other.index) && other.kind != "vrf")
 }
 
+/// Whether the link is stacked on an uplink, so that its packets pass the uplink's egress program anyway.
 fn is_above_uplink(view: &View, link: &Link) -> bool {
-    // A tunnel has a parent too, but hides the reply from it.
+    // A tunnel can be stacked on an uplink too, but does not count: the uplink sees its packets only encapsulated.
     ["vlan", "macvlan", "ipvlan"].contains(&link.kind.as_str())
         && view.uplinks().any(|uplink| is_above(link, uplink, &view.links))
 }
@@ -132,7 +148,10 @@ pub(super) fn is_pod_bridge(view: &View, link: &Link) -> bool {
     link.kind == "bridge" && ports.all(|(name, port)| leads_to_pod(name, port))
 }
 
-/// A container's own cards are veths too, but have a subnet or a card's name.
+/// Whether the link is the host's end of a Pod's or container's interface.
+///
+/// If the agent itself runs in a container, its own network interfaces are veths too. Those are told apart by a name
+/// like `eth0`, or by an address with a subnet.
 fn leads_to_pod(name: &str, link: &Link) -> bool {
     let mut networks = link.addresses.iter().filter(|net| net.prefix_len() < net.max_prefix_len());
     POD_LINKS.contains(&link.kind.as_str())

@@ -7,8 +7,10 @@ use super::vips::is_anycast;
 use crate::config::{Peer, Service};
 use crate::view::{Probe, View};
 
-/// Whether this host reports for the Service. The order is: the last owner if its agent runs, the main Lease's
-/// holder, or without that Lease the first host by name.
+/// Whether this host is the one that writes the status and events of a Service that has no single owner.
+///
+/// That is the Service's last owner, if its agent still runs. Otherwise it is the holder of the main Lease or, where
+/// that Lease is not used, the running host with the lowest name.
 pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
     let config = &view.config;
     let own = &config.local_peer.id;
@@ -22,8 +24,8 @@ pub(super) fn is_reporter(view: &View, service: &Service) -> bool {
         }
     }
 
-    if let Some(leads) = view.leads {
-        return leads;
+    if let Some(holds_main_lease) = view.leads {
+        return holds_main_lease;
     }
 
     let mut others = config.probed_peers().filter(|peer| has_live_agent(view, peer));

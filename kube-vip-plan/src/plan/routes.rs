@@ -108,7 +108,10 @@ pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) ->
     })
 }
 
-/// The part of `all` that one router gets, with its attributes there.
+/// Selects the BGP routes to advertise to one `router`, out of `all` that this host announces.
+///
+/// An address pool's entry in `rules` can limit an address to certain routers, and add path attributes for each. An
+/// address without such a rule goes to every router unchanged.
 #[doc(hidden)]
 pub fn routes_for(
     router: &Router,
@@ -139,22 +142,29 @@ pub fn routes_for(
     Arc::new(Routes::from_iter(selected))
 }
 
-/// The aggregates that one router gets for the addresses in `all`.
-pub fn aggregates_for(router: &Router, all: &Routes, reaches: &Reaches) -> Aggregates {
+/// The aggregate routes to advertise to one router, with their merged attributes. `reaches` lists the aggregates that
+/// each address asks for; only the addresses in `announced` count.
+pub fn aggregates_for(router: &Router, announced: &Routes, reaches: &Reaches) -> Aggregates {
     let key = (router.address.clone(), router.port);
 
     let mut aggregates = Aggregates::new();
-    for (_, reach) in reaches.iter().filter(|(address, _)| all.contains_key(address)) {
+    for (address, reach) in reaches.iter() {
+        if !announced.contains_key(address) {
+            continue;
+        }
+
         for (prefix, route) in reach.aggregates.iter().filter(|(_, route)| route.router == key) {
-            let merged = aggregates.entry(*prefix).or_default();
-            *merged = merged.over(&route.attributes);
-            merged.communities.truncate(Community::MOST);
+            // Addresses may share a prefix. Their communities are combined; for other attributes, the first one wins.
+            let attributes = aggregates.entry(*prefix).or_default();
+            *attributes = attributes.over(&route.attributes);
+            attributes.communities.truncate(Community::MOST);
         }
     }
     aggregates
 }
 
-/// Why a routed VIP is not announced; `None` if it is.
+/// The reason why this host does not announce the route of a VIP. Returns `None` if it does, or if the address is not a
+/// VIP.
 pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> {
     let vip = view.config.vips.get(address)?;
 
@@ -170,7 +180,8 @@ pub fn withheld(view: &View, vips: &Vips, address: &IpAddr) -> Option<Withheld> 
     None
 }
 
-/// Why this host cannot serve a VIP's route, apart from draining and convergence; `None` if it can.
+/// The reason why this host must not announce a route for this particular VIP, or `None` if it may. The caller checks
+/// the reasons that apply to the whole host: being drained, or still learning its peers.
 fn withhold_reason(
     view: &View,
     vips: &Vips,
@@ -178,9 +189,10 @@ fn withhold_reason(
     vip: &config::Vip,
 ) -> Option<Withheld> {
     let planned = vips.get(address);
-    let owns = planned.is_some_and(|planned| planned.grant.is_some());
+    let is_owner = planned.is_some_and(|planned| planned.grant.is_some());
     let is_anycast = vip.owner == Owner::Everyone || view.config.is_also_anycast(address);
-    if (!owns && !is_anycast) || view.config.lacks_router_for(address) {
+    // `NotOwner` stands for every case in which announcing the VIP is left to other hosts.
+    if (!is_owner && !is_anycast) || view.config.lacks_router_for(address) {
         return Some(Withheld::NotOwner);
     }
 
@@ -191,14 +203,16 @@ fn withhold_reason(
         return Some(Withheld::ServerDown);
     }
 
-    let is_held = planned.is_some_and(|planned| planned.held);
-    if vip.is_routed() && vip.holding != Holding::Nowhere && !is_held {
+    let must_be_on_interface = vip.is_routed() && vip.holding != Holding::Nowhere;
+    let is_on_interface = planned.is_some_and(|planned| planned.held);
+    if must_be_on_interface && !is_on_interface {
         return Some(Withheld::NotHeld);
     }
 
-    // A port without a frontend reaches the service proxy only where the address is assigned.
+    // A port without a frontend is served by the service proxy, which gets its packets only where the address is
+    // assigned. A VIP that is announced on a link is assigned only at its owner.
     let ports: Vec<_> = ports_at(&view.ports, *address).collect();
-    let lacks_address = !owns && !vip.is_routed();
+    let lacks_address = !is_owner && !vip.is_routed();
     if lacks_address && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
         return Some(Withheld::NotOwner);
     }
@@ -261,8 +275,11 @@ pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
     })
 }
 
-/// The device to assign a routed VIP to. `None` while the local server is down, so that local clients are routed to a
-/// healthy host.
+/// The name of the device to which this host should assign a routed VIP, or `None` if it should not have the address.
+/// `owns` tells whether it has won the VIP's election.
+///
+/// A VIP that needs the local server is not assigned while that is down, so that local clients are routed to a healthy
+/// host.
 pub(super) fn device<'a>(
     view: &'a View,
     address: &IpAddr,
@@ -294,6 +311,8 @@ pub fn is_server_up(view: &View) -> Option<bool> {
     view.health.get(&check).filter(|health| health.sure).map(|health| health.up)
 }
 
+/// The index of the interface for a VIP's route in the kernel's routing table: the device configured for that table, or
+/// else the VIP's own interface.
 fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
     let routing = view.config.routing.as_ref()?;
     let table = routing.table.as_ref()?;
@@ -302,8 +321,10 @@ fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
     view.links.get(device).map(|link| link.index)
 }
 
-/// Whether this host can reach none of its peers. False with a single peer, or for an owner on a link: the others may
-/// have died, and their clients should get resets.
+/// Whether this host should assume that it is cut off, because it can reach none of its peers.
+///
+/// It does not if the peers may just as well have died, since their clients should then get resets. That is so if there
+/// is only one peer, or if VIPs are not routed and clients send directly to this host.
 pub fn has_lost_all_peers(view: &View) -> bool {
     if view.config.probed_peers().count() <= 1 {
         return false;
@@ -311,14 +332,16 @@ pub fn has_lost_all_peers(view: &View) -> bool {
 
     let addresses = nodes::remote_addresses(&view.config);
     let mut hops = addresses.filter_map(|address| view.hops.get(&address));
-    hops.all(is_lost) && (view.config.routing.is_some() || is_standby(view))
+    let has_routed_vips = view.config.routing.is_some();
+    hops.all(is_lost) && (has_routed_vips || !has_direct_clients(view))
 }
 
 fn is_lost(hop: &Hop) -> bool {
     matches!(hop, Hop::Unresolved { .. } | Hop::Routed { mac: None, .. } | Hop::Unreachable)
 }
 
-/// Whether only other hosts send this one packets to balance.
-fn is_standby(view: &View) -> bool {
-    !pace::is_entry(view) && view.config.load_balancers.iter().all(|balancer| balancer.bind_to_vip)
+/// Whether clients send to this host directly: to a VIP that it attracts, or to a load balancer on its own addresses.
+fn has_direct_clients(view: &View) -> bool {
+    let attracts_vips = pace::is_entry(view);
+    attracts_vips || view.config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip)
 }

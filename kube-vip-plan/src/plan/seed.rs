@@ -7,18 +7,21 @@ use crate::view::View;
 /// "kube-vip" as a number, so that an empty list is not a weak key.
 const START: u64 = u64::from_be_bytes(*b"kube-vip");
 
-/// Derives the seed from the shared secret, so that it survives membership changes, or else from the sorted host
-/// list.
+/// Derives the seed of the flow hash, which must be equal on all hosts so that they choose the same backends.
+///
+/// It is the shared secret, if there is one, and then survives membership changes. Otherwise it is a hash of the sorted
+/// list of hosts.
 pub(super) fn of(view: &View) -> u64 {
     if let Some(secret) = view.secret {
         return secret;
     }
 
-    // VRRP needs no list, and each host's would name only itself. Groups and VIPs may differ, and change.
+    // With VRRP, hosts need not list their peers. Each host would then hash only its own name, and get a different
+    // seed. The VRRP groups and VIPs may also differ between hosts, so a constant is hashed instead.
     let config = &view.config;
     if config.remote_peers.is_empty() && config.election.vrrp().is_some_and(|vrrp| !vrrp.discovered)
     {
-        return from(b"vrrp");
+        return hash_to_seed(b"vrrp");
     }
 
     let mut peers: Vec<_> = config.peers().map(|peer| (&peer.id, &peer.addresses)).collect();
@@ -34,11 +37,11 @@ pub(super) fn of(view: &View) -> u64 {
         }
         text.push(0);
     }
-    from(&text)
+    hash_to_seed(&text)
 }
 
 /// Hashes bytes to a seed.
-pub fn from(text: &[u8]) -> u64 {
+pub fn hash_to_seed(text: &[u8]) -> u64 {
     let mut hash = FlowHash::new(START);
     for chunk in text.chunks(8) {
         let mut bytes = [0; 8];

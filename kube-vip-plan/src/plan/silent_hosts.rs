@@ -7,11 +7,14 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use super::backend_paths::Topology;
-use super::{Backend, ForwardingPath, Frontend, frontends, peers};
+use super::{Backend, ForwardingPath, Frontend, peers};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer};
 use crate::view::{Silence, SilentHost, View};
 
-/// The view from which the next hops to hosts are planned: silent hosts keep their last hops, and dead ones lose them.
+/// Returns the view from which the next hops to hosts are planned.
+///
+/// A host that has stopped answering first keeps the next hops and probe results that it had before, so that its
+/// connections survive a short outage. Once it is declared dead, it has no usable next hop.
 pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
     let mut result = Cow::Borrowed(view);
     for host in view.silent_hosts().values() {
@@ -19,7 +22,8 @@ pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
             result.to_mut().hops.extend(host.hops.clone());
             result.to_mut().probes.extend(host.probes.clone());
         } else if host.silence == Silence::Dead {
-            // A router, or a switch that answers ARP for it, would keep the next hop alive.
+            // The next hop of a dead host can still look resolved: it may be a router, or a switch may answer ARP for
+            // the host. Such a next hop is removed. An unresolved one is unusable as it is.
             for address in host.hops.keys() {
                 if !view.is_unresolved(address) {
                     result.to_mut().hops.remove(address);
@@ -30,8 +34,9 @@ pub(super) fn with_last_hops(view: &View) -> Cow<'_, View> {
     result
 }
 
-/// The silent host of a backend, if this host has forwarded to it until then.
-pub(super) fn former_peer<'a>(
+/// If a backend's host has stopped answering, and this host could forward to it before that, returns the host and the
+/// stage of its silence.
+pub(super) fn formerly_usable_peer<'a>(
     topology: &Topology<'a>,
     balancer: &LoadBalancer,
     backend: &Backend,
@@ -46,14 +51,16 @@ pub(super) fn former_peer<'a>(
         return None;
     }
 
-    // The host is judged by its last probe results from before the silence.
+    // The host is judged by its last probe results from before the silence. They must show the same hash seed as here.
     let obstacle = peers::obstacle(topology.seed, &host.probes, peer, v4);
     let was_usable = host.had_data_plane() && obstacle.is_none();
     was_usable.then_some((peer, host.silence))
 }
 
-/// Gives backends on silent hosts a path where a frontend still needs one, and makes the frontend drop rather than
-/// refuse connections (`silent`) while clients should wait for such a host.
+/// Adjusts a frontend whose backends have no path because their host has stopped answering.
+///
+/// While such a host may come back, its backends get a path again where the frontend needs one. The frontend is also
+/// made to drop new connections instead of refusing them, where clients should retry.
 pub(super) fn restore_paths(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -70,7 +77,7 @@ pub(super) fn restore_paths(
 
     let mut backends = frontend.served_by().into_owned();
     let has_usable_backend = backends.values().any(Backend::is_usable);
-    let uses_nftables = frontends::by_nftables(view);
+    let uses_nftables = view.uses_nftables();
     // With session affinity, a client that is sent elsewhere loses its session.
     let can_wait = !has_usable_backend || balancer.affinity == Affinity::ClientIp;
     if !can_wait && !uses_nftables {
@@ -78,7 +85,7 @@ pub(super) fn restore_paths(
     }
 
     let port = Port { topology, balancer, vip, has_usable_backend, uses_nftables };
-    let is_service = !view.config.load_balancers.contains(balancer);
+    let is_service = view.is_service_port(balancer);
     let mut has_changed = false;
     for backend in backends.values_mut() {
         let Some(host) = host_of(view, backend) else { continue };
@@ -86,18 +93,23 @@ pub(super) fn restore_paths(
             continue;
         }
 
-        let is_awaited = host.keeps_connections() && (is_service || !host.has_lost_api_server);
-        let must_drop = if is_awaited {
+        // The configured load balancers serve the control plane, so they do not wait for a host whose API server is
+        // known to be gone.
+        let may_come_back = host.keeps_connections() && (is_service || !host.has_lost_api_server);
+        let must_drop = if may_come_back {
+            let restored = port.restore_path(backend);
             has_changed = true;
-            port.restore_path(backend)
+            port.must_drop_after(restored)
         } else {
-            // A refusal helps only a client that can go elsewhere.
+            // A refusal helps only a client that can go to another backend, or whose connection a reboot has ended.
             !has_usable_backend && backend.weight > 0 && host.silence != Silence::Rebooted
         };
+        // The flag `silent` makes the frontend drop what it would otherwise refuse.
         frontend.silent |= must_drop;
     }
 
     if has_changed {
+        // `backends` lists every Pod, so it replaces the compact list in `pods`.
         frontend.backends = backends;
         frontend.pods = None;
     }
@@ -112,31 +124,49 @@ struct Port<'a, 'view> {
     uses_nftables: bool,
 }
 
+/// The path that a backend on a silent host has been given.
+#[derive(Clone, Copy)]
+enum RestoredPath {
+    ThroughKernel,
+    ToPeer,
+    None,
+}
+
 impl Port<'_, '_> {
-    /// Gives a path, if possible, to a backend whose silent host may come back. Returns whether the frontend must drop
-    /// rather than refuse connections.
-    fn restore_path(&self, backend: &mut Backend) -> bool {
+    /// Gives a path, if possible, to a backend whose host has stopped answering but may come back.
+    fn restore_path(&self, backend: &mut Backend) -> RestoredPath {
         let Self { topology, balancer, vip, has_usable_backend, uses_nftables } = *self;
         if uses_nftables {
-            // nftables ends the UDP flows of a backend without a path.
+            // nftables would end the UDP flows of a backend without a path. New flows prefer the other backends.
             backend.way = ForwardingPath::Kernel(topology.view.config.local_peer.id.clone());
             if has_usable_backend {
                 backend.weight = 0;
             }
-            return false;
+            return RestoredPath::ThroughKernel;
         }
 
         let is_direct = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute);
         if is_direct
-            && let Some((peer, Silence::Brief)) = former_peer(topology, balancer, backend, vip)
+            && let Some((peer, Silence::Brief)) =
+                formerly_usable_peer(topology, balancer, backend, vip)
         {
             backend.way = topology.to_peer(peer, vip);
-            // Datagrams of other backends' clients must not look for their session there.
-            return has_usable_backend;
+            return RestoredPath::ToPeer;
         }
+        RestoredPath::None
+    }
 
-        // A retransmitted SYN may find the host back.
-        !has_usable_backend
+    /// Whether the frontend must drop connections instead of refusing them (its flag `silent`), given the path that was
+    /// `restored` for a backend whose host has stopped answering.
+    fn must_drop_after(&self, restored: RestoredPath) -> bool {
+        match restored {
+            RestoredPath::ThroughKernel => false,
+            // The flag also stops the eBPF programs from sending a datagram to other hosts in search of its session.
+            // The datagrams of the usable backends' clients would be lost at the silent host.
+            RestoredPath::ToPeer => self.has_usable_backend,
+            // With no backend left, the client's retransmitted SYN may find the host back.
+            RestoredPath::None => !self.has_usable_backend,
+        }
     }
 }
 

@@ -21,13 +21,14 @@ pub(super) struct BlockedPeers<'a> {
     peers: BTreeSet<(&'a str, bool)>,
     /// This host gets Services' packets only from an owner, which may have no such firewall. Leaving them to the
     /// service proxy would hide their clients needlessly.
-    spares_services: bool,
+    exempts_services: bool,
 }
 
 impl<'a> BlockedPeers<'a> {
-    /// Finds the peers to which a stateful firewall rules out forwarding.
+    /// Finds the peers to which a stateful firewall rules out forwarding, and decides whether Service ports may ignore
+    /// that. With nftables there are none, because replies return through this host.
     pub(super) fn of(view: &'a View) -> Self {
-        if view.stateful_paths().is_empty() || view.forwards.is_some() {
+        if view.stateful_paths().is_empty() || view.uses_nftables() {
             return Self::default();
         }
 
@@ -35,30 +36,34 @@ impl<'a> BlockedPeers<'a> {
         let mut has_peer_without_firewall = false;
         for peer in view.config.probed_peers() {
             for v4 in [true, false] {
-                if firewall_host(view, peer, v4).is_some() {
+                if host_with_blocking_firewall(view, peer, v4).is_some() {
                     peers.insert((peer.id.as_str(), v4));
                 }
             }
             has_peer_without_firewall |= runs_without_firewall(view, peer);
         }
 
-        let spares_services = has_peer_without_firewall && !is_entry(view);
-        Self { peers, spares_services }
+        // If no client sends to this host, its Service traffic comes from a VIP's owner. That may be the peer without a
+        // firewall, for which forwarding works.
+        let exempts_services = has_peer_without_firewall && !is_entry(view);
+        Self { peers, exempts_services }
     }
 
     pub(super) fn contains(&self, peer: &str, v4: bool) -> bool {
         self.peers.contains(&(peer, v4))
     }
 
-    /// Whether a port must avoid these peers.
-    pub(super) fn affect(&self, view: &View, balancer: &LoadBalancer) -> bool {
-        if self.peers.is_empty() || !is_affected(view, balancer) {
+    /// Whether a load balancer must avoid the peers that are behind a stateful firewall.
+    pub(super) fn must_be_avoided_by(&self, view: &View, balancer: &LoadBalancer) -> bool {
+        if self.peers.is_empty() || !heeds_stateful_firewalls(view, balancer) {
             return false;
         }
-        !self.spares_services || view.config.load_balancers.contains(balancer)
+        let is_exempt = self.exempts_services && view.is_service_port(balancer);
+        !is_exempt
     }
 
-    /// Why a port cannot be forwarded to a peer.
+    /// Explains which stateful firewall keeps `balancer` from forwarding to `peer` over IPv4 (if `v4`) or IPv6. Returns
+    /// `None` if none does.
     pub(super) fn reason(
         &self,
         view: &View,
@@ -66,56 +71,69 @@ impl<'a> BlockedPeers<'a> {
         peer: &Peer,
         v4: bool,
     ) -> Option<String> {
-        if !self.affect(view, balancer) {
+        if !self.must_be_avoided_by(view, balancer) {
             return None;
         }
-        firewall_host(view, peer, v4).map(describe)
+        host_with_blocking_firewall(view, peer, v4).map(describe)
     }
 }
 
-/// Whether a configured load balancer depends on the TCP test.
+/// Whether a configured load balancer may forward TCP or SCTP by a path that it chooses itself. The agent must then
+/// test the paths to its peers for stateful firewalls.
 pub fn may_forward_tcp(config: &Config) -> bool {
-    config.load_balancers.iter().any(follows_test)
+    config.load_balancers.iter().any(depends_on_firewall_test)
 }
 
-/// Conntrack accepts UDP in either direction alone. An explicit method overrules the test.
-fn follows_test(balancer: &LoadBalancer) -> bool {
+/// Whether a load balancer's path depends on the test for stateful firewalls. It does not for UDP, which conntrack
+/// accepts even if it sees only one direction, nor if the user has chosen the forwarding method.
+fn depends_on_firewall_test(balancer: &LoadBalancer) -> bool {
     balancer.protocol != Protocol::Udp && balancer.forwarding == Forwarding::Auto
 }
 
-pub(super) fn is_affected(view: &View, balancer: &LoadBalancer) -> bool {
-    follows_test(balancer) && delivery::requested(view, &balancer.name) != Datapath::Fast
+/// Whether a load balancer gives up forwarding where a stateful firewall is found. Requesting the fast datapath
+/// overrules that.
+pub(super) fn heeds_stateful_firewalls(view: &View, balancer: &LoadBalancer) -> bool {
+    depends_on_firewall_test(balancer)
+        && delivery::requested(view, &balancer.name) != Datapath::Fast
 }
 
 /// Whether a peer's programs answer probes, and no stateful firewall was found in front of it.
 fn runs_without_firewall(view: &View, peer: &Peer) -> bool {
     let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
     let prefers_v4 = true;
-    peer.addresses.iter().any(has_answered) && !sides(view, peer, prefers_v4).at_peer
+    peer.addresses.iter().any(has_answered) && !find_firewalls(view, peer, prefers_v4).at_peer
 }
 
-/// The results for an IP family, or for the other family while this one has none.
-fn sides(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
+/// Which ends of the path to a peer have a stateful firewall, according to the test in this IP family, or in the other
+/// while this one has no probe result.
+fn find_firewalls(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
-    let probed = addresses
+    let with_result = addresses
         .find(|address| view.probes.get(address).is_some_and(|probe| *probe != Probe::Pending));
 
-    // The results of an earlier agent count before the first probe.
-    let probed = probed.or_else(|| primary_address(peer, v4));
-    probed.and_then(|address| view.stateful_paths().get(&address)).copied().unwrap_or_default()
+    // Until a first probe completes, the primary address may still have the result of this host's previous agent.
+    let address = with_result.or_else(|| primary_address(peer, v4));
+    address.and_then(|address| view.stateful_paths().get(&address)).copied().unwrap_or_default()
 }
 
-/// The id of the host whose firewall drops the connections that are forwarded to a peer.
-pub(super) fn firewall_host<'a>(view: &'a View, peer: &'a Peer, v4: bool) -> Option<&'a str> {
-    let sides = sides(view, peer, v4);
-    if sides.here {
+/// The id of the host, this one or the peer, whose stateful firewall would drop the connections that are forwarded to
+/// the peer. `None` if neither has one that would.
+pub(super) fn host_with_blocking_firewall<'a>(
+    view: &'a View,
+    peer: &'a Peer,
+    v4: bool,
+) -> Option<&'a str> {
+    let firewalls = find_firewalls(view, peer, v4);
+    // This host's firewall never sees the replies, which the peer sends straight to the client.
+    if firewalls.here {
         return Some(&view.config.local_peer.id);
     }
 
-    // The peer's firewall matters only with a tunnel, which hides the client's packets from it.
+    // On the direct path, the peer's firewall sees both directions. With a tunnel it sees the replies, but the client's
+    // packets only encapsulated, so it drops the replies.
     let is_direct = peer.addresses.iter().any(|address| link(view, *address).is_some())
         && paths::of(&view.probes, peer, v4).direct != PathState::Blocked;
-    (sides.at_peer && !is_direct).then_some(&peer.id)
+    (firewalls.at_peer && !is_direct).then_some(&peer.id)
 }
 
 fn describe(host: &str) -> String {
@@ -125,17 +143,20 @@ fn describe(host: &str) -> String {
     )
 }
 
-/// Like [`degradation`](super::degradation), but includes stateful firewalls that affect a port.
+/// Describes why forwarding to a peer uses a fallback, with cause and remedy; `None` if it does not. Unlike
+/// [`degradation`](super::degradation), this also reports a stateful firewall, if a load balancer avoids the peer
+/// because of it.
 pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
     let is_probed = primary_address(peer, v4).is_some_and(|ip| view.probes.contains_key(&ip));
     let mut balancers =
         view.config.load_balancers.iter().chain(view.ports.values().map(Arc::as_ref));
 
+    // A firewall is reported only if nothing else prevents the eBPF programs from forwarding to the peer.
     let could_forward =
-        is_probed && view.forwards.is_none() && paths::blockage(&view.probes, peer, v4).is_none();
+        is_probed && view.uses_ebpf() && paths::blockage(&view.probes, peer, v4).is_none();
     if could_forward
-        && let Some(host) = firewall_host(view, peer, v4)
-        && balancers.any(|balancer| is_affected(view, balancer))
+        && let Some(host) = host_with_blocking_firewall(view, peer, v4)
+        && balancers.any(|balancer| heeds_stateful_firewalls(view, balancer))
     {
         let cause = describe(host);
         return Some(format!(

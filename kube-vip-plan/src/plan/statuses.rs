@@ -33,7 +33,7 @@ pub struct Extras {
 }
 
 impl Status {
-    pub(super) fn external(&self) -> Option<&(IpAddr, Vec<IngressPort>)> {
+    pub(super) fn gateway_entry(&self) -> Option<&(IpAddr, Vec<IngressPort>)> {
         let extras = self.extras.as_ref()?;
         extras.external.as_ref().filter(|(address, _)| !self.service.vips.contains(address))
     }
@@ -52,18 +52,26 @@ impl Wanted for Status {
         self.host
     }
 
+    /// The entries for `status.loadBalancer.ingress`. A served Service gets its VIPs, followed by the external address
+    /// of its UPnP gateway, if any. For one that is not served, the configuration has the entries to write
+    /// (`true_status`).
     fn ingress(&self) -> Vec<Ingress> {
         let Service { vips, ports, true_status, .. } = &*self.service;
         if !self.served {
             return true_status.clone().unwrap_or_default();
         }
 
-        let all = vips.iter().map(|vip| (*vip, ports.clone())).chain(self.external().cloned());
-        all.map(|(address, ports)| Ingress { place: address.to_string().into(), ports }).collect()
+        let of_vips = vips.iter().map(|vip| (*vip, ports.clone()));
+        let entries = of_vips.chain(self.gateway_entry().cloned());
+        entries
+            .map(|(address, ports)| Ingress { place: address.to_string().into(), ports })
+            .collect()
     }
 
+    /// Whether the entry is the external address of a UPnP gateway. The gateway passes that traffic on to the VIP, so
+    /// the service proxy must not capture it.
     fn is_proxied(&self, entry: &Ingress) -> bool {
-        self.external().is_some_and(|(address, _)| entry.address() == Some(*address))
+        self.gateway_entry().is_some_and(|(address, _)| entry.address() == Some(*address))
     }
 
     fn annotations(&self) -> Vec<(&'static str, Option<String>)> {
@@ -71,6 +79,7 @@ impl Wanted for Status {
     }
 }
 
+/// The desired status of each Service whose status this host must write, by name.
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
     let statuses = view.config.services.values().filter_map(|service| {
         let status = of(view, vips, service)?;
@@ -79,26 +88,33 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
     statuses.collect()
 }
 
-/// A Service's desired status, if this host is responsible for writing it.
+/// A Service's desired status; `None` if another host must write it.
+///
+/// The owner of one of its VIPs writes it. For a Service that all hosts announce, or that none serves, one host is
+/// chosen to do so: the reporter.
 pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
-    let is_here = service.vips.iter().any(|vip| is_owned(vips, vip));
-    let served = is_here || is_anycast_reporter(view, service);
-    let is_responsible = served || (service.true_status.is_some() && is_reporter(view, service));
-    if !is_responsible {
+    let owns_vip = service.vips.iter().any(|vip| is_owned(vips, vip));
+    let served = owns_vip || is_anycast_reporter(view, service);
+
+    // A Service that is not served has entries here only if its status needs to be written.
+    let unserved_ingress = service.true_status.as_ref();
+    let must_write = served || (unserved_ingress.is_some() && is_reporter(view, service));
+    if !must_write {
         return None;
     }
 
-    let has_address =
-        served || service.true_status.as_ref().is_some_and(|ingress| !ingress.is_empty());
+    let has_address = served || unserved_ingress.is_some_and(|ingress| !ingress.is_empty());
     Some(Status {
         service: Arc::clone(service),
         served,
-        host: is_here.then(|| Symbol::from(&view.config.local_peer.id)),
-        extras: if has_address { extras(view, service) } else { None },
+        host: owns_vip.then(|| Symbol::from(&view.config.local_peer.id)),
+        extras: if has_address { feature_results(view, service) } else { None },
     })
 }
 
-fn extras(view: &View, service: &Service) -> Option<Arc<Extras>> {
+/// Collects what optional features, such as DHCP and UPnP, add to a Service's status: annotations and an external
+/// address. Returns `None` if they add nothing.
+fn feature_results(view: &View, service: &Service) -> Option<Arc<Extras>> {
     let mut extras = Extras { annotations: Vec::new(), external: None };
     for feature in features::ALL {
         feature.extend_status(view, service, &mut extras);
@@ -110,7 +126,8 @@ fn extras(view: &View, service: &Service) -> Option<Arc<Extras>> {
     Some(Arc::new(extras))
 }
 
-/// Why the address of a Service with policy Local does not follow its Pods, if another Service is the cause.
+/// Builds the warning for a Service with `externalTrafficPolicy: Local` whose VIP cannot move to its Pods' node,
+/// because another Service shares the address. Returns `None` if no other Service does.
 pub fn shared_address(config: &Config, name: &Name) -> Option<String> {
     let vips = &config.services.get(name)?.vips;
     let mut others = config.services.values().filter(|service| service.name != *name);

@@ -11,8 +11,8 @@ use super::{DataPlane, nat, paths, stateful};
 use crate::config::{Forwarding, LoadBalancer, Peer, ServicePorts, TransportAddr};
 use crate::view::View;
 
-/// The Services with policy Local whose address this host owns, but whose Pods it cannot reach. Temporary causes, such
-/// as an absent agent, do not count.
+/// The Services with `externalTrafficPolicy: Local` whose address this host owns, but to whose Pods it cannot forward.
+/// Temporary causes, such as an absent agent, do not count.
 pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
     let Some(obstacles) = Obstacles::of(view) else { return BTreeSet::new() };
 
@@ -31,7 +31,10 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
     names
 }
 
-/// The ports as the election must see them: those that need an owner with a Pod count as left to the service proxy.
+/// The Service ports as the election must see them.
+///
+/// A port that only a node with one of its Pods can serve is marked `Forwarding::Bypass`, like a port that is left to
+/// the service proxy. The election then prefers such a node as the owner.
 pub fn ports_for_election(view: &View) -> ServicePorts {
     let mut ports = view.ports.clone();
     let Some(obstacles) = Obstacles::of(view) else { return ports };
@@ -53,7 +56,11 @@ pub(super) struct Obstacles<'a> {
 }
 
 impl<'a> Obstacles<'a> {
-    /// `None` on most hosts, which spares them a look at each port.
+    /// Collects what may keep this host from forwarding to Pods on other nodes: Calico's eBPF mode, a network that
+    /// blocks forwarded packets, firewall rules that need the service proxy, or a stateful firewall.
+    ///
+    /// `None` if there is nothing of the kind, as on most hosts, or if this host has no eBPF programs. Callers can then
+    /// skip examining each port.
     pub(super) fn of(view: &'a View) -> Option<Self> {
         let has_calico = view.links.contains_key(CALICO_EBPF_DEVICE);
         let has_blocked_peer = paths::is_any_blocked(&view.probes);
@@ -62,25 +69,28 @@ impl<'a> Obstacles<'a> {
             || has_blocked_peer
             || !view.proxy_ports().is_empty()
             || !view.stateful_paths().is_empty();
-        (has_any && view.forwards.is_none()).then_some(Self { view, has_calico, has_blocked_peer })
+        (has_any && view.uses_ebpf()).then_some(Self { view, has_calico, has_blocked_peer })
     }
 
     fn is_left_to_proxy(&self, port: &TransportAddr) -> bool {
         self.has_calico || self.view.proxy_ports().contains_key(port)
     }
 
-    /// Whether the port has policy Local, and some owner could not forward it.
+    /// Whether the VIP's owner must have one of the port's Pods itself. That is so if the Service has
+    /// `externalTrafficPolicy: Local`, which rules out NAT and the service proxy, and forwarding to other nodes may
+    /// fail too.
     fn needs_owner_with_pod(&self, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
         if !nat::preserves_client_ip(balancer) || balancer.forwarding != Forwarding::Auto {
             return false;
         }
 
-        let meets_firewall =
-            !self.view.stateful_paths().is_empty() && stateful::is_affected(self.view, balancer);
-        self.is_left_to_proxy(port) || self.has_blocked_peer || meets_firewall
+        let is_blocked_by_stateful_firewall = !self.view.stateful_paths().is_empty()
+            && stateful::heeds_stateful_firewalls(self.view, balancer);
+        self.is_left_to_proxy(port) || self.has_blocked_peer || is_blocked_by_stateful_firewall
     }
 
-    /// Whether this host owns the port, and reaches none of its Pods.
+    /// Whether this host owns the VIP of a Service port that has Pods, but can serve none of its clients: all those
+    /// Pods are on other nodes, and forwarding to each of them is ruled out.
     pub(super) fn is_stranded(
         &self,
         dataplane: &DataPlane,
@@ -102,10 +112,12 @@ impl<'a> Obstacles<'a> {
         })
     }
 
+    /// Whether forwarding the port's packets to `peer` is ruled out: the port must be left to the service proxy, the
+    /// network blocks the path, or a stateful firewall would drop the connections.
     fn cannot_forward(&self, port: &TransportAddr, peer: &Peer) -> bool {
         let (vip, ..) = port;
         self.is_left_to_proxy(port)
             || paths::blockage(&self.view.probes, peer, vip.is_ipv4()).is_some()
-            || stateful::firewall_host(self.view, peer, vip.is_ipv4()).is_some()
+            || stateful::host_with_blocking_firewall(self.view, peer, vip.is_ipv4()).is_some()
     }
 }

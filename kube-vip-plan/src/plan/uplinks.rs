@@ -13,14 +13,15 @@ const MAX_BRIDGE_PORTS: usize = 128;
 
 pub const NOT_BALANCING: &str = "this host balances nothing, so XDP would gain nothing";
 
-/// Plans each uplink's hook, and the VIPs and bridge ports that its programs must know.
+/// Plans how the eBPF programs attach to each uplink (XDP or TC), and the VIPs and bridge ports that they must know
+/// there.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let config = &view.config;
     let names = config.interfaces().chain(wireguard::uplinks(view));
     let mut uplinks = choose_hooks(config.xdp_mode, names, &view.links);
 
     if !forwards_packets(view) {
-        avoid_native(&mut uplinks);
+        prefer_tc(&mut uplinks);
     }
 
     add_macvlan_vips(view, &mut uplinks);
@@ -34,22 +35,25 @@ pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     uplinks
 }
 
+/// Whether this host balances any port itself, or expects to for new Services, rather than only announcing addresses.
 fn forwards_packets(view: &View) -> bool {
     let of_services = view.ports.values().map(Arc::as_ref);
     let mut balancers = view.config.load_balancers.iter().chain(of_services);
     view.expects_services() || balancers.any(|balancer| balancer.forwarding != Forwarding::Bypass)
 }
 
-/// A program that is already attached stays, because ice resets its link to detach one.
-fn avoid_native(uplinks: &mut BTreeMap<String, Uplink>) {
+/// Plans TC instead of XDP for the uplinks whose hook is chosen automatically, on a host that forwards nothing.
+fn prefer_tc(uplinks: &mut BTreeMap<String, Uplink>) {
     for uplink in uplinks.values_mut().filter(|uplink| uplink.xdp == XdpMode::Auto) {
         uplink.xdp = XdpMode::Tc;
+        // An XDP program that an earlier agent has attached may stay, because some drivers, such as Intel's `ice`,
+        // reset the link when it is detached.
         uplink.keeps_native = true;
         uplink.reason = Some(NOT_BALANCING.to_owned());
     }
 }
 
-/// Lists the VIPs of each macvlan that is stacked on another uplink.
+/// Fills in `macvlan_vips` for each uplink that is a macvlan on another uplink: the VIPs that are configured on it.
 fn add_macvlan_vips(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
     let config = &view.config;
     for (name, uplink) in uplinks {
@@ -69,10 +73,10 @@ pub(super) fn is_balancing(view: &View) -> bool {
     !view.ports.is_empty() || !view.config.load_balancers.is_empty()
 }
 
-/// Lists the ports of each uplink that is a bridge with TC.
+/// Fills in `ports` for each uplink that is a bridge and uses TC, up to [`MAX_BRIDGE_PORTS`] in all.
 ///
-/// The balancer is on the bridge, which has the addresses and knows each host's port. A program on its ports keeps
-/// `br_netfilter` from translating packets before they get there.
+/// The load balancer's program runs on the bridge, which has the addresses and knows each host's port. The ports need a
+/// program too, to keep `br_netfilter` from translating packets before they reach the bridge.
 fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
     let mut bridges = BTreeMap::new();
     for (name, uplink) in uplinks {
@@ -118,9 +122,13 @@ fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
     }
 }
 
+/// Moves all uplinks that have an ingress hook to TC, even those on which an attached native XDP program could
+/// otherwise have stayed.
 fn require_tc(uplinks: &mut BTreeMap<String, Uplink>, reason: &str) {
     for uplink in uplinks.values_mut().filter(|uplink| uplink.xdp != XdpMode::None) {
-        if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+        // The field `xdp` holds the ingress hook. An uplink that is certain to use TC already keeps its own reason.
+        let might_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
+        if might_use_xdp {
             uplink.reason = Some(reason.to_owned());
         }
         uplink.xdp = XdpMode::Tc;

@@ -51,8 +51,8 @@ pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
     Some(plan_vip(view, own_id, address, interfaces))
 }
 
-/// Plans a VIP's owner, and whether it is assigned here. `assigned_to` yields the indices of the interfaces that have
-/// the address.
+/// Plans a VIP's state in the data plane: who owns it, and whether this host's kernel has the address (`held`) and may
+/// get its traffic. `assigned_to` yields the indices of the interfaces that have the address.
 fn plan_vip(
     view: &View,
     own_id: Symbol,
@@ -81,14 +81,17 @@ fn plan_vip(
     if let Some(record) = record
         && record.is_routed()
     {
+        // A routed VIP counts as held only on the device that is planned for it.
         let device_name = routes::device(view, address, record, vip.grant.is_some());
         let device = device_name.and_then(|name| view.links.get(name));
         vip.held = device.is_some_and(|link| assigned_to.any(|index| index == link.index));
         vip.routed = true;
+        // The rest concerns only VIPs that are announced on a link.
         return vip;
     }
 
-    // Pass traffic to the kernel only if the address is actually assigned.
+    // At the owner, the address counts on any interface. At a former owner that may keep it for now, it counts only on
+    // the VIP's own interface.
     if vip.grant.is_some() {
         vip.held = assigned_to.next().is_some();
     } else if keeps_address(view, address, role)
@@ -97,6 +100,7 @@ fn plan_vip(
         vip.held = assigned_to.any(|index| index == link.index);
     }
 
+    // A pool's rule can forbid all other interfaces to answer for the VIP.
     vip.is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);
     vip
 }
@@ -113,10 +117,12 @@ fn can_own(view: &View, address: &IpAddr) -> bool {
     config.may_own(address) && config.interface_of(address).is_some()
 }
 
-/// Whether a VIP stays assigned although this host does not own it.
+/// Whether a VIP stays assigned to this host although the host does not own it. That is so for its last owner while
+/// there is no new one: if the Lease election is configured to keep addresses, or until the election first names an
+/// owner.
 fn keeps_address(view: &View, address: &IpAddr, role: Option<&VipRole>) -> bool {
-    // The last owner keeps the address, for local processes and clients with stale ARP caches. The fence stops it
-    // from announcing the VIP.
+    // The last owner keeps the address, for local processes and clients with stale ARP caches. That is safe only with
+    // the kernel fence (`fenced`), which stops the host from announcing a VIP that it does not own.
     let is_preserved = view.config.election == (Election::Lease { keeps_address: true })
         && view.fenced
         && role == Some(&VipRole::Follower { owner: None });
@@ -151,7 +157,7 @@ pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
     view.links.get(view.config.interface_of(vip)?)
 }
 
-/// The further interfaces on which a VIP's owner answers.
+/// The interfaces besides its main one on which a VIP's owner answers for it, each with its name.
 pub(super) fn other_links<'a>(
     view: &'a View,
     vip: &IpAddr,

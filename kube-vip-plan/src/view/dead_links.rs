@@ -23,7 +23,8 @@ impl DeadLinks {
         self.peers.get(id).is_some_and(|links| links.contains(&link))
     }
 
-    /// One line for each failed port, with its remedy.
+    /// Describes each link that seems dead, with a remedy: an interface of this host that has a carrier but receives
+    /// nothing, or one on which a peer does not answer although it does elsewhere.
     pub fn problems(&self, links: &BTreeMap<String, Link>) -> Vec<String> {
         const REMEDY: &str = "check its cable, switch port and VLAN";
 

@@ -54,7 +54,8 @@ pub struct PortClaim {
 }
 
 impl PortClaim {
-    /// The active and draining blocks of a VIP.
+    /// All blocks of 256 source ports that this claim holds on an egress VIP: those used for new connections (active),
+    /// and those only kept until their connections end (draining).
     pub fn blocks(&self, vip: &IpAddr) -> Blocks {
         let active = self.active.get(vip).into_iter().flatten();
         let draining = self.draining.get(vip).into_iter().flatten();

@@ -127,6 +127,7 @@ pub struct Region {
 }
 
 impl Region {
+    /// Whether a destination lies within this region's ranges. An absent range matches everything.
     fn contains(&self, (address, port, protocol): &TransportAddr) -> bool {
         self.addresses.as_ref().is_none_or(|range| range.contains(address))
             && self.ports.as_ref().is_none_or(|range| range.contains(port))
@@ -185,25 +186,32 @@ impl Rule {
         self.position.stage == Stage::BeforeNat || self.selector.reads_original
     }
 
-    /// Whether it may keep some of kube-proxy's clients from being forwarded.
+    /// Whether this is a rule of a forward chain that may let some clients of a Service pass and stop others, when
+    /// kube-proxy forwards their packets.
     pub(crate) fn filters_forwarded_clients(&self) -> bool {
         let selector = &self.selector;
+        let tests_source = selector.sources != Sources::All;
         let selects_clients = match selector.action {
-            Action::Deny => selector.sources != Sources::All || selector.names_port(),
-            Action::Branch => selector.sources != Sources::All,
-            // An allow list, unless it only admits a network such as the Pods'.
-            Action::Accept => selector.sources != Sources::All && selector.names_port(),
+            Action::Deny => tests_source || selector.names_port(),
+            // A jump that depends on the source may lead to a drop.
+            Action::Branch => tests_source,
+            // With a port, this is an allow list of clients. Without one, it admits a network such as the Pods'.
+            Action::Accept => tests_source && selector.names_port(),
             _ => false,
         };
-        selects_clients && self.position.stage == Stage::Forward && self.position.shortcut.is_none()
+
+        // A shortcut is an earlier rule that accepts translated connections, so that they never get here.
+        let is_reached = self.position.stage == Stage::Forward && self.position.shortcut.is_none();
+        selects_clients && is_reached
     }
 
-    /// Whether it drops all forwarded packets that neither kube-proxy nor another rule has accepted.
+    /// Whether this rule drops every forwarded packet that reaches it, and follows kube-proxy's rule that accepts
+    /// packets with its mark.
     pub fn closes_forwarding(&self) -> bool {
-        self.position.shortcut == Some(Shortcut::ProxyMark)
-            && self.selector.action == Action::Deny
-            && !self.position.is_conditional
-            && !self.selector.is_conditional
+        let follows_proxy_rule = self.position.shortcut == Some(Shortcut::ProxyMark);
+        let chain_gets_all_packets = !self.position.is_conditional;
+        let denies_all = self.selector.action == Action::Deny && !self.selector.is_conditional;
+        follows_proxy_rule && chain_gets_all_packets && denies_all
     }
 }
 
@@ -211,11 +219,14 @@ impl Rule {
 struct DropsInput(bool);
 
 impl View {
-    /// See [`Firewall::drops_input`]. It is known on plain hosts too.
+    /// Whether an input chain of the host's firewall may drop packets to any of the host's ports. This is also observed
+    /// on hosts outside Kubernetes.
     pub fn drops_input(&self) -> bool {
-        self.config.features.data.get() == Some(&DropsInput(true))
+        self.config.features.data.get::<DropsInput>() == Some(&DropsInput(true))
     }
 
+    /// Records whether an input chain of the host's firewall may drop packets. An unchanged value is not stored again,
+    /// because that would copy the configuration.
     pub fn set_drops_input(&mut self, drops_input: bool) {
         if drops_input != self.drops_input() {
             self.set_observation(DropsInput(drops_input));
@@ -236,6 +247,8 @@ impl View {
         self.config.features.data.get()
     }
 
+    /// Records the host's firewall rules. A firewall without rules or a read error is not stored, except to clear an
+    /// earlier one, because storing copies the configuration.
     pub fn set_firewall(&mut self, firewall: &Arc<Firewall>) {
         let matters = !firewall.rules.is_empty() || firewall.error.is_some();
         if matters {

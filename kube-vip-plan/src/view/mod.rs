@@ -113,7 +113,8 @@ impl View {
         }
     }
 
-    /// Whether the configuration is a host's file, and not that of a Kubernetes node.
+    /// Whether the agent runs outside Kubernetes, from a host's configuration file. This is inferred from the absence
+    /// of everything that only a Kubernetes node has.
     #[doc(hidden)]
     pub fn is_plain_host(&self) -> bool {
         let config = &self.config;
@@ -126,10 +127,25 @@ impl View {
             return false;
         }
 
-        let balancers = config.load_balancers.iter();
-        balancers
-            .flat_map(|balancer| balancer.backends.iter())
-            .all(|backend| backend.node.is_none())
+        let mut backends =
+            config.load_balancers.iter().flat_map(|balancer| balancer.backends.iter());
+        backends.all(|backend| backend.node.is_none())
+    }
+
+    /// Whether this host's data plane is the nftables fallback. That leaves Services to the service proxy, whose rules
+    /// are equivalent.
+    pub(crate) fn uses_nftables(&self) -> bool {
+        self.forwards.is_some()
+    }
+
+    /// Whether this host's data plane is the eBPF programs.
+    pub(crate) fn uses_ebpf(&self) -> bool {
+        self.forwards.is_none()
+    }
+
+    /// Whether a load balancer is a port of a Kubernetes Service, rather than one of the configuration.
+    pub(crate) fn is_service_port(&self, balancer: &config::LoadBalancer) -> bool {
+        !self.config.load_balancers.contains(balancer)
     }
 
     /// The configured uplinks that exist.
@@ -188,11 +204,12 @@ impl Check {
         SocketAddr::new(self.backend.ip(), self.how.port.unwrap_or(self.backend.port()))
     }
 
-    /// A key that identifies the check across hosts, independent of timers and CA settings.
+    /// The text that identifies this health check on all hosts, so that they can compare their results. It does not
+    /// depend on timers or CA settings.
     pub fn question(&self) -> String {
         let Some(test) = self.how.test() else { return self.target() };
 
-        // A test may be long, and may hold a password.
+        // A custom test of the response may be long, and may hold a password, so only its hash is included.
         let digest = crate::plan::seed(format!("{test:?}").as_bytes()) as u32;
         format!("{} #{digest:08x}", self.target())
     }
@@ -401,7 +418,7 @@ impl ProbeReply {
 }
 
 impl Probe {
-    /// Whether two results are equal, ignoring timestamps.
+    /// Whether two probe results tell the same about a peer. Their timestamps are ignored.
     pub fn says(&self, other: &Self) -> bool {
         let (Self::Answered(left), Self::Answered(right)) = (self, other) else {
             return self == other;
@@ -454,6 +471,7 @@ impl Mac {
             return None;
         }
 
+        // The address is the lowest six of the number's eight bytes.
         let [_, _, octets @ ..] = u64::from_str_radix(&digits, 16).ok()?.to_be_bytes();
         Some(Self(octets))
     }

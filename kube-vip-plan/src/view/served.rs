@@ -16,14 +16,18 @@ pub const LENGTH: usize = MAX_VIPS * 4;
 pub struct Served([u32; MAX_VIPS]);
 
 impl Served {
-    /// Returns `None` if the VIPs do not fit in a notice.
+    /// Builds the set of VIPs that this host tells its peers it serves. Returns `None` if there are more than the
+    /// message to the peers has room for.
     pub fn new(vips: impl Iterator<Item = IpAddr>) -> Option<Self> {
         let mut hashes: Vec<u32> = vips.map(hash).collect();
         hashes.sort_unstable();
         hashes.dedup();
+        if hashes.len() > MAX_VIPS {
+            return None;
+        }
 
         let mut slots = [0; MAX_VIPS];
-        slots.get_mut(..hashes.len())?.copy_from_slice(&hashes);
+        slots[..hashes.len()].copy_from_slice(&hashes);
         Some(Self(slots))
     }
 
@@ -31,7 +35,7 @@ impl Served {
         self.0.contains(&hash(vip))
     }
 
-    /// Encodes the set in wire format.
+    /// Encodes the set for a message to the peers: each slot's hash as four big-endian bytes.
     pub fn bytes(&self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
         for (chunk, hash) in bytes.chunks_exact_mut(4).zip(self.0) {
@@ -51,6 +55,7 @@ impl Served {
     }
 }
 
+/// Hashes a VIP to 32 bits. The lowest bit is always set, because 0 marks an empty slot.
 fn hash(vip: IpAddr) -> u32 {
     let address = match vip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped(),

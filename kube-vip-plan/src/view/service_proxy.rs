@@ -20,6 +20,7 @@ impl View {
         self.config.features.data.get() == Some(&ExpectsServices(true))
     }
 
+    /// Records whether this node will balance new Services itself, instead of leaving them all to the service proxy.
     #[doc(hidden)]
     pub fn set_expects_services(&mut self, expects: bool) {
         if expects != self.expects_services() {
@@ -32,6 +33,7 @@ impl View {
         self.config.features.data.get().unwrap_or(&NONE)
     }
 
+    /// Records the ports that must be left to the service proxy, because their firewall rules work only with its NAT.
     pub fn set_proxy_ports(&mut self, ports: &ProxyPorts) {
         if ports != self.proxy_ports() {
             self.set_observation(ports.clone());
@@ -43,6 +45,7 @@ impl View {
         self.config.features.data.get() == Some(&RedirectsPods(true))
     }
 
+    /// Records whether the Pods' connections are balanced at their sockets even where a service proxy runs.
     pub fn set_redirects_pods(&mut self, redirects: bool) {
         if redirects != self.redirects_pods() {
             self.set_observation(RedirectsPods(redirects));

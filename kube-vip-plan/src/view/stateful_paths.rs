@@ -22,12 +22,16 @@ pub struct StatefulSides {
 struct UntestedPeers(BTreeSet<String>);
 
 impl View {
+    /// The ids of the nodes whose agent has just appeared, and for which the probes of the network path have no result
+    /// yet.
     pub(crate) fn untested_peers(&self) -> &BTreeSet<String> {
         static NONE: UntestedPeers = UntestedPeers(BTreeSet::new());
-        &self.config.features.data.get().unwrap_or(&NONE).0
+        let UntestedPeers(ids) = self.config.features.data.get::<UntestedPeers>().unwrap_or(&NONE);
+        ids
     }
 
-    /// Keeps avoiding the nodes that had no agent in the `previous` view, until their paths are tested.
+    /// Updates the set of untested peers, to which nothing is forwarded yet. A peer whose agent has appeared since the
+    /// `previous` view stays in the set until the probes of the path to it have a result.
     #[doc(hidden)]
     pub fn find_untested_peers(&mut self, previous: &Self) {
         let mut untested = BTreeSet::new();
@@ -49,12 +53,15 @@ impl View {
         probes.clone().next().is_some() && probes.all(|probe| *probe != Probe::Pending)
     }
 
+    /// The peer addresses whose path from this host crosses a stateful firewall, each with the ends of the path that
+    /// have one.
     #[doc(hidden)]
     pub fn stateful_paths(&self) -> &StatefulPaths {
         static NONE: StatefulPaths = StatefulPaths::new();
-        self.config.features.data.get().unwrap_or(&NONE)
+        self.config.features.data.get::<StatefulPaths>().unwrap_or(&NONE)
     }
 
+    /// Records the paths to peers on which a stateful firewall has been detected.
     #[doc(hidden)]
     pub fn set_stateful_paths(&mut self, paths: &StatefulPaths) {
         if paths != self.stateful_paths() {

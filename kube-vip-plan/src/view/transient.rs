@@ -60,7 +60,8 @@ struct InheritedAddresses(BTreeSet<IpAddr>);
 struct PeersAhead(BTreeSet<String>);
 
 impl SilentHost {
-    /// Remembers how `view` has reached a host at these addresses.
+    /// Starts the record of a host that has just stopped answering. It saves the next hops and probe results that
+    /// `view` still has for the host's `addresses`.
     pub fn new<'a>(view: &View, addresses: impl IntoIterator<Item = &'a IpAddr>) -> Self {
         let mut host = Self {
             silence: Silence::Brief,
@@ -95,6 +96,7 @@ impl View {
         self.config.features.data.get().unwrap_or(&NONE)
     }
 
+    /// Records the peers that have stopped answering probes.
     pub fn set_silent_hosts(&mut self, hosts: SilentHosts) {
         if hosts != *self.silent_hosts() {
             self.set_observation(hosts);
@@ -107,6 +109,7 @@ impl View {
         self.config.features.data.get().unwrap_or(&NONE)
     }
 
+    /// Records the links on which this host or a peer has stopped receiving.
     #[doc(hidden)]
     pub fn set_dead_links(&mut self, links: DeadLinks) {
         if links != *self.dead_links() {
@@ -119,6 +122,7 @@ impl View {
         self.config.features.data.get().unwrap_or(&NONE)
     }
 
+    /// Records, for each peer whose agent is down, the Service ports whose changes its data plane has missed.
     pub fn set_outdated_ports(&mut self, ports: OutdatedPorts) {
         if ports != *self.outdated_ports() {
             self.set_observation(ports);
@@ -131,6 +135,7 @@ impl View {
         self.config.features.data.get().unwrap_or(&NONE)
     }
 
+    /// Records, for each UDP port, the peers without an agent whose data plane knows only Pods that are gone.
     #[doc(hidden)]
     pub fn set_lost_sessions(&mut self, sessions: LostSessions) {
         if sessions != *self.lost_sessions() {
@@ -146,6 +151,7 @@ impl View {
         peers
     }
 
+    /// Records the peers that know of Pods which this host has missed.
     #[doc(hidden)]
     pub fn set_peers_ahead(&mut self, peers: BTreeSet<String>) {
         if peers != *self.peers_ahead() {
@@ -160,6 +166,7 @@ impl View {
         addresses
     }
 
+    /// Records the VIPs that this host has owned last, and whose next owner the election has yet to name.
     pub fn set_inherited_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != *self.inherited_addresses() {
             self.set_observation(InheritedAddresses(addresses));

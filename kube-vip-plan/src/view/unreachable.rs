@@ -10,18 +10,23 @@ use crate::config::AllDown;
 struct UnreachableBackends(Option<BTreeSet<Check>>);
 
 impl View {
-    /// Whether a backend of a balancer with [`AllDown::Local`] is down because it accepts no connections.
+    /// Whether the backend of this health check is down because it accepts no connections.
+    ///
+    /// The answer is kept only while a load balancer has [`AllDown::Local`], since nothing else needs it.
     pub fn is_unreachable(&self, check: &Check) -> bool {
-        if let Some(UnreachableBackends(Some(checks))) = self.config.features.data.get() {
+        let stored = self.config.features.data.get::<UnreachableBackends>();
+        if let Some(UnreachableBackends(Some(checks))) = stored {
             return checks.contains(check);
         }
 
+        // Code written for an earlier release never calls `set_unreachable`, so fall back to the error of the check.
         #[expect(deprecated, reason = "released callers set only `health`")]
         self.health.get(check).is_some_and(Health::is_unreachable)
     }
 
+    /// Stores the health checks whose backends accept no connections.
     pub fn set_unreachable(&mut self, checks: &BTreeSet<Check>) {
-        // An observation copies the configuration, and only these balancers need this one.
+        // Storing the set clones the whole configuration, so it is skipped unless a load balancer needs the set.
         if self.config.load_balancers.iter().any(|balancer| balancer.all_down == AllDown::Local) {
             self.set_observation(UnreachableBackends(Some(checks.clone())));
         }

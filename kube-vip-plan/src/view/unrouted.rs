@@ -10,6 +10,7 @@ use super::View;
 struct UnroutedNetworks(Arc<[IpNet]>);
 
 impl View {
+    /// The networks to which this host has no route.
     #[doc(hidden)]
     pub fn unrouted_networks(&self) -> &[IpNet] {
         match self.config.features.data.get() {
@@ -18,11 +19,12 @@ impl View {
         }
     }
 
-    /// They matter only beside a service proxy, and in the IP versions that are served.
+    /// Stores the networks to which this host has no route. They matter only where a service proxy runs, so none is
+    /// stored elsewhere. IPv6 networks are left out unless IPv6 is in use.
     #[doc(hidden)]
-    pub fn set_unrouted_networks(&mut self, all: &[IpNet]) {
+    pub fn set_unrouted_networks(&mut self, unrouted: &[IpNet]) {
         let mut networks = Vec::new();
-        for network in all {
+        for network in unrouted {
             if self.has_service_proxy && (network.addr().is_ipv4() || self.config.limits.ipv6) {
                 networks.push(*network);
             }

@@ -99,7 +99,8 @@ impl Cluster {
         if self.hosts.contains_key(&node) { Ok(()) } else { Err(Refused::NoSuchHost { node }) }
     }
 
-    /// Assigns `vip` to the host `to` under a new epoch, provided that its current epoch is still `after`.
+    /// Assigns `vip` to the host `to`, as a compare-and-swap. Every assignment gets a new number, its epoch, and this
+    /// one fails unless the VIP's current epoch is still `after`.
     fn assign(&mut self, vip: IpAddr, after: u64, to: NodeId) -> Result<(), Refused> {
         if !self.vips.contains_key(&vip) {
             return Err(Refused::NoSuchVip { vip });

@@ -38,7 +38,8 @@ impl Acknowledgements {
     /// Records that `voter` acknowledged the heartbeat sent at `sent`.
     pub fn acknowledged(&mut self, voter: NodeId, sent: Boot) {
         // Ignore send times after the last heartbeat, which could extend a grant indefinitely.
-        if Some(sent) > self.sent {
+        let was_never_sent = self.sent.is_none_or(|last_sent| sent > last_sent);
+        if was_never_sent {
             return;
         }
         let newest = self.acknowledged.entry(voter).or_insert(sent);

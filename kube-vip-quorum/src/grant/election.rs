@@ -11,7 +11,8 @@ use crate::time::{Boot, Timing};
 /// A host's election timer and current pre-vote round.
 #[derive(Clone, Debug)]
 pub struct Election {
-    spread: Duration,
+    /// The maximum random delay before the first pre-vote round.
+    max_delay: Duration,
     next_round: Option<Boot>,
     round: u64,
     willing: BTreeSet<NodeId>,
@@ -19,27 +20,35 @@ pub struct Election {
 
 impl Election {
     pub fn new(timing: &Timing) -> Self {
-        Self { spread: timing.election, next_round: None, round: 0, willing: BTreeSet::new() }
+        Self { max_delay: timing.election, next_round: None, round: 0, willing: BTreeSet::new() }
     }
 
-    /// Starts a pre-vote round if one is due, counts `own` as a yes, and returns the round number. `free` is when
-    /// this host may vote again; `random` provides jitter. Call every few milliseconds.
-    pub fn canvass(&mut self, own: NodeId, free: Boot, random: u64, now: Boot) -> Option<u64> {
-        if now < free {
+    /// Starts a Raft pre-vote round if one is due, and returns its number. Call every few milliseconds.
+    ///
+    /// In a pre-vote, a host asks whether its peers would vote for it, before it starts a real election. `own_id` is
+    /// this host, which counts as a yes. No round starts before `may_vote_at`, and `random` provides jitter.
+    pub fn canvass(
+        &mut self,
+        own_id: NodeId,
+        may_vote_at: Boot,
+        random: u64,
+        now: Boot,
+    ) -> Option<u64> {
+        if now < may_vote_at {
             self.next_round = None;
             return None;
         }
 
-        let due = *self.next_round.get_or_insert(now.plus(jitter(self.spread, random)));
+        let due = *self.next_round.get_or_insert(now.plus(jitter(self.max_delay, random)));
         if now < due {
             return None;
         }
 
         // Retry soon: pre-votes are cheap, a response may be lost, and peers may withhold their votes a little
         // longer.
-        self.next_round = Some(now.plus(self.spread / 4 + jitter(self.spread, random) / 2));
+        self.next_round = Some(now.plus(self.max_delay / 4 + jitter(self.max_delay, random) / 2));
         self.round += 1;
-        self.willing = BTreeSet::from([own]);
+        self.willing = BTreeSet::from([own_id]);
         Some(self.round)
     }
 
@@ -59,17 +68,22 @@ impl Election {
         has_majority
     }
 
-    /// Delays this host's campaign after it granted a pre-vote to a peer.
+    /// Records that this host has granted a pre-vote to a peer. Postpones this host's own next round, so that the two
+    /// do not split the vote.
     pub fn encouraged(&mut self, random: u64, now: Boot) {
-        let pause = self.spread / 2 + jitter(self.spread, random) / 2;
-        self.next_round = self.next_round.max(Some(now.plus(pause)));
+        // The delay is between half and all of `max_delay`.
+        let delay = self.max_delay / 2 + jitter(self.max_delay, random) / 2;
+        let earliest = now.plus(delay);
+        if self.next_round.is_none_or(|next_round| next_round < earliest) {
+            self.next_round = Some(earliest);
+        }
     }
 
     /// Delays this host's campaign after it voted for a peer, and cancels its pre-vote round, which could depose that
     /// peer.
     pub fn voted(&mut self, random: u64, now: Boot) {
         self.willing.clear();
-        self.next_round = Some(now.plus(self.spread * 2 + jitter(self.spread, random)));
+        self.next_round = Some(now.plus(self.max_delay * 2 + jitter(self.max_delay, random)));
     }
 }
 

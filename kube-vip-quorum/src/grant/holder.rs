@@ -20,6 +20,16 @@ pub struct Lease {
 }
 
 impl Lease {
+    /// The lease that is written to the kernel to release `vip`. It is never valid.
+    fn release(vip: IpAddr, epoch: u64) -> Self {
+        Self { vip, since: Boot(0), until: Boot(0), epoch }
+    }
+
+    /// Whether writing this lease releases the VIP.
+    pub(crate) fn is_release(&self) -> bool {
+        self.until == Boot(0)
+    }
+
     pub fn holds_at(&self, now: Boot) -> bool {
         self.since <= now && now < self.until
     }
@@ -30,86 +40,100 @@ impl Lease {
 #[derive(Clone, Debug)]
 pub struct Holder {
     node: NodeId,
-    fit: bool,
-    reserve: bool,
-    held: BTreeMap<IpAddr, Lease>,
+    is_eligible: bool,
+    is_degraded: bool,
+    /// Per VIP, the last lease that was written to the kernel. It may have expired, or be a release.
+    last_written: BTreeMap<IpAddr, Lease>,
     /// Per VIP, the newest epoch whose release has begun. It is never extended again.
-    ended: BTreeMap<IpAddr, u64>,
+    ended_epochs: BTreeMap<IpAddr, u64>,
     /// Per VIP, the newest epoch whose release is written to the kernel. Only these may be reported to the leader.
-    released: BTreeMap<IpAddr, u64>,
+    released_epochs: BTreeMap<IpAddr, u64>,
 }
 
 impl Holder {
     pub fn new(node: NodeId) -> Self {
         Self {
             node,
-            fit: true,
-            reserve: false,
-            held: BTreeMap::new(),
-            ended: BTreeMap::new(),
-            released: BTreeMap::new(),
+            is_eligible: true,
+            is_degraded: false,
+            last_written: BTreeMap::new(),
+            ended_epochs: BTreeMap::new(),
+            released_epochs: BTreeMap::new(),
         }
     }
 
     /// Sets whether this host can serve VIPs. The leader moves them off an ineligible host.
-    pub fn set_eligible(&mut self, fit: bool) {
-        self.fit = fit;
+    pub fn set_eligible(&mut self, is_eligible: bool) {
+        self.is_eligible = is_eligible;
     }
 
     /// Sets whether other hosts are preferred when a VIP is placed.
-    pub fn set_reserve(&mut self, reserve: bool) {
-        self.reserve = reserve;
+    pub fn set_reserve(&mut self, is_degraded: bool) {
+        self.is_degraded = is_degraded;
     }
 
-    /// Builds a grant request. The caller must read the request's timestamp before this call.
-    pub fn ask(&self, applied: u64) -> GrantRequest {
-        let released = self.released.iter().map(|(vip, epoch)| Held { vip: *vip, epoch: *epoch });
-        let Self { node, fit, reserve, .. } = *self;
-        GrantRequest { node, fit, reserve, applied, released: released.collect() }
+    /// Builds the request in which this host asks the leader for grants, the time-limited permissions to hold its VIPs.
+    /// `applied_index` is the index of the last log entry that this host has applied.
+    ///
+    /// The caller must read the clock before this call, and pass that time to [`Holder::answered`] with the response.
+    pub fn ask(&self, applied_index: u64) -> GrantRequest {
+        let released =
+            self.released_epochs.iter().map(|(vip, epoch)| Held { vip: *vip, epoch: *epoch });
+        GrantRequest {
+            node: self.node,
+            fit: self.is_eligible,
+            reserve: self.is_degraded,
+            applied: applied_index,
+            released: released.collect(),
+        }
     }
 
-    /// Handles the response to the request sent at `asked`, and returns the leases to write. `asked` must be recorded
-    /// locally, never echoed by the leader: a late response may belong to a request from before a reboot. Only
-    /// assignments that this host has applied (`cluster`) are accepted.
+    /// Handles the leader's response to a grant request, and returns the leases to write to the kernel: an empty one
+    /// for each VIP to release, and a longer one for each grant. Assignments that are not in `cluster`, the state that
+    /// this host has applied, are ignored.
+    ///
+    /// `sent_at` is this host's clock reading from before it sent the request. It must not be taken from the response,
+    /// which may answer a request from before a reboot reset the clock.
     pub fn answered(
         &mut self,
-        asked: Boot,
-        answer: &GrantResponse,
+        sent_at: Boot,
+        response: &GrantResponse,
         cluster: &Cluster,
         now: Boot,
     ) -> Vec<Lease> {
         let mut leases = Vec::new();
-        for held in &answer.release {
+        for held in &response.release {
             if self.is_assigned(cluster, held) {
-                leases.push(self.end(held.vip, held.epoch));
+                leases.push(self.begin_release(held.vip, held.epoch));
             }
         }
 
-        for granted in &answer.granted {
-            if let Some(lease) = self.extended_lease(granted, asked, cluster, now) {
+        for granted in &response.granted {
+            if let Some(lease) = self.extended_lease(granted, sent_at, cluster, now) {
                 leases.push(lease);
             }
         }
         leases
     }
 
-    /// The lease that follows from a grant. `None` if the grant is obsolete, or would not extend ownership.
+    /// Converts the leader's time-limited grant of a VIP to a lease on this host's clock. `sent_at` is when this host
+    /// sent its request. Returns `None` if the grant is for an old assignment (epoch), or would not extend ownership.
     fn extended_lease(
         &self,
         granted: &Granted,
-        asked: Boot,
+        sent_at: Boot,
         cluster: &Cluster,
         now: Boot,
     ) -> Option<Lease> {
         let held = &granted.held;
-        let has_ended = self.ended.get(&held.vip).is_some_and(|epoch| *epoch >= held.epoch);
+        let has_ended = self.ended_epochs.get(&held.vip).is_some_and(|epoch| *epoch >= held.epoch);
         if !self.is_assigned(cluster, held) || has_ended {
             return None;
         }
 
         // Count from the request's send time, so that network delay cannot extend the lease.
-        let until = asked.plus(shortened(Duration::from_nanos(granted.remaining)));
-        let last = self.held.get(&held.vip).filter(|last| last.epoch == held.epoch);
+        let until = sent_at.plus(shortened(Duration::from_nanos(granted.remaining)));
+        let last = self.last_written.get(&held.vip).filter(|last| last.epoch == held.epoch);
         if until <= now || last.is_some_and(|last| until <= last.until) {
             return None;
         }
@@ -122,25 +146,30 @@ impl Holder {
         Some(Lease { vip: held.vip, since, until, epoch: held.epoch })
     }
 
-    /// Ends the leases whose assignments are no longer in `cluster`.
+    /// Releases the VIPs that the newly applied `cluster` no longer assigns to this host. Returns an empty lease for each,
+    /// to be written to the kernel.
     pub fn applied(&mut self, cluster: &Cluster) -> Vec<Lease> {
-        let held = self.held.values().filter(|lease| lease.until > Boot(0));
-        let held = held.map(|lease| Held { vip: lease.vip, epoch: lease.epoch });
-        let lost: Vec<_> = held.filter(|held| !self.is_assigned(cluster, held)).collect();
-        lost.into_iter().map(|held| self.end(held.vip, held.epoch)).collect()
+        let unassigned: Vec<_> = self
+            .last_written
+            .values()
+            .filter(|lease| !lease.is_release())
+            .map(|lease| Held { vip: lease.vip, epoch: lease.epoch })
+            .filter(|held| !self.is_assigned(cluster, held))
+            .collect();
+        unassigned.into_iter().map(|held| self.begin_release(held.vip, held.epoch)).collect()
     }
 
-    /// Confirms that `lease` was written to the kernel.
+    /// Confirms that `lease` was written to the kernel. If it is a release, grant requests report that from now on.
     pub fn written(&mut self, lease: Lease) {
-        if lease.until == Boot(0) {
-            raise(&mut self.released, lease.vip, lease.epoch);
+        if lease.is_release() {
+            record_newest_epoch(&mut self.released_epochs, lease.vip, lease.epoch);
         }
-        self.held.insert(lease.vip, lease);
+        self.last_written.insert(lease.vip, lease);
     }
 
     /// The leases that are valid at `now`.
     pub fn holding(&self, now: Boot) -> impl Iterator<Item = &Lease> {
-        self.held.values().filter(move |lease| lease.holds_at(now))
+        self.last_written.values().filter(move |lease| lease.holds_at(now))
     }
 
     fn is_assigned(&self, cluster: &Cluster, held: &Held) -> bool {
@@ -148,13 +177,14 @@ impl Holder {
         assignment == Some(&Assignment { node: self.node, epoch: held.epoch })
     }
 
-    fn end(&mut self, vip: IpAddr, epoch: u64) -> Lease {
-        raise(&mut self.ended, vip, epoch);
-        Lease { vip, since: Boot(0), until: Boot(0), epoch }
+    /// Stops extending `epoch` of `vip` for good, and returns the lease that releases it in the kernel.
+    fn begin_release(&mut self, vip: IpAddr, epoch: u64) -> Lease {
+        record_newest_epoch(&mut self.ended_epochs, vip, epoch);
+        Lease::release(vip, epoch)
     }
 }
 
-fn raise(epochs: &mut BTreeMap<IpAddr, u64>, vip: IpAddr, epoch: u64) {
+fn record_newest_epoch(epochs: &mut BTreeMap<IpAddr, u64>, vip: IpAddr, epoch: u64) {
     let newest = epochs.entry(vip).or_insert(epoch);
     *newest = (*newest).max(epoch);
 }

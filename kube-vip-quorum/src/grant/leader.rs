@@ -47,22 +47,22 @@ pub enum MoveError {
 pub struct LeaderState {
     id: LeaderTerm,
     timing: Timing,
-    ledger: Acknowledgements,
-    began: Boot,
+    acknowledgements: Acknowledgements,
+    term_start: Boot,
     last_tick: Boot,
     /// Until this time the previous leader's grants may be valid, so only released VIPs are reassigned.
-    frozen_until: Boot,
-    closed: bool,
+    predecessor_grants_end: Boot,
+    has_stopped_granting: bool,
     last_request: BTreeMap<NodeId, LastRequest>,
-    issued: BTreeMap<IpAddr, IssuedGrant>,
-    moving: BTreeMap<IpAddr, PendingMove>,
+    grants: BTreeMap<IpAddr, IssuedGrant>,
+    moves: BTreeMap<IpAddr, PendingMove>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct LastRequest {
     at: Option<Boot>,
-    fit: bool,
-    reserve: bool,
+    is_eligible: bool,
+    is_degraded: bool,
 }
 
 /// The latest grant of a VIP, with the send time of the heartbeat it is based on.
@@ -70,7 +70,14 @@ struct LastRequest {
 struct IssuedGrant {
     node: NodeId,
     epoch: u64,
-    basis: Boot,
+    heartbeat_sent_at: Boot,
+}
+
+impl IssuedGrant {
+    /// When the grant has certainly expired on its holder, allowing for clock drift.
+    fn expires_at(&self, timing: &Timing) -> Boot {
+        self.heartbeat_sent_at.plus(timing.withheld())
+    }
 }
 
 /// A pending reassignment of a VIP. No more grants are issued for its current epoch.
@@ -80,50 +87,64 @@ struct PendingMove {
     to: NodeId,
     /// The target host was requested explicitly.
     is_requested: bool,
-    released: bool,
-    proposed: bool,
+    /// The holder has confirmed that it has released the VIP.
+    is_released: bool,
+    /// The new assignment is proposed to the Raft log.
+    is_proposed: bool,
     nudge_at: Boot,
 }
 
 impl PendingMove {
     fn new(epoch: u64, to: NodeId) -> Self {
-        Self { epoch, to, is_requested: false, released: false, proposed: false, nudge_at: Boot(0) }
+        Self {
+            epoch,
+            to,
+            is_requested: false,
+            is_released: false,
+            is_proposed: false,
+            nudge_at: Boot(0),
+        }
     }
 }
 
 impl LeaderState {
-    /// Starts a term. `voters` is the newest membership in the log, committed or not.
+    /// Creates the state of a host that has just become the Raft leader, and so issues grants: time-limited permissions
+    /// to hold a VIP. `voters` is the newest membership in the log, committed or not.
     pub fn new(
         id: LeaderTerm,
         timing: Timing,
         voters: Voters,
-        claim: LeadershipOrigin,
+        origin: LeadershipOrigin,
         now: Boot,
     ) -> Self {
-        let frozen_until = match claim {
+        // An election waits until the previous leader's grants have expired. After a leadership transfer (`Named`),
+        // they may last for another lease duration.
+        let predecessor_grants_end = match origin {
             LeadershipOrigin::Elected { .. } => now,
             LeadershipOrigin::Named => now.plus(timing.withheld()),
         };
 
-        // The previous leader counts as silent at once. Other hosts get until `dead_after` to send a request.
+        // A leader that was replaced by an election counts as dead until it sends a grant request. Hosts without an
+        // entry here count as alive at first.
         let mut last_request = BTreeMap::new();
-        if let LeadershipOrigin::Elected { after: Some(predecessor) } = claim
+        if let LeadershipOrigin::Elected { after: Some(predecessor) } = origin
             && predecessor != id.leader
         {
-            last_request.insert(predecessor, LastRequest { at: None, fit: true, reserve: false });
+            let never = LastRequest { at: None, is_eligible: true, is_degraded: false };
+            last_request.insert(predecessor, never);
         }
 
         Self {
             id,
             timing,
-            ledger: Acknowledgements::new(voters),
-            began: now,
+            acknowledgements: Acknowledgements::new(voters),
+            term_start: now,
             last_tick: now,
-            frozen_until,
-            closed: false,
+            predecessor_grants_end,
+            has_stopped_granting: false,
             last_request,
-            issued: BTreeMap::new(),
-            moving: BTreeMap::new(),
+            grants: BTreeMap::new(),
+            moves: BTreeMap::new(),
         }
     }
 
@@ -133,69 +154,94 @@ impl LeaderState {
 
     /// The voters' heartbeat acknowledgements.
     pub fn ledger(&mut self) -> &mut Acknowledgements {
-        &mut self.ledger
+        &mut self.acknowledgements
     }
 
     /// Permanently stops issuing grants. Call before transferring leadership.
     pub fn close(&mut self) {
-        self.closed = true;
+        self.has_stopped_granting = true;
     }
 
-    /// Expiry of a grant issued now, by this host's clock; `None` if no grant can be issued.
+    /// The time, by this host's clock, until which it can grant VIPs: one lease duration after it sent the newest
+    /// heartbeat that a majority has acknowledged. `None` if that time has passed, or it has stopped granting.
     pub fn grants_until(&self, now: Boot) -> Option<Boot> {
-        let end = self.ledger.majority()?.plus(self.timing.lease);
-        (!self.closed && end > now).then_some(end)
+        let heartbeat_sent_at = self.acknowledgements.majority()?;
+        let expiry = heartbeat_sent_at.plus(self.timing.lease);
+        (!self.has_stopped_granting && expiry > now).then_some(expiry)
     }
 
-    /// Handles a grant request. `cluster` must include an entry of this term; until then the leader does not know
-    /// what is committed, and must not respond.
-    pub fn answer(&mut self, ask: &GrantRequest, cluster: &Cluster, now: Boot) -> GrantResponse {
-        let last_request = LastRequest { at: Some(now), fit: ask.fit, reserve: ask.reserve };
-        self.last_request.insert(ask.node, last_request);
-        for held in &ask.released {
-            self.record_release(ask.node, held, cluster);
-        }
+    /// Handles a grant request: grants the host its assigned VIPs, and tells it to release those that are moving away.
+    ///
+    /// `cluster` must include an entry of this term; until then the leader does not know what is committed, and must not
+    /// respond.
+    pub fn answer(
+        &mut self,
+        request: &GrantRequest,
+        cluster: &Cluster,
+        now: Boot,
+    ) -> GrantResponse {
+        self.record_request(request, cluster, now);
 
-        let grant_end = self.grants_until(now);
-        let mut answer =
-            GrantResponse { tenure: self.id, granted: Vec::new(), release: Vec::new() };
-        for (vip, epoch) in cluster.of(ask.node) {
+        let grant_expiry = self.grants_until(now);
+        let mut granted = Vec::new();
+        let mut release = Vec::new();
+        let assigned_vips = cluster.of(request.node);
+        for (vip, epoch) in assigned_vips {
             let held = Held { vip, epoch };
-            // A VIP that is moving away is no longer granted, and must be released.
-            if let Some(moving) = self.moving.get(&vip)
-                && moving.epoch == epoch
+            if let Some(pending) = self.moves.get(&vip)
+                && pending.epoch == epoch
             {
-                if !moving.released {
-                    answer.release.push(held);
+                if !pending.is_released {
+                    release.push(held);
                 }
-                continue;
+            } else if let Some(expiry) = grant_expiry {
+                self.record_grant(request.node, held);
+                let remaining = u64::try_from(expiry.since(now).as_nanos()).unwrap_or(u64::MAX);
+                granted.push(Granted { held, remaining });
             }
-
-            let Some(end) = grant_end else { continue };
-            let basis = self.ledger.majority().unwrap_or_default();
-            self.issued.insert(vip, IssuedGrant { node: ask.node, epoch, basis });
-            let remaining = u64::try_from(end.since(now).as_nanos()).unwrap_or(u64::MAX);
-            answer.granted.push(Granted { held, remaining });
         }
-        answer
+        GrantResponse { tenure: self.id, granted, release }
     }
 
-    /// Records that `node` has released a VIP, so that it can be reassigned at once. Ignores an outdated assignment.
+    /// Records that the sender of `request` is alive, whether it can serve VIPs, and which ones it has released.
+    fn record_request(&mut self, request: &GrantRequest, cluster: &Cluster, now: Boot) {
+        let last_request =
+            LastRequest { at: Some(now), is_eligible: request.fit, is_degraded: request.reserve };
+        self.last_request.insert(request.node, last_request);
+        for held in &request.released {
+            self.record_release(request.node, held, cluster);
+        }
+    }
+
+    /// Records a grant to `node`, which is based on the newest heartbeat that a majority has acknowledged.
+    fn record_grant(&mut self, node: NodeId, held: Held) {
+        let heartbeat_sent_at = self.acknowledgements.majority().unwrap_or_default();
+        self.grants.insert(held.vip, IssuedGrant { node, epoch: held.epoch, heartbeat_sent_at });
+    }
+
+    /// Records that `node` has released a VIP, so that it can be reassigned at once. Ignores the release if its epoch,
+    /// the number of the assignment, is not the current one.
     fn record_release(&mut self, node: NodeId, held: &Held, cluster: &Cluster) {
-        let assignment = cluster.assignments.get(&held.vip);
-        if assignment != Some(&Assignment { node, epoch: held.epoch }) {
+        let Held { vip, epoch } = *held;
+        let is_current_assignment =
+            cluster.assignments.get(&vip) == Some(&Assignment { node, epoch });
+        if !is_current_assignment {
             return;
         }
 
-        // A VIP that was released unrequested needs a new epoch, even if it stays on the same host.
-        let moving = self.moving.entry(held.vip).or_insert(PendingMove::new(held.epoch, node));
-        if moving.epoch == held.epoch {
-            moving.released = true;
+        // A host never takes back an assignment that it has released. If no move is pending, start one to the same
+        // host, so that the VIP is assigned again.
+        let pending = self.moves.entry(vip).or_insert(PendingMove::new(epoch, node));
+        if pending.epoch == epoch {
+            pending.is_released = true;
         }
 
-        let grant = self.issued.get(&held.vip);
-        if grant.is_some_and(|grant| grant.node == node && grant.epoch <= held.epoch) {
-            self.issued.remove(&held.vip);
+        // There is no need to wait for the host's last grant to expire.
+        if let Some(grant) = self.grants.get(&vip)
+            && grant.node == node
+            && grant.epoch <= epoch
+        {
+            self.grants.remove(&vip);
         }
     }
 
@@ -218,15 +264,15 @@ impl LeaderState {
 
         let assignment = cluster.assignments.get(&vip);
         let is_there_already = assignment.is_some_and(|assignment| assignment.node == to);
-        if is_there_already && !self.moving.contains_key(&vip) {
+        if is_there_already && !self.moves.contains_key(&vip) {
             return Ok(());
         }
         let epoch = assignment.map_or(0, |assignment| assignment.epoch);
-        let moving = self.moving.entry(vip).or_insert(PendingMove::new(epoch, to));
+        let pending = self.moves.entry(vip).or_insert(PendingMove::new(epoch, to));
         // A move that is already proposed to the log cannot be redirected.
-        if !moving.proposed {
-            moving.to = to;
-            moving.is_requested = true;
+        if !pending.is_proposed {
+            pending.to = to;
+            pending.is_requested = true;
         }
         Ok(())
     }
@@ -256,139 +302,165 @@ impl LeaderState {
         Ok(to)
     }
 
-    /// Shifts the hosts' request times by any time for which this host has stalled.
+    /// Makes up for a stall of this host, by moving the times of the other hosts' last requests forward by its length.
     ///
     /// Call at least once per heartbeat interval. A longer gap means that this host stalled, which must not count as
     /// silence of the others: the first one heard afterwards would get every VIP. Grants expire regardless.
     pub fn tick(&mut self, now: Boot) {
         let stall = now.since(self.last_tick).saturating_sub(self.timing.heartbeat);
         self.last_tick = self.last_tick.max(now);
-        let requests = self.last_request.values_mut().filter_map(|request| request.at.as_mut());
-        for at in requests.chain([&mut self.began]).filter(|at| **at < now) {
-            *at = at.plus(stall).min(now);
+        let request_times =
+            self.last_request.values_mut().filter_map(|request| request.at.as_mut());
+        for time in request_times.chain([&mut self.term_start]) {
+            if *time < now {
+                *time = time.plus(stall).min(now);
+            }
         }
     }
 
-    /// Returns the reassignments that are safe now, because no grant of the VIP is valid. Each is returned once and
-    /// must be proposed. `cluster` is as for [`LeaderState::answer`].
+    /// Decides where each VIP belongs, and returns the reassignments that are safe now, because no host can still hold
+    /// the VIP. Each is returned once and must be proposed. `cluster` must include an entry of this term.
     pub fn plan(&mut self, cluster: &Cluster, now: Boot) -> Vec<Command> {
-        if self.closed {
+        if self.has_stopped_granting {
             return Vec::new();
         }
 
         // Forget the moves that are complete or obsolete, and the grants that have expired.
-        self.moving.retain(|vip, moving| {
-            cluster.vips.contains_key(vip) && moving.epoch == epoch_of(cluster, vip)
+        self.moves.retain(|vip, pending| {
+            cluster.vips.contains_key(vip) && pending.epoch == epoch_of(cluster, vip)
         });
-        self.issued.retain(|_, issued| now < issued.basis.plus(self.timing.withheld()));
+        self.grants.retain(|_, grant| now < grant.expires_at(&self.timing));
 
-        let candidates = self.candidates(cluster, now);
-        let requested = self.moving.iter().filter(|(_, moving)| moving.is_requested);
-        let requested: BTreeMap<_, _> = requested.map(|(vip, moving)| (*vip, moving.to)).collect();
-        let holders =
-            cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
-        let targets = assign::place(&cluster.vips, &holders, &requested, &candidates);
-
+        let targets = self.target_hosts(cluster, now);
         let mut commands = Vec::new();
         for vip in cluster.vips.keys() {
-            let has_unproposed_move = self.update_move(vip, targets.get(vip).copied(), cluster);
-            if !has_unproposed_move {
+            let target = targets.get(vip).copied();
+            self.update_move(vip, target, cluster);
+
+            let Some(pending) = self.moves.get_mut(vip) else { continue };
+            if target.is_none() || pending.is_proposed {
                 continue;
             }
 
-            let Some(moving) = self.moving.get_mut(vip) else { continue };
-            let nobody_holds =
-                !self.issued.contains_key(vip) && (moving.released || now >= self.frozen_until);
-            if nobody_holds {
-                moving.proposed = true;
-                commands.push(Command::Assign { vip: *vip, after: moving.epoch, to: moving.to });
+            let has_own_grant = self.grants.contains_key(vip);
+            let may_have_predecessor_grant =
+                !pending.is_released && now < self.predecessor_grants_end;
+            if !has_own_grant && !may_have_predecessor_grant {
+                pending.is_proposed = true;
+                commands.push(Command::Assign { vip: *vip, after: pending.epoch, to: pending.to });
             }
         }
         commands
     }
 
-    /// Starts, redirects or cancels the move of a VIP. Returns whether it has a move to `target` that is yet to be
-    /// proposed.
-    fn update_move(&mut self, vip: &IpAddr, target: Option<NodeId>, cluster: &Cluster) -> bool {
-        let assigned = cluster.assignments.get(vip).map(|assignment| assignment.node);
-        let Some(moving) = self.moving.get_mut(vip) else {
-            if let Some(to) = target
-                && target != assigned
-            {
-                self.moving.insert(*vip, PendingMove::new(epoch_of(cluster, vip), to));
-                return true;
+    /// The host that each VIP should be assigned to. Omits the VIPs that no host can hold.
+    fn target_hosts(&self, cluster: &Cluster, now: Boot) -> BTreeMap<IpAddr, NodeId> {
+        let candidates = self.candidates(cluster, now);
+        let requested: BTreeMap<_, _> = self
+            .moves
+            .iter()
+            .filter(|(_, pending)| pending.is_requested)
+            .map(|(vip, pending)| (*vip, pending.to))
+            .collect();
+        let holders =
+            cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
+        assign::place(&cluster.vips, &holders, &requested, &candidates)
+    }
+
+    /// Starts, redirects or cancels the move of a VIP, so that it ends up on `target`. That is `None` if no host can
+    /// hold the VIP.
+    fn update_move(&mut self, vip: &IpAddr, target: Option<NodeId>, cluster: &Cluster) {
+        let assigned_host = cluster.assignments.get(vip).map(|assignment| assignment.node);
+        let new_host = target.filter(|target| Some(*target) != assigned_host);
+
+        let Some(pending) = self.moves.get_mut(vip) else {
+            if let Some(to) = new_host {
+                self.moves.insert(*vip, PendingMove::new(epoch_of(cluster, vip), to));
             }
-            return false;
+            return;
         };
-        if moving.proposed {
-            return false;
+        // A move that is already proposed to the log cannot be changed.
+        if pending.is_proposed {
+            return;
         }
 
-        // A released VIP needs a new epoch, so its move cannot be cancelled.
-        let is_needless = target.is_none() || target == assigned;
-        if is_needless && !moving.released {
-            self.moving.remove(vip);
-            return false;
+        // A VIP that its holder has already released must be assigned again, even if to the same host.
+        let is_move_needed = new_host.is_some() || pending.is_released;
+        if !is_move_needed {
+            self.moves.remove(vip);
+        } else if let Some(to) = target {
+            pending.to = to;
         }
-
-        let Some(to) = target else { return false };
-        moving.to = to;
-        true
     }
 
     /// Records that the state machine rejected a proposal, so that it is planned again.
     pub fn refused(&mut self, command: &Command) {
         if let Command::Assign { vip, after, .. } = command
-            && let Some(moving) = self.moving.get_mut(vip)
-            && moving.epoch == *after
+            && let Some(pending) = self.moves.get_mut(vip)
+            && pending.epoch == *after
         {
-            moving.proposed = false;
+            pending.is_proposed = false;
         }
     }
 
-    /// Hosts that must release a VIP and should be prompted to send a grant request. Each is returned once per
-    /// heartbeat interval.
+    /// The hosts that must release a VIP which is moving away. A host learns that only from the response to its next
+    /// grant request, so the caller should prompt it to send one. Each is returned once per heartbeat interval.
     pub fn to_nudge(&mut self, cluster: &Cluster, now: Boot) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
-        for (vip, moving) in &mut self.moving {
-            let is_nudge_due = !moving.released && !moving.proposed && now >= moving.nudge_at;
+        for (vip, pending) in &mut self.moves {
+            let is_nudge_due =
+                !pending.is_released && !pending.is_proposed && now >= pending.nudge_at;
             if is_nudge_due && let Some(assignment) = cluster.assignments.get(vip) {
-                moving.nudge_at = now.plus(self.timing.heartbeat);
+                pending.nudge_at = now.plus(self.timing.heartbeat);
                 nodes.insert(assignment.node);
             }
         }
         nodes
     }
 
-    /// The next time at which a timeout may change the result of [`LeaderState::plan`].
+    /// The next time at which a timeout may change the result of [`LeaderState::plan`]: a grant of this or the
+    /// previous leader expires, or a silent host begins to count as dead.
     pub fn wake(&self, now: Boot) -> Option<Boot> {
-        let ends = self.issued.values().map(|issued| issued.basis.plus(self.timing.withheld()));
-        let deaths = self.last_request.values().filter_map(|last_request| last_request.at);
-        let deaths = deaths.chain([self.began]).map(|at| at.plus(self.timing.dead_after));
-        ends.chain(deaths).chain([self.frozen_until]).filter(|at| *at > now).min()
+        let grant_expiries = self
+            .grants
+            .values()
+            .map(|grant| grant.expires_at(&self.timing))
+            .chain([self.predecessor_grants_end]);
+
+        // The silence of a host that has sent no request yet is counted from the start of the term.
+        let request_times = self.last_request.values().filter_map(|request| request.at);
+        let host_timeouts =
+            request_times.chain([self.term_start]).map(|at| at.plus(self.timing.dead_after));
+
+        grant_expiries.chain(host_timeouts).filter(|at| *at > now).min()
     }
 
     /// Whether a host has sent a request recently and is eligible to hold VIPs.
     pub fn alive(&self, node: NodeId, now: Boot) -> bool {
-        self.last_request.get(&node).is_none_or(|last_request| last_request.fit)
+        self.last_request.get(&node).is_none_or(|last_request| last_request.is_eligible)
             && self.asks(node, now)
     }
 
-    /// Whether a host has sent a request recently, eligible or not.
+    /// Whether a host has sent this leader a grant request recently, and so is running, even if it cannot hold VIPs.
     pub fn asks(&self, node: NodeId, now: Boot) -> bool {
         let is_recent = |at| now < Boot::plus(at, self.timing.dead_after);
         match self.last_request.get(&node) {
             Some(last_request) => last_request.at.is_some_and(is_recent),
             // No request yet: count the timeout from the start of the term.
-            None => is_recent(self.began),
+            None => is_recent(self.term_start),
         }
     }
 
-    /// Whether a majority of the voters has sent a request recently.
+    /// Whether a majority of the voters has sent this leader a grant request recently.
     pub fn is_asked(&self, now: Boot) -> bool {
-        self.ledger.voters().agree(|node| self.asks(node, now))
+        let has_recent_request = |voter| self.asks(voter, now);
+        let voters = self.acknowledgements.voters();
+        // `agree` tests whether the condition holds for a majority.
+        voters.agree(has_recent_request)
     }
 
+    /// The hosts to which VIPs may be assigned: those that are alive and not drained. Degraded ones are marked as
+    /// reserves.
     fn candidates<'a>(&self, cluster: &'a Cluster, now: Boot) -> Vec<Candidate<'a>> {
         let able =
             cluster.hosts.iter().filter(|(node, host)| !host.drained && self.alive(**node, now));
@@ -397,14 +469,17 @@ impl LeaderState {
             name: &host.name,
             weight: host.weight,
             vips: host.vips.as_ref(),
-            reserve: self.last_request.get(node).is_some_and(|last_request| last_request.reserve),
+            reserve: self
+                .last_request
+                .get(node)
+                .is_some_and(|last_request| last_request.is_degraded),
         });
         candidates.collect()
     }
 
     /// Age of the newest heartbeat acknowledged by a majority.
     pub fn majority_age(&self, now: Boot) -> Option<Duration> {
-        Some(now.since(self.ledger.majority()?))
+        Some(now.since(self.acknowledgements.majority()?))
     }
 }
 

@@ -16,59 +16,76 @@ pub struct Withheld {
 /// Tracks when this host may vote again. Learners keep this state too, because they may be promoted.
 #[derive(Clone, Debug)]
 pub struct Voter {
-    withheld: Duration,
-    until: Boot,
-    deserted: Option<LeaderTerm>,
+    /// How long this host withholds its vote after it has acknowledged a heartbeat.
+    withholding_period: Duration,
+    may_vote_at: Boot,
+    /// The newest leader against which this host has campaigned. It acknowledges neither that one nor older ones.
+    abandoned_leader: Option<LeaderTerm>,
 }
 
 impl Voter {
-    /// Acknowledgements are not persisted, so a starting voter withholds its vote as if it had just sent one.
-    /// `earlier` is the lease duration of the previous run, or 0 if unknown.
-    pub fn new(timing: &Timing, earlier: Duration, now: Boot) -> Self {
-        let withheld = timing.withheld();
-        Self { withheld, until: now.plus(withheld.max(lengthened(earlier))), deserted: None }
+    /// Creates a voter that does not vote at first. Acknowledgements are not persisted, so it must assume that the
+    /// previous process acknowledged a heartbeat just now, and wait for the grants based on that to expire.
+    /// `previous_lease` is the lease duration of that process, or 0 if unknown.
+    pub fn new(timing: &Timing, previous_lease: Duration, now: Boot) -> Self {
+        let withholding_period = timing.withheld();
+        let previous_period = lengthened(previous_lease);
+        let may_vote_at = now.plus(withholding_period.max(previous_period));
+        Self { withholding_period, may_vote_at, abandoned_leader: None }
     }
 
-    /// Handles a heartbeat and returns whether to acknowledge it. `follows` is the elected leader in this host's
-    /// persisted vote.
-    pub fn heartbeat(&mut self, from: LeaderTerm, follows: Option<LeaderTerm>, now: Boot) -> bool {
-        if follows != Some(from) || self.deserted >= Some(from) {
+    /// Handles a heartbeat and returns whether to acknowledge it. If so, this host casts no vote until the grants
+    /// based on that heartbeat have expired. `current_leader` is the elected leader in this host's persisted vote.
+    pub fn heartbeat(
+        &mut self,
+        sender: LeaderTerm,
+        current_leader: Option<LeaderTerm>,
+        now: Boot,
+    ) -> bool {
+        let is_abandoned = self.abandoned_leader.is_some_and(|abandoned| sender <= abandoned);
+        if current_leader != Some(sender) || is_abandoned {
             return false;
         }
-        self.until = self.until.max(now.plus(self.withheld));
+        self.may_vote_at = self.may_vote_at.max(now.plus(self.withholding_period));
         true
     }
 
     /// Checks whether this host may vote now. This applies to every candidate, including this host and the current
-    /// leader. `claim` is the leader that transferred leadership to the candidate.
+    /// leader. `transferred_by` is the leader that has handed its leadership to the candidate, if any.
     ///
     /// # Errors
     ///
     /// The vote is withheld; retry later.
     pub fn may_vote(
         &self,
-        claim: Option<LeaderTerm>,
-        follows: Option<LeaderTerm>,
+        transferred_by: Option<LeaderTerm>,
+        current_leader: Option<LeaderTerm>,
         now: Boot,
     ) -> Result<(), Withheld> {
-        // Only the current leader's grants can still be valid, and it stopped issuing them before the transfer.
-        let exempt = claim.is_some() && claim == follows;
-        let left = self.until.since(now);
-        if exempt || left.is_zero() { Ok(()) } else { Err(Withheld { left }) }
+        // Votes are withheld so that the current leader's grants expire first. A transfer needs no such wait: that
+        // leader has stopped granting, and its successor waits for the remaining grants itself.
+        let is_transfer = transferred_by.is_some() && transferred_by == current_leader;
+        let left = self.may_vote_at.since(now);
+        if is_transfer || left.is_zero() { Ok(()) } else { Err(Withheld { left }) }
     }
 
-    /// Makes this host (`own`) a candidate: it stops acknowledging its leader even before the vote is persisted.
-    /// Returns false if it is the leader already, since it would stop acknowledging its own heartbeats.
-    pub fn stands(&mut self, own: NodeId, follows: Option<LeaderTerm>) -> bool {
-        if follows.is_some_and(|leader| leader.leader == own) {
+    /// Makes this host a candidate, and returns true. From now on it acknowledges no heartbeat of `current_leader`,
+    /// even before its new vote is persisted.
+    ///
+    /// If this host is that leader, changes nothing and returns false: it must go on acknowledging its own heartbeats.
+    pub fn stands(&mut self, own_id: NodeId, current_leader: Option<LeaderTerm>) -> bool {
+        let Some(current) = current_leader else { return true };
+        if current.leader == own_id {
             return false;
         }
-        self.deserted = self.deserted.max(follows);
+        if self.abandoned_leader.is_none_or(|abandoned| abandoned < current) {
+            self.abandoned_leader = Some(current);
+        }
         true
     }
 
     /// When this host may vote again.
     pub fn until(&self) -> Boot {
-        self.until
+        self.may_vote_at
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::wire::{Request, Response};
-use super::{Inner, established};
+use super::{Inner, caught_up_leader_state};
 use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId, Refused, Vip};
 use crate::grant::{LeaderState, MoveError};
 use crate::raft::Applied;
@@ -82,6 +82,8 @@ impl Inner {
         Err(AdminError::NoLeader(why))
     }
 
+    /// Sends an administrator's command to the leader, and returns its result. The error is `NoLeader` if the command
+    /// can be retried, and `Unconfirmed` if the connection failed and it may have taken effect.
     async fn forward_to_leader(
         &self,
         leader: NodeId,
@@ -91,9 +93,9 @@ impl Inner {
             return Err(AdminError::NoLeader("unknown leader address".to_owned()));
         };
 
-        let request = Request::Order(command.clone());
+        let request = Request::Admin(command.clone());
         match self.links.call(&client, Lane::Bulk, &request, COMMAND_TIMEOUT).await {
-            Ok(Response::Ordered(result)) => result,
+            Ok(Response::Admin(result)) => result,
             Ok(_) => Err(AdminError::NoLeader("unexpected response".to_owned())),
             Err(error @ CallError::Unreachable { .. }) => {
                 Err(AdminError::NoLeader(error.to_string()))
@@ -104,8 +106,9 @@ impl Inner {
 
     /// Executes a command as the leader.
     pub(super) async fn execute(&self, command: &AdminCommand) -> Result<(), AdminError> {
-        // A description repeats the host's drain, so no drain may be written between its read and its write.
-        let _writing = match command {
+        // `Describe` reads the host's `drained` flag and writes it back with the new record. Without this lock, it
+        // could undo a concurrent `Drain`.
+        let _records_lock = match command {
             AdminCommand::Drain { .. } | AdminCommand::Describe { .. } => {
                 Some(self.host_records.lock().await)
             }
@@ -147,14 +150,15 @@ impl Inner {
     fn applied_as_leader(&self) -> Result<Applied, AdminError> {
         // Until a leader has applied an entry of its own term, its state may lack committed entries.
         let applied = self.applied.borrow().clone();
-        let tenure = self.lead().as_ref().map(LeaderState::id);
-        if tenure.is_none() || applied.tenure != tenure {
+        let own_term = self.leader_state().as_ref().map(LeaderState::id);
+        if own_term.is_none() || applied.tenure != own_term {
             return Err(not_leading());
         }
         Ok(applied)
     }
 
-    /// A member's new record: its `description` of itself, and the drain that `cluster` has for it.
+    /// Builds a member's new record from its `description` of itself. The `drained` flag is kept from `cluster`,
+    /// because only an administrator changes that. Fails if `node` is not a member.
     fn host_record(
         &self,
         cluster: &Cluster,
@@ -176,9 +180,10 @@ impl Inner {
         loop {
             let applied = self.applied.borrow().clone();
             let moved = {
-                let mut lead = self.lead();
-                let tenure = established(&mut lead, &applied).ok_or_else(not_leading)?;
-                tenure.move_to(vip, host, &applied.cluster, self.clock.now())
+                let mut guard = self.leader_state();
+                let leader_state =
+                    caught_up_leader_state(&mut guard, &applied).ok_or_else(not_leading)?;
+                leader_state.move_to(vip, host, &applied.cluster, self.clock.now())
             };
 
             match moved {
@@ -193,19 +198,18 @@ impl Inner {
         }
     }
 
-    /// Fails if the host keeps sending grant requests. The last ones of a host that has stopped may arrive late.
+    /// Waits until the host has sent no grant request for `UNRESPONSIVE_TIMEOUT`. Fails if it is still sending them
+    /// after an equally long grace period, which allows for late requests of a host that has stopped.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
-        let began = Instant::now();
-        // The check passes after a full timeout of silence, and fails if the host still asks that long after it began.
-        let mut silent_since = began;
+        let started_at = Instant::now();
+        let grace_period_end = started_at + UNRESPONSIVE_TIMEOUT;
+        let mut last_active_at = started_at;
 
-        while silent_since.elapsed() < UNRESPONSIVE_TIMEOUT {
-            let has_asked = self.lead().as_ref().map(|tenure| tenure.asks(node, self.clock.now()));
-            let Some(has_asked) = has_asked else { return Err(not_leading()) };
-            if has_asked {
-                silent_since = Instant::now();
+        while last_active_at.elapsed() < UNRESPONSIVE_TIMEOUT {
+            if self.has_recent_grant_request(node)? {
+                last_active_at = Instant::now();
             }
-            if silent_since - began >= UNRESPONSIVE_TIMEOUT {
+            if last_active_at >= grace_period_end {
                 let why = format!(
                     "{name} is still active; remove it with `kube-vip peers remove {name}`"
                 );
@@ -214,6 +218,13 @@ impl Inner {
             sleep(self.settings.timing.heartbeat).await;
         }
         Ok(())
+    }
+
+    /// Whether `node` has sent a grant request recently. Fails if this host is not the leader.
+    fn has_recent_grant_request(&self, node: NodeId) -> Result<bool, AdminError> {
+        let guard = self.leader_state();
+        let leader_state = guard.as_ref().ok_or_else(not_leading)?;
+        Ok(leader_state.asks(node, self.clock.now()))
     }
 
     /// Appends a command to the Raft log and waits until it is applied.
@@ -228,6 +239,7 @@ impl Inner {
     }
 }
 
+/// Finds the member `name`. The error lists the names of all members.
 fn member_id(cluster: &Cluster, name: &str) -> Result<NodeId, AdminError> {
     if let Some((node, _)) = cluster.named(name) {
         return Ok(node);

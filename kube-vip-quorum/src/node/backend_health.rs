@@ -18,10 +18,14 @@ use crate::time::Boot;
 const STALE_AFTER: Duration = Duration::from_secs(3);
 
 impl Node {
-    /// Sets the local health check results, by check key, and reports changes to the leader at once. The aggregate is
+    /// Sets this host's health check results, by check key, and reports changes to the leader at once.
+    ///
+    /// The leader combines the results of all hosts, and lists the backends that a majority finds down in
     /// [`Cluster::unready`](crate::cluster::Cluster).
     pub fn set_sights(&self, results: &BTreeMap<String, CheckResult>) {
-        if self.inner.reporter().see(results) {
+        let has_changed = self.inner.reporter().see(results);
+        if has_changed {
+            // The report travels with the next grant request.
             self.inner.renew_now.notify_one();
         }
     }
@@ -42,18 +46,18 @@ impl Inner {
     }
 
     /// The health aggregator for this leadership term; a new term resets it.
-    pub(super) fn aggregator(&self, tenure: LeaderTerm) -> MutexGuard<'_, HealthAggregator> {
+    pub(super) fn aggregator(&self, term: LeaderTerm) -> MutexGuard<'_, HealthAggregator> {
         let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
-        if aggregator.tenure() != tenure {
-            *aggregator = HealthAggregator::new(tenure);
+        if aggregator.tenure() != term {
+            *aggregator = HealthAggregator::new(term);
         }
         aggregator
     }
 
-    /// Records that this host has applied everything committed before `asked`.
-    pub(super) fn mark_synced(&self, asked: Boot) {
+    /// Records that this host has applied everything committed before it sent a grant request at `sent_at`.
+    pub(super) fn mark_synced(&self, sent_at: Boot) {
         let mut synced_at = self.synced_at.lock().unwrap_or_else(PoisonError::into_inner);
-        *synced_at = (*synced_at).max(asked);
+        *synced_at = (*synced_at).max(sent_at);
     }
 
     /// Whether this host was recently in sync with the leader.
@@ -62,21 +66,27 @@ impl Inner {
         synced_at > Boot(0) && now < synced_at.plus(STALE_AFTER + 4 * self.settings.timing.lease)
     }
 
-    /// Proposes readiness changes based on the live hosts' reports. Requires a majority, or a partitioned leader
-    /// would commit its own results when it reconnects.
+    /// On the leader, combines the live hosts' health check reports, and proposes to the Raft log each backend whose
+    /// readiness has changed.
+    ///
+    /// This needs contact with a majority. Otherwise a partitioned leader would commit its own results when it
+    /// reconnects.
     pub(super) fn propose_readiness(
         self: &Arc<Self>,
-        tenure: &LeaderState,
+        leader_state: &LeaderState,
         applied: &Applied,
         now: Boot,
     ) {
-        if tenure.grants_until(now).is_none() || !tenure.is_asked(now) {
+        let can_grant = leader_state.grants_until(now).is_some();
+        let is_majority_alive = leader_state.is_asked(now);
+        if !can_grant || !is_majority_alive {
             return;
         }
 
+        // A host counts as alive if it has sent a grant request recently.
         let hosts = applied.cluster.hosts.keys().copied();
-        let alive: BTreeSet<_> = hosts.filter(|node| tenure.asks(*node, now)).collect();
-        let id = tenure.id();
+        let alive: BTreeSet<_> = hosts.filter(|node| leader_state.asks(*node, now)).collect();
+        let id = leader_state.id();
         let verdicts = self.aggregator(id).judge(alive, &applied.cluster.unready);
         if verdicts.is_empty() {
             return;
@@ -91,14 +101,16 @@ impl Inner {
         self.spawn(async move { inner.commit_readiness(id, Command::Ready(verdicts)).await });
     }
 
-    async fn commit_readiness(&self, tenure: LeaderTerm, command: Command) {
+    /// Writes changes of backend readiness to the Raft log. Whether or not that succeeds, it then lets the aggregator
+    /// of the same `term` propose again, and wakes the event loop. After a failure it pauses first.
+    async fn commit_readiness(&self, term: LeaderTerm, command: Command) {
         if let Err(error) = self.write(command).await {
             tracing::debug!(%error, "failed to commit backend readiness; retrying");
             sleep(self.settings.timing.heartbeat).await;
         }
 
         let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
-        if aggregator.tenure() == tenure {
+        if aggregator.tenure() == term {
             aggregator.settled();
         }
         drop(aggregator);

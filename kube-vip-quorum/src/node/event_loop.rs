@@ -10,7 +10,7 @@ use openraft::ServerState;
 use tokio::time::sleep;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{Inner, established, random};
+use super::{Inner, caught_up_leader_state, random};
 use crate::cluster::{Command, Host, LeaderTerm, NodeId};
 use crate::grant::{Holder, LeaderState, LeadershipOrigin, Lease, Voters};
 use crate::raft::{Applied, elected};
@@ -28,10 +28,10 @@ struct LoopState {
     next_heartbeat: Boot,
     next_request: Boot,
     heartbeats: u32,
-    follows: Option<LeaderTerm>,
+    leader: Option<LeaderTerm>,
     assigned: Vec<(IpAddr, u64)>,
-    /// The previous leader, other than this host.
-    predecessor: Option<NodeId>,
+    /// The latest leader other than this host. If this host is elected, that is its predecessor.
+    last_other_leader: Option<NodeId>,
 }
 
 impl LoopState {
@@ -41,28 +41,29 @@ impl LoopState {
             next_heartbeat: now,
             next_request: now,
             heartbeats: 0,
-            follows: None,
+            leader: None,
             assigned: Vec::new(),
-            predecessor: None,
+            last_other_leader: None,
         }
     }
 }
 
-/// Runs until the task is aborted or Raft stops.
+/// The node's event loop. It repeats [`Inner::run_iteration`] whenever a timer is due or the Raft state changes, until
+/// the task is aborted or a fatal error occurs.
 pub(super) async fn run(inner: Arc<Inner>) {
     let mut state = LoopState::new(inner.clock.now());
     let mut applied = inner.applied.clone();
     let mut metrics = inner.raft.server_metrics();
 
     loop {
-        inner.turn(&mut state).await;
+        inner.run_iteration(&mut state).await;
         if let Some(failure) = inner.failure() {
             // Stop participating. Held leases expire at their deadlines.
             inner.failed.store(true, Ordering::Relaxed);
-            inner.lead().take();
+            inner.leader_state().take();
             inner.discard_state_if_merging().await;
             inner.set_error(Some(failure));
-            inner.publish();
+            inner.publish_status();
             return;
         }
 
@@ -72,6 +73,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
             () = sleep(pause) => false,
             () = inner.wake.notified() => false,
             () = inner.renew_now.notified() => {
+                // A time in the past makes the next grant request due at once.
                 state.next_request = Boot(0);
                 false
             }
@@ -85,14 +87,18 @@ pub(super) async fn run(inner: Arc<Inner>) {
 }
 
 impl Inner {
-    /// One iteration of the event loop: follows changes of the leader and the assignments, and does what is due.
-    async fn turn(self: &Arc<Self>, state: &mut LoopState) {
+    /// One iteration of the event loop. Reacts to changes of the leader and of the VIP assignments, sends the messages
+    /// that are due, and publishes the status.
+    ///
+    /// Those messages are the leader's heartbeats, pre-votes, and this host's requests for grants, the time-limited
+    /// permissions to hold its VIPs.
+    async fn run_iteration(self: &Arc<Self>, state: &mut LoopState) {
         let now = self.clock.now();
         let interval = self.settings.timing.heartbeat;
         self.sync_peer_clients();
 
         self.note_leader(state, now);
-        let has_term_begun = self.sync_leadership(state.predecessor, now);
+        let has_term_begun = self.sync_leadership(state.last_other_leader, now);
         if has_term_begun {
             state.next_heartbeat = now;
         }
@@ -109,29 +115,33 @@ impl Inner {
         if now >= state.next_request {
             let delay = if self.awaits_grant(&applied, now) { interval / 4 } else { interval };
             state.next_request = now.plus(delay);
-            self.request_grants(state.follows);
+            self.request_grants(state.leader);
         }
 
-        self.canvass(now).await;
-        self.plan();
-        self.publish();
+        self.run_pre_vote_if_due(now).await;
+        self.propose_changes();
+        self.publish_status();
     }
 
-    /// Notes a change of the leader that this host follows, which makes a grant request due.
+    /// Records a change of the leader that this host follows, and makes it ask the new one for its VIPs at once.
     fn note_leader(&self, state: &mut LoopState, now: Boot) {
-        let follows = self.store.follows();
-        if follows != state.follows {
-            if let Some(LeaderTerm { leader, .. }) = follows
-                && leader != self.store.node()
-            {
-                state.predecessor = Some(leader);
-            }
-            state.follows = follows;
-            state.next_request = now;
+        let current_leader = self.store.follows();
+        if current_leader == state.leader {
+            return;
         }
+
+        // If this host is elected later, it needs to know which host it has replaced.
+        if let Some(LeaderTerm { leader, .. }) = current_leader
+            && leader != self.store.node()
+        {
+            state.last_other_leader = Some(leader);
+        }
+        state.leader = current_leader;
+        state.next_request = now;
     }
 
-    /// Releases the VIPs that are no longer assigned to this host. Any change makes a grant request due.
+    /// Releases the VIPs that are no longer assigned to this host. After any change of its assignments, this host sends
+    /// its next request to the leader at once.
     fn sync_assignments(&self, state: &mut LoopState, applied: &Applied, now: Boot) {
         let assigned: Vec<_> = applied.cluster.of(self.store.node()).collect();
         let has_released = self.release_unassigned(applied);
@@ -145,9 +155,9 @@ impl Inner {
     async fn time_to_deadline(&self, state: &LoopState) -> Duration {
         let now = self.clock.now();
         let mut due = state.next_request;
-        if let Some(tenure) = &*self.lead() {
+        if let Some(leader_state) = &*self.leader_state() {
             due = due.min(state.next_heartbeat);
-            if let Some(wake) = tenure.wake(now) {
+            if let Some(wake) = leader_state.wake(now) {
                 due = due.min(wake);
             }
         }
@@ -158,14 +168,14 @@ impl Inner {
             due = due.min(expiry);
         }
 
-        let withheld_until = self.voter.lock().await.until();
-        let is_possible_candidate = self.lead().is_none() && self.is_voter();
-        if is_possible_candidate && withheld_until > now {
-            due = due.min(withheld_until);
+        let may_vote_at = self.voter.lock().await.until();
+        let is_possible_candidate = self.leader_state().is_none() && self.is_voter();
+        if is_possible_candidate && may_vote_at > now {
+            due = due.min(may_vote_at);
         }
 
         let pause = due.since(now).max(MIN_PAUSE);
-        if is_possible_candidate && withheld_until <= now {
+        if is_possible_candidate && may_vote_at <= now {
             pause.min(ELECTION_POLL_INTERVAL)
         } else {
             pause
@@ -200,12 +210,12 @@ impl Inner {
         // Only the vote on disk counts, as for every other voter.
         let own_term = own_term.filter(|id| self.store.follows() == Some(*id));
 
-        let mut lead = self.lead();
-        if lead.as_ref().map(LeaderState::id) == own_term {
+        let mut guard = self.leader_state();
+        if guard.as_ref().map(LeaderState::id) == own_term {
             return false;
         }
         let Some(id) = own_term else {
-            *lead = None;
+            *guard = None;
             return false;
         };
 
@@ -216,29 +226,34 @@ impl Inner {
             handover = origin == LeadershipOrigin::Named,
             "elected quorum leader"
         );
-        *lead = Some(LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now));
+        *guard = Some(LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now));
         true
     }
 
-    /// Whether a term that begins `now` comes from a leadership transfer or from an election.
+    /// Whether a term that begins `now` comes from a leadership transfer (`Named`) or from an election.
+    ///
+    /// The difference is that the previous leader's grants may still be valid after a transfer. A transfer that is older
+    /// than any grant can be therefore counts as an election.
     fn leadership_origin(&self, predecessor: Option<NodeId>, now: Boot) -> LeadershipOrigin {
         let transferred_at = *self.transferred_at.lock().unwrap_or_else(PoisonError::into_inner);
-        let withheld = self.settings.timing.withheld();
-        // After the withholding period, the previous leader's grants have expired even after a transfer.
-        match transferred_at {
-            Some(time) if now < time.plus(withheld) => LeadershipOrigin::Named,
-            _ => LeadershipOrigin::Elected { after: predecessor },
+        let max_grant_duration = self.settings.timing.withheld();
+        let is_recent_transfer = transferred_at.is_some_and(|at| now < at.plus(max_grant_duration));
+        if is_recent_transfer {
+            LeadershipOrigin::Named
+        } else {
+            LeadershipOrigin::Elected { after: predecessor }
         }
     }
 
-    /// Sends a heartbeat to every voter, and records each acknowledgement with the send time.
+    /// On the leader, sends a heartbeat to every voter, and records each acknowledgement with the send time. `count` is
+    /// the number of this round; some rounds trigger openraft's own heartbeat too.
     async fn send_heartbeats(self: &Arc<Self>, count: u32) {
         let (id, sent, voters) = {
-            let mut lead = self.lead();
-            let Some(tenure) = lead.as_mut() else { return };
+            let mut guard = self.leader_state();
+            let Some(leader_state) = guard.as_mut() else { return };
             let sent = self.clock.now();
-            tenure.ledger().sending(sent);
-            (tenure.id(), sent, tenure.ledger().voters().all())
+            leader_state.ledger().sending(sent);
+            (leader_state.id(), sent, leader_state.ledger().voters().all())
         };
 
         // The leader is a voter too, and acknowledges its own heartbeat.
@@ -250,7 +265,7 @@ impl Inner {
             let Some(client) = self.links.peer(node) else { continue };
             let inner = Arc::clone(self);
             self.spawn(async move {
-                let request = Request::Heartbeat { tenure: id };
+                let request = Request::Heartbeat { leader: id };
                 let answer = inner.links.call_urgent(&client, &request).await;
                 if let Ok(Response::Acknowledged(true)) = answer {
                     inner.record_acknowledgement(id, node, sent);
@@ -263,9 +278,12 @@ impl Inner {
         }
     }
 
+    /// Records that `node` has acknowledged the heartbeat sent at `sent`, unless the leadership term `id` has ended.
     fn record_acknowledgement(&self, id: LeaderTerm, node: NodeId, sent: Boot) {
-        if let Some(tenure) = self.lead().as_mut().filter(|tenure| tenure.id() == id) {
-            tenure.ledger().acknowledged(node, sent);
+        if let Some(leader_state) =
+            self.leader_state().as_mut().filter(|leader_state| leader_state.id() == id)
+        {
+            leader_state.ledger().acknowledged(node, sent);
         }
     }
 
@@ -281,37 +299,37 @@ impl Inner {
     }
 
     /// Sends a grant request to the leader, which may be this host.
-    fn request_grants(self: &Arc<Self>, follows: Option<LeaderTerm>) {
-        let Some(leader) = follows else { return };
+    fn request_grants(self: &Arc<Self>, leader: Option<LeaderTerm>) {
+        let Some(leader) = leader else { return };
         let inner = Arc::clone(self);
         self.spawn(async move { inner.renew_grants(leader).await });
     }
 
-    /// Sends one grant request with a health report to `leader`, and writes the resulting leases to the kernel.
+    /// Asks the leader to renew this host's grants, the time-limited permissions to hold its VIPs, and writes the
+    /// resulting leases to the kernel. The request also carries this host's backend health report.
     async fn renew_grants(self: &Arc<Self>, leader: LeaderTerm) {
         // Read the clock before sending: the lease is counted from this time.
-        let asked = self.clock.now();
-        let index = self.applied.borrow().index;
-        let ask = self.holder().ask(index);
-        let report = self.reporter().news(leader);
+        let sent_at = self.clock.now();
+        let applied_index = self.applied.borrow().index;
+        let grant_request = self.holder().ask(applied_index);
+        let health_report = self.reporter().news(leader);
 
-        let request = RenewRequest { ask, news: report.clone() };
-        let response = self.ask_leader(leader.leader, request).await;
-        let Some(RenewResponse { answer, heard, agreed, seed }) = response else { return };
+        let request = RenewRequest { grants: grant_request, health: health_report.clone() };
+        let Some(response) = self.ask_leader(leader.leader, request).await else { return };
 
-        // Adopt the seed before reporting this host as in sync, which startup waits for.
-        if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), seed) {
-            keyring.agree(seed);
+        // Adopt the leader's hash seed before reporting this host as in sync, which startup waits for.
+        if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), response.seed) {
+            keyring.adopt_seed(seed);
         }
         let applied = self.applied.borrow().clone();
-        self.reporter().heard(&report, heard);
-        let has_caught_up = agreed.is_some_and(|leader_index| applied.index >= leader_index);
+        self.reporter().heard(&health_report, response.health_acknowledged);
+        let has_caught_up = response.leader_index.is_some_and(|index| applied.index >= index);
         if has_caught_up {
-            self.mark_synced(asked);
+            self.mark_synced(sent_at);
         }
 
         let mut holder = self.holder();
-        let leases = holder.answered(asked, &answer, &applied.cluster, self.clock.now());
+        let leases = holder.answered(sent_at, &response.grants, &applied.cluster, self.clock.now());
         let has_released = self.write_leases(&mut holder, leases);
         drop(holder);
 
@@ -323,18 +341,20 @@ impl Inner {
         }
     }
 
+    /// Sends a request for VIP grants to the leader, or handles it directly if that is this host. Returns `None` if
+    /// there is no valid response.
     async fn ask_leader(
         self: &Arc<Self>,
         leader: NodeId,
         request: RenewRequest,
     ) -> Option<RenewResponse> {
         if leader == self.store.node() {
-            return self.answer(&request);
+            return self.handle_renewal(&request);
         }
 
         let client = self.links.peer(leader)?;
-        match self.links.call_urgent(&client, &Request::Ask(request)).await {
-            Ok(Response::Answer(response)) => Some(response),
+        match self.links.call_urgent(&client, &Request::Renew(request)).await {
+            Ok(Response::Renew(response)) => Some(response),
             _ => None,
         }
     }
@@ -346,11 +366,12 @@ impl Inner {
         assigned.any(|(vip, _)| !holder.holding(now).any(|lease| lease.vip == vip))
     }
 
-    /// Releases VIPs that are no longer assigned to this host. Returns true if there were any.
+    /// Releases the VIPs that are no longer assigned to this host, by writing an empty lease for each to the kernel.
+    /// Returns true if at least one was released.
     fn release_unassigned(&self, applied: &Applied) -> bool {
         let mut holder = self.holder();
-        let leases = holder.applied(&applied.cluster);
-        self.write_leases(&mut holder, leases)
+        let empty_leases = holder.applied(&applied.cluster);
+        self.write_leases(&mut holder, empty_leases)
     }
 
     /// Writes leases to the kernel in order, under the holder's lock. Returns true if one was released.
@@ -360,7 +381,7 @@ impl Inner {
             match self.fence.write(&lease) {
                 Ok(()) => {
                     holder.written(lease);
-                    has_released |= lease.until == Boot(0);
+                    has_released |= lease.is_release();
                 }
                 Err(error) => {
                     tracing::error!(vip = %lease.vip, %error, "failed to write the VIP lease to the kernel");
@@ -370,24 +391,27 @@ impl Inner {
         has_released
     }
 
-    /// Runs a pre-vote round if one is due.
-    async fn canvass(self: &Arc<Self>, now: Boot) {
+    /// On a voter that does not lead, asks the other voters whether they would elect this host (a Raft pre-vote), once
+    /// the election timer has expired. Starts the real election as soon as a majority agrees.
+    async fn run_pre_vote_if_due(self: &Arc<Self>, now: Boot) {
         let metrics = self.raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let node = self.store.node();
-        if self.lead().is_some() || !membership.voter_ids().any(|id| id == node) {
+        if self.leader_state().is_some() || !membership.voter_ids().any(|id| id == node) {
             return;
         }
 
-        let withheld_until = self.voter.lock().await.until();
-        let Some(round) = self.election().canvass(node, withheld_until, random(), now) else {
+        let may_vote_at = self.voter.lock().await.until();
+        let Some(round) = self.election().canvass(node, may_vote_at, random(), now) else {
             return;
         };
         let voters = Voters::new(membership.get_joint_config().clone());
+        let transferred_by = None;
+
         // This host's own pre-vote is a majority if it is the only voter.
-        let wins_alone = self.election().willing(node, round, &voters);
-        if wins_alone {
-            self.campaign(None).await;
+        let has_majority = self.count_pre_vote(node, round, &voters);
+        if has_majority {
+            self.campaign(transferred_by).await;
             return;
         }
 
@@ -397,27 +421,32 @@ impl Inner {
             let inner = Arc::clone(self);
             let voters = voters.clone();
             self.spawn(async move {
-                let answer = inner.links.call_urgent(&client, &Request::Canvass { last }).await;
-                let has_majority = matches!(answer, Ok(Response::Canvassed(true)))
-                    && inner.election().willing(peer, round, &voters);
+                let response = inner.links.call_urgent(&client, &Request::PreVote { last }).await;
+                let Ok(Response::PreVote(true)) = response else { return };
+                let has_majority = inner.count_pre_vote(peer, round, &voters);
                 if has_majority {
-                    inner.campaign(None).await;
+                    inner.campaign(transferred_by).await;
                 }
             });
         }
     }
 
-    /// On the leader, proposes VIP assignments and prompts the hosts that must release a VIP.
-    pub(super) fn plan(self: &Arc<Self>) {
+    /// Records that `voter` has granted this host its pre-vote. Returns true if that completes a majority.
+    fn count_pre_vote(&self, voter: NodeId, round: u64, voters: &Voters) -> bool {
+        self.election().willing(voter, round, voters)
+    }
+
+    /// On the leader, proposes VIP assignments and backend readiness, and prompts the hosts that must release a VIP.
+    pub(super) fn propose_changes(self: &Arc<Self>) {
         let applied = self.applied.borrow().clone();
         let now = self.clock.now();
         let (id, commands, nudge) = {
-            let mut lead = self.lead();
-            let Some(tenure) = established(&mut lead, &applied) else { return };
-            tenure.tick(now);
-            let commands = tenure.plan(&applied.cluster, now);
-            self.propose_readiness(tenure, &applied, now);
-            (tenure.id(), commands, tenure.to_nudge(&applied.cluster, now))
+            let mut guard = self.leader_state();
+            let Some(leader_state) = caught_up_leader_state(&mut guard, &applied) else { return };
+            leader_state.tick(now);
+            let commands = leader_state.plan(&applied.cluster, now);
+            self.propose_readiness(leader_state, &applied, now);
+            (leader_state.id(), commands, leader_state.to_nudge(&applied.cluster, now))
         };
 
         for command in commands {
@@ -438,19 +467,22 @@ impl Inner {
             let Some(client) = self.links.peer(node) else { continue };
             let inner = Arc::clone(self);
             self.spawn(async move {
-                let _ = inner.links.call_urgent(&client, &Request::Nudge).await;
+                let _ = inner.links.call_urgent(&client, &Request::RenewNow).await;
             });
         }
     }
 
+    /// Writes a VIP assignment to the Raft log, in the leadership term `id`. If the state machine rejects it, the
+    /// leader will plan it again. Wakes the event loop in any case.
     async fn propose(self: &Arc<Self>, id: LeaderTerm, command: Command) {
         let written = self.raft.client_write(command.clone()).await;
         // An unconfirmed proposal may still be committed, so only a rejected one is retried in this term.
         if let Ok(written) = written
             && written.data.is_err()
-            && let Some(tenure) = self.lead().as_mut().filter(|tenure| tenure.id() == id)
+            && let Some(leader_state) =
+                self.leader_state().as_mut().filter(|leader_state| leader_state.id() == id)
         {
-            tenure.refused(&command);
+            leader_state.refused(&command);
         }
         self.wake.notify_one();
     }
@@ -461,18 +493,19 @@ impl Inner {
         let membership = metrics.membership_config.membership();
         let cluster = Arc::clone(&self.applied.borrow().cluster);
         for (node, member) in membership.nodes() {
-            let agreed = cluster.hosts.get(node).map(|host| &host.addresses);
-            self.links.set_addresses(*node, agreed.unwrap_or(&member.addresses));
+            // A host's record is newer than the addresses that it had when it joined.
+            let recorded = cluster.hosts.get(node).map(|host| &host.addresses);
+            self.links.set_addresses(*node, recorded.unwrap_or(&member.addresses));
         }
         self.links.retain(|node| membership.get_node(&node).is_some());
     }
 
-    /// This host's member record.
+    /// Describes this host for the cluster's list of members. A witness only votes, and so lists no VIPs.
     pub(super) fn description(&self) -> Host {
         let settings = &self.settings;
-        let listens = [settings.listen];
+        let listen_address = [settings.listen];
         let addresses =
-            if settings.addresses.is_empty() { &listens[..] } else { &settings.addresses };
+            if settings.addresses.is_empty() { &listen_address[..] } else { &settings.addresses };
         let vips = self.configured_vips().into_keys();
         let vips = if settings.witness { BTreeSet::new() } else { vips.collect() };
 

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::admin::AdminCommand;
-use super::wire::{RenewRequest, Request, Response};
+use super::wire::{RenewRequest, RenewResponse, Request, Response};
 use crate::cluster::{Cluster, Command, LeaderTerm, NodeId};
-use crate::grant::{Holder, LeaderState, LeadershipOrigin, Voters};
+use crate::grant::{Held, Holder, LeaderState, LeadershipOrigin, Voters};
 use crate::readiness::HealthAggregator;
 use crate::time::{Boot, Timing};
 
@@ -16,74 +16,104 @@ const LEADER: NodeId = 1;
 /// Simulated time between input lines.
 const STEP: Duration = Duration::from_millis(20);
 
-/// Feeds one JSON request or response per line to a leader that applies its proposals immediately.
+/// Fuzzes the handling of peer messages. Feeds one JSON request or response per line to a leader that applies its
+/// proposals immediately, and panics if an invariant is violated.
 pub fn question(bytes: &[u8]) {
     let id = LeaderTerm { term: 1, leader: LEADER };
     let timing = Timing::default();
     let mut now = Boot(0).plus(STEP);
     let voters = Voters::new([BTreeSet::from([LEADER])]);
     let origin = LeadershipOrigin::Elected { after: None };
-    let mut tenure = LeaderState::new(id, timing, voters, origin, now);
+    let mut leader = LeaderState::new(id, timing, voters, origin, now);
     let mut cluster = Cluster::default();
     let mut aggregator = HealthAggregator::new(id);
 
     for line in bytes.split(|byte| *byte == b'\n') {
         now = now.plus(STEP);
-        tenure.ledger().sending(now);
-        tenure.ledger().acknowledged(LEADER, now);
+        // The leader is the only voter, so acknowledging its own heartbeat lets it issue grants.
+        leader.ledger().sending(now);
+        leader.ledger().acknowledged(LEADER, now);
 
-        if let Ok(Response::Answer(reply)) = serde_json::from_slice(line) {
-            let leases = Holder::new(LEADER).answered(now, &reply.answer, &cluster, now);
-            assert!(leases.iter().all(|lease| lease.since <= lease.until));
+        if let Ok(Response::Renew(response)) = serde_json::from_slice(line) {
+            check_leases(&response, &cluster, now);
         }
 
         let Ok(request) = serde_json::from_slice::<Request>(line) else { continue };
-        let sent = serde_json::to_vec(&request).expect("a parsed request serializes");
-        let heard: Request = serde_json::from_slice(&sent).expect("a serialized request parses");
-        assert_eq!(serde_json::to_vec(&heard).ok(), Some(sent));
+        check_round_trip(&request);
 
         let command = match request {
-            Request::Ask(request) => {
-                check_renewal(&mut tenure, &mut aggregator, &cluster, &request, now);
+            Request::Renew(request) => {
+                check_renewal(&mut leader, &mut aggregator, &cluster, &request, now);
                 None
             }
             Request::Join { node, host }
-            | Request::Order(AdminCommand::Describe { node, host }) => {
+            | Request::Admin(AdminCommand::Describe { node, host }) => {
                 Some(Command::Host { node, host })
             }
-            Request::Order(AdminCommand::Vips(vips)) => Some(Command::Vips(vips)),
-            Request::Order(AdminCommand::Move { vip, host }) => {
-                let _ = tenure.move_to(vip, &host, &cluster, now);
+            Request::Admin(AdminCommand::Vips(vips)) => Some(Command::Vips(vips)),
+            Request::Admin(AdminCommand::Move { vip, host }) => {
+                let _ = leader.move_to(vip, &host, &cluster, now);
                 None
             }
             _ => None,
         };
 
-        let alive = cluster.hosts.keys().copied().filter(|node| tenure.asks(*node, now)).collect();
-        let verdicts = aggregator.judge(alive, &cluster.unready);
-        aggregator.settled();
-        let commands = command.into_iter().chain([Command::Ready(verdicts)]);
-        for command in commands {
+        let readiness = readiness_changes(&leader, &mut aggregator, &cluster, now);
+        for command in command.into_iter().chain([readiness]) {
             cluster.apply(&command).expect("the command has no precondition");
         }
-        for command in tenure.plan(&cluster, now) {
+        for command in leader.plan(&cluster, now) {
             cluster.apply(&command).expect("the command was planned for this state");
         }
     }
 }
 
+/// Checks that no lease that a host derives from `response` ends before it begins.
+fn check_leases(response: &RenewResponse, cluster: &Cluster, now: Boot) {
+    let sent_at = now;
+    let leases = Holder::new(LEADER).answered(sent_at, &response.grants, cluster, now);
+    assert!(leases.iter().all(|lease| lease.since <= lease.until));
+}
+
+/// Checks that a request survives serialization unchanged.
+fn check_round_trip(request: &Request) {
+    let json = serde_json::to_vec(request).expect("a parsed request serializes");
+    let parsed: Request = serde_json::from_slice(&json).expect("a serialized request parses");
+    assert_eq!(serde_json::to_vec(&parsed).ok(), Some(json));
+}
+
+/// Handles a grant request. Checks that the response names only VIPs that are assigned to the sender, and that
+/// receiving the health report twice has the same result as once.
 fn check_renewal(
-    tenure: &mut LeaderState,
+    leader: &mut LeaderState,
     aggregator: &mut HealthAggregator,
     cluster: &Cluster,
-    RenewRequest { ask, news: report }: &RenewRequest,
+    request: &RenewRequest,
     now: Boot,
 ) {
-    let answer = tenure.answer(ask, cluster, now);
-    let held = answer.granted.iter().map(|granted| granted.held);
-    let own: BTreeSet<_> = cluster.of(ask.node).collect();
-    assert!(held.chain(answer.release).all(|held| own.contains(&(held.vip, held.epoch))));
+    let sender = request.grants.node;
+    let response = leader.answer(&request.grants, cluster, now);
+    let assigned_to_sender: BTreeSet<_> = cluster.of(sender).collect();
+    let granted = response.granted.iter().map(|granted| granted.held);
+    for Held { vip, epoch } in granted.chain(response.release) {
+        assert!(assigned_to_sender.contains(&(vip, epoch)));
+    }
 
-    let heard = aggregator.take(ask.node, report);
-    assert_eq!(aggregator.take(ask.node, report), heard, "duplicate reports are idempotent");
+    let acknowledged = aggregator.take(sender, &request.health);
+    let acknowledged_again = aggregator.take(sender, &request.health);
+    assert_eq!(acknowledged_again, acknowledged, "duplicate reports are idempotent");
+}
+
+/// The command that updates the backends' readiness from the reports of the hosts with a recent grant request. The
+/// aggregator treats it as committed at once.
+fn readiness_changes(
+    leader: &LeaderState,
+    aggregator: &mut HealthAggregator,
+    cluster: &Cluster,
+    now: Boot,
+) -> Command {
+    let alive = cluster.hosts.keys().copied().filter(|node| leader.asks(*node, now)).collect();
+    let verdicts = aggregator.judge(alive, &cluster.unready);
+    aggregator.settled();
+    Command::Ready(verdicts)
 }

@@ -7,7 +7,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{AdminError, Inner, established, random};
+use super::{AdminError, Inner, caught_up_leader_state, random};
 use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::LogId;
 use crate::transport::{Handler, Hello, Keyring, ResponseFuture};
@@ -17,11 +17,12 @@ impl Handler for Inner {
         self.links.hello()
     }
 
+    /// Whether `address` belongs to a configured peer or to a member of the cluster.
     fn knows(&self, address: IpAddr) -> bool {
         let configured = self.settings.peers.iter().flat_map(|peer| &peer.addresses);
         let applied = self.applied.borrow();
-        let agreed = applied.cluster.hosts.values().flat_map(|host| &host.addresses);
-        configured.chain(agreed).any(|known| known.ip() == address)
+        let of_members = applied.cluster.hosts.values().flat_map(|host| &host.addresses);
+        configured.chain(of_members).any(|known| known.ip() == address)
     }
 
     fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> ResponseFuture {
@@ -38,11 +39,13 @@ impl Handler for Inner {
         })
     }
 
+    /// Handles an application message, as opposed to a quorum RPC, by passing it to the registered receiver. Sends no
+    /// response if there is none, or if `peer`, as identified in the handshake, is not a member.
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
-        let answer = self.deliver(&peer, body);
+        let response = self.pass_to_receiver(&peer, body);
         Box::pin(async move {
-            match answer {
-                Some(answer) => answer.await,
+            match response {
+                Some(response) => response.await,
                 None => None,
             }
         })
@@ -53,43 +56,46 @@ impl Inner {
     /// Dispatches a peer's request. `None` sends no response, as for a request in another node's name.
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
         // Until it has joined a cluster, a host serves only join and pre-vote requests.
-        let outside = self.store.cluster().is_none();
+        let has_joined = self.store.cluster().is_some();
 
         Some(match request {
             Request::Join { node, host } if node == peer.node => {
                 Response::Joined(self.join(node, host).await)
             }
             Request::Join { .. } => return None,
-            Request::Canvass { last } => Response::Canvassed(self.grant_pre_vote(last).await),
-            _ if outside => return None,
+            Request::PreVote { last } => Response::PreVote(self.grant_pre_vote(last).await),
+            _ if !has_joined => return None,
             Request::Append(request) => Response::Append(self.raft.append_entries(request).await),
             Request::Snapshot(request) => {
                 Response::Snapshot(self.raft.install_snapshot(request).await)
             }
-            Request::Vote { request, claim } => Response::Vote(self.vote(request, claim).await),
-            Request::Heartbeat { tenure } => Response::Acknowledged(self.acknowledge(tenure).await),
-            Request::Ask(question) if question.ask.node == peer.node => {
-                Response::Answer(self.answer(&question)?)
+            Request::Vote { request, transferred_by } => {
+                Response::Vote(self.vote(request, transferred_by).await)
             }
-            Request::Ask(_) => return None,
-            Request::Nudge => {
+            Request::Heartbeat { leader } => Response::Acknowledged(self.acknowledge(leader).await),
+            Request::Renew(request) if request.grants.node == peer.node => {
+                Response::Renew(self.handle_renewal(&request)?)
+            }
+            Request::Renew(_) => return None,
+            Request::RenewNow => {
                 self.renew_now.notify_one();
                 Response::Done
             }
-            Request::Successor { tenure } => {
-                if self.store.follows() == Some(tenure) {
-                    self.campaign(Some(tenure)).await;
+            Request::TransferLeadership { leader } => {
+                let current_leader = self.store.follows();
+                if current_leader == Some(leader) {
+                    self.campaign(Some(leader)).await;
                 }
                 Response::Done
             }
             // Reject commands from non-members, or a removed host could readmit itself.
-            Request::Order(_) if !self.has_member(peer.node) => {
+            Request::Admin(_) if !self.has_member(peer.node) => {
                 let name = &peer.name;
-                Response::Ordered(Err(AdminError::Refused(format!(
+                Response::Admin(Err(AdminError::Refused(format!(
                     "{name} is not a cluster member; run the command on a member"
                 ))))
             }
-            Request::Order(command) => Response::Ordered(self.execute(&command).await),
+            Request::Admin(command) => Response::Admin(self.execute(&command).await),
         })
     }
 
@@ -101,9 +107,9 @@ impl Inner {
     }
 
     /// Acknowledges a leader's heartbeat, if this host follows it.
-    pub(super) async fn acknowledge(&self, tenure: LeaderTerm) -> bool {
+    pub(super) async fn acknowledge(&self, leader: LeaderTerm) -> bool {
         let mut voter = self.voter.lock().await;
-        voter.heartbeat(tenure, self.store.follows(), self.clock.now())
+        voter.heartbeat(leader, self.store.follows(), self.clock.now())
     }
 
     /// Handles a vote request. The voter stays locked until the vote is persisted, so that no heartbeat is
@@ -111,10 +117,12 @@ impl Inner {
     async fn vote(
         &self,
         request: VoteRequest<NodeId>,
-        claim: Option<LeaderTerm>,
+        transferred_by: Option<LeaderTerm>,
     ) -> Result<VoteResponse<NodeId>, openraft::error::RaftError<NodeId>> {
         let voter = self.voter.lock().await;
-        if let Err(withheld) = voter.may_vote(claim, self.store.follows(), self.clock.now()) {
+        if let Err(withheld) =
+            voter.may_vote(transferred_by, self.store.follows(), self.clock.now())
+        {
             tracing::debug!(candidate = %request.vote, "{withheld}");
             let vote = self.store.log().vote().unwrap_or_default();
             return Ok(VoteResponse::new(vote, None, false));
@@ -128,35 +136,39 @@ impl Inner {
         Ok(response)
     }
 
-    /// Handles a pre-vote request from a candidate whose log ends at `last`.
+    /// Answers a Raft pre-vote: whether this host would vote for a candidate whose log ends at `last`. It would if it
+    /// may vote now, is not the leader, and has no newer log.
     async fn grant_pre_vote(&self, last: Option<LogId>) -> bool {
         let now = self.clock.now();
         let may_vote = self.voter.lock().await.may_vote(None, self.store.follows(), now).is_ok();
-        let is_granted = may_vote && self.lead().is_none() && last >= self.last_log_id().await;
+        let is_granted =
+            may_vote && self.leader_state().is_none() && last >= self.last_log_id().await;
         if is_granted {
             self.election().encouraged(random(), now);
         }
         is_granted
     }
 
-    /// Starts an election, unless this host's vote is withheld. `claim` is the leader that has transferred leadership
-    /// to this host, if any.
-    pub(super) async fn campaign(&self, claim: Option<LeaderTerm>) {
+    /// Starts an election with this host as the candidate, unless it may not vote yet, leads already or is not a voter.
+    /// `transferred_by` is the leader that has handed its leadership to this host, if any.
+    pub(super) async fn campaign(&self, transferred_by: Option<LeaderTerm>) {
         let mut voter = self.voter.lock().await;
-        let follows = self.store.follows();
+        let current_leader = self.store.follows();
         let now = self.clock.now();
-        let may_vote = voter.may_vote(claim, follows, now).is_ok();
-        if !may_vote || self.lead().is_some() || !self.is_voter() {
+        let may_vote = voter.may_vote(transferred_by, current_leader, now).is_ok();
+        if !may_vote || self.leader_state().is_some() || !self.is_voter() {
             return;
         }
-        // This host may have just been elected, before the event loop has noticed.
-        let has_become_candidate = voter.stands(self.store.node(), follows);
+
+        // Stop acknowledging the current leader. This fails if that is this host: it has just been elected, and the
+        // event loop has not created the leader state yet.
+        let has_become_candidate = voter.stands(self.store.node(), current_leader);
         if !has_become_candidate {
             return;
         }
 
-        self.links.set_claim(claim);
-        if claim.is_some() {
+        self.links.set_transferred_by(transferred_by);
+        if transferred_by.is_some() {
             *self.transferred_at.lock().unwrap_or_else(std::sync::PoisonError::into_inner) =
                 Some(now);
         }
@@ -165,28 +177,36 @@ impl Inner {
         }
     }
 
-    /// Handles a grant request. Returns `None` unless this host is the leader and has applied an entry of its term.
-    pub(super) fn answer(self: &Arc<Self>, request: &RenewRequest) -> Option<RenewResponse> {
-        let RenewRequest { ask, news: report } = request;
+    /// Handles a grant request and the backend health report that comes with it. Returns `None` unless this host is
+    /// the leader and has applied an entry of its term.
+    pub(super) fn handle_renewal(
+        self: &Arc<Self>,
+        request: &RenewRequest,
+    ) -> Option<RenewResponse> {
         let applied = self.applied.borrow().clone();
-        let reply = {
-            let mut lead = self.lead();
-            let tenure = established(&mut lead, &applied)?;
+        let response = {
+            let mut guard = self.leader_state();
+            let leader_state = caught_up_leader_state(&mut guard, &applied)?;
             let now = self.clock.now();
-            let answer = tenure.answer(ask, &applied.cluster, now);
-            // The response acknowledges the health report, and has the log index only while a majority follows.
-            let heard = self.aggregator(tenure.id()).take(ask.node, report);
-            let agreed = tenure.grants_until(now).map(|_| applied.index);
-            let seed = self.settings.protection.keyring().map(Keyring::seed);
-            RenewResponse { answer, heard, agreed, seed }
+
+            let grants = leader_state.answer(&request.grants, &applied.cluster, now);
+            let sender = request.grants.node;
+            let health_acknowledged =
+                self.aggregator(leader_state.id()).take(sender, &request.health);
+
+            // A leader that can no longer grant may have been replaced, so its log index may be outdated.
+            let can_grant = leader_state.grants_until(now).is_some();
+            let leader_index = can_grant.then_some(applied.index);
+            let hash_seed = self.settings.protection.keyring().map(Keyring::seed);
+            RenewResponse { grants, health_acknowledged, leader_index, seed: hash_seed }
         };
 
         // A host that lags behind learns the commit index from a Raft heartbeat.
-        if ask.applied < applied.index {
+        if request.grants.applied < applied.index {
             self.trigger_raft_heartbeat();
         }
-        self.plan();
-        Some(reply)
+        self.propose_changes();
+        Some(response)
     }
 
     pub(super) fn is_voter(&self) -> bool {

@@ -37,7 +37,7 @@ pub(super) struct Links {
     lease: Duration,
     clients: Mutex<Clients>,
     /// The leader that transferred leadership to this host.
-    claim: Mutex<Option<LeaderTerm>>,
+    transferred_by: Mutex<Option<LeaderTerm>>,
     next_urgent: AtomicU64,
 }
 
@@ -49,7 +49,7 @@ impl Links {
             name: settings.name.clone(),
             lease: settings.timing.lease,
             clients: Mutex::default(),
-            claim: Mutex::default(),
+            transferred_by: Mutex::default(),
             next_urgent: AtomicU64::new(0),
         }
     }
@@ -105,8 +105,8 @@ impl Links {
         self.clients().retain(|node, _| is_kept(*node));
     }
 
-    pub(super) fn set_claim(&self, claim: Option<LeaderTerm>) {
-        *self.claim.lock().unwrap_or_else(PoisonError::into_inner) = claim;
+    pub(super) fn set_transferred_by(&self, transferred_by: Option<LeaderTerm>) {
+        *self.transferred_by.lock().unwrap_or_else(PoisonError::into_inner) = transferred_by;
     }
 
     /// The lane for the next urgent request.
@@ -114,6 +114,7 @@ impl Links {
         Lane::Urgent(self.next_urgent.fetch_add(1, Ordering::Relaxed))
     }
 
+    /// Sends a request to a peer as JSON, on the connection for `lane`, and waits up to `within` for the response.
     pub(super) async fn call(
         &self,
         client: &Client,
@@ -129,7 +130,8 @@ impl Links {
         })
     }
 
-    /// Calls on an urgent lane, and waits for at most a lease.
+    /// Sends a time-critical request on a connection that bulk traffic does not use. Waits for at most one lease
+    /// duration.
     pub(super) async fn call_urgent(
         &self,
         client: &Client,
@@ -169,6 +171,7 @@ impl RaftNetworkFactory<Types> for Network {
 type Failure<E> = RPCError<NodeId, Member, E>;
 
 impl RaftClient {
+    /// Sends a Raft RPC to this client's peer, and converts a failure to openraft's error type.
     async fn call<E: std::error::Error>(
         &self,
         lane: Lane,
@@ -226,10 +229,12 @@ impl RaftNetwork<Types> for RaftClient {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Failure<RaftError<NodeId>>> {
-        let claim = *self.links.claim.lock().unwrap_or_else(PoisonError::into_inner);
+        let transferred_by =
+            *self.links.transferred_by.lock().unwrap_or_else(PoisonError::into_inner);
         // A leadership transfer applies only to the term directly after the old leader's.
-        let claim = claim.filter(|claim| request.vote.leader_id().term == claim.term + 1);
-        let request = Request::Vote { request, claim };
+        let transferred_by = transferred_by
+            .filter(|old_leader| request.vote.leader_id().term == old_leader.term + 1);
+        let request = Request::Vote { request, transferred_by };
         match self.call(self.links.urgent(), &request, &option).await? {
             Response::Vote(result) => self.result(result),
             _ => Err(unexpected()),

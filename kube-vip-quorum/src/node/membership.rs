@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::admin::{AdminCommand, AdminError, not_leading};
 use super::wire::{JoinResponse, Request, Response};
-use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT, established};
+use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT, caught_up_leader_state};
 use crate::cluster::{Cluster, Command, Host, NodeId};
 use crate::grant::{LeaderState, Voters};
 use crate::raft::Member;
@@ -47,7 +47,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     let mut is_starting = true;
 
     while !inner.failed.load(Ordering::Relaxed) {
-        let configured = inner.configured();
+        let configured = inner.configured_peers();
         if peers != configured {
             peers = configured;
             clients = inner.named_clients(&peers);
@@ -65,7 +65,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
             // An error that was only logged as information during startup now becomes a warning.
             if is_starting && started.elapsed() >= STARTUP_GRACE {
                 is_starting = false;
-                if let Some(reason) = &inner.standing.borrow().trouble {
+                if let Some(reason) = &inner.status.borrow().trouble {
                     tracing::warn!("{reason}");
                 }
             }
@@ -86,6 +86,7 @@ struct JoinRound {
 }
 
 impl Inner {
+    /// Creates a client for each configured peer, paired with the peer's name. Their node IDs are not known yet.
     fn named_clients(&self, peers: &[Peer]) -> Vec<(String, Client)> {
         peers
             .iter()
@@ -96,12 +97,20 @@ impl Inner {
     /// Whether this host is the leader, or a voter with a recent heartbeat. The membership alone is not enough: a
     /// host removed while offline never receives that log entry.
     async fn is_active_voter(&self) -> bool {
-        if self.lead().is_some() {
+        if self.leader_state().is_some() {
             return true;
         }
-        let withheld_until = self.voter.lock().await.until();
-        let heard = self.clock.now() < withheld_until.plus(LEADER_TIMEOUT);
-        heard && self.is_voter() && self.store.follows().is_some()
+
+        // Each acknowledged heartbeat postpones the time at which this host may vote. If that time is long past, the
+        // heartbeats have stopped.
+        let may_vote_at = self.voter.lock().await.until();
+        let has_recent_heartbeat = self.clock.now() < may_vote_at.plus(LEADER_TIMEOUT);
+        has_recent_heartbeat && self.is_voter() && self.knows_leader()
+    }
+
+    /// Whether this host's persisted vote names an elected leader.
+    fn knows_leader(&self) -> bool {
+        self.store.follows().is_some()
     }
 
     /// Sends join requests to all peers. Bootstraps a cluster if that is allowed and no peer belongs to one.
@@ -154,7 +163,7 @@ impl Inner {
                     round.cluster = Some(cluster);
                     self.enter(cluster);
                 }
-                Ok(Response::Joined(JoinResponse::Elsewhere { cluster })) => {
+                Ok(Response::Joined(JoinResponse::NotLeader { cluster })) => {
                     round.reached += 1;
                     round.cluster = round.cluster.or(cluster);
                 }
@@ -178,7 +187,7 @@ impl Inner {
     /// Bootstraps a cluster if none of the probes finds an owner of a VIP.
     async fn bootstrap_unless_owned(&self, probes: usize) {
         for _ in 0..probes {
-            if let Some(owner) = self.settings.lookout.look().await {
+            if let Some(owner) = self.settings.lookout.find_vip_owner().await {
                 self.set_error(Some(format!(
                     "not bootstrapping a cluster, because a VIP may already have an \
                      owner: {owner}"
@@ -237,16 +246,18 @@ impl Inner {
         }
     }
 
-    /// Handles a join request.
+    /// Handles a join request. Only the leader accepts or refuses it; an accepted host is added in the background.
     pub(super) async fn join(self: &Arc<Self>, node: NodeId, host: Host) -> JoinResponse {
         let applied = self.applied.borrow().clone();
-        let elsewhere = JoinResponse::Elsewhere { cluster: self.store.cluster() };
-        let Some(cluster) = self.store.cluster() else { return elsewhere };
+        let not_leader = JoinResponse::NotLeader { cluster: self.store.cluster() };
+        let Some(cluster_id) = self.store.cluster() else { return not_leader };
 
         let refusal = {
-            let mut lead = self.lead();
-            let Some(tenure) = established(&mut lead, &applied) else { return elsewhere };
-            self.join_refusal(tenure, &applied.cluster, node, &host.name)
+            let mut guard = self.leader_state();
+            let Some(leader_state) = caught_up_leader_state(&mut guard, &applied) else {
+                return not_leader;
+            };
+            self.join_refusal(leader_state, &applied.cluster, node, &host.name)
         };
         if let Some(why) = refusal {
             return JoinResponse::Refused(why);
@@ -259,22 +270,22 @@ impl Inner {
                 tracing::warn!(host = %name, %error, "failed to add a cluster member");
             }
         });
-        JoinResponse::Welcome { cluster }
+        JoinResponse::Welcome { cluster: cluster_id }
     }
 
-    /// Why a host may not join under this name.
+    /// On the leader, the reason why the host `node` may not join under `name`, or `None` if it may.
     fn join_refusal(
         &self,
-        tenure: &LeaderState,
+        leader_state: &LeaderState,
         cluster: &Cluster,
         node: NodeId,
         name: &str,
     ) -> Option<String> {
-        let is_configured = self.configured().iter().any(|peer| peer.name == name);
-        let namesake = cluster.named(name).map(|(other, _)| other);
+        let is_configured = self.configured_peers().iter().any(|peer| peer.name == name);
+        let member_with_name = cluster.named(name).map(|(other, _)| other);
         // An explicit admission or removal overrides the configuration and the current membership.
         let admission = cluster.admission.get(name).copied();
-        let is_allowed = admission.unwrap_or(is_configured || namesake.is_some());
+        let is_allowed = admission.unwrap_or(is_configured || member_with_name.is_some());
         if !is_allowed {
             return Some(format!(
                 "{name:?} is not allowed to join this cluster; add it to `remotePeers`, or \
@@ -283,9 +294,9 @@ impl Inner {
         }
 
         // A host may replace a member of the same name only if that member is not alive.
-        if let Some(other) = namesake
+        if let Some(other) = member_with_name
             && other != node
-            && (other == self.store.node() || tenure.alive(other, self.clock.now()))
+            && (other == self.store.node() || leader_state.alive(other, self.clock.now()))
         {
             return Some(format!(
                 "another member already has the id {name:?}; give each host its own id"
@@ -315,7 +326,7 @@ impl Inner {
 
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.has_caught_up(node) {
-            if Instant::now() > deadline || self.lead().is_none() {
+            if Instant::now() > deadline || self.leader_state().is_none() {
                 let why = format!("{name} failed to catch up with the Raft log");
                 return Err(AdminError::Unconfirmed(why));
             }
@@ -326,6 +337,7 @@ impl Inner {
         self.change_voters(kept.chain([node]).collect()).await
     }
 
+    /// Whether the leader has replicated its log to `node`, except for at most [`MAX_LEARNER_LAG`] entries.
     fn has_caught_up(&self, node: NodeId) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
         let matched = metrics.replication.and_then(|all| all.get(&node).copied().flatten());
@@ -338,23 +350,26 @@ impl Inner {
         Voters::new(metrics.membership_config.membership().get_joint_config().clone())
     }
 
-    /// Changes the voters by joint consensus. Throughout the change, grants need a majority of both sets.
+    /// Changes the set of voters by Raft's joint consensus. Throughout the change, the leader grants VIPs only with the
+    /// support of a majority of both the old and the new set.
     async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), AdminError> {
         let new = Voters::new([next.clone()]);
         let both = self.voters().and(&new);
-        self.set_ledger_voters(both)?;
+        self.set_grant_voters(both)?;
         let changed = self
             .raft
             .change_membership(ChangeMembers::ReplaceAllVoters(next), RETAIN_AS_LEARNER)
             .await;
         changed.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
-        self.set_ledger_voters(new)
+        self.set_grant_voters(new)
     }
 
-    fn set_ledger_voters(&self, voters: Voters) -> Result<(), AdminError> {
-        let mut lead = self.lead();
-        let tenure = lead.as_mut().ok_or_else(not_leading)?;
-        tenure.ledger().set_voters(voters);
+    /// Sets the voters of which a majority must acknowledge heartbeats for this leader to grant VIPs. Fails if this
+    /// host is not the leader.
+    fn set_grant_voters(&self, voters: Voters) -> Result<(), AdminError> {
+        let mut guard = self.leader_state();
+        let leader_state = guard.as_mut().ok_or_else(not_leading)?;
+        leader_state.ledger().set_voters(voters);
         Ok(())
     }
 
@@ -378,26 +393,12 @@ impl Inner {
 
     /// Periodically reconciles this host's member record and, on the leader, the VIP list and the voters.
     async fn reconcile(self: &Arc<Self>) {
-        self.shorten_lease();
+        self.persist_shorter_lease();
 
         let applied = self.applied.borrow().clone();
-        let node = self.store.node();
-        let tenure = self.lead().as_ref().map(LeaderState::id);
-        let leads = tenure.is_some() && applied.tenure == tenure;
-
-        let own = self.description();
-        match applied.cluster.hosts.get(&node) {
-            None if leads => {
-                let _ = self.write(Command::Host { node, host: own }).await;
-            }
-            // The record is current. Its `drained` field is not part of this host's description.
-            Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
-            // The record is outdated, or missing because this host lost leadership right after the bootstrap.
-            _ => {
-                let _ = self.submit(AdminCommand::Describe { node, host: own }).await;
-            }
-        }
-        if !leads {
+        let is_leader = caught_up_leader_state(&mut self.leader_state(), &applied).is_some();
+        self.update_own_record(&applied.cluster, is_leader).await;
+        if !is_leader {
             return;
         }
 
@@ -405,21 +406,49 @@ impl Inner {
         if applied.cluster.vips != vips {
             let _ = self.write(Command::Vips(vips)).await;
         }
+        self.finish_membership_change().await;
+    }
 
-        // Two or more voter sets mean that an earlier leader left a membership change unfinished. Complete it.
-        let voters = self.voters();
-        if let ([_, .., last], Ok(_changing)) = (voters.sets(), self.membership_change.try_lock()) {
-            let _ = self.change_voters(last.clone()).await;
+    /// Updates this host's member record in `cluster` if it is missing or outdated.
+    async fn update_own_record(&self, cluster: &Cluster, is_leader: bool) {
+        let node = self.store.node();
+        let own = self.description();
+        match cluster.hosts.get(&node) {
+            // The host that has bootstrapped the cluster appends its first record to the log itself.
+            None if is_leader => {
+                let _ = self.write(Command::Host { node, host: own }).await;
+            }
+            // The record is current. Its `drained` field is not part of this host's description.
+            Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
+            // The record is outdated, or missing because this host lost leadership right after the bootstrap. Ask the
+            // leader to replace it.
+            _ => {
+                let _ = self.submit(AdminCommand::Describe { node, host: own }).await;
+            }
         }
     }
 
-    /// Persists a shorter lease duration once all grants based on the longer one have expired.
-    fn shorten_lease(&self) {
+    /// Completes a membership change that an earlier leader has left unfinished.
+    async fn finish_membership_change(&self) {
+        let voters = self.voters();
+        // If the lock is taken, this leader is in the middle of a change of its own.
+        let Ok(_changing) = self.membership_change.try_lock() else { return };
+
+        // During a change there are several sets of voters, of which the last is the new one.
+        if let [_, .., new_voters] = voters.sets() {
+            let _ = self.change_voters(new_voters.clone()).await;
+        }
+    }
+
+    /// Stores the configured lease duration if it is shorter than the stored one, which an earlier run used. That must
+    /// wait until all VIP grants based on the longer duration have expired.
+    fn persist_shorter_lease(&self) {
         let lease = self.settings.timing.lease;
         let store = &self.store;
-        let ended = self.clock.now() >= self.started.plus(lengthened(store.lease()));
+        let have_old_grants_expired =
+            self.clock.now() >= self.started.plus(lengthened(store.lease()));
         if store.lease() > lease
-            && ended
+            && have_old_grants_expired
             && let Err(error) = store.set_lease(lease)
         {
             self.set_error(Some(error.to_string()));
@@ -437,7 +466,7 @@ impl Inner {
             tracing::warn!("shutting down without a handover: no other host took over the VIPs");
         }
 
-        if !is_alone && self.lead().is_some() {
+        if !is_alone && self.leader_state().is_some() {
             self.transfer_leadership().await;
         }
     }
@@ -453,29 +482,30 @@ impl Inner {
         }
     }
 
-    /// Stops issuing grants, asks the best successor to campaign, and waits briefly for this term to end.
+    /// Hands the Raft leadership to another host: stops granting VIPs, asks the best successor to start an election,
+    /// and waits briefly for this term to end.
     async fn transfer_leadership(&self) {
-        // openraft followers also reject votes for a while after the last message. Pause its heartbeats until then;
-        // grants continue.
+        // openraft's followers reject vote requests for a while after the leader's last message. Pause its heartbeats
+        // until that time has passed. VIPs are still granted meanwhile.
         self.raft_heartbeats_paused.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
 
-        let id = self.lead().as_mut().map(|tenure| {
-            tenure.close();
-            tenure.id()
+        let id = self.leader_state().as_mut().map(|leader_state| {
+            leader_state.close();
+            leader_state.id()
         });
         let (Some(id), Some(successor)) = (id, self.successor()) else { return };
         if let Some(client) = self.links.peer(successor) {
-            let request = Request::Successor { tenure: id };
+            let request = Request::TransferLeadership { leader: id };
             let _ = self.links.call(&client, self.links.urgent(), &request, RPC_TIMEOUT).await;
         }
 
-        let followed = async {
+        let term_ended = async {
             while self.store.follows() == Some(id) {
                 sleep(Duration::from_millis(2)).await;
             }
         };
-        let _ = timeout(HANDOVER_TIMEOUT, followed).await;
+        let _ = timeout(HANDOVER_TIMEOUT, term_ended).await;
     }
 
     /// The live voter with the most complete log.
@@ -483,10 +513,11 @@ impl Inner {
         let now = self.clock.now();
         let metrics = self.raft.metrics().borrow().clone();
         let matched = metrics.replication.unwrap_or_default();
-        let lead = self.lead();
-        let tenure = lead.as_ref()?;
+        let guard = self.leader_state();
+        let leader_state = guard.as_ref()?;
         let voters = self.voters().all().into_iter();
-        let others = voters.filter(|node| *node != self.store.node() && tenure.alive(*node, now));
+        let others =
+            voters.filter(|node| *node != self.store.node() && leader_state.alive(*node, now));
         others.max_by_key(|node| matched.get(node).copied().flatten())
     }
 }

@@ -18,17 +18,18 @@ impl Inner {
     /// Leaves this cluster if this host is its only voter, a peer belongs to another cluster, and another host
     /// answers for a VIP. The last condition rules out a peer that merely has stale state.
     pub(super) async fn merge_if_split(&self) {
-        if self.voters().all() != BTreeSet::from([self.store.node()]) {
+        let is_only_voter = self.voters().all() == BTreeSet::from([self.store.node()]);
+        if !is_only_voter {
             return;
         }
 
-        for peer in self.configured() {
-            if self.is_elsewhere(&peer).await
-                && let Some(owner) = self.settings.lookout.look().await
+        for peer in self.configured_peers() {
+            if self.belongs_to_other_cluster(&peer).await
+                && let Some(who_answers) = self.settings.lookout.find_vip_owner().await
             {
                 let name = peer.name;
                 let why = format!(
-                    "{owner}, and {name} belongs to another cluster: leaving this \
+                    "{who_answers}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
@@ -38,7 +39,9 @@ impl Inner {
         }
     }
 
-    /// Must finish before the failure is published, or a prompt restart would open the old state.
+    /// Deletes the stored Raft state if this host is leaving its cluster to join another.
+    ///
+    /// This must finish before the failure is published, or a prompt restart would open the old state.
     pub(super) async fn discard_state_if_merging(&self) {
         if self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).is_none() {
             return;
@@ -51,10 +54,10 @@ impl Inner {
 
     /// Whether a peer belongs to another cluster. Connects without a cluster ID, since a mismatch fails the
     /// handshake.
-    async fn is_elsewhere(&self, peer: &Peer) -> bool {
+    async fn belongs_to_other_cluster(&self, peer: &Peer) -> bool {
         let client = self.links.clusterless_client(&peer.addresses);
         // The request serves only to run the handshake, in which the peer names its cluster.
-        let request = Request::Canvass { last: None };
+        let request = Request::PreVote { last: None };
         let _ = self.links.call(&client, Lane::Bulk, &request, RPC_TIMEOUT).await;
         let cluster = client.met().and_then(|hello| hello.cluster);
         cluster.is_some() && cluster != self.store.cluster()

@@ -116,7 +116,7 @@ struct Inner {
     /// Locked while voting or campaigning, so that no heartbeat is acknowledged meanwhile.
     voter: tokio::sync::Mutex<Voter>,
     election: Mutex<Election>,
-    lead: Mutex<Option<LeaderState>>,
+    leader_state: Mutex<Option<LeaderState>>,
     holder: Mutex<Holder>,
     vips: Mutex<BTreeMap<IpAddr, Vip>>,
     /// Local health check results, to be reported to the leader.
@@ -130,7 +130,7 @@ struct Inner {
     peers: Mutex<Vec<Peer>>,
     bootstrap: Mutex<Bootstrap>,
     applied: watch::Receiver<Applied>,
-    standing: watch::Sender<NodeStatus>,
+    status: watch::Sender<NodeStatus>,
     /// Serializes membership changes.
     membership_change: tokio::sync::Mutex<()>,
     /// Serializes the commands that change a member's record.
@@ -183,7 +183,7 @@ impl Node {
         let inner = Arc::new(Inner {
             voter: tokio::sync::Mutex::new(voter),
             election: Mutex::new(Election::new(&timing)),
-            lead: Mutex::default(),
+            leader_state: Mutex::default(),
             holder: Mutex::new(Holder::new(store.node())),
             vips: Mutex::new(settings.vips.clone()),
             reporter: Mutex::new(HealthReporter::new(random())),
@@ -193,7 +193,7 @@ impl Node {
             peers: Mutex::new(settings.peers.clone()),
             bootstrap: Mutex::new(settings.bootstrap),
             applied: store.machine().applied(),
-            standing: watch::Sender::new(NodeStatus::default()),
+            status: watch::Sender::new(NodeStatus::default()),
             membership_change: tokio::sync::Mutex::default(),
             host_records: tokio::sync::Mutex::default(),
             transferred_at: Mutex::default(),
@@ -239,7 +239,7 @@ impl Node {
 
     /// Watches this node's role, leases and membership.
     pub fn standing(&self) -> watch::Receiver<NodeStatus> {
-        self.inner.standing.subscribe()
+        self.inner.status.subscribe()
     }
 
     /// Watches the locally applied cluster state.
@@ -301,6 +301,7 @@ impl Node {
         self.end().await;
     }
 
+    /// Stops the node: its tasks, its listener and Raft, and then closes the store.
     async fn end(&mut self) {
         self.ended = true;
         self.tasks.abort_all();
@@ -345,6 +346,7 @@ async fn listen(inner: &Arc<Inner>) -> Result<Server, StartError> {
     }
 }
 
+/// Starts openraft on `store`, with its own timers turned off.
 async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, StartError> {
     let timeout = REPLICATION_TIMEOUT.as_millis() as u64;
     let config = openraft::Config {
@@ -374,6 +376,7 @@ impl Inner {
     /// Spawns a task that is aborted when the node stops.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks();
+        // Remove finished tasks, so that the set does not grow without bound.
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
     }
@@ -382,11 +385,11 @@ impl Inner {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn lead(&self) -> MutexGuard<'_, Option<LeaderState>> {
-        self.lead.lock().unwrap_or_else(PoisonError::into_inner)
+    fn leader_state(&self) -> MutexGuard<'_, Option<LeaderState>> {
+        self.leader_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn configured(&self) -> Vec<Peer> {
+    fn configured_peers(&self) -> Vec<Peer> {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
@@ -403,12 +406,14 @@ impl Inner {
     }
 }
 
-/// The leader state, once an entry of its term has been applied. Until then, `applied` may lack committed entries.
-fn established<'a>(
-    lead: &'a mut Option<LeaderState>,
+/// The leader state, if this host leads and has applied a log entry of its own term. Before that, `applied` may lack
+/// entries that earlier leaders have committed.
+fn caught_up_leader_state<'a>(
+    leader_state: &'a mut Option<LeaderState>,
     applied: &Applied,
 ) -> Option<&'a mut LeaderState> {
-    lead.as_mut().filter(|tenure| applied.tenure == Some(tenure.id()))
+    let term_of_last_entry = applied.tenure;
+    leader_state.as_mut().filter(|state| term_of_last_entry == Some(state.id()))
 }
 
 /// A random number, or 0 if `getrandom` fails.

@@ -20,6 +20,7 @@ struct Hosts {
 }
 
 impl Directory for Hosts {
+    /// The names of the other members, by node ID. Witnesses, which only vote, are left out.
     fn hosts(&self) -> BTreeMap<NodeId, String> {
         let applied = self.applied.borrow();
         let members = applied.cluster.hosts.iter();
@@ -51,7 +52,7 @@ impl Node {
 
 impl Inner {
     /// Passes a message to the receiver if its sender is a cluster member.
-    pub(super) fn deliver(&self, peer: &Hello, body: Vec<u8>) -> Option<ResponseFuture> {
+    pub(super) fn pass_to_receiver(&self, peer: &Hello, body: Vec<u8>) -> Option<ResponseFuture> {
         let applied = self.applied.borrow();
         let host = applied.cluster.hosts.get(&peer.node)?;
         let receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner).clone()?;

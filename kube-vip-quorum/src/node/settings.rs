@@ -70,7 +70,8 @@ impl BootstrapProbe {
         Self(Some(Arc::new(look)))
     }
 
-    pub(super) async fn look(&self) -> Option<String> {
+    /// Runs the probe. If another host answers for a VIP, returns a clause for messages that says so.
+    pub(super) async fn find_vip_owner(&self) -> Option<String> {
         match &self.0 {
             Some(look) => look().await,
             None => None,

@@ -78,48 +78,49 @@ impl NodeStatus {
 
 impl Inner {
     /// Recomputes the status and notifies watchers if it changed.
-    pub(super) fn publish(&self) {
+    pub(super) fn publish_status(&self) {
         let now = self.clock.now();
         let metrics = self.raft.server_metrics().borrow().clone();
         let applied = self.applied.borrow().clone();
         let membership = metrics.membership_config.membership();
-        let node = self.store.node();
-        let leader = self.store.follows();
+        let current_leader = self.store.follows();
 
-        let leads = self.lead().is_some();
+        let is_leader = self.leader_state().is_some();
         let failed = self.failed.load(Ordering::Relaxed);
-        let role = if leads {
+        let role = if is_leader {
             Role::Leader
         } else if failed || self.join_refused.load(Ordering::Relaxed) {
             Role::Outside
         } else {
-            membership_role(membership, node)
+            membership_role(membership, self.store.node())
         };
 
-        let hosts = self.member_statuses(&applied.cluster, membership, leader, role);
-        let strangers = self.strangers(&applied.cluster, &hosts, role);
+        let hosts = self.member_statuses(&applied.cluster, membership, current_leader, role);
+        let mismatched_hosts = self.mismatched_hosts(&applied.cluster, &hosts, role);
         let holding = self.holder().holding(now).map(|lease| (lease.vip, lease.epoch)).collect();
-        let differing = self.differing_vips(&applied.cluster);
+        let mismatched_vips = self.mismatched_vips(&applied.cluster);
 
-        self.standing.send_if_modified(|status| {
+        self.status.send_if_modified(|status| {
+            let is_backend_health_current = !failed && self.is_synced(now);
+            let is_membership_changing = membership.get_joint_config().len() > 1;
             let next = NodeStatus {
                 role,
-                agreeing: !failed && self.is_synced(now),
+                agreeing: is_backend_health_current,
                 seed: self.settings.protection.keyring().map(Keyring::seed),
                 cluster: self.store.cluster(),
-                term: leader.map_or(0, |leader| leader.term),
-                leader: leader
+                term: current_leader.map_or(0, |leader| leader.term),
+                leader: current_leader
                     .and_then(|leader| member_name(&applied.cluster, membership, leader.leader)),
                 holding,
                 hosts,
-                changing: membership.get_joint_config().len() > 1,
-                differing,
-                strangers,
+                changing: is_membership_changing,
+                differing: mismatched_vips,
+                strangers: mismatched_hosts,
                 trouble: status.trouble.clone(),
                 failed,
             };
             if status.differing != next.differing && !next.differing.is_empty() {
-                warn_about_differing(&next.differing);
+                warn_about_mismatched_vips(&next.differing);
             }
 
             let changed = *status != next;
@@ -128,6 +129,7 @@ impl Inner {
         });
     }
 
+    /// The status of each member, sorted by name. `own_role` is this host's role, which the caller has determined.
     fn member_statuses(
         &self,
         cluster: &Cluster,
@@ -161,12 +163,17 @@ impl Inner {
 
     /// The hosts that are either configured or members, but not both. A non-member has no reliable list, and reports
     /// no mismatch.
-    fn strangers(&self, cluster: &Cluster, members: &[MemberStatus], role: Role) -> Vec<String> {
+    fn mismatched_hosts(
+        &self,
+        cluster: &Cluster,
+        members: &[MemberStatus],
+        role: Role,
+    ) -> Vec<String> {
         if role == Role::Outside {
             return Vec::new();
         }
 
-        let peers = self.configured();
+        let peers = self.configured_peers();
         let is_configured =
             |name: &str| name == self.settings.name || peers.iter().any(|peer| peer.name == name);
         let only_configured =
@@ -177,7 +184,7 @@ impl Inner {
     }
 
     /// The VIPs that are in either this host's list or the cluster's, but not both.
-    fn differing_vips(&self, cluster: &Cluster) -> Vec<IpAddr> {
+    fn mismatched_vips(&self, cluster: &Cluster) -> Vec<IpAddr> {
         let agreed = &cluster.vips;
         // There is no mismatch before a leader has written its VIP list.
         if agreed.is_empty() {
@@ -190,7 +197,8 @@ impl Inner {
         only_own.chain(only_agreed).copied().collect()
     }
 
-    /// The VIPs that this host would assign as the leader. A witness takes them from the other members.
+    /// The VIPs that this host would assign as the leader: normally those that it is configured with. A witness, which
+    /// only votes, takes them from the other members instead.
     pub(super) fn wanted_vips(&self, cluster: &Cluster) -> BTreeMap<IpAddr, Vip> {
         if !self.settings.witness {
             return self.configured_vips();
@@ -198,6 +206,7 @@ impl Inner {
 
         let vips = cluster.hosts.values().flat_map(|host| match &host.vips {
             Some(vips) => vips.clone(),
+            // A host without a list of its own can hold all of the cluster's VIPs.
             None => cluster.vips.keys().copied().collect(),
         });
         vips.map(|vip| (vip, cluster.vips.get(&vip).cloned().unwrap_or_default())).collect()
@@ -222,7 +231,7 @@ impl Inner {
             // Never clear a fatal error.
             return false;
         }
-        self.standing.send_if_modified(|status| {
+        self.status.send_if_modified(|status| {
             let changed = status.trouble != error;
             status.trouble = error;
             changed
@@ -252,7 +261,7 @@ fn member_name(
     }
 }
 
-fn warn_about_differing(vips: &[IpAddr]) {
+fn warn_about_mismatched_vips(vips: &[IpAddr]) {
     let all: Vec<_> = vips.iter().map(ToString::to_string).collect();
     tracing::warn!(
         vips = %all.join(","),

@@ -1,4 +1,4 @@
-//! RPC messages between quorum members. Variant and field names are part of the JSON wire format.
+//! RPC messages between quorum members. The serialized names are part of the JSON wire format.
 
 use openraft::error::{InstallSnapshotError, RaftError};
 use openraft::raft::{
@@ -18,27 +18,35 @@ use crate::transport::ClusterId;
 #[serde(rename_all = "camelCase")]
 pub(super) enum Request {
     Append(AppendEntriesRequest<Types>),
-    /// Raft vote request. `claim` is the leader that transferred leadership to the candidate.
+    /// Raft vote request.
     Vote {
         request: VoteRequest<NodeId>,
-        claim: Option<LeaderTerm>,
+        /// The leader that transferred leadership to the candidate.
+        #[serde(rename = "claim")]
+        transferred_by: Option<LeaderTerm>,
     },
     Snapshot(InstallSnapshotRequest<Types>),
     /// Pre-vote request, with the candidate's last log ID.
-    Canvass {
+    #[serde(rename = "canvass")]
+    PreVote {
         last: Option<LogId>,
     },
     /// Leader heartbeat of the grant protocol.
     Heartbeat {
-        tenure: LeaderTerm,
+        #[serde(rename = "tenure")]
+        leader: LeaderTerm,
     },
     /// Grant request with a backend health report.
-    Ask(RenewRequest),
+    #[serde(rename = "ask")]
+    Renew(RenewRequest),
     /// Prompts the recipient to send a grant request now.
-    Nudge,
+    #[serde(rename = "nudge")]
+    RenewNow,
     /// Transfers leadership to the recipient. The sender has stopped issuing grants.
-    Successor {
-        tenure: LeaderTerm,
+    #[serde(rename = "successor")]
+    TransferLeadership {
+        #[serde(rename = "tenure")]
+        leader: LeaderTerm,
     },
     /// Request to join the cluster.
     Join {
@@ -46,7 +54,8 @@ pub(super) enum Request {
         host: Host,
     },
     /// Admin command for the leader.
-    Order(AdminCommand),
+    #[serde(rename = "order")]
+    Admin(AdminCommand),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -56,12 +65,15 @@ pub(super) enum Response {
     Vote(Result<VoteResponse<NodeId>, RaftError<NodeId>>),
     Snapshot(Result<InstallSnapshotResponse<NodeId>, RaftError<NodeId, InstallSnapshotError>>),
     /// Whether the pre-vote is granted.
-    Canvassed(bool),
+    #[serde(rename = "canvassed")]
+    PreVote(bool),
     /// Whether the heartbeat is acknowledged.
     Acknowledged(bool),
-    Answer(RenewResponse),
+    #[serde(rename = "answer")]
+    Renew(RenewResponse),
     Joined(JoinResponse),
-    Ordered(Result<(), AdminError>),
+    #[serde(rename = "ordered")]
+    Admin(Result<(), AdminError>),
     /// Empty response.
     Done,
 }
@@ -70,22 +82,22 @@ pub(super) enum Response {
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RenewRequest {
     #[serde(flatten)]
-    pub(super) ask: GrantRequest,
-    #[serde(default, skip_serializing_if = "HealthReport::is_empty")]
-    pub(super) news: HealthReport,
+    pub(super) grants: GrantRequest,
+    #[serde(rename = "news", default, skip_serializing_if = "HealthReport::is_empty")]
+    pub(super) health: HealthReport,
 }
 
 /// The leader's response to a grant request and its health report.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct RenewResponse {
     #[serde(flatten)]
-    pub(super) answer: GrantResponse,
+    pub(super) grants: GrantResponse,
     /// Acknowledged sequence number of the health report.
-    #[serde(default)]
-    pub(super) heard: u64,
+    #[serde(rename = "heard", default)]
+    pub(super) health_acknowledged: u64,
     /// The leader's applied log index; `None` if it has no majority.
-    #[serde(default)]
-    pub(super) agreed: Option<u64>,
+    #[serde(rename = "agreed", default)]
+    pub(super) leader_index: Option<u64>,
     /// Hash seed of the Maglev tables, if the hosts share a secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) seed: Option<u64>,
@@ -100,5 +112,6 @@ pub(super) enum JoinResponse {
     /// The leader rejected the request, with this reason.
     Refused(String),
     /// The responder is not the leader, or belongs to no cluster.
-    Elsewhere { cluster: Option<ClusterId> },
+    #[serde(rename = "elsewhere")]
+    NotLeader { cluster: Option<ClusterId> },
 }

@@ -69,6 +69,7 @@ impl Machine {
         self.applied.subscribe()
     }
 
+    /// Publishes the applied state to its watchers, with the index and the leadership term of the last log entry.
     fn notify(&self) {
         let state = self.state();
         let applied = Applied {
@@ -96,6 +97,7 @@ impl Machine {
     }
 }
 
+/// Parses a snapshot. The version is read first, so that a newer format is reported as such and not as a syntax error.
 fn decode(bytes: &[u8]) -> Result<State, String> {
     #[derive(Deserialize)]
     struct Versioned {

@@ -54,16 +54,18 @@ pub struct Count {
 }
 
 impl Count {
-    /// A backend is ready unless more than half of the hosts report it down. Returns `was` while undecided hosts
-    /// could change the result.
-    pub fn is_ready(self, was: bool) -> bool {
+    /// Decides a backend's readiness from these counts: it is ready unless more than half of the hosts report it down.
+    /// Returns `was_ready` while undecided hosts could change the result.
+    pub fn is_ready(self, was_ready: bool) -> bool {
         let all = self.up + self.down + self.unsure;
-        if 2 * self.down > all {
+        let has_majority_down = 2 * self.down > all;
+        let may_get_majority_down = 2 * (self.down + self.unsure) > all;
+        if has_majority_down {
             false
-        } else if 2 * (self.down + self.unsure) <= all {
-            true
+        } else if may_get_majority_down {
+            was_ready
         } else {
-            was
+            true
         }
     }
 

@@ -12,11 +12,12 @@ const MAX_CHANGES: usize = 256;
 /// resent and a new leader receives all.
 #[derive(Clone, Debug)]
 pub struct HealthReporter {
-    newest: u64,
+    /// The sequence number of the newest change.
+    last_number: u64,
     /// The newest change of each backend; `None` if its check was removed.
-    seen: BTreeMap<String, (u64, Option<CheckResult>)>,
+    latest_changes: BTreeMap<String, (u64, Option<CheckResult>)>,
     /// ID of the reporting session with `leader`.
-    life: u64,
+    session_id: u64,
     leader: LeaderTerm,
     acknowledged: u64,
 }
@@ -26,92 +27,105 @@ pub struct HealthReporter {
 const SESSION_ID_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl HealthReporter {
-    /// `life` is a random session ID that distinguishes this process from earlier ones.
-    pub fn new(life: u64) -> Self {
+    /// `session_id` is a random session ID that distinguishes this process from earlier ones.
+    pub fn new(session_id: u64) -> Self {
         Self {
-            newest: 0,
-            seen: BTreeMap::new(),
-            life,
+            last_number: 0,
+            latest_changes: BTreeMap::new(),
+            session_id,
             leader: LeaderTerm::default(),
             acknowledged: 0,
         }
     }
 
-    /// Replaces the local results. Returns true if any changed.
+    /// Replaces this host's health check results, and records each difference as a numbered change for the next report
+    /// to the leader. Returns true if anything has changed.
     pub fn see(&mut self, results: &BTreeMap<String, CheckResult>) -> bool {
-        let before = self.newest;
+        let before = self.last_number;
         // Each removed check, and then each new result, gets the next sequence number.
-        for (backend, (number, result)) in &mut self.seen {
+        for (backend, (number, result)) in &mut self.latest_changes {
             if result.is_some() && !results.contains_key(backend) {
-                self.newest += 1;
-                *number = self.newest;
+                self.last_number += 1;
+                *number = self.last_number;
                 *result = None;
             }
         }
 
         for (backend, result) in results {
-            if self.seen.get(backend).is_none_or(|(_, last)| *last != Some(*result)) {
-                self.newest += 1;
-                self.seen.insert(backend.clone(), (self.newest, Some(*result)));
+            if self.latest_changes.get(backend).is_none_or(|(_, last)| *last != Some(*result)) {
+                self.last_number += 1;
+                self.latest_changes.insert(backend.clone(), (self.last_number, Some(*result)));
             }
         }
-        self.newest != before
+        self.last_number != before
     }
 
-    /// Builds the next report for `leader`.
+    /// Builds the next report for `leader`: the oldest `MAX_CHANGES` changes of check results that it has not
+    /// acknowledged. A new leader has acknowledged none.
     pub fn news(&mut self, leader: LeaderTerm) -> HealthReport {
         if leader != self.leader {
             self.start_session(leader);
         }
 
-        let after = self.acknowledged;
         let mut unacknowledged = BTreeMap::new();
-        if after < self.newest {
-            for (backend, (number, result)) in &self.seen {
-                if *number > after {
+        if self.acknowledged < self.last_number {
+            for (backend, (number, result)) in &self.latest_changes {
+                if *number > self.acknowledged {
                     unacknowledged.insert(*number, (backend, *result));
                 }
             }
         }
 
-        // `until` also covers the sequence numbers of pruned entries, which need not be sent.
-        let until = match unacknowledged.keys().nth(MAX_CHANGES) {
+        // The report covers every sequence number before the first change that does not fit. Some of these numbers
+        // have no change, because obsolete ones are not kept.
+        let last_covered = match unacknowledged.keys().nth(MAX_CHANGES) {
             Some(first_omitted) => first_omitted - 1,
-            None => self.newest,
+            None => self.last_number,
         };
 
         let mut changes = BTreeMap::new();
         for (number, (backend, result)) in unacknowledged.into_iter().take(MAX_CHANGES) {
             changes.insert(number, (backend.clone(), result));
         }
-        HealthReport { life: self.life, after, until, newest: self.newest, changes }
+        HealthReport {
+            life: self.session_id,
+            after: self.acknowledged,
+            until: last_covered,
+            newest: self.last_number,
+            changes,
+        }
     }
 
-    /// Handles the leader's acknowledgement of `report` up to sequence number `number`.
-    pub fn heard(&mut self, report: &HealthReport, number: u64) {
-        if report.life != self.life {
+    /// Handles the leader's response to `report`, which acknowledges the changes up to sequence number `acknowledged`.
+    pub fn heard(&mut self, report: &HealthReport, acknowledged: u64) {
+        let is_current_session = report.life == self.session_id;
+        if !is_current_session {
             return;
         }
 
-        // The acknowledgement went backwards: a delayed report from an earlier process reset the leader's state. It
-        // may now include backends whose removal was already pruned here, so resync in full.
-        if number < report.after {
+        // If the leader acknowledges less than before, a delayed report from an earlier process has replaced its state
+        // for this host. That state may have backends that this process will never report as removed, so start over.
+        let previously_acknowledged = report.after;
+        if acknowledged < previously_acknowledged {
             self.start_session(self.leader);
             return;
         }
 
         // Responses may be reordered.
-        self.acknowledged = self.acknowledged.max(number);
-        let acknowledged = self.acknowledged;
-        // A removal can be forgotten once the leader has acknowledged it.
-        self.seen.retain(|_, (change, result)| result.is_some() || *change > acknowledged);
+        self.acknowledged = self.acknowledged.max(acknowledged);
+
+        // The removal of a check can be forgotten once the leader has acknowledged it.
+        self.latest_changes.retain(|_, (number, result)| {
+            let is_removal = result.is_none();
+            !is_removal || *number > self.acknowledged
+        });
     }
 
     /// Starts a new session, so that the leader discards its state for this host and receives all results.
     fn start_session(&mut self, leader: LeaderTerm) {
-        self.life = self.life.wrapping_add(SESSION_ID_STEP);
+        self.session_id = self.session_id.wrapping_add(SESSION_ID_STEP);
         self.leader = leader;
         self.acknowledged = 0;
-        self.seen.retain(|_, (_, result)| result.is_some());
+        self.latest_changes.retain(|_, (_, result)| result.is_some());
     }
 }

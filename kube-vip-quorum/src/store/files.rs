@@ -48,6 +48,7 @@ pub enum StoreError {
     OtherHost { path: PathBuf, theirs: String, ours: String },
 }
 
+/// A remedy to append to the message for an I/O error in the state directory; empty if there is none.
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
         io::ErrorKind::PermissionDenied => "; it must belong to the user kube-vip runs as",

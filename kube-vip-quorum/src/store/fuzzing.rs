@@ -8,29 +8,34 @@ use crate::cluster::{Cluster, NodeId};
 
 const NODE: NodeId = 1;
 
-/// Decodes the input as a log file, then replays its lines as records, since a fuzzer cannot guess checksums.
+/// Fuzz target for the Raft log file. It first decodes the raw input. A fuzzer cannot guess checksums, so it then
+/// encodes each line as a record, and checks that decoding, replaying and compacting lose nothing.
 pub fn state(bytes: &[u8]) {
-    if let Ok((_, whole)) = record::decode(bytes) {
-        assert_eq!(record::decode(&bytes[..whole]).map(|(_, whole)| whole), Ok(whole));
+    if let Ok((_, valid_length)) = record::decode(bytes) {
+        let valid_prefix = &bytes[..valid_length];
+        assert_eq!(record::decode(valid_prefix).map(|(_, length)| length), Ok(valid_length));
     }
 
+    // A record's payload must not end with a zero byte.
     let lines = bytes.split(|byte| *byte == b'\n');
     let lines: Vec<&[u8]> =
         lines.filter(|line| line.last().is_some_and(|byte| *byte != 0)).collect();
     let file: Vec<u8> =
         (0..).zip(&lines).flat_map(|(number, line)| record::encode(number, line)).collect();
-    let (payloads, whole) = record::decode(&file).expect("encoded records decode");
-    assert_eq!((&payloads, whole), (&lines, file.len()));
+    let (payloads, valid_length) = record::decode(&file).expect("encoded records decode");
+    assert_eq!((&payloads, valid_length), (&lines, file.len()));
 
     if let Ok(state) = State::replay(&payloads, NODE) {
-        let shorter = state.payloads(NODE);
-        let shorter: Vec<&[u8]> = shorter.iter().map(Vec::as_slice).collect();
-        let again = State::replay(&shorter, NODE).expect("a compacted log replays");
+        let compacted = state.payloads(NODE);
+        let compacted: Vec<&[u8]> = compacted.iter().map(Vec::as_slice).collect();
+        let again = State::replay(&compacted, NODE).expect("a compacted log replays");
         assert_eq!(format!("{again:?}"), format!("{state:?}"));
         apply(&state);
     }
 }
 
+/// Applies the log's commands to an empty cluster. Asserts that a refused command changes nothing, and that each
+/// assignment is for a known VIP and has an epoch that has been issued.
 fn apply(log: &State) {
     let mut cluster = Cluster::default();
     for entry in log.entries() {

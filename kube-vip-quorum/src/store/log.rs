@@ -52,6 +52,7 @@ fn decode(bytes: &[u8]) -> Result<Record, String> {
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }
 
+/// Checks that the log's first record is a header of a supported format, and that it names `node` as the log's owner.
 fn check_header(record: &Record, node: NodeId) -> Result<(), String> {
     let &Record::Begin { format, node: theirs } = record else {
         return Err("missing header record".to_owned());
@@ -97,7 +98,8 @@ impl State {
             }
         }
 
-        // A restarted leader has lost the record of its grants. Mark its vote as uncommitted to force a new election.
+        // A restarted leader no longer knows which VIPs it has granted. Mark its vote as uncommitted to force a new
+        // election.
         if let Some(vote) = &mut state.vote
             && vote.leader_id().node_id == node
         {
@@ -130,6 +132,7 @@ impl State {
         self.entries.split_off(&since);
     }
 
+    /// Removes the entries up to and including `upto`, and remembers that position.
     fn purge(&mut self, upto: LogId) {
         self.entries = self.entries.split_off(&upto.index);
         self.entries.remove(&upto.index);

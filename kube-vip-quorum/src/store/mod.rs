@@ -137,6 +137,8 @@ impl Store {
         self.change_identity(|identity| identity.lease = lease)
     }
 
+    /// Applies `change` to this host's identity, and writes it to disk. If that fails, the copy in memory stays
+    /// unchanged.
     fn change_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), StoreError> {
         let mut identity = self.identity();
         let mut next = identity.clone();
@@ -193,6 +195,7 @@ impl Snapshots {
         })
     }
 
+    /// Writes a snapshot to disk, and then makes it the current one. Fails if the store has been closed.
     fn save_blocking(&self, bytes: Vec<u8>) -> Result<(), String> {
         let mut current = self.current();
         if current.closed {
@@ -210,6 +213,7 @@ impl Snapshots {
     }
 }
 
+/// Parses the identity file, and checks that its format is supported and that it belongs to the host `name`.
 fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError> {
     let path = files.path(IDENTITY);
     let identity: Identity = serde_json::from_slice(bytes)

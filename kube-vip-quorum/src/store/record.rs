@@ -20,6 +20,8 @@ pub struct Corruption {
     pub what: &'static str,
 }
 
+/// Frames `payload` as the record at position `number` in its file. The header has four little-endian words: the
+/// payload's length, the number, the payload's CRC-32, and the CRC-32 of those three.
 pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
     debug_assert!(payload.len() <= MAX_PAYLOAD && payload.last() != Some(&0));
     let mut bytes = Vec::with_capacity(HEADER + payload.len());
@@ -31,8 +33,10 @@ pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Returns the payloads and the length of the file's valid prefix. A torn last record, truncated or zero-filled, is
-/// ignored. Payloads never end with a zero byte, so a complete record cannot look torn.
+/// Splits a file into the payloads of its records, and also returns how many bytes those take up.
+///
+/// A last record that a crash has left truncated or filled with zeros is ignored. Payloads never end with a zero byte,
+/// so a complete record cannot be mistaken for such a one.
 pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
     let mut payloads = Vec::new();
     let mut at = 0;
@@ -46,16 +50,21 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
     Ok((payloads, at.min(file.len())))
 }
 
-/// The payload of the record at the start of `bytes`, which reach to the end of the file. `None` if it is torn.
+/// Verifies the record at the start of `bytes`, which reach to the end of the file, and returns its payload. Returns
+/// `None` if the record is torn, that is, a crash has interrupted its writing.
 fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'static str> {
-    let ends_with_zero = bytes.last() == Some(&0);
-    let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
-    let [length, number, payload_checksum, header_checksum] = [0, 4, 8, 12]
-        .map(|at| u32::from_le_bytes(header[at..at + 4].try_into().unwrap_or_default()));
+    let Some((header, after_header)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
+    let word_at = |offset: usize| {
+        u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap_or_default())
+    };
+    let length = word_at(0);
+    let number = word_at(4);
+    let payload_checksum = word_at(8);
+    let header_checksum = word_at(12);
 
-    // A wrong checksum is a torn write, not corruption, if the file is zero-filled from within that part to its end.
+    // The header's checksum covers the three words before it.
     if crc32fast::hash(&header[..12]) != header_checksum {
-        if ends_with_zero && is_zeroed(rest) {
+        if is_torn(bytes, after_header) {
             return Ok(None);
         }
         return Err("header checksum mismatch");
@@ -67,9 +76,11 @@ fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'s
         return Err("a record is too long");
     }
 
-    let Some((payload, rest)) = rest.split_at_checked(length as usize) else { return Ok(None) };
+    let Some((payload, after_payload)) = after_header.split_at_checked(length as usize) else {
+        return Ok(None);
+    };
     if crc32fast::hash(payload) != payload_checksum {
-        if ends_with_zero && is_zeroed(rest) {
+        if is_torn(bytes, after_payload) {
             return Ok(None);
         }
         return Err("payload checksum mismatch");
@@ -77,8 +88,10 @@ fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'s
     Ok(Some(payload))
 }
 
-fn is_zeroed(bytes: &[u8]) -> bool {
-    bytes.iter().all(|byte| *byte == 0)
+/// Whether a wrong checksum is due to a write that a crash has interrupted, rather than to corruption. The bytes that
+/// were not written read as zeros, so `file` then ends with a zero, and has only zeros after the damaged part.
+fn is_torn(file: &[u8], after_damage: &[u8]) -> bool {
+    file.last() == Some(&0) && after_damage.iter().all(|byte| *byte == 0)
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ struct Thread {
 
 impl Drop for Thread {
     fn drop(&mut self) {
+        // Closing the channel makes the thread exit once it has done the queued jobs.
         drop(self.jobs.take());
         if let Some(handle) = self.handle.take() {
             let _ = handle.join();
@@ -70,6 +71,7 @@ impl Writer {
 
     /// Waits for pending writes and rejects further ones.
     pub(super) fn close(&self) {
+        // Jobs run in order, so an empty one completes only after all pending writes.
         let (done, closed) = mpsc::channel();
         self.append(Vec::new(), Box::new(move |_| done.send(()).unwrap_or_default()));
         let _ = closed.recv();
@@ -82,6 +84,7 @@ impl Writer {
         self.failure.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
+    /// Queues a job for the writer thread. If that has stopped, the job's callback gets an error at once.
     fn send(&self, job: Job) {
         let unsent = match &self.thread.jobs {
             Some(jobs) => jobs.send(job).err().map(|mpsc::SendError(job)| job),
@@ -101,6 +104,7 @@ struct Worker {
 }
 
 impl Worker {
+    /// The writer thread's loop: runs each job in order, and passes the result to its callback.
     fn work(mut self, jobs: &mpsc::Receiver<Job>) {
         while let Ok(job) = jobs.recv() {
             let (result, done) = match job {
@@ -120,12 +124,14 @@ impl Worker {
         }
     }
 
+    /// Records a write error, so that all later writes fail too, and returns it as an I/O error.
     fn fail(&self, error: &StoreError) -> io::Error {
         let text = error.to_string();
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
         io::Error::other(text)
     }
 
+    /// Appends records to the log file, and waits until they are on disk.
     fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
 
@@ -138,6 +144,7 @@ impl Worker {
         Ok(())
     }
 
+    /// Atomically replaces the log file with one that has these records.
     fn replace(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
 

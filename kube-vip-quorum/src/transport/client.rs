@@ -41,6 +41,7 @@ pub enum Lane {
 impl Lane {
     const COUNT: usize = 4;
 
+    /// Which of a client's four connections this kind of traffic uses. Urgent requests alternate between two.
     fn index(self) -> usize {
         match self {
             Self::Bulk => 0,
@@ -162,6 +163,8 @@ impl Client {
         lock(&self.target.met).clone()
     }
 
+    /// The request queue of a lane, which is one of this client's connections to the peer. The lane's task is started
+    /// on first use.
     fn queue(&self, lane: Lane) -> &mpsc::Sender<Job> {
         let (jobs, _) = self.lanes[lane.index()].get_or_init(|| {
             let (jobs, queue) = mpsc::channel(64);
@@ -173,7 +176,8 @@ impl Client {
     }
 }
 
-/// Runs one lane: connects on the first request, and reconnects after a failure.
+/// The task of one lane, which is one connection to the peer. It connects when a request arrives whose caller is still
+/// waiting, and reconnects after a failure.
 async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>) {
     while let Some(first) = jobs.recv().await {
         if first.answer.is_closed() {
@@ -273,6 +277,8 @@ async fn run_connection(
     }
 }
 
+/// Passes each response to the `pending` request with the same number, and records when the peer was last heard.
+/// Returns when reading fails.
 async fn read_responses(reader: &mut Reader, pending: &Pending, last_heard: &Mutex<Instant>) {
     while let Ok(message) = reader.next().await {
         *lock(last_heard) = Instant::now();
@@ -324,12 +330,20 @@ async fn write_requests(
     }
 }
 
-/// When the response timeout started: with the first open request, and again after the peer was last `heard`.
-fn response_timeout_start(previous: Option<Instant>, heard: Instant) -> Instant {
-    previous.filter(|since| *since > heard).unwrap_or_else(Instant::now)
+/// The time from which the response timeout of the open requests is counted. `previous_start` is `None` if no request
+/// was open before. Any message from the peer restarts the timeout.
+fn response_timeout_start(previous_start: Option<Instant>, last_message_at: Instant) -> Instant {
+    match previous_start {
+        // The peer has been silent since the timeout started.
+        Some(start) if last_message_at < start => start,
+        _ => Instant::now(),
+    }
 }
 
-/// When the response timeout or, without an open request, the idle timeout ends. `None` if it has ended.
+/// When a connection should be checked next; `None` if it has timed out.
+///
+/// With an open request, the response timeout counts from `waiting_since`. Otherwise the idle timeout counts from
+/// `heard`, the time of the peer's last message.
 fn next_deadline(lane: Lane, waiting_since: Option<Instant>, heard: Instant) -> Option<Instant> {
     let now = Instant::now();
     let deadline = match waiting_since {

@@ -56,6 +56,7 @@ pub(super) struct Writer {
 }
 
 impl Reader {
+    /// Waits for the next complete message. One that was already read to authenticate the peer comes first.
     pub(super) async fn next(&mut self) -> Result<Message, ConnectionError> {
         if let Some(message) = self.first.take() {
             return Ok(message);
@@ -74,7 +75,8 @@ impl Reader {
         Ok(())
     }
 
-    /// Reads one chunk, and returns the message if it is now complete.
+    /// Reads and decrypts one chunk, and returns the message if it is now complete. Fails as soon as the secret that
+    /// authenticated this connection is removed.
     async fn read_chunk(&mut self) -> Result<Option<Message>, ConnectionError> {
         let sealed = tokio::select! {
             sealed = read_block(&mut self.stream, MAX_CHUNK) => sealed?,
@@ -86,6 +88,7 @@ impl Reader {
 }
 
 impl Writer {
+    /// Encrypts a message in chunks and sends it. A large message changes the socket's `TCP_USER_TIMEOUT` first.
     pub(super) async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         for chunk in message.chunks()? {
@@ -182,6 +185,7 @@ fn block(bytes: &[u8]) -> Vec<u8> {
     [&length.to_be_bytes(), bytes].concat()
 }
 
+/// Reads a block of 1 to `max_length` bytes, which is preceded by its length as a big-endian `u16`.
 async fn read_block(
     stream: &mut (impl AsyncRead + Unpin),
     max_length: usize,

@@ -48,7 +48,8 @@ pub(super) struct Message {
 }
 
 impl Message {
-    /// Splits the message into chunks for encryption.
+    /// Serializes the message, and splits it into chunks that are small enough to encrypt. Each starts with a flag
+    /// byte, which is 1 in the last chunk.
     pub(super) fn chunks(&self) -> Result<Vec<Vec<u8>>, FrameError> {
         let mut bytes = Vec::with_capacity(HEADER + self.body.len());
         bytes.push(self.kind as u8);
@@ -67,6 +68,7 @@ impl Message {
         Ok(chunks.collect())
     }
 
+    /// Parses a reassembled message: one byte for its kind, its number as a little-endian `u64`, and the body.
     fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
         let (header, body) = bytes.split_at_checked(HEADER).ok_or(FrameError::Header)?;
         let (kind, number) = match header {

@@ -4,7 +4,8 @@ use super::frame::{Assembler, Message};
 use super::session::{Handshake, Side};
 use super::{Hello, Protection, VERSIONS};
 
-/// Parses an unauthenticated stream of length-prefixed blocks, starting with a `Hello`.
+/// Fuzz target for a peer's unencrypted byte stream: length-prefixed blocks, of which the first is a `Hello`. Asserts
+/// that the compatibility check is symmetric, and that each message survives encoding it again.
 pub fn stream(mut bytes: &[u8]) {
     let own = Hello {
         versions: VERSIONS,
@@ -31,6 +32,7 @@ pub fn stream(mut bytes: &[u8]) {
     }
 }
 
+/// Takes one block, which is preceded by its length as a big-endian `u16`, from the front of `bytes`.
 fn block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (block, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;

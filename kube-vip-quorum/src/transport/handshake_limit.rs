@@ -68,7 +68,10 @@ impl HandshakeLimiter {
         Self { limits, waiting: Mutex::default() }
     }
 
-    /// Issues a permit for a connection from `address`. `known` means that the address belongs to a peer.
+    /// Issues a permit for an unfinished handshake from `address`. `known` means that the address belongs to a peer.
+    ///
+    /// A new connection is never refused. If its address, or all unknown addresses together, have reached their limit,
+    /// the oldest of their handshakes is aborted instead.
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
         let Waiting { permits, count } = &mut *waiting;

@@ -18,6 +18,7 @@ pub struct Keyring {
 const SEED: &str = "kube-vip: the seed of tables";
 
 impl<T: Into<Secrets>> From<T> for Keyring {
+    /// Creates a keyring whose hash seed is derived from the oldest secret.
     fn from(secrets: T) -> Self {
         let secrets = secrets.into();
         let seed = Arc::new(AtomicU64::new(secrets.oldest().number(SEED)));
@@ -45,7 +46,7 @@ impl Keyring {
     }
 
     /// Adopts the leader's hash seed.
-    pub(crate) fn agree(&self, seed: u64) {
+    pub(crate) fn adopt_seed(&self, seed: u64) {
         self.seed.store(seed, Ordering::Relaxed);
     }
 
@@ -60,7 +61,8 @@ impl Keyring {
 pub(super) struct Credential(Option<(Secret, watch::Receiver<Secrets>)>);
 
 impl Credential {
-    /// Waits until the secret is removed from the keyring.
+    /// Waits until this connection's secret is removed from the keyring. Never returns if it has no secret, or if the
+    /// keyring is dropped.
     pub(super) async fn revoked(&mut self) {
         if let Some((secret, secrets)) = &mut self.0
             && secrets.wait_for(|all| all.iter().all(|known| known != secret)).await.is_ok()

@@ -155,18 +155,19 @@ async fn serve(
         let permits = Arc::new(Semaphore::new(requests));
         loop {
             let message = reader.next().await?;
-            let is_aside = match message.kind {
+            let is_app_message = match message.kind {
                 Kind::Request => false,
                 Kind::Aside if message.body.len() <= MAX_APP_MESSAGE => true,
                 // Oversized application messages and unsolicited answers are ignored.
                 Kind::Aside | Kind::Answer => continue,
             };
 
+            // Remove finished tasks, and wait until fewer than `requests` are running.
             while running.try_join_next().is_some() {}
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
             let handler = Arc::clone(&handler);
             let peer = Arc::clone(&peer);
-            let answer = if is_aside {
+            let answer = if is_app_message {
                 handler.aside(peer, message.body)
             } else {
                 handler.handle(peer, message.body)
@@ -203,7 +204,8 @@ fn spawn_answer(
 }
 
 impl Acceptor {
-    /// Runs the handshake, holding the permit until the peer is authenticated.
+    /// Runs the handshake with a new connection. Gives up if it takes too long, or if the limit on unfinished
+    /// handshakes revokes the `permit` in favour of a newer connection.
     async fn admit(
         &self,
         stream: TcpStream,
@@ -232,6 +234,8 @@ impl Acceptor {
         Ok((reader, writer, peer))
     }
 
+    /// Counts a rejected connection, and logs some of them: as information at first, and as warnings once there are
+    /// many.
     fn refuse(&self, from: SocketAddr, why: &str) {
         // Log only at powers of two, so that a connection flood cannot flood the log.
         let count = self.refused.fetch_add(1, Ordering::Relaxed) + 1;

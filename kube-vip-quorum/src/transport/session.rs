@@ -81,6 +81,7 @@ fn builder<'a>(pattern: &str) -> Result<Builder<'a>, snow::Error> {
     Builder::new(pattern.parse().expect("a pattern that snow knows")).prologue(PROLOGUE)
 }
 
+/// Builds the Noise handshake state for one side. Panics if the builder lacks a key, which would be a bug.
 fn build(builder: Result<Builder<'_>, snow::Error>, side: Side) -> Box<HandshakeState> {
     let built = builder.and_then(|builder| match side {
         Side::Initiator { .. } => builder.build_initiator(),
@@ -90,7 +91,8 @@ fn build(builder: Result<Builder<'_>, snow::Error>, side: Side) -> Box<Handshake
 }
 
 impl Candidate {
-    /// An initiator tries one secret, and a responder all.
+    /// Prepares one handshake for each shared secret that the peer may use. An initiator tries only the secret at its
+    /// index, while a responder must be ready for all.
     fn for_secrets(secrets: &Secrets, side: Side) -> Vec<Self> {
         match side {
             Side::Initiator { secret_index, .. } => {
@@ -109,6 +111,8 @@ impl Candidate {
         Self { state: build(builder, side), secret: Some(secret.clone()) }
     }
 
+    /// Prepares a Noise handshake that authenticates with public keys. An initiator must know its peer's key in
+    /// advance, and fails otherwise.
     fn for_keys(keys: &Keys, side: Side) -> Result<Self, HandshakeError> {
         let builder =
             builder(BY_KEYS).and_then(|builder| builder.local_private_key(keys.private()));
@@ -147,7 +151,7 @@ impl Handshake {
         if self.keys.is_some() { HandshakeError::Key } else { HandshakeError::Secret }
     }
 
-    /// Builds this side's handshake message.
+    /// Builds this side's handshake message, which carries its `Hello`: encrypted, or plain in insecure mode.
     pub(super) fn write(&mut self) -> Result<Vec<u8>, HandshakeError> {
         let hello = self.own.encode();
         let refusal = self.refusal();
@@ -159,7 +163,8 @@ impl Handshake {
         Ok(message)
     }
 
-    /// Reads the peer's handshake message, and keeps only the secret that decrypts it.
+    /// Decrypts the peer's handshake message, and returns the `Hello` in it. There is one candidate Noise state for
+    /// each secret that the peer may use, and only the one that succeeds is kept.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
         // In insecure mode, the message is the plain `Hello`.
         if self.candidates.is_empty() {
@@ -186,12 +191,14 @@ impl Handshake {
 
     /// Completes the handshake and checks that the peer is compatible.
     pub(super) fn finish(mut self, peer: Hello) -> Result<Session, HandshakeError> {
+        // This fails if the hosts conflict in identity, cluster, protocol version or lease duration.
         self.own.meet(&peer)?;
-        let refusal = self.refusal();
+
+        // Reading the peer's message has left one Noise state. In insecure mode there is none, and no encryption.
         let Some(Candidate { state, secret }) = self.candidates.pop() else {
             return Ok(Session { noise: None, peer, secret: None });
         };
-        let noise = state.into_transport_mode().map_err(|_| refusal)?;
+        let noise = state.into_transport_mode().map_err(|_| self.refusal())?;
         Ok(Session { noise: Some(Box::new(noise)), peer, secret })
     }
 }

@@ -47,6 +47,8 @@ impl Endpoints {
         Ok(clients)
     }
 
+    /// Describes an etcd endpoint and its TLS files as a kubeconfig, so that kube's HTTP client can be used for it. A
+    /// URL without a scheme means `http`.
     fn kubeconfig(&self, url: &str) -> Kubeconfig {
         const NAME: &str = "etcd";
 

@@ -60,10 +60,17 @@ pub enum Method {
 pub struct Communities(pub Vec<Community>);
 
 impl NamedPool {
-    /// Our own pools include the addresses that they never assign, since a Service may have one already.
+    /// Whether an address belongs to this pool.
+    ///
+    /// A range may have reserved addresses, such as those ending in .0 or .255, which are never allocated. They still
+    /// belong to a pool of kube-vip's own, since a Service may already have one. They do not belong to a MetalLB pool.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let test = if self.is_metallb { Pool::contains } else { Pool::spans };
-        self.ranges.iter().any(|range| test(range, address))
+        if self.is_metallb {
+            self.ranges.iter().any(|range| range.contains(address))
+        } else {
+            // `spans` only compares with the bounds of the range.
+            self.ranges.iter().any(|range| range.spans(address))
+        }
     }
 
     /// Whether the pool is meant for particular Services, and so precedes those for all.
@@ -97,8 +104,8 @@ impl From<Communities> for Vec<String> {
     }
 }
 
-/// Finds the first `changed` pool whose name or addresses collide with an unchanged pool of `last`
-/// or an earlier changed one. Returns its index and the reason.
+/// Finds the first `changed` address pool whose name or addresses collide with an earlier changed pool, or with a pool
+/// in `last`, the previous set, that is not being replaced. Returns its index and the reason.
 pub fn conflict(
     last: &BTreeMap<String, NamedPool>,
     changed: &[(&str, NamedPool)],

@@ -63,6 +63,7 @@ struct Draft {
 }
 
 impl Draft {
+    /// Parses one field of a pool's YAML into this draft. Fails for an unknown field or an invalid value.
     fn set(&mut self, field: &str, value: &Value) -> Result<(), String> {
         let Self { pool, common, methods } = self;
         match field {
@@ -87,14 +88,15 @@ impl Draft {
     }
 }
 
-/// Without `announce`, the fields of a method select it.
+/// How a pool without the field `announce` is announced: by ARP if it names interfaces, and by BGP if it has BGP
+/// settings. With neither, the only method is `None`, which stands for the agent's own mode.
 fn implied_methods(fields: &Advertisement) -> Vec<Option<Method>> {
-    let is_routed = !fields.routers.is_empty()
+    let has_bgp_settings = !fields.routers.is_empty()
         || !fields.communities.0.is_empty()
         || fields.local_pref.is_some();
     let has_interfaces = !fields.interfaces.is_empty();
 
-    match (has_interfaces, is_routed) {
+    match (has_interfaces, has_bgp_settings) {
         (true, true) => vec![Some(Method::Arp), Some(Method::Bgp)],
         (true, false) => vec![Some(Method::Arp)],
         (false, true) => vec![Some(Method::Bgp)],
@@ -129,13 +131,13 @@ fn scalar(value: &Value) -> Result<String, String> {
     }
 }
 
-/// A sequence, or words separated by commas or blanks.
+/// Parses a field into words. It may be a YAML sequence, or text separated by commas or blanks.
 fn list(value: &Value) -> Result<Vec<String>, String> {
     let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     let items: Vec<String> = items.iter().map(scalar).collect::<Result<_, _>>()?;
     let text = items.join(",");
 
-    // Blanks around the dash of a range separate nothing.
+    // Remove blanks around dashes, so that a range such as `10.0.0.1 - 10.0.0.9` stays one word.
     let parts: Vec<&str> = text.split('-').map(str::trim).collect();
     let text = parts.join("-");
 
@@ -153,6 +155,7 @@ fn number(value: &Value) -> Result<u32, String> {
     text.parse().map_err(|_| format!("{} is not a number from 0 to {}", quote(&text), u32::MAX))
 }
 
+/// Parses a non-empty list of ports.
 pub fn ports(value: &Value) -> Result<BTreeSet<u16>, String> {
     let mut ports = BTreeSet::new();
     for word in list(value)? {
@@ -175,6 +178,8 @@ fn selector(value: &Value) -> Result<Selector, String> {
     text.parse()
 }
 
+/// Parses the methods in a pool's `announce` field. The word `none` gives an empty list, so that the pool is not
+/// announced.
 fn announce(words: &[String]) -> Result<Vec<Option<Method>>, String> {
     if matches!(words, [word] if word.eq_ignore_ascii_case("none")) {
         return Ok(Vec::new());

@@ -55,7 +55,8 @@ pub struct Pool {
     /// Sorted and disjoint.
     ranges: Vec<Range>,
     /// [Reserved](is_reserved) addresses are allocated too.
-    has_ends: bool,
+    #[serde(rename = "has_ends")]
+    allocates_reserved: bool,
 }
 
 impl Pool {
@@ -76,7 +77,7 @@ impl Pool {
                 _ => merged.push((first, last)),
             }
         }
-        Ok(Self { ranges: merged, has_ends: false })
+        Ok(Self { ranges: merged, allocates_reserved: false })
     }
 
     /// Parses the entries of a named pool, which keep their order.
@@ -88,7 +89,7 @@ impl Pool {
         let mut all: Vec<Self> = Vec::new();
         for entry in entries {
             let (first, last) = range(entry.trim(), /* skips_ends */ false)?;
-            let new = Self { ranges: vec![(first, last)], has_ends: false };
+            let new = Self { ranges: vec![(first, last)], allocates_reserved: false };
             if first.is_unspecified() {
                 return Err(format!("{first} asks for DHCP, which needs a cidr- key"));
             }
@@ -100,9 +101,13 @@ impl Pool {
         Ok(all)
     }
 
-    /// MetalLB can avoid only the ends of IPv4 networks.
-    pub fn include_ends(&mut self, of_ipv4: bool) {
-        self.has_ends = of_ipv4 || self.of(Family::V4).next().is_none();
+    /// Makes the pool allocate the addresses at the ends of networks too, which are otherwise reserved: .0 and .255 in
+    /// IPv4, and the first of each /64 in IPv6.
+    ///
+    /// A pool with IPv4 ranges does so only with `also_for_ipv4`, because MetalLB has an option to avoid those addresses.
+    pub fn include_ends(&mut self, also_for_ipv4: bool) {
+        let has_ipv4 = self.ranges_of(Family::V4).next().is_some();
+        self.allocates_reserved = also_for_ipv4 || !has_ipv4;
     }
 
     pub fn overlaps(&self, other: &Self) -> bool {
@@ -111,28 +116,32 @@ impl Pool {
         })
     }
 
-    fn of(&self, family: Family) -> impl Iterator<Item = Range> {
+    /// The ranges of one IP version, without the entry that stands for DHCP.
+    fn ranges_of(&self, family: Family) -> impl Iterator<Item = Range> {
         let fits = move |(first, last): &Range| {
             Family::of(*first) == family && !first.is_unspecified() && first <= last
         };
         self.ranges.iter().copied().filter(fits)
     }
 
-    /// The number of allocatable addresses.
+    /// The number of allocatable addresses of one IP version, up to `u64::MAX`. It is computed without iterating over
+    /// them.
     pub fn size(&self, family: Family) -> u64 {
         let mut total: u128 = 0;
-        for (first, last) in self.of(family) {
-            let after_first = self.rank(last).saturating_sub(self.rank(first));
-            total = total.saturating_add(after_first + u128::from(self.contains(first)));
+        for (first, last) in self.ranges_of(family) {
+            let after_first =
+                self.allocatable_up_to(last).saturating_sub(self.allocatable_up_to(first));
+            let in_range = if self.contains(first) { after_first + 1 } else { after_first };
+            total = total.saturating_add(in_range);
         }
         total.try_into().unwrap_or(u64::MAX)
     }
 
-    /// The number of allocatable addresses from 1 up to this one.
-    fn rank(&self, address: IpAddr) -> u128 {
+    /// How many addresses this pool could allocate if it reached from `0.0.0.1` or `::1` up to and including `address`.
+    fn allocatable_up_to(&self, address: IpAddr) -> u128 {
         match address {
-            IpAddr::V4(v4) if self.has_ends => v4.to_bits().into(),
-            IpAddr::V6(v6) if self.has_ends => v6.to_bits(),
+            IpAddr::V4(v4) if self.allocates_reserved => v4.to_bits().into(),
+            IpAddr::V6(v6) if self.allocates_reserved => v6.to_bits(),
             IpAddr::V4(v4) => {
                 // Each /24 has 254 allocatable addresses, without .0 and .255.
                 let full_networks = v4.to_bits() / 256;
@@ -149,7 +158,7 @@ impl Pool {
 
     /// How many of `addresses` are in this pool.
     pub fn count(&self, family: Family, addresses: &BTreeSet<IpAddr>) -> u64 {
-        let inside = self.of(family).flat_map(|(first, last)| addresses.range(first..=last));
+        let inside = self.ranges_of(family).flat_map(|(first, last)| addresses.range(first..=last));
         inside.filter(|address| self.contains(**address)).count() as u64
     }
 
@@ -173,7 +182,9 @@ impl Pool {
 
     /// Whether `address` can be allocated from this pool.
     pub fn contains(&self, address: IpAddr) -> bool {
-        self.spans(address) && (self.has_ends || address.is_unspecified() || !is_reserved(address))
+        // `0.0.0.0` and `::` look like reserved network addresses, but in a pool they stand for DHCP.
+        let is_dhcp = address.is_unspecified();
+        self.spans(address) && (self.allocates_reserved || is_dhcp || !is_reserved(address))
     }
 
     /// `0.0.0.0` or `::`, if the pool leaves that IP version to DHCP.
@@ -193,7 +204,7 @@ impl Pool {
             }
             _ => None,
         });
-        ranges.flatten().filter(|address| self.has_ends || !is_reserved(*address))
+        ranges.flatten().filter(|address| self.allocates_reserved || !is_reserved(*address))
     }
 }
 
@@ -250,6 +261,7 @@ fn is_reserved(address: IpAddr) -> bool {
     }
 }
 
+/// Whether an address is link-local, loopback, multicast or unspecified, and so cannot be a Service's address.
 fn is_special(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(v4) => v4.is_link_local(),

@@ -47,7 +47,8 @@ impl Selector {
         Self(alternatives)
     }
 
-    /// Matches what both match.
+    /// A selector that matches what both match. A selector is a list of alternatives, so the result has one for each
+    /// pair of theirs.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         if self == other {
@@ -70,6 +71,8 @@ impl Selector {
         Self(alternatives)
     }
 
+    /// Converts Kubernetes label selectors to one that matches whatever any of them matches. `field` names them in
+    /// errors.
     pub fn from_api(field: &str, all: Vec<LabelSelector>) -> Result<Self, String> {
         let mut alternatives = Vec::new();
         for selector in all {
@@ -121,6 +124,8 @@ impl FromStr for Selector {
 }
 
 impl Term {
+    /// Converts one of a Kubernetes selector's `matchExpressions`. A term without values only tests whether the label
+    /// exists. `field` names the selector in errors.
     fn from_api(field: &str, expression: LabelSelectorRequirement) -> Result<Self, String> {
         let values: BTreeSet<_> = expression.values.into_iter().flatten().collect();
         let negated = match (expression.operator.as_str(), values.is_empty()) {
@@ -163,6 +168,7 @@ impl Term {
         is_valid.then_some(Self { key, values, negated })
     }
 
+    /// Whether the labels satisfy this term. A term without values only tests whether its key exists.
     fn matches(&self, labels: &Labels) -> bool {
         let has_value = labels
             .get(&self.key)
@@ -171,7 +177,8 @@ impl Term {
     }
 }
 
-/// The values after an operator, and whether the operator negates.
+/// Parses what follows a label's key, such as `!=a` or `in (a,b)`. Returns the comma-separated values, and whether the
+/// operator negates.
 fn parse_comparison(text: &str) -> Option<(&str, bool)> {
     for (operator, negated) in [("!=", true), ("==", false), ("=", false)] {
         if let Some(values) = text.strip_prefix(operator) {
@@ -188,6 +195,7 @@ fn parse_comparison(text: &str) -> Option<(&str, bool)> {
     None
 }
 
+/// Writes a term in Kubernetes' selector syntax, such as `!key`, `key=value` or `key in (a,b)`.
 fn format_term(Term { key, values, negated }: &Term) -> String {
     let (sign, operator) = if *negated { ("!", "notin") } else { ("", "in") };
     let values: Vec<&str> = values.iter().map(String::as_str).collect();

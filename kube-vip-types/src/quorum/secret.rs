@@ -74,6 +74,7 @@ impl fmt::Debug for Secret {
 impl FromStr for Secret {
     type Err = SecretError;
 
+    /// Parses a secret in hexadecimal or base64. One whose bytes are all equal is refused as a placeholder.
     fn from_str(text: &str) -> Result<Self, SecretError> {
         let text = text.trim();
         if text.is_empty() {

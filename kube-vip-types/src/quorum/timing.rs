@@ -13,11 +13,13 @@ pub fn shortened(length: Duration) -> Duration {
     length * (100 - DRIFT_PERCENT) / 100
 }
 
-/// How long the fastest allowed clock must wait until `length` has passed on the slowest.
+/// Adds a margin for clock drift to a duration. A host that waits this long can be sure that `length` has passed on
+/// every other host, even if its own clock runs fast and the other's runs slow.
 pub fn lengthened(length: Duration) -> Duration {
-    let grown = length.as_nanos() * (100 + DRIFT_PERCENT) as u128;
-    let counted = grown.div_ceil((100 - DRIFT_PERCENT) as u128);
-    Duration::from_nanos(counted.min(u64::MAX as u128) as u64)
+    let fastest_rate = u128::from(100 + DRIFT_PERCENT);
+    let slowest_rate = u128::from(100 - DRIFT_PERCENT);
+    let nanoseconds = (length.as_nanos() * fastest_rate).div_ceil(slowest_rate);
+    Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX))
 }
 
 /// Protocol timing, which must match on all hosts of a cluster.
@@ -45,8 +47,10 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// The lease plus drift margin. A voter withholds its vote for this long after an acknowledgement, and the leader
-    /// waits this long for a grant to expire.
+    /// How long to wait until a VIP grant has certainly expired: the lease duration plus a margin for clock drift.
+    ///
+    /// The name comes from the voters, which withhold their votes for this long so that no new leader is elected
+    /// earlier.
     pub fn withheld(&self) -> Duration {
         lengthened(self.lease)
     }

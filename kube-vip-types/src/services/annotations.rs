@@ -75,6 +75,7 @@ impl<const N: usize> From<[(&str, &str); N]> for Annotations {
 
 /// A new value replaces an earlier one of the same name.
 impl<'a> Extend<(&'a str, &'a str)> for Annotations {
+    /// Adds the annotations that kube-vip knows, replacing earlier values, and ignores all others.
     fn extend<I: IntoIterator<Item = (&'a str, &'a str)>>(&mut self, more: I) {
         for (name, text) in more {
             let Some(name) = recognize(name) else { continue };

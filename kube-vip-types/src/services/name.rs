@@ -20,7 +20,8 @@ impl Name {
     }
 }
 
-/// Shares one namespace string among consecutively decoded objects.
+/// Returns `namespace` as a shared string. Consecutively decoded objects often have the same namespace, so the last one
+/// is reused to save memory.
 fn shared(namespace: &str) -> Arc<str> {
     thread_local!(static LAST: RefCell<Arc<str>> = RefCell::new("".into()));
     LAST.with_borrow_mut(|last| {

@@ -47,7 +47,10 @@ pub trait Wanted: Clone + Eq + Send + Sync + 'static {
     /// The desired `status.loadBalancer.ingress`.
     fn ingress(&self) -> Vec<Ingress>;
 
-    /// Whether another device has this address, so that the service proxy must not capture traffic to it.
+    /// Whether this entry of the status gets `ipMode: Proxy`.
+    ///
+    /// That mode tells Kubernetes that the address belongs to another device, which forwards the traffic to the
+    /// cluster. kube-proxy then lets traffic for the address go to that device, instead of intercepting it.
     fn is_proxied(&self, _: &Ingress) -> bool {
         false
     }

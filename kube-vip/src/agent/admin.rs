@@ -8,15 +8,15 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::config::{Affinity, Config};
-use crate::election::vrrp::{Groups, Order};
+use crate::election::vrrp::{Groups, MoveOrder};
 use crate::linux::{StateFile, run_dir};
 use crate::status::host::ServerMode;
 
 pub(super) struct Admin {
     file: StateFile,
     saved: Saved,
-    /// For the VRRP groups of these VIPs.
-    orders: Vec<(IpAddr, Order)>,
+    /// The `kube-vip move` commands that the VRRP groups of these VIPs have yet to receive.
+    pending_moves: Vec<(IpAddr, MoveOrder)>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -29,10 +29,11 @@ struct Saved {
 }
 
 impl Admin {
+    /// Restores the drains that commands have set on this host from the state file, or starts without any.
     pub(super) fn load(instance: &str) -> Self {
         let file = StateFile::new(&run_dir(), instance, "admin", "");
         let (saved, _) = file.read().unwrap_or_default();
-        Self { file, saved, orders: Vec::new() }
+        Self { file, saved, pending_moves: Vec::new() }
     }
 
     pub(super) fn mode(&self, balancer: &str, server: SocketAddr) -> ServerMode {
@@ -40,6 +41,7 @@ impl Admin {
         mode.copied().unwrap_or(ServerMode::Enabled)
     }
 
+    /// Records that a command has enabled, drained or disabled `server`. Enabled is the default, so it is not stored.
     pub(super) fn set_mode(&mut self, balancer: &str, server: SocketAddr, mode: ServerMode) {
         let servers = self.saved.servers.entry(balancer.to_owned()).or_default();
         servers.insert(server, mode);
@@ -56,19 +58,21 @@ impl Admin {
         self.saved.is_drained
     }
 
-    pub(super) fn order(&mut self, vip: IpAddr, order: Order) {
-        self.orders.push((vip, order));
+    pub(super) fn queue_move(&mut self, vip: IpAddr, order: MoveOrder) {
+        self.pending_moves.push((vip, order));
     }
 
-    pub(super) fn steer(&mut self, groups: &Groups) {
+    /// Passes the effects of the commands `kube-vip drain` and `kube-vip move` on to the VRRP groups.
+    pub(super) fn send_to_vrrp(&mut self, groups: &Groups) {
         groups.set_drained(self.saved.is_drained);
-        for (vip, order) in self.orders.drain(..) {
-            groups.order(vip, order);
+        for (vip, order) in std::mem::take(&mut self.pending_moves) {
+            groups.request_move(vip, order);
         }
     }
 
-    /// Gives the drained and disabled servers the weight 0. Forgets those that have left the file.
-    pub(super) fn apply(&mut self, config: &mut Arc<Config>) {
+    /// Sets the weight of the servers that a command has drained or disabled to 0 in `config`. Also forgets the saved
+    /// modes of servers that are no longer configured.
+    pub(super) fn apply_server_modes(&mut self, config: &mut Arc<Config>) {
         if self.saved.servers.is_empty() {
             return;
         }
@@ -126,7 +130,9 @@ pub(super) fn servers(config: &Config) -> Vec<(&str, SocketAddr)> {
     all
 }
 
-/// Gives `server` the weight 0 in the load balancer `name`. With session affinity, a drained one keeps its clients.
+/// Takes `server` out of rotation in the load balancer `name`, by giving it the weight 0.
+///
+/// If the load balancer has session affinity, a drained server keeps its existing clients, and a disabled one does not.
 fn take_out(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
     for balancer in config.http_balancers.iter_mut().filter(|balancer| balancer.name == name) {
         for backend in balancer.backends.iter_mut().filter(|backend| backend.address == server) {

@@ -16,10 +16,12 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Scanning takes at most about 1/20 of the time.
 const IDLE_FACTOR: u32 = 20;
 
-/// Scans the affinity records and sends changes to peers. Never returns.
+/// Periodically scans the session affinity records, which bind clients to backends, and sends changes to the peers.
+/// Never returns.
 pub(super) async fn replicate_sessions(sessions: Sessions, peers: Option<Weak<Peers>>) {
     let mut scan_time = Duration::ZERO;
     loop {
+        // Slow scans run less often, which limits their share of the CPU.
         beat::sleep(SCAN_INTERVAL.max(scan_time * IDLE_FACTOR)).await;
         if sessions.are_unused() {
             continue;

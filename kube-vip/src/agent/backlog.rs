@@ -16,6 +16,8 @@ pub(super) struct Collector {
 }
 
 impl Collector {
+    /// Spawns a task that merges each update from `changes` into `config` and `ports`, until [`Self::finish`] is
+    /// called.
     pub(super) fn start(
         config: Config,
         ports: ServicePorts,
@@ -49,6 +51,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    /// Merges one update from the configuration source into the backlog. A later full configuration clears an error.
     fn add(&mut self, update: Update) {
         self.has_changed |= update.is_ok();
         match update {
@@ -62,6 +65,8 @@ impl Backlog {
         }
     }
 
+    /// Condenses the backlog into at most two updates: the latest configuration if it has changed, and then the latest
+    /// error.
     pub(super) fn into_updates(self) -> Vec<Update> {
         let mut updates = Vec::new();
         if self.has_changed {

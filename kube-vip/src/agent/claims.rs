@@ -7,7 +7,8 @@ use super::state::{Agent, State};
 use crate::status::history::conflicts::Claim;
 
 impl Agent {
-    /// Passes another host's claim to a VIP to the election, and treats it as a conflict unless it is expected.
+    /// Handles a claim: an ARP or neighbour discovery packet in which another host says that it has one of the VIPs.
+    /// The election is told of it, and it is reported as an address conflict unless it comes from a legitimate owner.
     pub(super) async fn handle_claim(&mut self, claim: Claim) {
         if let Some(member) = self.election.member() {
             member.hear(&claim);
@@ -31,11 +32,13 @@ impl Agent {
     }
 }
 
-/// Whether a claim is an address conflict, rather than the announcement of a legitimate owner.
+/// Whether another host's announcement of a VIP (`claim`) is an address conflict, rather than that of a legitimate
+/// owner.
 fn is_conflict(state: &State, claim: &Claim) -> bool {
     let Claim { address, mac, by: protocol, .. } = *claim;
 
     let vip = state.desired.dataplane.vips.get(&address);
+    // A grant means that this host owns the VIP.
     let has_owner = vip.is_some_and(|vip| vip.grant.is_some() || vip.owner.is_some());
     let is_virtual_mac = state.config.vips.macvlan(&address).is_some_and(|link| link.mac == mac.0);
     if !has_owner || is_virtual_mac {
@@ -51,13 +54,15 @@ fn is_conflict(state: &State, claim: &Claim) -> bool {
         return false;
     }
 
-    // A VRRP master need not be a peer, so a backup cannot recognise its MAC address.
-    let is_vrrp_backup = state.config.election.vrrp().is_some()
-        && state.drivers.dataplane.fence().remaining(&address).is_none();
+    // A VRRP master need not be a peer, so a backup cannot recognise its MAC address. A backup is a host with no
+    // ownership time remaining.
+    let uses_vrrp = state.config.election.vrrp().is_some();
+    let is_vrrp_backup = uses_vrrp && state.drivers.dataplane.fence().remaining(&address).is_none();
     !is_vrrp_backup
 }
 
-/// Reports an address conflict. The owner also defends the VIP, unless the claim is a member's.
+/// Reports that another host uses a VIP. If this host owns the VIP, it also defends it by announcing it again, unless
+/// the other host is a member of the cluster: the election settles such conflicts.
 fn handle_conflict(state: &mut State, claim: Claim) {
     let Claim { address, mac, .. } = claim;
     warn!(

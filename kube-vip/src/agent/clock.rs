@@ -16,8 +16,10 @@ const TICK: Duration = Duration::from_secs(1);
 /// It outlives its task during an upgrade.
 pub(super) type SharedWriter = Arc<Mutex<ClockWriter>>;
 
-/// Advances the clock on the main loop's heartbeats. Notifies `stalled` if the clock had stalled long enough for the
-/// eBPF programs to consider the agent gone.
+/// Keeps writing the time to the eBPF map `CLOCK`, from which the programs tell that the agent is alive. It writes only
+/// after a `heartbeat` of the main loop, so the clock stops if that loop hangs.
+///
+/// Notifies `stalled` if the clock had stopped for so long that the programs considered the agent gone.
 pub(super) async fn advance(
     clock_writer: SharedWriter,
     mut heartbeat: watch::Receiver<Instant>,

@@ -32,6 +32,8 @@ pub(super) struct Configs {
 }
 
 impl Configs {
+    /// Starts from the `requested` configuration. The active one is a copy without the VIPs that this host cannot
+    /// serve.
     pub(super) fn new(requested: Config, links: &Links, mut locks: VipLocks) -> Self {
         let mut active = requested.clone();
         let needs_recheck = prune(&mut active, links, &mut locks);
@@ -45,7 +47,8 @@ impl Configs {
         }
     }
 
-    /// Validates a new configuration and locks its VIPs. Returns it pruned.
+    /// Validates a new configuration against the host, and locks its VIPs against other instances. Returns it without
+    /// the VIPs that this host cannot serve.
     fn accept(
         &mut self,
         requested: Config,
@@ -91,7 +94,9 @@ impl Configs {
 }
 
 impl Agent {
-    /// Applies a change from the source. Returns `true` if no reconciliation is needed.
+    /// Applies an update from the configuration source: a file or the Kubernetes API.
+    ///
+    /// Returns `true` if the update has already reached the data plane, and `false` if the caller must reconcile.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         state.reloaded.send_replace(());
@@ -112,19 +117,23 @@ impl Agent {
         false
     }
 
-    /// Fast path for Service endpoint changes. Returns `false` if a full reconciliation is needed.
+    /// Applies a change of Service endpoints directly to the last plan and the data plane. Returns `false` if a full
+    /// reconciliation is needed instead.
     fn apply_endpoint_changes(
         &mut self,
         state: &mut State,
         changed: Vec<(TransportAddr, Arc<LoadBalancer>)>,
     ) -> bool {
+        // A large change holds the state's lock for long, so status requests get a copy to answer from meanwhile.
         if changed.len() > MAX_QUICK_CHANGES {
             self.snapshot.save(state);
         }
 
+        // The plan must leave out the backends that the connection monitor has most recently found to be failing.
         state.connections.adopt_verdicts();
         let verdicts = state.connections.verdicts();
-        let may_skip_full_plan = state.failures.is_empty() && !self.peers.judges_each_change();
+        let may_skip_full_plan =
+            state.failures.is_empty() && !self.peers.needs_full_plan_for_each_change();
         let is_planned = may_skip_full_plan
             && self.planner.update_endpoints(
                 &changed,
@@ -139,25 +148,31 @@ impl Agent {
         }
         state.connections.set_inputs(self.planner.probe_inputs());
 
-        let awaits_ipv6 = self.awaits_ipv6(state);
-        let result =
-            state.drivers.apply_endpoint_changes(&state.desired, &state.config, awaits_ipv6);
+        let is_loading_ipv6_programs = self.awaits_ipv6(state);
+        let result = state.drivers.apply_endpoint_changes(
+            &state.desired,
+            &state.config,
+            is_loading_ipv6_programs,
+        );
         if let Err(error) = result {
             warn!("failed to update backends; falling back to a full resync: {error:#}");
             return false;
         }
 
-        self.confirm_endpoints(state);
+        self.publish_endpoint_digest(state);
         true
     }
 
-    /// Sets the Service ports for the next plan, and requests the next hops that their backends still lack.
+    /// Stores the Service ports for the next plan. If a changed port has a backend whose next hop is unknown, starts to
+    /// resolve it.
     fn set_next_ports(&mut self, state: &State, ports: &ServicePorts) {
         let before = self.configs.next_ports.replace(ports.clone());
         let before = before.as_ref().unwrap_or(&state.view.ports);
 
         let mut changed = before.changes(ports).flat_map(|change| change.values());
-        if !changed.all(|balancer| plan::have_next_hops(&state.view, &balancer.backends)) {
+        let are_all_resolved =
+            changed.all(|balancer| plan::have_next_hops(&state.view, &balancer.backends));
+        if !are_all_resolved {
             self.resolve_next_hops(state);
         }
     }
@@ -187,9 +202,12 @@ impl Agent {
         let links = without_held_vips(links, &state.desired.addresses);
         let is_kubernetes = state.cluster.is_some();
 
-        // The configuration is saved for a retry in case it is refused. `accept` clears it on success.
-        let may_fit_later = !is_kubernetes || check_host(&requested, &links).is_err();
-        self.configs.deferred = may_fit_later.then(|| requested.clone());
+        // Save the configuration for a retry, in case `accept` refuses it; on success, `accept` clears it again. A
+        // plain host retries after any refusal. In Kubernetes, only a configuration that does not fit the host's
+        // interfaces is retried, because those may still change.
+        let is_plain_host = !is_kubernetes;
+        let retries_if_refused = is_plain_host || check_host(&requested, &links).is_err();
+        self.configs.deferred = retries_if_refused.then(|| requested.clone());
 
         let mut new = match self.configs.accept(requested, &links, is_kubernetes) {
             Ok(new) => new,
@@ -220,8 +238,8 @@ impl Agent {
         state.refused = None;
     }
 
-    /// Retries deferred configuration and pruned VIPs. An interface may have gained an address, or another instance
-    /// may have released a VIP.
+    /// Tries again to apply what did not fit the host earlier: a refused configuration, or VIPs that were left out of
+    /// the active one. An interface may have gained an address since, or another instance may have released a VIP.
     pub(super) async fn retry_deferred(&mut self) {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         if let Some(deferred) = self.configs.deferred.take() {
@@ -248,25 +266,28 @@ impl Agent {
     pub(super) fn update_effective_config(&mut self, state: &mut State) {
         let mut config = Arc::clone(&self.configs.active);
         if let Some(member) = self.election.member() {
-            for peer in member.unnamed(&self.configs.active) {
+            let unlisted_members = member.unnamed(&self.configs.active);
+            for peer in unlisted_members {
                 Arc::make_mut(&mut config).remote_peers.push(peer);
             }
             if config.remote_peers.iter().any(|peer| member.is_witness(&peer.id)) {
                 Arc::make_mut(&mut config).remote_peers.retain(|peer| !member.is_witness(&peer.id));
             }
         }
-        state.admin.apply(&mut config);
+        state.admin.apply_server_modes(&mut config);
         if state.config == config {
             return;
         }
 
         let before = std::mem::replace(&mut state.config, config);
-        if !before.has_same_rest(&state.config) {
+        let only_vips_or_services_changed = before.has_same_rest(&state.config);
+        if !only_vips_or_services_changed {
             self.resolve_next_hops(state);
         }
     }
 }
 
+/// Records why a new configuration was rejected, and logs the reason unless it is the same as last time.
 fn refuse(state: &mut State, error: &anyhow::Error) {
     let reason = format!("{error:#}");
     if state.refused.as_ref() != Some(&reason) {
@@ -275,7 +296,8 @@ fn refuse(state: &mut State, error: &anyhow::Error) {
     state.refused = Some(reason);
 }
 
-/// `pending` are ports that no plan has had yet, such as those that changed while the agent started.
+/// Returns the newest complete set of Service ports, with `changed` applied to it. That set is `pending` if one is
+/// waiting for the next plan, and otherwise `planned`, the set of the last plan.
 fn merge_ports(
     planned: &ServicePorts,
     pending: Option<&ServicePorts>,

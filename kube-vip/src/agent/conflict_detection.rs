@@ -23,7 +23,7 @@ pub(super) struct ConflictDetector {
 }
 
 impl ConflictDetector {
-    /// Starts probing the configured VIPs.
+    /// Starts duplicate address detection, which probes whether another host already answers for a configured VIP.
     pub(super) fn start(config: &Config, links: &Links) -> Self {
         // Skip VIPs left on the interface by a previous agent: they would be removed while being probed.
         let mut settled = BTreeSet::new();
@@ -80,13 +80,16 @@ impl ConflictDetector {
         }
     }
 
-    /// Withholds ownership of VIPs that conflict or are still being probed. If `is_verified` returns `None`, a VIP
-    /// counts as new when its epoch is `first_epoch`.
+    /// Changes this host's role from owner to follower for the VIPs that another host answers for, or whose probe has
+    /// no result yet.
+    ///
+    /// `has_passed_on_any_host` tells whether a VIP has passed conflict detection before, or returns `None` if the
+    /// election keeps no such record. `first_epoch` is the epoch of a VIP's very first owner.
     pub(super) fn withhold_conflicts(
         &mut self,
         roles: &mut VipRoles,
         first_epoch: u64,
-        is_verified: impl Fn(&IpAddr) -> Option<bool>,
+        has_passed_on_any_host: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
             // `own_epoch` is `None` if another host owns the VIP. One without an owner needs no decision yet.
@@ -96,10 +99,11 @@ impl ConflictDetector {
                 Some(VipRole::Follower { owner: None }) | None => continue,
             };
 
+            // Without a record, only the first owner of a VIP checks it, and all other hosts rely on that check.
             let is_first_owner = own_epoch == Some(first_epoch);
-            let was_in_use = is_verified(&vip).unwrap_or(!is_first_owner);
+            let has_passed_earlier = has_passed_on_any_host(&vip).unwrap_or(!is_first_owner);
             let result = self.results.borrow().get(&vip).cloned();
-            if was_in_use || matches!(result, Some(ProbeResult::Nobody)) {
+            if has_passed_earlier || matches!(result, Some(ProbeResult::Nobody)) {
                 self.mark_conflict_free(&vip);
                 continue;
             }
@@ -128,6 +132,7 @@ impl ConflictDetector {
         self.conflicts.first_key_value().map(|(vip, mac)| conflict_message(*vip, *mac))
     }
 
+    /// Records that no other host uses `vip`, and stops probing it.
     fn mark_conflict_free(&mut self, vip: &IpAddr) {
         self.settled.insert(*vip);
         if self.conflicts.remove(vip).is_some() {

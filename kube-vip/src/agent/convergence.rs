@@ -33,25 +33,37 @@ enum Link {
 }
 
 impl Convergence {
-    /// Returns whether routes may be announced. `is_complete` means that the eBPF programs are loaded and all peers
-    /// are known; `had_routes`, that the last plan had routes. A new peer never withdraws announced routes.
+    /// Returns whether this host may announce its routes. They would attract traffic that it cannot forward yet, so
+    /// they are held back until its view of the cluster is complete, or for at most [`CONVERGENCE_TIMEOUT`].
+    ///
+    /// `is_complete` means that the eBPF programs are loaded and all peers are known. `had_routes` means that the last
+    /// plan had routes.
     pub(super) fn evaluate(&mut self, is_complete: bool, had_routes: bool, now: Instant) -> bool {
-        let since = self.waits_since.take().unwrap_or(now);
-        let has_timed_out = now >= since + CONVERGENCE_TIMEOUT;
-
-        // The timeout runs only while there are routes to hold back.
+        // Without routes nothing is held back, so no timeout runs.
         if !had_routes {
+            self.waits_since = None;
             self.is_converged = is_complete;
-        } else if is_complete || has_timed_out {
+            return is_complete;
+        }
+
+        // Announced routes stay, even if the view becomes incomplete again, as when a peer joins.
+        if self.is_converged {
+            return true;
+        }
+
+        let waits_since = *self.waits_since.get_or_insert(now);
+        let has_timed_out = now >= waits_since + CONVERGENCE_TIMEOUT;
+        if is_complete || has_timed_out {
+            self.waits_since = None;
             self.is_converged = true;
-        } else if !self.is_converged {
-            self.waits_since = Some(since);
         }
         self.is_converged
     }
 
-    /// Returns whether a partition may have removed healthy peers from this host's tables. A router that missed the
-    /// partition resumes sending immediately.
+    /// Returns whether this host counts as isolated: while it reaches no peer, and for [`RECOVERY_PERIOD`] afterwards.
+    ///
+    /// The extra period is needed because traffic may arrive as soon as the network is back, while this host's tables
+    /// still lack the peers that have not answered yet.
     pub(super) fn update_isolation(&mut self, has_lost_all_peers: bool, now: Instant) -> bool {
         self.link = match self.link {
             _ if has_lost_all_peers => Link::Lost,
@@ -63,7 +75,7 @@ impl Convergence {
     }
 
     /// Time until the next evaluation, if the result can change without an event.
-    pub(super) fn changes_in(&self, has_routes: bool) -> Option<Duration> {
+    pub(super) fn time_to_next_update(&self, has_routes: bool) -> Option<Duration> {
         let holds_routes_back = has_routes && !self.is_converged;
         let is_recovering = matches!(self.link, Link::BackSince(_));
         (holds_routes_back || is_recovering).then_some(POLL_INTERVAL)
@@ -96,7 +108,7 @@ mod tests {
                 expected,
                 "at {second} s"
             );
-            assert_eq!(convergence.changes_in(true).is_none(), expected);
+            assert_eq!(convergence.time_to_next_update(true).is_none(), expected);
         }
     }
 

@@ -20,8 +20,9 @@ use crate::status::{Code, Condition, HOST, Status};
 use crate::text::quote;
 use crate::tools::doctor::{Examination, Running, Subject, examine};
 
-/// The running agent, with those of its addresses that are relevant.
-fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
+/// Describes the running agent for the checks of `kube-vip doctor`. Only the VIPs that pass `is_relevant` are included,
+/// sorted by whether this host or another owns them.
+fn describe_agent(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subject {
     let mut owned = BTreeSet::new();
     let mut owned_elsewhere = BTreeSet::new();
     for (address, vip) in snapshot.desired.dataplane.vips.iter() {
@@ -30,19 +31,24 @@ fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subjec
         }
 
         let has_owner = vip.owner.is_some() || !snapshot.config.election.fails_over();
-        if vip.grant.is_some() {
+        let is_owned_here = vip.grant.is_some();
+        let is_announced_on_link = !vip.routed && !vip.host_address;
+        if is_owned_here {
             owned.insert(*address);
-        } else if has_owner && !vip.routed && !vip.host_address {
+        } else if has_owner && is_announced_on_link {
             owned_elsewhere.insert(*address);
         }
     }
 
+    let kubernetes = snapshot.manager.as_ref().map(|manager| {
+        let access = api::access(manager).with_installation(snapshot.installation.clone());
+        (manager.clone(), access)
+    });
+
     Subject {
         config: Arc::clone(&snapshot.config),
         links: snapshot.view.links.clone(),
-        kubernetes: snapshot.manager.as_ref().map(|manager| {
-            (manager.clone(), api::access(manager).with_installation(snapshot.installation.clone()))
-        }),
+        kubernetes,
         running: Some(Running {
             owned,
             owned_elsewhere,
@@ -54,7 +60,7 @@ fn subject(snapshot: &Snapshot, is_relevant: impl Fn(&IpAddr) -> bool) -> Subjec
     }
 }
 
-/// Follows the connections of a Service or load balancer.
+/// Answers `kube-vip doctor NAME`: tests each step of the path that connections to that Service or load balancer take.
 pub(super) async fn steps(reader: Reader, name: String) -> StepsResponse {
     match diagnose_service(&reader, &name).await {
         Ok(steps) => StepsResponse::Steps(steps),
@@ -105,7 +111,7 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let status = select(&snapshot, name)?;
     let ports = ports(&snapshot, &status);
     let subject =
-        subject(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
+        describe_agent(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
     drop(snapshot);
 
     let running = subject.running.as_ref().context("the agent is not running")?;
@@ -117,9 +123,10 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let mut steps = examination.steps(&subject, running, &status, &duplicates);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
 
-    // The steps of an unready agent may pass for a Service that has changed since.
+    // An unready agent may have tested an outdated version of the Service, so also report why it is not ready.
     for condition in snapshot.conditions.blocking() {
-        if !steps.iter().any(|step| step.finding() == Some(condition)) {
+        let is_reported = steps.iter().any(|step| step.finding() == Some(condition));
+        if !is_reported {
             let outcome = Outcome::Finding(condition.clone());
             steps.push(Step { subject: status.host.clone(), step: "agent".to_owned(), outcome });
         }
@@ -127,14 +134,18 @@ async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
+/// Runs the checks of `kube-vip doctor` on this host. Returns their findings with the problems that the agent already
+/// knows, ranked by importance.
 pub(super) async fn diagnose_agent(reader: &Reader) -> Vec<Condition> {
-    let subject = subject(&*reader.read(None).await, |_| true);
+    let subject = describe_agent(&*reader.read(None).await, |_| true);
     let mut found = examine(subject).await;
     // The data plane intercepts answers to the address probes, so the status is read after them.
     status::add_conditions(&mut found, &*reader.read(None).await);
     Condition::rank(found)
 }
 
+/// Answers a control socket request for the agent's conditions, which are its problems and notices. `scope` selects
+/// which ones.
 pub(super) async fn conditions(reader: Reader, scope: Scope) -> ConditionsResponse {
     let conditions = match scope {
         Scope::Warnings { service } => reader.read(service.as_deref()).await.warnings(),
@@ -168,6 +179,7 @@ pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
     Ok(found)
 }
 
+/// Examines this host for the settings of `kube-vip manager`, without a running agent.
 pub(crate) async fn manager(manager: Manager) -> Result<Vec<Condition>> {
     let links = links::snapshot().await.context("failed to list network interfaces")?;
     let config = Arc::new(kubernetes::preview(&manager, &links).await?);

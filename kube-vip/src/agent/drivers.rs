@@ -35,7 +35,8 @@ pub(super) struct Drivers {
     pub(super) features: Vec<Box<dyn Feature>>,
 }
 
-/// Creates the announcers that this agent can need. `heartbeat` is the time of the main loop's last iteration.
+/// Creates the components that attract traffic for the VIPs: one for ARP and neighbour discovery, and one for routes,
+/// through a kernel routing table or BGP. `heartbeat` is the time of the main loop's last iteration.
 pub(super) fn announcers(
     config: &Config,
     dataplane: &dataplane::Driver,
@@ -49,15 +50,18 @@ pub(super) fn announcers(
     if let Some(Routing { table: Some(table), .. }) = &config.routing {
         all.push(Box::new(TableAnnouncer::new(table.clone(), &run_dir(), &config.instance)?));
     } else if config.routing.is_some() || config.features.is_mixed {
-        all.push(Box::new(BgpAnnouncer::new(move || heartbeat.borrow().elapsed() > STALL_TIMEOUT)));
+        let is_agent_stalled = move || heartbeat.borrow().elapsed() > STALL_TIMEOUT;
+        all.push(Box::new(BgpAnnouncer::new(is_agent_stalled)));
     }
     Ok(all)
 }
 
+/// Creates the announcer that sends gratuitous ARP and neighbour advertisements for the VIPs that this host owns.
 fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announcer + use<>> {
-    // An agent without eBPF uses a plain socket, so that leftover eBPF programs see its frames as foreign and yield.
-    let socket =
-        if dataplane.has_rules() { PacketSocket::open() } else { PacketSocket::open_fenced() };
+    // `open_fenced` marks the frames as this agent's, for its eBPF programs. An agent without eBPF leaves them
+    // unmarked, so that any programs left by an earlier agent take it for another load balancer, and stop balancing.
+    let uses_ebpf = !dataplane.has_rules();
+    let socket = if uses_ebpf { PacketSocket::open_fenced() } else { PacketSocket::open() };
     let socket = socket.context("failed to open a packet socket to announce VIPs")?;
 
     let fence = dataplane.fence();
@@ -65,8 +69,11 @@ fn link_announcer(dataplane: &dataplane::Driver) -> anyhow::Result<impl Announce
 }
 
 impl Drivers {
-    /// The kernel answers for an address, so addresses go first, before their fence and rules. They are added and
-    /// renewed last, in the reverse order.
+    /// All drivers, in the order in which they remove things from the host. Steps that add or renew things use the
+    /// reverse order.
+    ///
+    /// The kernel answers ARP for any assigned address. An address must therefore be removed before the rules that
+    /// restrict those answers, and added after them.
     fn all(&mut self) -> Vec<&mut dyn Driver> {
         let Self { addresses, conntrack, proxies, dataplane, peers, announcers, features } = self;
         let mut all: Vec<&mut dyn Driver> =
@@ -75,24 +82,29 @@ impl Drivers {
         all
     }
 
+    /// Has each driver create what the new plan needs, before traffic is switched to it. The drivers run in reverse
+    /// order, so that the addresses are assigned last, when everything that serves them exists.
     pub(super) async fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         for driver in self.all().into_iter().rev() {
             driver.build(transition, outcome).await;
         }
     }
 
+    /// Has each driver switch traffic from the old plan to the new one. This runs between `build` and `retire`.
     pub(super) fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         for driver in self.all() {
             driver.switch(transition, outcome);
         }
     }
 
+    /// Has each driver remove what only the old plan needed, after traffic has been switched to the new one.
     pub(super) async fn retire(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         for driver in self.all() {
             driver.retire(transition, outcome).await;
         }
     }
 
+    /// Runs each driver's periodic upkeep. Called once a second.
     pub(super) async fn tick(&mut self, desired: &Desired) {
         for driver in self.all().into_iter().rev() {
             driver.tick(desired).await;
@@ -103,6 +115,7 @@ impl Drivers {
     pub(super) async fn close(&mut self) {
         let fence = self.dataplane.fence();
         let mut outcome = Outcome::default();
+        // End the ownership of all VIPs first.
         outcome.fail(fence.give_up_all().err());
 
         for driver in self.all() {
@@ -120,7 +133,10 @@ impl Drivers {
         }
     }
 
-    /// Applies a plan in which only Pods have changed. After an error, the caller must run a full transition.
+    /// Applies a plan in which only Service endpoints have changed, without running the other drivers. After an error,
+    /// the caller must apply the whole plan.
+    ///
+    /// `awaits_ipv6` means that the eBPF programs for IPv6 are still loading.
     pub(super) fn apply_endpoint_changes(
         &mut self,
         desired: &Desired,
@@ -129,6 +145,7 @@ impl Drivers {
     ) -> anyhow::Result<()> {
         tokio::task::block_in_place(|| self.dataplane.apply(&desired.dataplane))?.log();
 
+        // Flow replication needs the new contents of the maps.
         if let Some(peers) = &self.peers
             && let Some(snapshot) = self.dataplane.snapshot(&desired.dataplane, config)
         {
@@ -152,7 +169,7 @@ impl Drivers {
         self.announcers.iter().find(|announcer| !announcer.is_heard())?.trouble()
     }
 
-    /// Answers a foreign claim to a VIP.
+    /// Announces `vip` again, because another host has claimed it.
     pub(super) fn defend(&self, vip: IpAddr) {
         for announcer in &self.announcers {
             announcer.defend(vip);

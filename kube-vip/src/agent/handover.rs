@@ -16,19 +16,26 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct Handover {
-    offered: Option<Instant>,
+    offer_started_at: Option<Instant>,
 }
 
 impl Handover {
-    /// Whether to withdraw all routes. The control plane's VIP needs no forwarding, and would go with them.
+    /// Whether to withdraw all of this node's routes, because it cannot forward to Pods while a peer can.
     pub(super) fn should_withdraw_routes(config: &Config, verdicts: &Verdicts) -> bool {
-        should_hand_over(config, verdicts) && config.vips.records().all(|vip| vip.of_service)
+        if !should_hand_over(config, verdicts) {
+            return false;
+        }
+
+        // The control plane's VIP works without forwarding, so its route must not be withdrawn with the others.
+        let has_control_plane_vip = config.vips.records().any(|vip| !vip.of_service);
+        !has_control_plane_vip
     }
 
-    /// Returns the addresses that this node must not own now.
+    /// Returns the addresses that this node must not own now. A node that cannot forward to Pods, while a peer can,
+    /// offers its Service addresses to the peers by giving them up for a while.
     pub(super) fn update(&mut self, view: &View, verdicts: &Verdicts, now: Instant) -> Vec<IpAddr> {
         if !should_hand_over(&view.config, verdicts) {
-            self.offered = None;
+            self.offer_started_at = None;
             return Vec::new();
         }
 
@@ -40,19 +47,21 @@ impl Handover {
 
         // The addresses are offered for `OFFER_TIME`. If the peers did not take all, the next offer comes much later.
         let next_offer_after = if all_moved { OFFER_TIME } else { RETRY_INTERVAL };
-        if self.offered.is_some_and(|time| time + next_offer_after <= now) {
-            self.offered = None;
+        if self.offer_started_at.is_some_and(|time| time + next_offer_after <= now) {
+            self.offer_started_at = None;
         }
         if owns_any {
-            self.offered.get_or_insert(now);
+            self.offer_started_at.get_or_insert(now);
         }
 
-        let is_offering = self.offered.is_some_and(|time| now < time + OFFER_TIME);
+        let is_offering = self.offer_started_at.is_some_and(|time| now < time + OFFER_TIME);
         if is_offering { movable } else { Vec::new() }
     }
 
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        (self.offered? + OFFER_TIME).checked_duration_since(now)
+    /// The time until this node stops offering its addresses to the peers, and may own them again. `None` if it is not
+    /// offering them.
+    pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
+        (self.offer_started_at? + OFFER_TIME).checked_duration_since(now)
     }
 }
 
@@ -60,7 +69,8 @@ fn should_hand_over(config: &Config, verdicts: &Verdicts) -> bool {
     verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&config.local_peer.id)
 }
 
-/// The addresses that share no Lease with the control plane.
+/// The addresses that can move to another node without taking the control plane's VIPs along, because they are elected
+/// through other Leases.
 fn movable_addresses(config: &Config) -> Vec<IpAddr> {
     let control_plane = config.vips.records().filter(|vip| !vip.of_service);
     let kept_leases: BTreeSet<_> = control_plane.map(|vip| vip.lease()).collect();

@@ -16,13 +16,14 @@ use super::state::State;
 use super::status::{Reader, server_report};
 use super::upgrade::{self, Upgrade};
 use crate::config::vrrp;
-use crate::election::vrrp::Order;
+use crate::election::vrrp::MoveOrder;
 use crate::status::host::{HostCommand, HostResponse, Responder, ServerFilter, ServerMode};
 use crate::text::quote;
 
 /// A new file may have to wait for DNS.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// Carries out a control socket command that concerns only this host, and sends the result to `responder`.
 pub(super) async fn reply(
     reader: Reader,
     upgrades: Option<mpsc::Sender<Upgrade>>,
@@ -59,9 +60,9 @@ async fn set_mode(
         state.admin.set_mode(balancer, server, mode);
     }
 
-    // The answer waits for the plan, so that the server gets no connection after it.
+    // Wait until the change is applied, so that a drained server gets no new connection once the command has returned.
     let mut planned = state.planned.subscribe();
-    state.drain_changed.notify_one();
+    state.plan_requested.notify_one();
     drop(guard);
     planned.changed().await?;
 
@@ -85,10 +86,11 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
     kill(Pid::this(), Signal::SIGHUP)?;
     timeout(RELOAD_TIMEOUT, reloaded.changed()).await.context("timed out reading the file")??;
 
-    // The main loop takes the lock again for its plan, perhaps after this task.
+    // The file has been read, but the main loop may or may not have applied it yet. Request another plan and wait for
+    // it, so that the errors below are those of the new file.
     let state = reader.state.lock().await;
     let mut planned = state.planned.subscribe();
-    state.drain_changed.notify_one();
+    state.plan_requested.notify_one();
     drop(state);
     planned.changed().await?;
 
@@ -102,7 +104,8 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
     Ok(HostResponse::Done)
 }
 
-/// Carries out `move` or `drain` on a host with VRRP.
+/// Carries out `kube-vip move` or `kube-vip drain` under VRRP. VRRP cannot carry commands, so only this host can be
+/// made to act.
 pub(super) fn steer(state: &mut State, command: &AdminCommand) -> Result<()> {
     match command {
         AdminCommand::Drain { host, drained } => {
@@ -113,18 +116,19 @@ pub(super) fn steer(state: &mut State, command: &AdminCommand) -> Result<()> {
         AdminCommand::Move { vip, host } => {
             if let Some(order) = order_for_move(state, *vip, host)? {
                 info!(%vip, host, "received move command");
-                state.admin.order(*vip, order);
+                state.admin.queue_move(*vip, order);
             }
         }
         _ => bail!("this command requires a quorum; this agent uses VRRP"),
     }
 
-    state.drain_changed.notify_one();
+    state.plan_requested.notify_one();
     Ok(())
 }
 
-/// The order that makes this host move `vip` to `host`; `None` if the VIP is already there.
-fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order>> {
+/// Decides what this host must do to move `vip` to `host`: take the VRRP master role if it is `host`, and otherwise
+/// yield that role. Returns `None` if the VIP is already there.
+fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<MoveOrder>> {
     let group = state.vrrp.iter().find(|group| group.vips.contains(&vip));
     let group = group.with_context(|| format!("{vip} is in no VRRP group"))?;
     let is_master = group.state == vrrp::State::Master.name();
@@ -134,7 +138,7 @@ fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order
         if let Some(fault) = &group.fault {
             bail!("{host} cannot become the master: {fault}");
         }
-        return Ok((!is_master).then_some(Order::Take));
+        return Ok((!is_master).then_some(MoveOrder::Take));
     }
 
     // Without `remotePeers`, other hosts are known only by their addresses.
@@ -146,9 +150,10 @@ fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<Order
     );
     // A master that yields cannot choose its successor, so there must be no third host.
     ensure!(is_master && peers.len() <= 1, "VRRP carries no commands; run this on {host}");
-    Ok(Some(Order::Yield))
+    Ok(Some(MoveOrder::Yield))
 }
 
+/// Whether `host`, as given on a command line, is this host's name or one of its own addresses. A VIP does not count.
 fn is_this_host(state: &State, host: &str) -> bool {
     let mut own = state.view.links.values().flat_map(|link| &link.addresses);
     let is_own_address = host.parse::<IpAddr>().is_ok_and(|address| {

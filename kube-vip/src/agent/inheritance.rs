@@ -27,6 +27,8 @@ pub(super) struct Inheritance {
 }
 
 impl Inheritance {
+    /// Finds the VIPs that a killed agent has left on the interfaces. They stay assigned until the election names their
+    /// owner, or for at most [`RESTART_TIMEOUT`].
     pub(super) fn new(view: &View, now: Instant) -> Self {
         let mut deadlines = BTreeMap::new();
         for network in view.links.values().flat_map(|link| &link.addresses) {
@@ -41,7 +43,9 @@ impl Inheritance {
         self.deadlines.clear();
     }
 
-    /// Adds the addresses that a quorum had granted to this host in the `previous` view.
+    /// Under a Raft quorum, keeps the VIPs that this host owned in the `previous` view assigned for up to
+    /// [`LAPSE_TIMEOUT`]. Ownership lapses briefly while the quorum replaces its leader, and removing the addresses
+    /// would reset their clients.
     pub(super) fn add_granted(&mut self, previous: &View, now: Instant) {
         if !matches!(previous.config.election, Election::Quorum(_)) {
             return;
@@ -60,20 +64,24 @@ impl Inheritance {
         view.set_inherited_addresses(self.deadlines.keys().copied().collect());
     }
 
-    pub(super) fn changes_in(&self) -> Option<Duration> {
+    /// The delay until [`Self::update`] should be called again. `None` if no address is waiting for its owner.
+    pub(super) fn time_to_next_update(&self) -> Option<Duration> {
         (!self.deadlines.is_empty()).then_some(POLL_INTERVAL)
     }
 }
 
+/// Whether `address` may stay assigned to this host while the election has not named its owner.
 fn can_keep(config: &Config, address: &IpAddr) -> bool {
     let is_elected = config.vips.get(address).is_some_and(|vip| vip.owner != Owner::Everyone);
     // A tunnel exists only on its owner.
     is_elected && config.election.fails_over() && config.tunnel(address).is_none()
 }
 
+/// Whether the election has yet to either grant `address` to this host, or name another host as its owner.
 fn is_undecided(view: &View, address: &IpAddr) -> bool {
     match view.standings.get(address) {
         Some(VipRole::Owner { .. }) => false,
+        // A follower that is itself named as the owner is still waiting for its grant.
         Some(VipRole::Follower { owner: Some(owner) }) => {
             owner.as_str() == view.config.local_peer.id
         }

@@ -5,7 +5,7 @@ use std::pin::pin;
 
 use super::preload::Preload;
 use super::signals::Signals;
-use super::start::{self, Lineage, Setup};
+use super::start::{self, Setup, UpgradeRole};
 use super::upgrade::{Link, Predecessor};
 use super::{kubernetes, waiting, witness};
 use crate::config::{Config, Limits};
@@ -24,26 +24,33 @@ use crate::status::AgentSocket;
 /// # Errors
 /// Startup failed. The host is left unchanged.
 pub async fn run_file(origin: Origin, config: Config, keep_on_exit: bool) -> anyhow::Result<()> {
-    run_on_host(origin, config, keep_on_exit, Lineage::Embedded).await.map(drop)
+    run_on_host(origin, config, keep_on_exit, UpgradeRole::NotUpgradable).await.map(drop)
 }
 
-/// Like [`run_file`], but `kube-vip upgrade` may end it. The caller must then shut the runtime down, and run the result.
+/// Like [`run_file`], but takes part in `kube-vip upgrade`. `link_to_old_agent` is set if an upgrade has started this
+/// process, as the successor of another agent.
+///
+/// Returns `Some` if this agent is replaced in turn, and so becomes a predecessor itself. The caller must then shut the
+/// Tokio runtime down, and call [`Predecessor::run`] on a new one to finish the handover.
 pub(crate) async fn run_upgradable(
     origin: Origin,
     config: Config,
     keep_on_exit: bool,
-    predecessor: Option<Link>,
+    link_to_old_agent: Option<Link>,
 ) -> anyhow::Result<Option<Predecessor>> {
-    let lineage = predecessor.map_or(Lineage::First, Lineage::Successor);
-    run_on_host(origin, config, keep_on_exit, lineage).await
+    let upgrade_role = link_to_old_agent.map_or(UpgradeRole::First, UpgradeRole::Successor);
+    run_on_host(origin, config, keep_on_exit, upgrade_role).await
 }
 
-/// Runs a witness or a full agent for the file. Returns what is left of the agent if an upgrade has ended it.
+/// Runs the agent from a configuration file. If the file makes this host a witness, which only votes in the quorum,
+/// nothing else is started.
+///
+/// Returns `Some` if an upgrade has ended the agent: the part that must still hand over to the new process.
 async fn run_on_host(
     origin: Origin,
     config: Config,
     keep_on_exit: bool,
-    lineage: Lineage,
+    upgrade_role: UpgradeRole,
 ) -> anyhow::Result<Option<Predecessor>> {
     let mut signals = Signals::listen()?;
     let source = file::watch(origin, config);
@@ -54,16 +61,19 @@ async fn run_on_host(
     let source = file::resolve_names(source).await;
     let setup =
         Setup { source, keep_on_exit, candidacy: None, discovery: None, cluster: None, api: None };
-    start::run(setup, lineage, &mut Preload::default(), &mut signals).await
+    start::run(setup, upgrade_role, &mut Preload::default(), &mut signals).await
 }
 
-/// Like [`run_file`], but in place of kube-keepalived-vip.
+/// Like [`run_file`], but as a replacement for kube-keepalived-vip, whose configuration it reads from the Kubernetes
+/// API.
 pub async fn run_keepalived_vip(
     manager: Manager,
     options: keepalived_vip::Options,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let api = kubernetes::api::access(&manager);
+
+    // Wait for the first configuration. Meanwhile, report that the agent is starting.
     let source = tokio::select! {
         source = keepalived_vip::follow(manager.clone(), options, &api) => source?,
         () = waiting::serve(None, &manager) => return Ok(()),
@@ -78,7 +88,9 @@ pub async fn run_keepalived_vip(
         cluster: None,
         api: Some(api),
     };
-    start::run(setup, Lineage::Embedded, &mut Preload::default(), &mut signals).await.map(drop)
+    start::run(setup, UpgradeRole::NotUpgradable, &mut Preload::default(), &mut signals)
+        .await
+        .map(drop)
 }
 
 /// Like [`run_file`], but for a Kubernetes node.
@@ -108,7 +120,9 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
 
     let result = match setup {
         Ok(Some(setup)) => {
-            start::run(setup, Lineage::Embedded, &mut preload, &mut signals).await.map(drop)
+            start::run(setup, UpgradeRole::NotUpgradable, &mut preload, &mut signals)
+                .await
+                .map(drop)
         }
         Ok(None) => Ok(()),
         Err(error) => Err(error),
@@ -117,7 +131,8 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
     result
 }
 
-/// Joins the cluster, and meanwhile loads the eBPF programs if the smallest maps will do.
+/// Connects to the cluster. To save time, the eBPF programs are loaded meanwhile, provided that the cluster fits the
+/// minimum map sizes.
 async fn join_and_preload(
     manager: &Manager,
     options: ManagerOptions,

@@ -37,12 +37,19 @@ pub(super) struct Events {
     /// Foreign claims to VIPs.
     pub(super) claims: mpsc::Receiver<Claim>,
     /// VIPs of this host for which another agent has answered, as during a partition.
-    pub(super) contested: mpsc::Receiver<Vec<IpAddr>>,
+    pub(super) contested_vips: mpsc::Receiver<Vec<IpAddr>>,
     /// Signalled when the clock stalled long enough for the eBPF programs to consider the agent gone.
     pub(super) clock_stalled: Arc<Notify>,
-    /// Signalled by `kube-vip drain`, `move` and `server`.
-    pub(super) drain_changed: Arc<Notify>,
+    /// Signalled by `kube-vip drain`, `move`, `server` and `reload`.
+    pub(super) plan_requested: Arc<Notify>,
     pub(super) upgrades: mpsc::Receiver<Upgrade>,
+}
+
+/// What the main loop does after it has handled an event.
+#[derive(PartialEq, Eq)]
+enum Next {
+    Reconcile,
+    Wait,
 }
 
 /// Why the main loop has ended.
@@ -52,7 +59,8 @@ pub(super) enum Exit {
 }
 
 impl Agent {
-    /// Runs until a signal or an upgrade ends the agent.
+    /// Waits for events, and reconciles after each one that may change the plan. Runs until a signal or an upgrade ends
+    /// the agent.
     pub(super) async fn main_loop(
         &mut self,
         events: &mut Events,
@@ -70,58 +78,70 @@ impl Agent {
             let conflict_result =
                 OptionFuture::from(self.conflict_detector.as_mut().map(ConflictDetector::changed));
 
-            let needs_plan = tokio::select! {
+            let next = tokio::select! {
                 biased;
                 signal = signals.end() => return Exit::Shutdown(self.shutdown_mode(signal, keep_on_exit).await),
                 Some(upgrade) = events.upgrades.recv() => return Exit::Upgrade(upgrade),
-                _ = tick.tick() => self.tick().await,
+                _ = tick.tick() => {
+                    let needs_plan = self.tick().await;
+                    if needs_plan { Next::Reconcile } else { Next::Wait }
+                }
                 Some(change) = events.changes.recv() => {
-                    let is_applied = self.apply_change(change).await;
-                    if is_applied {
+                    let is_applied_by_fast_path = self.apply_change(change).await;
+                    if is_applied_by_fast_path {
                         self.record_heartbeat();
+                        Next::Wait
+                    } else {
+                        Next::Reconcile
                     }
-                    !is_applied
                 }
 
+                // Another host has announced or answered for a VIP.
                 Some(claim) = events.claims.recv() => {
                     self.handle_claim(claim).await;
-                    false
+                    Next::Wait
                 }
-                Some(addresses) = events.contested.recv() => {
+                Some(addresses) = events.contested_vips.recv() => {
                     self.defend(addresses).await;
-                    false
+                    Next::Wait
                 }
 
-                () = events.clock_stalled.notified() => true,
-                () = events.drain_changed.notified() => true,
-                () = self.election.changed(self.last_iteration) => true,
-                () = self.sessions.strayed() => true,
-                () = connections.changed() => true,
+                // This agent was paused for so long that the eBPF programs took it for gone.
+                () = events.clock_stalled.notified() => Next::Reconcile,
+                () = events.plan_requested.notified() => Next::Reconcile,
+                () = self.election.changed(self.last_iteration) => Next::Reconcile,
+                // The session affinity map needs an update.
+                () = self.sessions.strayed() => Next::Reconcile,
+                () = connections.changed() => Next::Reconcile,
+                // A background load of eBPF programs with IPv6 support has ended.
                 loaded = self.ipv6_upgrade.loaded() => {
                     if let Some(programs) = loaded {
+                        // Adopt the programs. The reconciliation attaches them.
                         let dataplane = &mut self.state.lock().await.drivers.dataplane;
                         dataplane.take_up(programs);
                         tasks.spawn_event_listener(dataplane);
                     }
-                    true
+                    Next::Reconcile
                 }
-                Some(()) = conflict_result => true,
+                Some(()) = conflict_result => Next::Reconcile,
                 () = self.sources.changed() => {
                     if self.awaits_uplinks().await {
                         self.retry_deferred().await;
                     }
-                    true
+                    Next::Reconcile
                 }
 
-                () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => true,
+                () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => {
+                    Next::Reconcile
+                }
                 _ = resync.tick() => {
                     self.is_audit_due = true;
                     self.retry_deferred().await;
                     memory::return_freed();
-                    true
+                    Next::Reconcile
                 }
             };
-            if !needs_plan {
+            if next == Next::Wait {
                 continue;
             }
 
@@ -140,12 +160,15 @@ impl Agent {
             resync.reset_after(RETRY);
             return None;
         }
-        self.changes_in().await.map(|time| Instant::now() + time.min(RESYNC))
+        self.time_to_next_plan().await.map(|time| Instant::now() + time.min(RESYNC))
     }
 
+    /// Decides whether the data plane stays in the kernel after the agent has exited. Only SIGTERM can keep it; SIGINT
+    /// always removes it.
     async fn shutdown_mode(&self, signal: SignalKind, keep_on_exit: bool) -> ShutdownMode {
-        let may_keep =
-            keep_on_exit || self.configs.active.keep_on_exit || self.keeps_by_default().await;
+        let may_keep = keep_on_exit
+            || self.configs.active.keep_on_exit
+            || self.keeps_data_plane_by_default().await;
         if may_keep && signal == SignalKind::terminate() {
             ShutdownMode::Keep
         } else {
@@ -153,8 +176,9 @@ impl Agent {
         }
     }
 
-    /// A Pod mounts the host's bpffs so that connections survive its restart. Go kube-vip's manifests do not.
-    async fn keeps_by_default(&self) -> bool {
+    /// Whether the data plane stays in the kernel at exit although `vip_keeponexit` is unset. That is so in a Pod whose
+    /// eBPF programs are pinned: it mounts the host's bpffs so that connections survive its restart.
+    async fn keeps_data_plane_by_default(&self) -> bool {
         let state = self.state.lock().await;
         let Some(cluster) = &state.cluster else { return false };
 
@@ -195,17 +219,18 @@ impl Agent {
             cluster.reporter.sessions(&state.drivers.sessions());
         }
 
-        // ICMP errors find a returned connection only by its report.
-        if connections.verdicts().has_returned_flows
-            && let Some(peers) = &state.drivers.peers
-        {
+        // This host may serve connections that the hash tables assign to a peer. It reports these "strays" to the
+        // peers, which could not otherwise pass on the ICMP errors that belong to them.
+        let serves_connections_of_peers = connections.verdicts().has_returned_flows;
+        if serves_connections_of_peers && let Some(peers) = &state.drivers.peers {
             peers.report_strays();
         }
 
         self.peers.tick(state, &self.sources)
     }
 
-    /// Updates this host's priority and move costs, and runs the election's housekeeping.
+    /// Tells the election how suitable an owner this host is, and which VIPs could not move without ending connections.
+    /// Then runs the election's periodic work.
     async fn tick_election(&mut self) {
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_priority(&state, &state.view);
@@ -215,7 +240,8 @@ impl Agent {
 
         self.election.tick(&self.configs.active, &ports).await;
 
-        // A successful first health check does not wake the main loop, so report it here.
+        // In a Raft quorum, the leader needs each member's health check results. A first check that passes does not
+        // wake the main loop, so the report is repeated here while the last one had checks without a result.
         if let Some(member) = self.election.member()
             && member.has_undecided_checks()
         {
@@ -224,29 +250,34 @@ impl Agent {
         }
     }
 
-    /// Time until the next timer-driven reconciliation.
-    async fn changes_in(&self) -> Option<Duration> {
+    /// The time until the earliest timer expires that needs a reconciliation. `None` if no timer is running.
+    async fn time_to_next_plan(&self) -> Option<Duration> {
         let state = self.state.lock().await;
         let dataplane = &state.drivers.dataplane;
         let now = Instant::now();
 
+        // Each entry is the time after which one component must be evaluated again.
+        let has_or_expects_routes = state.has_routes() || state.awaits_server();
         let mut timers = vec![
             self.election.summary().changes_in,
             self.ipv6_upgrade.retry_in(),
-            self.convergence.changes_in(state.has_routes() || state.awaits_server()),
-            self.handover.changes_in(now),
-            self.peers.changes_in(now),
-            self.inheritance.changes_in(),
+            self.convergence.time_to_next_update(has_or_expects_routes),
+            self.handover.time_to_next_update(now),
+            self.peers.time_to_next_update(now),
+            self.inheritance.time_to_next_update(),
             dataplane.changes_in(),
         ];
         for (_, attachment) in dataplane.attachments() {
-            timers.push(attachment.reset_remaining());
+            // Attaching a program may reset the link, whose carrier is then ignored for a while.
+            let link_reset_ends_in = attachment.reset_remaining();
+            timers.push(link_reset_ends_in);
         }
 
-        // A report that cannot be sent must not make the loop spin.
-        let statuses_due_in =
+        // Problems of Services and paths are reported to Kubernetes once they have lasted a while. The minimum delay
+        // keeps a report that cannot be sent from making the loop spin.
+        let service_problem_due_in =
             state.cluster.as_ref().and_then(|cluster| cluster.reporter.settles_in(now));
-        for due_in in [statuses_due_in, state.path_events.due_in(now)] {
+        for due_in in [service_problem_due_in, state.path_events.due_in(now)] {
             timers.push(due_in.map(|delay| delay.max(RETRY)));
         }
 

@@ -28,7 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Each client's return path, and whether it goes through a router.
 type ReturnPaths = BTreeMap<IpAddr, (Link, bool)>;
 
-/// Verifies the next hop of each reported client, until the channel closes.
+/// Handles the data plane's reports that a client's packets arrive from a new MAC address. That address may be spoofed,
+/// so NAT replies are sent to the next hop that the kernel's neighbour table gives. Runs until `moved` closes.
 pub(super) async fn verify_moved_clients(
     records: Records,
     links: watch::Receiver<Links>,
@@ -42,7 +43,8 @@ pub(super) async fn verify_moved_clients(
     }
 }
 
-/// Follows the next hops of `first`, and of the clients that are reported meanwhile, until all reports are old.
+/// Keeps the next hop of NAT replies in step with the kernel's neighbour table, for the client `first` and for those
+/// that `moved` reports meanwhile. Returns once no client has been reported for [`VERIFY_PERIOD`].
 async fn track_clients(
     first: IpAddr,
     moved: &mut mpsc::Receiver<IpAddr>,
@@ -67,7 +69,7 @@ async fn track_clients(
 
         let paths = return_paths(&hops.borrow(), &links.borrow());
         if paths != written {
-            write(Arc::clone(records), paths.clone()).await;
+            update_nat_flows(Arc::clone(records), paths.clone()).await;
             written = paths;
         }
         sleep(POLL_INTERVAL).await;
@@ -75,15 +77,17 @@ async fn track_clients(
     Ok(())
 }
 
-async fn write(records: Arc<Records>, paths: ReturnPaths) {
-    match spawn_blocking(move || records.lead_back(&paths)).await {
+/// Rewrites the clients' NAT flows in the eBPF maps, so that their replies leave by the given `paths`. Logs the result.
+async fn update_nat_flows(flow_tables: Arc<Records>, paths: ReturnPaths) {
+    match spawn_blocking(move || flow_tables.lead_back(&paths)).await {
         Ok(Ok(0)) | Err(_) => {}
         Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
         Ok(Err(error)) => debug!(%error, "failed to update the next hop of NAT replies"),
     }
 }
 
-/// The return path of each client whose next hop is resolved.
+/// For each client whose next hop is resolved, the interface and MAC addresses by which replies reach it, and whether
+/// that next hop is a router.
 fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
     let mut paths = ReturnPaths::new();
     for (client, hop) in hops {

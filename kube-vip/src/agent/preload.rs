@@ -54,7 +54,8 @@ impl Preload {
         }
     }
 
-    /// Starts loading, or starts over if the map sizes have changed.
+    /// Starts loading the eBPF programs in the background. If loading has begun with other map sizes than `limits`, it
+    /// starts over.
     pub(super) fn start(&mut self, limits: &Limits) {
         self.programs = match self.pending.take() {
             Some((instance, hook)) => PreloadTask::begin_for(hook, &instance, limits),
@@ -79,7 +80,8 @@ pub(super) fn balances_services(manager: &Manager) -> bool {
     manager.services.as_ref().is_some_and(|services| !services.announce_only)
 }
 
-/// The hook that these uplinks will use, unless attaching fails.
+/// Predicts whether the eBPF programs will be attached to these uplinks with XDP or with TC. `balances` says whether
+/// the agent does any load balancing, without which the automatic mode does not use XDP.
 pub(super) fn likely_hook<'a>(
     mode: XdpMode,
     balances: bool,

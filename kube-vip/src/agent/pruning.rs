@@ -27,13 +27,17 @@ pub(super) fn without_held_vips(mut links: Links, held: &CowSet<HeldAddress>) ->
     links
 }
 
-/// Assigns Service addresses to interfaces and removes those that this host cannot serve. Returns whether a later
-/// attempt could give a different result.
+/// Assigns Service addresses to interfaces, and removes ("prunes") those that this host cannot serve.
+///
+/// Returns whether the result depends on the host's interfaces or on other instances' locks. The caller must then prune
+/// again from time to time, because those may change.
 pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) -> bool {
     use_primary_names(config, links);
-    let has_interfaces = config.vips.interfaces().next().is_some();
+    let has_vips_with_own_interface = config.vips.interfaces().next().is_some();
     find_vip_interfaces(config, links);
 
+    // `leave_out` removes each VIP for which the closure gives a reason. It returns the earlier configuration only if
+    // it has removed any.
     let before_pruning = config.leave_out(|config, vip| {
         if let Some(error) = vip_error(vip, config, links) {
             return Some(error);
@@ -43,64 +47,76 @@ pub(super) fn prune(config: &mut Config, links: &Links, locks: &mut VipLocks) ->
     let has_removed_vips = before_pruning.is_some();
 
     let backend_links_may_change = add_backend_links(config, links);
-    backend_links_may_change || has_interfaces || has_removed_vips
+    backend_links_may_change || has_vips_with_own_interface || has_removed_vips
 }
 
-/// Prunes `new` incrementally, given that `old` was pruned to `active`. Returns `None` if full validation is
-/// needed; [`VipLocks::change`] then releases the locks taken here.
+/// Does the work of [`prune`] for a small change: returns `new_requested` without the addresses that this host cannot
+/// serve. It checks only what differs from `old_requested`, whose result was `old_pruned`.
+///
+/// Returns `None` if full validation is needed; [`VipLocks::change`] then releases the locks taken here.
 pub(super) fn prune_incrementally(
-    old: &Config,
-    active: &Config,
-    new: &Config,
+    old_requested: &Config,
+    old_pruned: &Config,
+    new_requested: &Config,
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
-    let changed: Vec<IpAddr> =
-        old.vips.differences(&new.vips).take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
-    if changed.len() > MAX_INCREMENTAL_CHANGES || !old.has_same_rest(new) {
+    let changed: Vec<IpAddr> = old_requested
+        .vips
+        .differences(&new_requested.vips)
+        .take(MAX_INCREMENTAL_CHANGES + 1)
+        .copied()
+        .collect();
+    // `has_same_rest` compares everything but the VIPs and Services.
+    if changed.len() > MAX_INCREMENTAL_CHANGES || !old_requested.has_same_rest(new_requested) {
         return None;
     }
 
-    let mut config = with_changed_services(old, active, new, &changed)?;
+    let mut new_pruned = with_changed_services(old_requested, old_pruned, new_requested, &changed)?;
 
-    // Find interfaces for the changed addresses alone.
-    let vips = changed.iter().filter_map(|vip| Some((*vip, new.vips.get(vip)?.clone()))).collect();
-    let mut changed_only = Config { vips, services: ServicesByName::new(), ..active.clone() };
+    // Find the interfaces of the changed addresses in a scratch configuration that has only them. If that alters any
+    // other setting, such as the list of uplinks, the change is not a small one.
+    let vips = changed
+        .iter()
+        .filter_map(|vip| Some((*vip, new_requested.vips.get(vip)?.clone())))
+        .collect();
+    let mut changed_only = Config { vips, services: ServicesByName::new(), ..old_pruned.clone() };
     use_primary_names(&mut changed_only, links);
     find_vip_interfaces(&mut changed_only, links);
-    if !changed_only.has_same_rest(active) {
+    if !changed_only.has_same_rest(old_pruned) {
         return None;
     }
     for vip in &changed {
-        config.vips.set(*vip, changed_only.vips.get(vip));
+        new_pruned.vips.set(*vip, changed_only.vips.get(vip));
     }
 
     // Lock the addresses that are new or changed, and release those that are gone.
     for vip in changed_only.vips.addresses() {
-        if !is_served(&config, vip) || vip_error(*vip, &config, links).is_some() {
+        if !is_served(&new_pruned, vip) || vip_error(*vip, &new_pruned, links).is_some() {
             return None;
         }
         locks.take(*vip).ok()?;
     }
-    for vip in changed.iter().filter(|vip| !new.vips.contains(vip)) {
+    for vip in changed.iter().filter(|vip| !new_requested.vips.contains(vip)) {
         locks.release(vip);
     }
-    Some(config)
+    Some(new_pruned)
 }
 
-/// Returns `active`, which is `old` after pruning, with the Services of `new`. Returns `None` if the change touches
-/// the control plane or anything pruned.
+/// Returns a copy of `old_pruned` with the changes of Services between `old_requested` and `new_requested` applied.
+///
+/// Returns `None` if a change touches the control plane, or a Service or address that pruning had altered.
 fn with_changed_services(
-    old: &Config,
-    active: &Config,
-    new: &Config,
+    old_requested: &Config,
+    old_pruned: &Config,
+    new_requested: &Config,
     changed_vips: &[IpAddr],
 ) -> Option<Config> {
-    let mut config = active.clone();
+    let mut config = old_pruned.clone();
     let mut service_vips = BTreeSet::new();
-    for change in old.services.changes(&new.services) {
-        let was_pruned = active.services.get(change.key) != change.old;
-        if was_pruned {
+    for change in old_requested.services.changes(&new_requested.services) {
+        let was_service_pruned = old_pruned.services.get(change.key) != change.old;
+        if was_service_pruned {
             return None;
         }
         service_vips.extend(change.values().flat_map(|service| &service.vips));
@@ -108,11 +124,15 @@ fn with_changed_services(
     }
 
     for vip in service_vips.iter().chain(changed_vips) {
-        let was_pruned = old.vips.contains(vip) && !is_served(active, vip);
-        let is_kept = old.vips.contains(vip) && new.vips.contains(vip);
+        let was_address_pruned = old_requested.vips.contains(vip) && !is_served(old_pruned, vip);
+        if was_address_pruned {
+            return None;
+        }
+
         // An address that comes or goes without a changed Service is the control plane's.
-        let is_control_plane = !is_kept && !service_vips.contains(vip);
-        if was_pruned || is_control_plane {
+        let is_in_both = old_requested.vips.contains(vip) && new_requested.vips.contains(vip);
+        let is_service_change = is_in_both || service_vips.contains(vip);
+        if !is_service_change {
             return None;
         }
     }

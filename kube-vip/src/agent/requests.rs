@@ -38,6 +38,7 @@ pub(super) async fn reply(
     }
 }
 
+/// Answers a status request. A long status is streamed in chunks.
 async fn full_status(reader: &Reader) -> Reply {
     let snapshot = reader.read(None).await;
     match status::in_parts(&snapshot) {
@@ -72,7 +73,8 @@ async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
     Answer::Refused(reason.to_owned())
 }
 
-/// Passes an admin command to the quorum.
+/// Passes an admin command to the Raft quorum, and replies with its result. `orders` holds the client for that, or
+/// `None` while this host is not a member.
 pub(super) fn submit(orders: &watch::Receiver<Option<AdminClient>>, order: AdminCommand) -> Reply {
     let Some(orders) = orders.borrow().clone() else {
         let reason = "this host is not a quorum member; see `kube-vip status` for the reason";
@@ -104,7 +106,7 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 
     info!(drained, "received drain command");
     state.is_drained = drained;
-    state.drain_changed.notify_one();
+    state.plan_requested.notify_one();
     Some(Answer::Ordered(Ok(())))
 }
 
@@ -112,12 +114,14 @@ fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
 pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<HttpQuery>) {
     while let Some(query) = queries.recv().await {
         match query {
-            // A saved snapshot would not do: Prometheus takes a counter that goes back for a restart.
+            // Metrics need the current state. An older snapshot could make a counter go back, which Prometheus takes
+            // for a restart.
             HttpQuery::Status(answer) if !answer.is_closed() => {
                 let snapshot = Snapshot::of(&*reader.state.lock().await, None);
                 let is_large = snapshot.config.services.len() > MAX_QUICK_SERVICES;
                 offload(is_large, move || drop(answer.send(status::of(&snapshot)))).await;
             }
+            // A health probe. Stop waiting for the lock if its client gives up.
             HttpQuery::Verdict(mut answer) => tokio::select! {
                 biased;
                 () = answer.closed() => {}

@@ -39,6 +39,8 @@ pub(super) struct Rollback {
 }
 
 impl Rollback {
+    /// Guards `driver`, so that its data plane is removed if the start fails. It stays if it was inherited from a
+    /// previous agent, or if a VIP is still assigned to an interface, for which the kernel must be kept from answering.
     pub(super) fn new(driver: Driver, vips: &Vips, links: &Links) -> Self {
         let is_inherited = driver.unavailable.is_none() && !driver.started_empty();
         let mut assigned = links.values().flat_map(|link| &link.addresses);

@@ -70,6 +70,7 @@ impl Agent {
         self.flush_replication().await;
     }
 
+    /// Sends the remaining NAT flows to the peers, and waits at most [`FLUSH_TIMEOUT`] for that.
     pub(super) async fn flush_replication(&self) {
         let peers = self.state.lock().await.drivers.peers.clone();
         if let Some(peers) = peers {
@@ -77,6 +78,8 @@ impl Agent {
         }
     }
 
+    /// Begins the exit while the data plane still forwards: pauses the flow cache, and lets the announcers steer
+    /// routers away from this host. `has_successor` means that another agent will take the data plane over.
     pub(super) async fn prepare_exit(&self, has_successor: bool) {
         let drivers = &mut self.state.lock().await.drivers;
         drivers.dataplane.stop_caching();
@@ -124,7 +127,11 @@ impl Agent {
         tokio::join!(leave_cluster, leave_peers, checks.finish());
     }
 
-    /// Hands over the VIPs. `Clear` then waits for peers to take them; `Keep` first tells the election of the restart.
+    /// Hands this host's VIPs over to the peers.
+    ///
+    /// If the data plane is to be removed, this keeps forwarding until the new owners have announced the VIPs. If it
+    /// stays, the election is told first that the agent will be back, so that it need not move VIPs whose connections
+    /// would end.
     async fn release_vips(&mut self, mode: ShutdownMode) {
         let takeover = match mode {
             ShutdownMode::Clear => Takeover::watch(&*self.state.lock().await),
@@ -142,7 +149,8 @@ impl Agent {
     }
 }
 
-/// Prepares the remaining data plane for a successor that cannot remove it.
+/// Prepares the data plane that stays in the kernel for a successor that cannot remove it, such as another load
+/// balancer. Does nothing if the routes are kept for a graceful restart, or if VIPs never fail over.
 async fn vacate(state: &mut State) {
     let keeps_routes = state.config.awaits_restart();
     if keeps_routes || !state.config.election.fails_over() {

@@ -75,7 +75,8 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Starts the observers that every agent needs. The others keep a default value until they are started.
+    /// Starts the background tasks that every agent needs to observe its surroundings: interfaces, next hops and probes
+    /// of the peers. The channels of the optional ones hold a default value until those are started.
     pub(super) async fn start(config: &Config, ports: &ServicePorts) -> anyhow::Result<Self> {
         let destinations = watch::Sender::new(plan::wanted(config, ports));
         let checks = Checks::default();
@@ -135,10 +136,11 @@ impl Sources {
         update(&self.destinations, plan::wanted(config, ports));
     }
 
-    /// Unless the firewall `steers` the plan, its rules only cause warnings.
-    pub(super) async fn watch_firewall(&mut self, steers: bool) {
+    /// Starts watching the host's firewall rules. If `affects_plan` is false, the rules are read only once something is
+    /// balanced, and merely cause warnings.
+    pub(super) async fn watch_firewall(&mut self, affects_plan: bool) {
         let balanced = self.balanced.subscribe();
-        if steers {
+        if affects_plan {
             self.firewall_rules = firewall::follow_rules().await;
             self.firewall = firewall::follow_planned(balanced, self.planned_rules.subscribe());
         } else {
@@ -190,10 +192,13 @@ impl Sources {
         update(&self.detector.returned, returned);
     }
 
-    /// Starts probing the peers, and waits a moment for the results. Until a peer has one, the plan forwards to it, and
-    /// if it has no programs, its kernel resets the connections of other hosts.
+    /// Starts probing the peers, and waits at most [`FIRST_PROBE_TIMEOUT`] for the results.
+    ///
+    /// The plan forwards to a peer that has no result yet. If that peer runs no eBPF programs, its kernel would reset
+    /// the forwarded connections.
     pub(super) async fn start_probes(&mut self, view: &View) {
-        // The inherited frontends are unknown, so peers must not be told that there are none.
+        // It is not yet known which ports the previous agent's data plane serves, so do not tell the peers that it
+        // serves none.
         let targets = Targets { served: None, ..plan::targets(view, &plan::DataPlane::default()) };
         let count = targets.peers.len();
         self.probe(&view.config, targets);
@@ -212,9 +217,11 @@ impl Sources {
         update(&self.detector.pace, pace);
     }
 
-    /// Sets the hosts whose failure must change the tables: at once if clients reach this host directly, or if they are
-    /// `suspects`.
-    pub(super) fn monitor(
+    /// Sets the hosts to which the failure detector sends heartbeats.
+    ///
+    /// If clients send their traffic to this host (`is_entry`), all of `hosts` are checked at the full rate. Otherwise
+    /// only the `suspects` are, and the rest get fewer heartbeats.
+    pub(super) fn set_heartbeat_targets(
         &self,
         hosts: BTreeSet<IpAddr>,
         is_entry: bool,
@@ -229,8 +236,9 @@ impl Sources {
         });
     }
 
-    /// The observations that a Lease election needs to outlast the API server.
-    pub(super) fn connect_group(
+    /// Returns the channels through which the Lease election talks to the other agents on `port` and observes the
+    /// network. With them, VIPs keep an owner while the API server is down.
+    pub(super) fn open_group_channels(
         &mut self,
         port: u16,
         contested: mpsc::Sender<Vec<IpAddr>>,
@@ -251,7 +259,8 @@ impl Sources {
         }
     }
 
-    /// Requests a check of the host's filter rules against a plan, and returns the warnings so far.
+    /// Asks the firewall watcher to check the host's filter rules against the new plan. That check runs in the
+    /// background, so the returned warnings are those of its last run.
     pub(super) fn check_firewall(&self, view: &View, desired: &plan::Desired) -> Vec<String> {
         let planned = firewall::Planned {
             firewall: view.firewall().cloned().unwrap_or_default(),
@@ -273,9 +282,12 @@ impl Sources {
     pub(super) async fn start_checks(&mut self, config: &Config) {
         self.checks.set(&plan::checks(config), &self.saved_verdicts.read());
 
+        // A check that holds its connection open is not waited for. The others need a reliable result, or an error.
         let results = self.health.wait_for(|all| {
-            all.iter()
-                .all(|(check, health)| check.how.held || health.sure || health.error.is_some())
+            all.iter().all(|(check, health)| {
+                let has_result = health.sure || health.error.is_some();
+                check.how.held || has_result
+            })
         });
         drop(timeout(FIRST_CHECK_TIMEOUT, results).await);
     }
@@ -295,14 +307,14 @@ impl Sources {
         self.saved_paths.update(&self.probes.borrow(), &self.stateful_paths.borrow());
     }
 
-    /// Waits a moment for the next hops to these peers.
+    /// Waits at most [`RESOLVE_TIMEOUT`] until the next hops of all probed peers are resolved.
     pub(super) async fn await_next_hops(&mut self, config: &Config) {
         let resolved =
             self.hops.wait_for(|hops| config.probed_peers().all(|peer| is_resolved(hops, peer)));
         drop(timeout(RESOLVE_TIMEOUT, resolved).await);
     }
 
-    /// Waits for an observation since [`Self::mark_seen`]. Cancel safe.
+    /// Waits until any observation has changed since [`Self::mark_seen`]. Cancel safe.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.owner_readiness.changed() => {}
@@ -322,7 +334,8 @@ impl Sources {
         }
     }
 
-    /// To be called before the observations are read, so that none is missed.
+    /// Marks the current observations as seen, so that [`Self::changed`] waits for newer ones. Call it before reading
+    /// them, so that no change is missed.
     pub(super) fn mark_seen(&mut self) {
         self.owner_readiness.mark_unchanged();
         self.links.mark_unchanged();

@@ -123,7 +123,7 @@ pub(super) struct State {
     pub(super) is_drained: bool,
     pub(super) admin: Admin,
     /// Wakes the main loop when `is_drained` or `admin` changes.
-    pub(super) drain_changed: Arc<Notify>,
+    pub(super) plan_requested: Arc<Notify>,
     /// Signalled when the source has sent a configuration, valid or not.
     pub(super) reloaded: watch::Sender<()>,
     /// Signalled by each reconciliation, which holds the lock until it has ended.
@@ -176,7 +176,7 @@ impl State {
             path_events: PathEvents::default(),
             election_notice: None,
             is_drained: false,
-            drain_changed: Arc::default(),
+            plan_requested: Arc::default(),
             reloaded: watch::Sender::default(),
             planned: watch::Sender::default(),
             draining: Draining::default(),
@@ -185,6 +185,7 @@ impl State {
         }
     }
 
+    /// The last applied plan with its inputs, from which the optional features report their status.
     pub(super) fn applied(&self) -> Applied<'_> {
         Applied {
             config: &self.config,
@@ -196,7 +197,7 @@ impl State {
         }
     }
 
-    /// The member that uses this MAC address, or did when it was last reachable.
+    /// The name of the cluster member that uses this MAC address, or did when it was last reachable.
     pub(super) fn member_at(&self, mac: Mac) -> Option<&str> {
         match self.desired.dataplane.senders.get(&mac) {
             Some(member) => Some(member),

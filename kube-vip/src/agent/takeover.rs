@@ -29,7 +29,10 @@ pub(super) struct Takeover {
 }
 
 impl Takeover {
-    /// Starts to listen for announcements. Returns `None` if no connection could outlive this host's ownership.
+    /// At shutdown, starts to listen for other hosts' ARP and neighbour advertisements, which show that they have taken
+    /// over this host's balanced VIPs.
+    ///
+    /// Returns `None` if there is nothing to wait for, because no connection could survive the move.
     pub(super) fn watch(state: &State) -> Option<Self> {
         if !state.has_programs() || !state.config.election.fails_over() {
             return None;
@@ -106,7 +109,8 @@ fn has_live_agent(probe: &Probe) -> bool {
     matches!(probe, Probe::Answered(reply) if reply.age < AGENT_TIMEOUT_SECONDS)
 }
 
-/// A route is not announced on the link, so only the election tells of its successor.
+/// Whether the election has given the routed VIP `address` to another host. Such a VIP is not announced on the link, so
+/// only the election tells of its new owner.
 fn has_route_moved(config: &Config, roles: &VipRoles, address: &IpAddr) -> bool {
     if config.vips.get(address).is_some_and(|vip| !vip.is_routed()) {
         return false;

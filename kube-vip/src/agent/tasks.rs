@@ -45,7 +45,8 @@ impl Tasks {
 }
 
 impl Agent {
-    /// Spawns the tasks that follow the data plane. They send foreign claims to VIPs to `claims`.
+    /// Spawns the background tasks that serve the data plane. They send to `claims` each announcement of a VIP by
+    /// another host.
     pub(super) async fn spawn_tasks(&self, claims: mpsc::Sender<Claim>) -> Tasks {
         let mut state = self.state.lock().await;
         let (moved, moved_clients) = mpsc::channel(EVENT_QUEUE_LEN);

@@ -21,8 +21,11 @@ pub(super) async fn serve(socket: Option<&AgentSocket>, manager: &Manager) {
     tokio::join!(serve_socket, serve_http(manager));
 }
 
+/// Answers a control socket request while the agent still waits for the API server: it counts as alive, but refuses
+/// everything else.
 async fn reply(request: Request) -> Reply {
     Reply::Now(match request {
+        // The liveness probe asks for the time since the last heartbeat.
         Request::Silence => Answer::Silence(Duration::ZERO),
         Request::Status | Request::Service(_) | Request::Order(_) | Request::Diagnose => {
             Answer::Refused(REASON.to_owned())
@@ -30,7 +33,8 @@ async fn reply(request: Request) -> Reply {
     })
 }
 
-/// The agent is alive, since a restart would not help, but not ready.
+/// Serves the HTTP health endpoints while the agent waits for the API server. It reports itself as not ready, but
+/// alive, since a restart would not help.
 async fn serve_http(manager: &Manager) {
     sleep(HTTP_DELAY).await;
 

@@ -28,7 +28,8 @@ use crate::status::{
     Overview, Reply, Request, Status,
 };
 
-/// Votes in the quorum, and answers status requests, until a signal ends the agent.
+/// Runs the agent as a witness: it votes in the Raft quorum and answers status requests, but never owns a VIP. Returns
+/// when a signal ends it.
 pub(super) async fn run(
     source: Source,
     quorum: &Quorum,
@@ -50,14 +51,16 @@ pub(super) async fn run(
 
     let (query_sender, mut queries) = mpsc::channel(1);
     let mut http = HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT);
-    let mut file = ConfigStatus { path: name, refused: None };
-    let current = watch::Sender::new(status::of_witness(&config, &file, &member, Vec::new()));
+    let mut config_status = ConfigStatus { path: name, refused: None };
+    let current_status =
+        watch::Sender::new(status::of_witness(&config, &config_status, &member, Vec::new()));
 
+    // The control socket's four handlers: ordinary requests, `doctor NAME`, conditions, and commands for this host.
     let orders = member.orders();
     let serve = socket.serve_with_doctor(
-        |request| ready(reply(request, &current.borrow(), *heartbeat.borrow(), &orders)),
+        |request| ready(reply(request, &current_status.borrow(), *heartbeat.borrow(), &orders)),
         |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
-        |_| ready(ConditionsResponse::Conditions(conditions(&current.borrow()))),
+        |_| ready(ConditionsResponse::Conditions(conditions(&current_status.borrow()))),
         |_, responder| responder.refuse("this agent is a witness"),
     );
     tokio::pin!(serve);
@@ -74,17 +77,22 @@ pub(super) async fn run(
             _ = tick.tick() => member.tick(&config, &ports).await,
             () = member.changed(LoopIteration::since(Instant::now())) => {}
             Some(change) = changes.recv() => {
-                file.refused = None;
+                config_status.refused = None;
                 if let Err(error) = reload(change, &mut config, &mut member) {
                     error!("configuration refused; keeping the previous one: {error:#}");
-                    file.refused = Some(format!("{error:#}"));
+                    config_status.refused = Some(format!("{error:#}"));
                 }
             }
-            Some(query) = queries.recv() => answer_query(query, &current.borrow()),
+            Some(query) = queries.recv() => answer_query(query, &current_status.borrow()),
         }
 
         heartbeat.send_replace(Instant::now());
-        current.send_replace(status::of_witness(&config, &file, &member, http.apply(&config)));
+        current_status.send_replace(status::of_witness(
+            &config,
+            &config_status,
+            &member,
+            http.apply(&config),
+        ));
     }
 
     Box::new(member).stop().await;
@@ -95,6 +103,7 @@ fn conditions(status: &Status) -> Vec<Condition> {
     Condition::rank(diagnose(status))
 }
 
+/// Answers a control socket request on a witness. Admin commands are passed to the quorum through `orders`.
 fn reply(
     request: Request,
     status: &Status,
@@ -113,6 +122,7 @@ fn reply(
     Reply::Now(answer)
 }
 
+/// Answers a query from the HTTP endpoints (metrics, status page or health) from the witness's `status`.
 fn answer_query(query: HttpQuery, status: &Status) {
     match query {
         HttpQuery::Status(reply) => drop(reply.send(status.clone())),
@@ -136,6 +146,8 @@ fn answer_query(query: HttpQuery, status: &Status) {
     }
 }
 
+/// Applies a changed configuration file to the witness, or fails if the change is not allowed at run time. The map size
+/// limits keep their old values.
 fn reload(
     change: Result<Change, ConfigError>,
     config: &mut Config,

@@ -5,21 +5,24 @@ use std::ffi::OsString;
 
 use crate::settings::takes_next;
 
-/// Moves manager flags that precede the subcommand to the end, and adds the subcommand that kube-keepalived-vip's
-/// flags imply.
+/// Rewrites the command line so that clap accepts the forms of older programs.
+///
+/// Flags of `manager` that come before the subcommand are moved to the end. If there is no subcommand, but the flags
+/// are those of kube-keepalived-vip, `keepalived-vip` is inserted.
 pub(super) fn arrange(words: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut words = words.into_iter();
-    let mut arranged: Vec<OsString> = words.next().into_iter().collect();
+    let program = words.next();
+    let mut arranged: Vec<OsString> = program.into_iter().collect();
 
     let mut leading_flags = Vec::new();
     while let Some(word) = words.next() {
-        let Some(takes_next) = word.to_str().and_then(takes_next) else {
+        let Some(is_followed_by_value) = word.to_str().and_then(takes_next) else {
             // The first word that is no manager flag ends the search.
             arranged.push(word);
             break;
         };
         leading_flags.push(word);
-        if takes_next {
+        if is_followed_by_value {
             leading_flags.extend(words.next());
         }
     }

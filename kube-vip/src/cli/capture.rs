@@ -54,6 +54,8 @@ pub(super) struct CaptureCommand {
 }
 
 impl CaptureCommand {
+    /// Runs `kube-vip capture`. Writes pcapng to the file of `--write`, or to standard output for `-`; without that
+    /// flag, prints text.
     pub(super) fn run(self) -> Result<()> {
         let instance = self.instance.name(&run_dir());
         explain::ensure_ebpf(&status::fetch_brief(&run_dir(), &instance)?.status)?;
@@ -79,7 +81,7 @@ impl CaptureCommand {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut capture = Capture::start(instance, self.addresses.first().copied())?;
         // The programs stamp packets with the time since boot.
-        let booted = UNIX_EPOCH
+        let unix_time_of_boot = UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
             .saturating_sub(Duration::from_nanos(boot_time()));
@@ -102,7 +104,9 @@ impl CaptureCommand {
                 }
                 packet = capture.next() => packet?,
             };
-            if let Some(record) = self.format(&packet, booted + Duration::from_nanos(packet.time)) {
+            if let Some(record) =
+                self.format(&packet, unix_time_of_boot + Duration::from_nanos(packet.time))
+            {
                 write(out, &record)?;
                 count += 1;
             }
@@ -141,7 +145,7 @@ fn write(out: &mut dyn Write, bytes: &[u8]) -> Result<()> {
     out.write_all(bytes).and_then(|()| out.flush()).context("failed to write the capture")
 }
 
-/// `time` is since the Unix epoch.
+/// Formats a time since the Unix epoch as `HH:MM:SS.microseconds`, in UTC.
 fn time_of_day(time: Duration) -> String {
     let seconds = time.as_secs();
     format!(

@@ -62,6 +62,8 @@ struct LoadedSettings {
 }
 
 impl Check {
+    /// Runs `kube-vip check`: validates a plain host's file, or else the manager's flags and environment. Prints the
+    /// result, and fails if there is a problem.
     pub(super) fn run(self) -> anyhow::Result<()> {
         if let Some(path) = &self.file {
             return check_file(path, self.output);
@@ -94,10 +96,9 @@ impl Check {
         let mut notices = Vec::new();
 
         // Legacy manifests use `start`, which implies the control plane.
-        if settings.is_on("vip_leaderelection")
-            && !settings.is_on("cp_enable")
-            && !settings.is_on("svc_enable")
-        {
+        let has_features = settings.is_on("cp_enable") || settings.is_on("svc_enable");
+        let is_legacy_manifest = settings.is_on("vip_leaderelection") && !has_features;
+        if is_legacy_manifest {
             let mut flags = self.flags.clone();
             flags.0.push(("controlplane".to_owned(), "true".to_owned()));
             settings = settings::load(&flags);
@@ -204,12 +205,13 @@ fn list_problems(name: &str, error: anyhow::Error) -> Vec<String> {
     }
 }
 
+/// Renders the settings that are set, or `all` of them, with the origin of each value. Secrets are masked.
 fn table(settings: &Settings, all: bool, style: Style) -> String {
     let mut table = Table::new(&["SETTING", "VALUE", "FROM"]);
     for value in settings.values() {
         if all || value.origin != Origin::Default {
-            let text =
-                if value.setting.secret && !value.text.is_empty() { SECRET } else { &value.text };
+            let is_masked = value.setting.secret && !value.text.is_empty();
+            let text = if is_masked { SECRET } else { &value.text };
             table.row([value.setting.name, text, &value.source()].map(Cell::plain));
         }
     }
@@ -219,6 +221,7 @@ fn table(settings: &Settings, all: bool, style: Style) -> String {
     text
 }
 
+/// Maps the name of each setting to its value and origin, for JSON and YAML output.
 fn values(settings: &Settings) -> Map<String, Value> {
     let mut values = Map::new();
     for value in settings.values() {
@@ -228,6 +231,7 @@ fn values(settings: &Settings) -> Map<String, Value> {
     values
 }
 
+/// Converts a setting's text to the JSON type of its kind. Secrets are masked.
 fn typed_value(value: &settings::Value) -> Value {
     let text = value.text.as_str();
     if value.setting.secret && !text.is_empty() {

@@ -45,6 +45,8 @@ pub(super) struct Cleanup {
 }
 
 impl Cleanup {
+    /// Runs `kube-vip cleanup`: removes what stopped agents have left on this host, prints it, and fails if anything
+    /// remains.
     pub(super) fn run(self) -> anyhow::Result<()> {
         logging::init(logging::Format::default(), Some("warn"))?;
         check_expiry()?;
@@ -59,13 +61,13 @@ impl Cleanup {
         let names =
             if self.all { known.iter().cloned().collect() } else { vec![self.instance.clone()] };
 
-        let all = self.clean_each(&runtime, &dir, &names)?;
+        let results = self.clean_each(&runtime, &dir, &names)?;
 
         output::print(match self.output {
-            Format::Text => text(&all, known.iter().filter(|name| !names.contains(name))),
-            Format::Json => serde_json::to_string_pretty(&all)? + "\n",
+            Format::Text => text(&results, known.iter().filter(|name| !names.contains(name))),
+            Format::Json => serde_json::to_string_pretty(&results)? + "\n",
         })?;
-        let failed: usize = all.iter().map(|cleaned| cleaned.failed.len()).sum();
+        let failed: usize = results.iter().map(|cleaned| cleaned.failed.len()).sum();
         ensure!(failed == 0, "failed to remove {failed} of these resources");
         Ok(())
     }

@@ -26,12 +26,14 @@ pub(super) struct CommandHelper {
 }
 
 impl CommandHelper {
+    /// Runs the helper process that executes the file's privileged commands on behalf of the agent. Exits at once if
+    /// the file has none.
     pub(super) fn run(self) -> Result<()> {
         let mut given = Overrides::default();
         given.add_variables(|name| std::env::var(name).ok());
         let origin = Origin { file: Some(self.config), given };
 
-        // The agent reports an invalid file.
+        // An invalid file is no error here, because the agent reports it.
         match origin.load() {
             Ok(config) if config.features.host.has_privileged_commands => {
                 tokio::runtime::Builder::new_current_thread()
@@ -76,15 +78,18 @@ async fn serve(origin: Origin, config: Config) -> Result<()> {
     }
 }
 
-/// Whether a known version of the file has the command, or else the current one, which is then added to `versions`.
-fn authorize(command: &Command, versions: &mut Vec<Config>, origin: &Origin) -> bool {
-    if versions.iter().any(|config| is_configured_command(config, command)) {
+/// Whether the agent's configuration file lists `command`, so that it may be run.
+///
+/// `known_configs` are the versions of that file that were loaded earlier. If none has the command, the file may have
+/// changed: it is loaded again, and remembered if it has the command now.
+fn authorize(command: &Command, known_configs: &mut Vec<Config>, origin: &Origin) -> bool {
+    if known_configs.iter().any(|config| is_configured_command(config, command)) {
         return true;
     }
 
     match origin.load() {
         Ok(config) if is_configured_command(&config, command) => {
-            versions.push(config);
+            known_configs.push(config);
             true
         }
         _ => false,

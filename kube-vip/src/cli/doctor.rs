@@ -74,9 +74,11 @@ impl Report {
 }
 
 impl Doctor {
-    /// Follows the named Service, or else asks the running agents.
+    /// Runs `kube-vip doctor`. With a name, it tests the path of that Service or load balancer; otherwise it asks the
+    /// running agents for their problems.
     ///
-    /// Runs the checks itself for a file or flags, or for settings in the environment if no agent is ready.
+    /// It runs the checks itself if it is given a file or flags, or if no agent is ready and the environment has
+    /// settings.
     pub(super) fn run(self) -> Result<()> {
         let dir = crate::linux::run_dir();
         if let Some(name) = &self.target {
@@ -117,7 +119,8 @@ impl Doctor {
         Report { steps: Vec::new(), findings }.print(self.output)
     }
 
-    /// Asks each instance until one knows the name.
+    /// Asks each running instance to test the Service or load balancer `name`, and returns the report of the first that
+    /// can.
     fn diagnose_service(&self, dir: &Path, name: &str) -> Result<Report> {
         ensure!(
             self.flags.0.is_empty(),
@@ -139,6 +142,7 @@ impl Doctor {
         Err(anyhow!(errors.join("\n")))
     }
 
+    /// Checks this host against the given file or the manager's settings, without a running agent.
     async fn examine_settings(&self) -> Result<Vec<Condition>> {
         let found = if self.file.is_some() {
             let mut given = Overrides::default();
@@ -172,6 +176,7 @@ fn kubeconfig() -> Option<PathBuf> {
     std::env::split_paths(&std::env::var_os("KUBECONFIG")?).find(|path| path.exists())
 }
 
+/// Asks all `instances` in parallel to run their checks, and returns the result of each.
 fn fetch_all_findings(
     dir: &Path,
     instances: &[String],
@@ -188,6 +193,7 @@ fn fetch_all_findings(
     })
 }
 
+/// Turns a failed request to an agent into a finding, with advice for that kind of failure.
 fn unavailable(error: &RequestError) -> Condition {
     let fix = match error {
         RequestError::NoAgent { .. } => {

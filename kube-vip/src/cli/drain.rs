@@ -53,6 +53,8 @@ struct Drained {
 }
 
 impl Drain {
+    /// Runs `kube-vip drain`: moves all VIPs off a host, by default this one, and waits until they are gone. With
+    /// `--undo`, lets it own VIPs again.
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { host, undo, instance, output } = self;
         let dir = crate::linux::run_dir();

@@ -46,8 +46,12 @@ pub(super) struct Explain {
 }
 
 impl Explain {
+    /// Runs `kube-vip explain`: passes a made-up packet through a dry run of the eBPF programs, and prints what they
+    /// would do with it.
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { protocol, client, vip, instance, output } = self;
+
+        // A destination is either an address, which can be checked at once, or a Service's `NAMESPACE/NAME`.
         let is_service = vip.contains('/');
         let by_address = if is_service { None } else { Some(packet(protocol, &client, &vip)?) };
 
@@ -125,6 +129,7 @@ fn mentions(service: &ServiceStatus, address: &str) -> bool {
     words.any(|word| word == address || word.strip_suffix(':') == Some(address))
 }
 
+/// Fails with the reason if a problem keeps the Service from having any address.
 fn ensure_served(service: &ServiceStatus) -> anyhow::Result<()> {
     if service.addresses.is_empty()
         && let Some(problem) = service.troubles.last()
@@ -134,6 +139,7 @@ fn ensure_served(service: &ServiceStatus) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Parses the client and the destination of the first packet of a new connection, and rejects impossible combinations.
 fn packet(protocol: Protocol, client: &str, vip: &str) -> anyhow::Result<Packet> {
     let client = endpoint(protocol, client)?;
     let destination = endpoint(protocol, vip)?;
@@ -170,6 +176,7 @@ fn endpoint(protocol: Protocol, text: &str) -> anyhow::Result<SocketAddr> {
     bail!("invalid address {text}: expected IP:PORT, e.g. 192.168.0.7:40000 or [fd00::7]:40000")
 }
 
+/// Fails, with the agent's reason, unless the agent uses the eBPF data plane.
 pub(super) fn ensure_ebpf(status: &Status) -> anyhow::Result<()> {
     let Some(data_plane) = &status.data_plane else { return Ok(()) };
     let reason = data_plane.reason.as_deref().unwrap_or("reason unknown");

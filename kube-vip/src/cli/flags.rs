@@ -133,10 +133,11 @@ impl Flags {
         flags.map(|(name, _, text)| (name.trim_start_matches('-').to_owned(), text)).collect()
     }
 
-    /// Adds the flags to `given`. With a file they are ignored, as in Go kube-vip.
-    pub(super) fn add_to(&self, given: &mut Overrides, file: bool) {
+    /// Adds the flags that are set to the overrides in `given`. If a configuration file is used (`has_file`), they are
+    /// ignored with a notice, as in Go kube-vip.
+    pub(super) fn add_to(&self, given: &mut Overrides, has_file: bool) {
         for (name, key, text) in self.given() {
-            let key = if file { Key::Nothing("has no effect with --config") } else { key };
+            let key = if has_file { Key::Nothing("has no effect with --config") } else { key };
             given.add(name, key, &text);
         }
     }
@@ -154,8 +155,8 @@ impl Flags {
         set_default(&mut self.arp, "true");
 
         set_default(&mut self.local_peer, "server1:192.168.0.1:10000");
-        let alone = self.single_node.as_deref().is_some_and(|value| value != "false");
-        if self.remote_peers.is_empty() && !alone {
+        let is_single_node = self.single_node.as_deref().is_some_and(|value| value != "false");
+        if self.remote_peers.is_empty() && !is_single_node {
             self.remote_peers =
                 ["server2:192.168.0.2:10000", "server3:192.168.0.3:10000"].map(Into::into).into();
         }
@@ -188,6 +189,7 @@ impl MonitoringFlags {
             .collect()
     }
 
+    /// Adds the metrics and health check flags to the configuration overrides in `given`.
     pub(super) fn add_to(&self, given: &mut Overrides) {
         for (name, key, text) in [
             ("--prometheusHTTPServer", "prometheusServer", &self.prometheus_server),
@@ -212,6 +214,8 @@ impl ClusterFlags {
         self.leader_election.as_deref().and_then(words::boolean).unwrap_or(false)
     }
 
+    /// Records the Kubernetes flags that are set. They have no effect on a plain host, so this only leads to a notice
+    /// for each.
     pub(super) fn add_to(&self, given: &mut Overrides) {
         let ignored = Key::Nothing("needs `kube-vip manager`; plain hosts use a quorum");
         for (name, text) in [
@@ -219,8 +223,11 @@ impl ClusterFlags {
             ("--inCluster", &self.in_cluster),
             ("--leaderElection", &self.leader_election),
         ] {
-            let text = text.as_deref().filter(|text| !matches!(*text, "false" | "0" | "f"));
-            given.add(name, ignored, text.unwrap_or_default());
+            let Some(text) = text.as_deref() else { continue };
+            let is_off = matches!(text, "false" | "0" | "f");
+            if !is_off {
+                given.add(name, ignored, text);
+            }
         }
     }
 }

@@ -14,7 +14,10 @@ use crate::text::read_file;
 /// More than the importer accepts, so that it reports the excess.
 const MAX_MATCHES: usize = 1024;
 
-/// Prints the converted file and its differences, and fails if using it would break the service.
+/// Converts the configuration files of another load balancer, and prints the result with its differences in behaviour.
+/// Fails if using it would break the service.
+///
+/// `prefers_kernel` is the flag `--kernel`: forward HAProxy's ports in the kernel instead of proxying them.
 pub(super) fn run(
     paths: &[PathBuf],
     flags: &Overrides,
@@ -53,6 +56,7 @@ impl Environment for ThisHost {
         read_file(path)
     }
 
+    /// The files that match `pattern`, at most [`MAX_MATCHES`].
     fn glob(&self, pattern: &Path) -> Vec<PathBuf> {
         // As in glob(3), wildcards neither recurse nor match hidden files.
         let options =
@@ -70,6 +74,7 @@ impl Environment for ThisHost {
         name_service::host_addresses(name).ok()?.into_iter().min()
     }
 
+    /// Whether `address` is assigned to an interface of this host.
     fn is_local(&self, address: IpAddr) -> bool {
         let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return false };
         interfaces.filter_map(|interface| interface.address).any(|own| {
@@ -78,13 +83,16 @@ impl Environment for ThisHost {
         })
     }
 
+    /// The interface of the IPv4 default route.
     fn interface(&self) -> Option<String> {
         let routes = std::fs::read_to_string("/proc/net/route").ok()?;
         let mut routes = routes.lines().filter_map(|line| line.split_once('\t'));
+        // Each line starts with the interface and the destination, in hexadecimal.
         let (interface, _) = routes.find(|(_, destination)| destination.starts_with("00000000"))?;
         Some(interface.to_owned())
     }
 
+    /// The primary group of `user`, from the local user database or else from the name service's modules.
     fn group_of(&self, user: &str) -> Option<u32> {
         match nix::unistd::User::from_name(user) {
             Ok(Some(local)) => Some(local.gid.as_raw()),

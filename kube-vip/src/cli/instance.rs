@@ -14,7 +14,8 @@ pub(super) struct Instance {
 }
 
 impl Instance {
-    /// The named instance, else the container's, else the only running one, else the default.
+    /// The agent instance that a command addresses: the one given with `--instance`, else this container's own, else
+    /// the only running one, else the default.
     pub(super) fn name(&self, dir: &Path) -> String {
         if let Some(name) = &self.name {
             return name.clone();

@@ -62,7 +62,9 @@ pub(super) struct KeepalivedVip {
 }
 
 trait GoBoolean {
-    /// Accepts `--flag` and `--flag=VALUE`. The parameter lets clap's attribute call this.
+    /// Makes an argument behave like a boolean flag in Go: both `--flag` and `--flag=VALUE` are accepted.
+    ///
+    /// The unit parameter exists only because clap's derive attribute must pass an argument.
     fn go_boolean(self, (): ()) -> Arg
     where
         Self: Into<Arg>,
@@ -80,7 +82,8 @@ trait GoBoolean {
 
 impl GoBoolean for Arg {}
 
-/// glog's flags, and `--release-vips`: a backup always releases them.
+/// The flags of kube-keepalived-vip that are accepted but have no effect: those of its logging library glog, and
+/// `--release-vips`, because a backup always releases its VIPs.
 fn ignored_flags() -> impl Iterator<Item = Arg> {
     let switches =
         ["release-vips", "logtostderr", "alsologtostderr"].map(|name| hidden(name).go_boolean(()));
@@ -99,6 +102,7 @@ fn pod_variable(name: &str) -> anyhow::Result<String> {
 }
 
 impl KeepalivedVip {
+    /// Runs the agent as a replacement for kube-keepalived-vip, whose flags it translates.
     pub(super) fn run(self) -> anyhow::Result<()> {
         ensure!(
             self.proxy_protocol_mode != Some(true),
@@ -137,7 +141,8 @@ impl KeepalivedVip {
             manager.kubernetes.address = Some(address);
         }
 
-        privileges::drop_unneeded(!can_pin());
+        let keep_sys_admin = !can_pin();
+        privileges::drop_unneeded(keep_sys_admin);
         runtime::run(agent::run_keepalived_vip(manager, options))
     }
 
@@ -147,7 +152,8 @@ impl KeepalivedVip {
             ("arp", "true".to_owned()),
             ("services", "true".to_owned()),
             ("prometheusHTTPServer", String::new()),
-            // Several DaemonSets may share a node, each with its own VRID.
+            // Several DaemonSets may share a node, each with its own VRID. So the VRID selects the instance and the
+            // port.
             ("instanceName", format!("vrid-{}", self.vrid)),
             ("peerPort", (Peer::DEFAULT_PORT + 100 + u16::from(self.vrid)).to_string()),
             ("interface", self.iface.clone().unwrap_or_default()),

@@ -18,8 +18,11 @@ pub(super) struct Man {
 }
 
 impl Man {
+    /// Prints the manual page of `kube-vip`, or of the given subcommand, in roff format.
     pub(super) fn run(&self, cli: &clap::Command) -> anyhow::Result<()> {
         let mut page = cli.clone();
+
+        // Descend to the subcommand. Its page is named like `kube-vip-peers-add`.
         for name in &self.command {
             let found = page.find_subcommand(name).cloned();
             let command = found.with_context(|| {

@@ -58,6 +58,7 @@ struct Moved {
 }
 
 impl Move {
+    /// Runs `kube-vip move`: moves a VIP to another host, waits until it is there, and prints how long that took.
     pub(super) fn run(self) -> anyhow::Result<()> {
         let Self { vip, host, instance, output } = self;
         let dir = crate::linux::run_dir();
@@ -120,6 +121,7 @@ pub(super) fn move_timeout(status: &Status) -> Duration {
     if status.vrrp.is_empty() { MOVE_TIMEOUT } else { VRRP_TIMEOUT }
 }
 
+/// Whether `host` owns `vip`. Under VRRP, `host` may also be the address of the master.
 fn is_owner(status: &Status, vip: IpAddr, host: &str) -> bool {
     let group = status.vrrp.iter().find(|group| group.vips.contains(&vip));
     let master = group.and_then(|group| group.master);

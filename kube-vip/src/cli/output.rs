@@ -47,6 +47,8 @@ struct Stdout {
 }
 
 impl Write for Stdout {
+    /// Writes and flushes `bytes`. An error is also saved, so that [`stream`] can recognise a broken pipe however the
+    /// caller wraps it.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut out = io::stdout().lock();
         match out.write_all(bytes).and_then(|()| out.flush()) {

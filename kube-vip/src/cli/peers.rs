@@ -97,6 +97,7 @@ fn remove(dir: &Path, instance: &str, host: &str) -> anyhow::Result<()> {
     output::print(format!("removed {host} from the quorum\n"))
 }
 
+/// Renders the quorum's members, one per line, followed by its problems.
 fn text(quorum: &QuorumStatus) -> String {
     let mut text = String::new();
     let width = quorum.hosts.iter().map(|host| host.id.len()).max().unwrap_or(0);

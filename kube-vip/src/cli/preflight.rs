@@ -45,6 +45,8 @@ pub(super) struct Preflight {
 }
 
 impl Preflight {
+    /// Runs `kube-vip preflight`: checks a proposed installation against the cluster, prints the report, and fails if
+    /// installing would do harm.
     pub(super) fn run(self) -> Result<()> {
         let (settings, documents) = self.install.resolve()?;
         let manager = settings.manager().map_err(|problems| output::report_problems(&problems))?;

@@ -59,6 +59,8 @@ struct Agent {
 }
 
 impl Reload {
+    /// Asks the running agent to read its file again, and prints the result. If it refuses the request and `--pid` is
+    /// given, it is sent SIGHUP instead.
     pub(super) fn run(self) -> Result<()> {
         let dir = run_dir();
         let instance = self.agent.instance(&dir)?;
@@ -77,6 +79,8 @@ impl Reload {
 }
 
 impl Upgrade {
+    /// Asks the running agent to hand over to the installed program. If it cannot, this exits with a request for a
+    /// restart.
     pub(super) fn run(self) -> Result<()> {
         let dir = run_dir();
         let instance = match self.agent.instance(&dir) {

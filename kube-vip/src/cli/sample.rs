@@ -40,7 +40,10 @@ enum Action {
 }
 
 impl Sample {
+    /// Prints a sample: a configuration file, converted from another program's with `--from` or built from the flags,
+    /// or a manifest.
     pub(super) fn run(&self) -> anyhow::Result<()> {
+        // The flags are not overridden by a configuration file here.
         let has_file = false;
         match &self.action {
             Action::Config { from, kernel, flags } if !from.is_empty() => {

@@ -54,7 +54,8 @@ fn create(path: &Path, secret: Secret) -> anyhow::Result<()> {
     write(path, &Secrets::from(secret))
 }
 
-/// Puts `secret` before the file's only secret.
+/// Begins a key rotation: writes the new `secret` to the file, in front of the current one. Fails if the file already
+/// has two.
 fn renew(path: &Path, secret: Secret) -> anyhow::Result<()> {
     let shown = path.display();
     let bytes = read_file(path).with_context(|| format!("failed to read {shown}"))?;

@@ -133,7 +133,8 @@ fn wait(instance: &str, filter: &ServerFilter, timeout: Option<u32>) -> Result<S
     let started = Instant::now();
     let mut report = select(request(instance, HostCommand::Servers)?, filter);
 
-    // A removed server leaves the list with its last connection, but a typing error must not pass as empty.
+    // Only the first report must have a match, to catch typing errors. A removed server leaves the list with its last
+    // connection.
     ensure!(!report.servers.is_empty(), filter.describe_no_match());
 
     loop {
@@ -152,6 +153,7 @@ fn wait(instance: &str, filter: &ServerFilter, timeout: Option<u32>) -> Result<S
     }
 }
 
+/// The total of the servers' open connections. Fails if this host cannot count those of some server.
 fn count_connections(report: &ServerReport) -> Result<u64> {
     let mut total = 0;
     for server in &report.servers {

@@ -67,6 +67,7 @@ pub(super) struct Start {
 }
 
 impl Start {
+    /// Runs `kube-vip start`. If an upgrade has started this process, an error is also reported to the old agent.
     pub(super) fn run(self) -> anyhow::Result<()> {
         let predecessor = Link::to_predecessor()?;
         let result = self.run_after(predecessor.clone());
@@ -143,15 +144,18 @@ impl Start {
     }
 }
 
-/// Drops the privileges that `config` does not need, and records the command helper's socket if there is one.
+/// Drops the capabilities that `config` does not need. Privileged commands need all of them, unless a separate helper
+/// process runs those; its socket is then recorded.
 fn drop_privileges(config: &Config) {
     if config.election.witness().is_some() {
         privileges::drop_all();
     } else if !config.features.host.has_privileged_commands {
-        privileges::drop_unneeded_except_kill(!can_pin());
+        let keep_sys_admin = !can_pin();
+        privileges::drop_unneeded_except_kill(keep_sys_admin);
     } else if let Some(socket) = std::env::var_os(helper::SOCKET_VARIABLE) {
         let _ = helper::SOCKET.set(socket.into());
-        privileges::drop_unneeded(!can_pin());
+        let keep_sys_admin = !can_pin();
+        privileges::drop_unneeded(keep_sys_admin);
     } else {
         tracing::debug!("keeping all capabilities for privilegedCommands");
     }

@@ -64,6 +64,8 @@ struct WithServers {
 }
 
 impl StatusCommand {
+    /// Runs `kube-vip status`: prints the agent's status in the chosen format, or with `--alive` only checks that its
+    /// main loop runs.
     pub(super) fn run(self) -> anyhow::Result<()> {
         if self.alive {
             return self.check_liveness();
@@ -83,6 +85,7 @@ impl StatusCommand {
             Format::Json if self.has_servers(&dir) => {
                 serde_json::to_string_pretty(&self.fetch_with_servers(&dir)?)? + "\n"
             }
+            // The full status may be very large, so it is copied through without being held in memory.
             Format::Json => {
                 return output::stream(|out| {
                     status::copy_json(&dir, &self.instance.name(&dir), service, &mut *out)?;
@@ -98,6 +101,7 @@ impl StatusCommand {
         matches!(response, Ok(HostResponse::Servers(report)) if !report.servers.is_empty())
     }
 
+    /// Fetches the status, with the report of a plain host's backend servers if it has any.
     fn fetch_with_servers(&self, dir: &Path) -> Result<WithServers, RequestError> {
         let instance = self.instance.name(dir);
         let status = status::fetch_service(dir, &instance, self.service.as_deref())?;
@@ -133,6 +137,7 @@ impl StatusCommand {
         all.into_iter().collect()
     }
 
+    /// Fails if the agent's main loop has had no heartbeat for [`STALL_TIMEOUT`]. Succeeds if no agent is listening.
     fn check_liveness(&self) -> anyhow::Result<()> {
         let silence = status::silence(&crate::linux::run_dir(), self.instance.name_or_default())?
             .unwrap_or_default();

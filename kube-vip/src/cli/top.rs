@@ -39,6 +39,7 @@ pub(super) struct Top {
 }
 
 impl Top {
+    /// Runs `kube-vip top`: shows traffic rates on a live screen, or with `--once` prints those of a single interval.
     pub(super) fn run(self) -> Result<()> {
         ensure!(
             self.once || std::io::stdout().is_terminal(),
@@ -66,7 +67,8 @@ impl Top {
     }
 }
 
-/// Samples the agent until the screen closes.
+/// Samples the agent's counters every `interval`, and sends the rates since the `last` sample to the screen, with any
+/// problem. Returns when the screen closes.
 fn send_updates(
     instance: &str,
     interval: Duration,
@@ -88,8 +90,9 @@ fn send_updates(
     }
 }
 
+/// Fetches the agent's current counters and problems.
 fn sample(instance: &str) -> Result<Sample, RequestError> {
-    // An older agent, or a witness, lists none.
+    // An older agent, or a witness, may list no conditions.
     let conditions =
         status::fetch_conditions(&run_dir(), instance, Scope::Known).unwrap_or_default();
     let status = status::fetch(&run_dir(), instance)?;
@@ -98,6 +101,7 @@ fn sample(instance: &str) -> Result<Sample, RequestError> {
     Ok(sample)
 }
 
+/// Prints the rates of the VIPs, the Services and the backends, as three tables or as JSON.
 fn print(tables: &[Vec<Rate>; 3], format: Format) -> Result<()> {
     if matches!(format, Format::Json) {
         let [vips, services, backends] = tables;

@@ -69,6 +69,7 @@ pub(super) struct Uninstall {
 type Failures = BTreeMap<String, String>;
 
 impl Uninstall {
+    /// Runs `kube-vip uninstall`, or with `--manifest` prints a Job that does so in the cluster.
     pub(super) fn run(self) -> Result<()> {
         let Self { namespace, daemonset, .. } = &self;
         if self.manifest {
@@ -86,8 +87,11 @@ impl Uninstall {
         let Self { namespace, daemonset, .. } = self;
         let cluster = Cluster::connect().await?;
         match DaemonSet::warnings_about_others(&cluster, namespace, daemonset).await {
-            // An earlier chart grants too little, and must still be removable.
-            Err(error @ UninstallError::Rejected { code: 403, .. }) if self.precedes_helm() => {
+            // Older versions of the Helm chart do not give the hook enough permissions. Failing would block `helm
+            // uninstall`, so only warn. The error ends with advice to run the command, which the warning continues.
+            Err(error @ UninstallError::Rejected { code: 403, .. })
+                if self.is_helm_pre_delete_hook() =>
+            {
                 output::warning(&format!("{error} outside Helm, to clean up the nodes"));
                 return Ok(());
             }
@@ -100,17 +104,24 @@ impl Uninstall {
 
         let agents = DaemonSet::read(&cluster, namespace, daemonset, &self.overrides()).await?;
         let failures = match agents {
-            Some(agents) if self.precedes_helm() => self.prepare_for_helm(&cluster, agents).await?,
+            Some(agents) if self.is_helm_pre_delete_hook() => {
+                self.prepare_for_helm(&cluster, agents).await?
+            }
             Some(agents) => self.remove(&cluster, agents).await?,
             None => self.resume(&cluster).await?,
         };
         self.report(&failures)
     }
 
-    /// Runs as Helm's pre-delete hook: removes the agents, or only starts standby Pods if Helm may need their VIP.
+    /// Runs as Helm's pre-delete hook, and normally removes the agents.
+    ///
+    /// If they may hold the API server's VIP, Helm still needs them. This then only starts a standby Pod on each node,
+    /// which cleans up after Helm has deleted the DaemonSet, even without an API server.
     async fn prepare_for_helm(&self, cluster: &Cluster, agents: DaemonSet) -> Result<Failures> {
-        // A tool that applies rendered templates runs the hook when it installs.
-        if agents.helm_release() != self.helm_hook.as_deref() {
+        // Applying the output of `helm template` creates the hook's Job as well, during the installation. No Helm
+        // release owns the DaemonSet then, and it must not be removed.
+        let hook_release = self.helm_hook.as_deref();
+        if agents.helm_release() != hook_release {
             output::print("the DaemonSet does not belong to this Helm release\n")?;
             return Ok(Failures::new());
         }
@@ -120,7 +131,8 @@ impl Uninstall {
             return self.remove(cluster, agents).await;
         }
 
-        // Helm may need the VIP to continue, so it deletes the DaemonSet itself.
+        // Leave the deletion to Helm. The removal is only recorded in the cluster; `finish` keeps that record if a node
+        // has no standby Pod, so that a later run can clean it.
         let removal = Removal::begin(cluster, &[agents.target().clone()]).await?;
         let failures = self.start_standby_pods(&agents).await?;
         removal.finish(&failures).await?;
@@ -139,6 +151,8 @@ impl Uninstall {
         }
 
         let removal = Removal::begin(cluster, &targets).await?;
+
+        // Deleting agents that hold the API server's VIP may cut this command off. Standby Pods then clean up alone.
         let mut nodes_without_standby = None;
         if agents.may_hold_control_plane() {
             nodes_without_standby = Some(self.start_standby_pods(&agents).await?);
@@ -247,8 +261,9 @@ impl Uninstall {
         Ok(())
     }
 
-    /// Whether this is Helm's pre-delete hook. Argo CD runs the chart's hook after the deletion.
-    fn precedes_helm(&self) -> bool {
+    /// Whether this runs as the chart's hook before Helm deletes the DaemonSet.
+    fn is_helm_pre_delete_hook(&self) -> bool {
+        // Argo CD runs the same hook, but only after it has begun the deletion, and with `--wait-for-deletion`.
         self.helm_hook.is_some() && !self.wait_for_deletion
     }
 
@@ -266,6 +281,7 @@ impl Uninstall {
     }
 }
 
+/// Validates an argument as the name of a Kubernetes object.
 fn object_name(text: &str) -> Result<String> {
     let is_valid = text.split('.').all(|label| {
         !label.is_empty()

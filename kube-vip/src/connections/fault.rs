@@ -84,6 +84,7 @@ impl Rule {
         }
     }
 
+    /// Names the dropped packets, as in the message "the rule drops *connections to* port 80".
     fn dropped_packets(&self) -> &'static str {
         match self.packets {
             Packets::All => "connections to",
@@ -113,7 +114,8 @@ impl fmt::Display for Rule {
 }
 
 impl Fault {
-    /// Whether only a trace of the clients' path shows it.
+    /// Whether it takes a netfilter trace of a client's packet to detect this fault. The other faults show when the
+    /// host itself connects to the backend.
     pub(super) fn needs_trace(&self) -> bool {
         !matches!(
             self,
@@ -125,7 +127,8 @@ impl Fault {
         )
     }
 
-    /// Describes the fault of a node that forwards to no Pod.
+    /// Describes this fault as a status condition of the node `host`, which it keeps from forwarding connections to any
+    /// Pod.
     pub(crate) fn of_node(&self, host: &str) -> Condition {
         let effect = "so it forwards no connection to a Pod";
         match self {
@@ -147,7 +150,10 @@ impl Fault {
         }
     }
 
-    /// Describes the fault of a backend of the frontend `name`, as `host` has found it.
+    /// Turns this fault into a status condition, with a message and a remedy for the operator.
+    ///
+    /// `backend` serves `port` of the Service or load balancer `name`. `host` is the host whose probe has found the
+    /// fault.
     pub(super) fn describe(
         &self,
         name: &str,
@@ -156,10 +162,10 @@ impl Fault {
         host: &str,
     ) -> Condition {
         let address = backend.address.ip();
-        let number = backend.address.port();
+        let backend_port = backend.address.port();
         let subject = subject(name, backend);
-        let target = format!("{}port {number}", if port.is_udp() { "UDP " } else { "" });
-        let remote = format!("clients behind a router get no reply from {subject}");
+        let target = format!("{}port {backend_port}", if port.is_udp() { "UDP " } else { "" });
+        let no_reply_via_router = format!("clients behind a router get no reply from {subject}");
 
         match self {
             Self::NotForwarding(_) if backend.is_pod => self.of_node(host),
@@ -196,7 +202,7 @@ impl Fault {
             Self::Refused => Code::BackendRefuses.condition(
                 backend.address,
                 format!("{subject} refuses {target}"),
-                format!("start the server, and let it listen at {address}: ss -ltunp sport :{number}"),
+                format!("start the server, and let it listen at {address}: ss -ltunp sport :{backend_port}"),
             ),
             Self::Silent => Code::BackendSilent.condition(
                 backend.address,
@@ -216,7 +222,7 @@ impl Fault {
             Self::Lost => Code::FirewallDrops.condition(
                 backend.address,
                 format!("{host} drops connections to {target} of {subject} outside nftables"),
-                lost_remedy(backend),
+                remedy_for_lost_probe(backend),
             ),
             Self::NoProxy => Code::NoServiceProxy.condition(
                 port,
@@ -225,17 +231,17 @@ impl Fault {
             ),
             Self::NoDefaultRoute => Code::NoRouteToClients.condition(
                 host,
-                format!("{host} has no default route, or no working route to its clients: {remote}"),
+                format!("{host} has no default route, or no working route to its clients: {no_reply_via_router}"),
                 "give every host with backends a route to the clients, through a gateway that answers",
             ),
             Self::ReversePath(device) => Code::StrictReversePath.condition(
                 device,
-                format!("{device} on {host} has a strict rp_filter: {remote}"),
+                format!("{device} on {host} has a strict rp_filter: {no_reply_via_router}"),
                 format!("sysctl -w net/ipv4/conf/{device}/rp_filter=2"),
             ).with_severity(Severity::Error),
             Self::Untranslated(device) => Code::RepliesNotTranslated.condition(
                 device,
-                format!("replies through {device} on {host} are not translated: {remote}"),
+                format!("replies through {device} on {host} are not translated: {no_reply_via_router}"),
                 "route the clients through an uplink or a reply device of `kube-vip status`",
             ).under(Topic::Configuration),
         }
@@ -256,23 +262,29 @@ fn subject(name: &str, backend: &Backend) -> String {
     }
 }
 
+/// Returns advice for an operator whose firewall `rule` drops connections to the frontend `name`. The name is empty for
+/// a server of the host itself, which has no source ranges.
 fn firewall_remedy(name: &str, rule: &Rule) -> String {
-    let ranges = if name.is_empty() || rule.legacy_tool.is_some() {
+    let source_ranges_hint = if name.is_empty() || rule.legacy_tool.is_some() {
         ""
     } else {
         ", or set source ranges to the clients that it admits"
     };
     format!(
-        "accept them earlier in the firewall{ranges}; `{}` shows the rules",
+        "accept them earlier in the firewall{source_ranges_hint}; `{}` shows the rules",
         rule.list_command()
     )
 }
 
-fn lost_remedy(backend: &Backend) -> String {
+/// The advice for [`Fault::Lost`]. It follows a message that says that the host drops connections to the backend.
+fn remedy_for_lost_probe(backend: &Backend) -> String {
     let unless = if backend.is_pod { "unless a NetworkPolicy is meant to do that, " } else { "" };
     format!("{unless}check `iptables-legacy -vL` and `ip rule`")
 }
 
+/// Returns advice for a backend that accepts connections from its own host, but not from outside clients.
+///
+/// `name` is that of its frontend, which is `namespace/name` for a Service.
 fn policy_remedy(name: &str, backend: &Backend) -> String {
     let (namespace, name) = match name.split_once('/') {
         Some(service) if backend.is_pod => service,

@@ -5,10 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use super::{Backend, Fault, Inputs, Port, Route};
 
 /// The address from which this host would send to `address`; `None` without a route.
+///
+/// Connecting a UDP socket makes the kernel pick a route and a source address, without sending anything.
 pub(super) fn source_for(address: IpAddr) -> Option<IpAddr> {
-    const DISCARD: u16 = 9;
+    const DISCARD_PORT: u16 = 9;
     let socket = UdpSocket::bind(unspecified(address)).ok()?;
-    socket.connect((address, DISCARD)).ok()?;
+    socket.connect((address, DISCARD_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
 
@@ -23,15 +25,17 @@ pub(super) fn unspecified(family: IpAddr) -> SocketAddr {
     }
 }
 
-/// Whether a backend is on this host, but in another network namespace.
+/// Whether a backend is a Pod on this host with a network namespace of its own, so that the kernel must forward its
+/// packets.
 pub(super) fn is_forwarded(backend: &Backend) -> bool {
     let address = backend.address.ip();
-    backend.is_pod
-        && matches!(backend.route, Route::Local | Route::Translated)
-        && source_for(address) != Some(address)
+    let is_local_pod = backend.is_pod && matches!(backend.route, Route::Local | Route::Translated);
+    // An address is its own source only if it belongs to the host, as that of a Pod with `hostNetwork` does.
+    is_local_pod && source_for(address) != Some(address)
 }
 
-/// The sysctl that keeps a VIP's packets from being forwarded.
+/// Returns a fault that names the sysctl to enable, if IP forwarding is off for packets that arrive on the interface of
+/// `vip`.
 pub(super) fn disabled(inputs: &Inputs, vip: IpAddr) -> Option<Fault> {
     let name = inputs.config.interface_of(&vip).unwrap_or(&inputs.config.interface);
     let sysctl = match vip {
@@ -41,6 +45,8 @@ pub(super) fn disabled(inputs: &Inputs, vip: IpAddr) -> Option<Fault> {
     sysctl.map(Fault::NotForwarding)
 }
 
+/// Returns the sysctl to set to 1 if IPv4 forwarding is off on `interface`: the global one if that is off too, and
+/// otherwise the interface's own. Returns `None` if forwarding is on or a sysctl cannot be read.
 fn disabled_ipv4_sysctl(interface: &str) -> Option<String> {
     if is_enabled(&format!("ipv4/conf/{interface}/forwarding"))? {
         None
@@ -51,6 +57,8 @@ fn disabled_ipv4_sysctl(interface: &str) -> Option<String> {
     }
 }
 
+/// Returns the sysctl to set to 1 if IPv6 forwarding is off on `interface`. Returns `None` if forwarding is on or the
+/// global sysctl cannot be read.
 fn disabled_ipv6_sysctl(interface: &str) -> Option<String> {
     if is_enabled("ipv6/conf/all/forwarding")? {
         return None;
@@ -68,7 +76,9 @@ fn is_enabled(path: &str) -> Option<bool> {
     Some(text.trim() != "0")
 }
 
-/// A sysctl that disables forwarding, but only if no Service's VIP is forwarded.
+/// If IP forwarding is off for the VIPs of all Services, returns the fault of the first VIP, which names the sysctl.
+///
+/// The sysctls are read only once for each combination of IP version and interface.
 pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
     let mut seen = Vec::new();
     let mut first = None;
@@ -84,15 +94,19 @@ pub(super) fn disabled_for_all(inputs: &Inputs) -> Option<Fault> {
     first
 }
 
-/// The Pods to which this host's kernel forwards, or would as the owner.
+/// The Pods that this host can reach only if its kernel forwards packets, each with its frontend.
+///
+/// These are the local Pods outside the host's network namespace. For a port that is left to the service proxy, they
+/// also include the Pods on other nodes, to which this host forwards whenever it owns the VIP.
 pub(super) fn pods(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
     inputs.all_ports().flat_map(move |port| {
         let backends = inputs.backends(port);
-        let has_proxy = inputs.has_service_proxy && backends.contains_key(&port.address());
-        let is_proxied = move |backend: &Backend| has_proxy && backend.route == Route::Peer;
-        let forwarded = backends
-            .into_values()
-            .filter(move |backend| is_proxied(backend) || is_forwarded(backend));
+        // The service proxy appears as a backend at the frontend's own address.
+        let is_left_to_proxy = inputs.has_service_proxy && backends.contains_key(&port.address());
+        let forwarded = backends.into_values().filter(move |backend| {
+            let is_remote = backend.route == Route::Peer;
+            (is_left_to_proxy && is_remote) || is_forwarded(backend)
+        });
         forwarded.map(move |backend| (port, backend))
     })
 }

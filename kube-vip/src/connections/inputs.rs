@@ -22,9 +22,10 @@ pub(crate) struct Inputs {
     /// As planned, without the effects of verdicts.
     pub(crate) frontends: Frontends,
     vips: CowMap<IpAddr, Vip>,
-    /// The indexes of the devices at which replies are translated.
-    pub(super) reply_devices: BTreeSet<u32>,
-    pub(super) has_programs: bool,
+    /// The indexes of the devices at which replies are translated: the uplinks and the additional reply devices.
+    pub(super) translating_devices: BTreeSet<u32>,
+    /// The eBPF programs balance, and not the nftables data plane.
+    pub(super) uses_ebpf: bool,
     pub(super) has_service_proxy: bool,
     proxy_ports: ProxyPorts,
     delivery: DeliveryPolicy,
@@ -52,6 +53,7 @@ pub(crate) enum Route {
     Translated,
     /// Its host has no agent.
     Nat,
+    /// It is on another host, whose own agent probes it.
     Peer,
     /// The rules of the service proxy or of the nftables data plane, at the frontend's address.
     Proxy,
@@ -62,13 +64,15 @@ impl Backend {
         Self { address, node, route, is_pod }
     }
 
-    /// The stand-in for all backends that netfilter balances at the frontend's address.
+    /// The placeholder for all backends that netfilter balances at the frontend's address.
     fn proxy(port: Port) -> Self {
         Self::new(port.address(), None, Route::Proxy, false)
     }
 }
 
 impl Inputs {
+    /// Copies what probing needs from the agent's current state (`view`) and from its data plane `plan`. `has_peers`
+    /// says whether the hosts exchange their probe results.
     pub(crate) fn new(view: &View, plan: &DataPlane, has_peers: bool) -> Self {
         let devices = plan.uplinks.values().chain(plan.reply_devices.values());
         Self {
@@ -76,8 +80,9 @@ impl Inputs {
             ports: view.ports.clone(),
             frontends: plan.frontends.clone(),
             vips: plan.vips.clone(),
-            reply_devices: devices.map(|device| device.index).collect(),
-            has_programs: view.forwards.is_none(),
+            translating_devices: devices.map(|device| device.index).collect(),
+            // The view has a forwarding status only while the nftables data plane is in use.
+            uses_ebpf: view.forwards.is_none(),
             has_service_proxy: view.has_service_proxy,
             proxy_ports: view.proxy_ports().clone(),
             delivery: DeliveryPolicy::of(view),
@@ -110,10 +115,12 @@ impl Inputs {
         self.frontends.get(&port.key()).map_or("", |frontend| &*frontend.name)
     }
 
-    /// The ports that this node has left to the service proxy for a firewall rule, with a note for each.
+    /// Returns the ports that this node leaves to the service proxy (kube-proxy) because of a firewall rule, each with
+    /// an explanation for the operator.
     pub(crate) fn left_for_firewall(&self) -> impl Iterator<Item = (Port, String)> {
         self.proxy_ports.iter().filter_map(|(key, rule)| {
             let cause = self.frontends.get(key)?.delegated.as_deref()?;
+            // Skip a port that is left to the proxy for some other reason.
             if cause != rule {
                 return None;
             }
@@ -135,7 +142,10 @@ impl Inputs {
         frontend.is_some_and(|frontend| self.delivery.may_ban_clients(&port.key(), frontend))
     }
 
-    /// The backends by address, except those that a health check has judged.
+    /// The backends that get the port's new connections, by address.
+    ///
+    /// They come from the plan if kube-vip balances the port, and from the Service's endpoints if the port is left
+    /// ("delegated") to the service proxy.
     pub(crate) fn backends(&self, port: Port) -> BTreeMap<SocketAddr, Backend> {
         match self.frontends.get(&port.key()) {
             Some(frontend) if frontend.delegated.is_none() => self.planned_backends(port, frontend),
@@ -143,7 +153,8 @@ impl Inputs {
         }
     }
 
-    /// The backends of a frontend that kube-vip balances itself.
+    /// The ready and reachable backends of a frontend that kube-vip balances itself, each with its route from this
+    /// host.
     fn planned_backends(&self, port: Port, frontend: &Frontend) -> BTreeMap<SocketAddr, Backend> {
         let is_service = self.ports.contains_key(&port.key());
         let planned = frontend.served_by();
@@ -158,7 +169,8 @@ impl Inputs {
             let is_pod = is_service && backend.node.is_some();
             let route = match backend.way {
                 ForwardingPath::None(_) => continue,
-                ForwardingPath::Here if self.has_programs => Route::Local,
+                // The eBPF programs deliver to a local backend directly. Without them, netfilter translates for it.
+                ForwardingPath::Here if self.uses_ebpf => Route::Local,
                 ForwardingPath::Here => Route::Translated,
                 ForwardingPath::Nat(_) | ForwardingPath::Kernel(_) => {
                     self.translated_route(backend.node, is_pod)
@@ -168,7 +180,8 @@ impl Inputs {
             backends.insert(address, Backend::new(address, backend.node, route, is_pod));
         }
 
-        if !self.has_programs && !frontend.host_address {
+        // The nftables data plane balances a VIP with rules. To test those, the frontend's own address is probed too.
+        if !self.uses_ebpf && !frontend.host_address {
             backends.insert(port.address(), Backend::proxy(port));
         }
         backends
@@ -192,20 +205,25 @@ impl Inputs {
         backends
     }
 
-    /// The route to a backend whose packets are translated.
+    /// The route to a backend that is reached through address translation. It decides which host probes the backend.
     fn translated_route(&self, node: Option<Symbol>, is_pod: bool) -> Route {
-        if node.as_deref() == Some(self.host()) {
+        let is_on_this_host = node.as_deref() == Some(self.host());
+        if is_on_this_host {
             Route::Translated
         } else if is_pod {
-            // A NetworkPolicy may reject any host but the Pod's own.
+            // The Pod's own node must probe it, since a NetworkPolicy may reject probes from any other host.
             Route::Peer
         } else {
+            // The host that receives the clients' packets probes it.
             Route::Nat
         }
     }
 
-    /// The backends that only a plain TCP check keeps out. A client's connection tests as much as that check does.
-    pub(super) fn reserves(&self, port: Port) -> Vec<SocketAddr> {
+    /// The backends to fall back on when all others refuse: those that are excluded by a health check that only
+    /// connects.
+    ///
+    /// Trying them is safe, because a client's connection tests as much as such a check does.
+    pub(super) fn fallback_backends(&self, port: Port) -> Vec<SocketAddr> {
         if port.is_udp() {
             return Vec::new();
         }
@@ -215,14 +233,17 @@ impl Inputs {
             return Vec::new();
         };
 
-        let mut reserves = plan::checked_by_connecting(&self.config, balancer);
-        reserves.retain(|address| {
+        let mut backends = plan::checked_by_connecting(&self.config, balancer);
+        backends.retain(|address| {
             frontend.backends.get(address).is_some_and(|backend| backend.excluded)
         });
-        reserves
+        backends
     }
 
-    /// The host that probes a backend, and whose verdict counts.
+    /// Returns the name of the host that is responsible for probing `backend`. Other hosts' results for it are ignored.
+    ///
+    /// That is normally the host on which the backend runs. A backend behind NAT, or the service proxy, is probed by
+    /// the host that receives the clients' packets.
     pub(crate) fn prober<'a>(&'a self, port: Port, backend: &'a Backend) -> &'a str {
         match backend.route {
             Route::Peer if self.has_peers || backend.is_pod => {
@@ -242,16 +263,27 @@ impl Inputs {
         vip.and_then(|vip| vip.owner.as_deref()).unwrap_or(self.host())
     }
 
-    /// Without reports, a non-owner cannot keep the owner from sending it connections, but may pass them on.
+    /// Whether this host may exclude the port's failing backends from new connections.
+    ///
+    /// An exclusion must be able to take effect: either the hosts exchange their probe results, or the clients send to
+    /// this host, or this host can pass the connections on to another backend.
     pub(super) fn may_exclude(&self, port: Port) -> bool {
         let vip = self.vips.get(&port.address().ip());
-        let is_entry = vip.is_some_and(|vip| vip.grant.is_some() || vip.host_address);
+        let receives_clients = vip.is_some_and(|vip| vip.grant.is_some() || vip.host_address);
         self.config.outlier_detection
-            && (self.has_peers || is_entry || self.can_pass_on(port))
-            && self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
+            && (self.has_peers || receives_clients || self.can_pass_on(port))
+            && self.balances_itself(port)
     }
 
-    /// Whether this host can give the owner's new connections to another backend. Only the owner could use NAT.
+    /// Whether kube-vip balances the port, instead of leaving it to the service proxy.
+    fn balances_itself(&self, port: Port) -> bool {
+        self.frontends.get(&port.key()).is_some_and(|frontend| frontend.delegated.is_none())
+    }
+
+    /// Whether this host can pass the new connections that the VIP's owner sends it on to another backend.
+    ///
+    /// Only hosts outside Kubernetes do that, and only for TCP. No backend may need NAT, which only the VIP's owner can
+    /// do.
     fn can_pass_on(&self, port: Port) -> bool {
         if !self.is_plain_host || port.is_udp() {
             return false;
@@ -261,13 +293,18 @@ impl Inputs {
             .all(|backend| matches!(backend.route, Route::Local | Route::Peer))
     }
 
-    /// Whether NAT backends see the VIP as their client, and a socket of this host can use it too.
+    /// Whether NAT backends see the VIP as the source address, and a socket of this host can send from the VIP too.
     pub(super) fn translates_from_vip(&self, port: Port) -> bool {
         let vip = self.vips.get(&port.address().ip());
         let frontend = self.frontends.get(&port.key());
-        self.has_programs
-            && vip.is_some_and(|vip| vip.grant.is_some() && vip.held && !vip.guarded && !vip.egress)
-            && frontend.is_some_and(|frontend| !frontend.from_node && frontend.delegated.is_none())
+        // The source of NAT is the VIP, unless the frontend uses the node's address or is left to the service proxy.
+        let is_vip_nat_source =
+            frontend.is_some_and(|frontend| !frontend.from_node && frontend.delegated.is_none());
+        let is_owned_and_assigned = vip.is_some_and(|vip| vip.grant.is_some() && vip.held);
+        // A guarded VIP drops packets that match no frontend, and the source ports of an egress VIP belong to Pods.
+        let passes_replies_to_sockets = vip.is_some_and(|vip| !vip.guarded && !vip.egress);
+
+        self.uses_ebpf && is_vip_nat_source && is_owned_and_assigned && passes_replies_to_sockets
     }
 
     pub(crate) fn service(&self, port: Port) -> Option<&Arc<Service>> {
@@ -293,14 +330,18 @@ impl Inputs {
             .filter(move |backend| self.prober(port, backend) == self.host())
     }
 
-    /// Finds the frontends of backends. This reads all endpoints.
+    /// Returns each pair of a frontend and one of its backends for which the backend satisfies `is_wanted`.
+    ///
+    /// This is costly, because it visits all backends of all frontends.
     pub(super) fn targets(&self, is_wanted: impl Fn(&TransportAddr) -> bool) -> Vec<Target> {
         let mut targets = Vec::new();
         for (key, frontend) in self.frontends.iter() {
             let Some(port) = Port::of(key) else { continue };
+            let planned_backends = frontend.backends.keys().copied();
             let pods = frontend.pods.iter().flat_map(|pods| pods.balancer.backends.iter());
-            let pods = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
-            for backend in frontend.backends.keys().copied().chain(pods) {
+            let pod_addresses = pods.map(|pod| SocketAddr::new(pod.address, pod.port));
+
+            for backend in planned_backends.chain(pod_addresses) {
                 let is_same_family = backend.is_ipv4() == port.address().is_ipv4();
                 if is_same_family && is_wanted(&port.backend_address(backend)) {
                     targets.push((port, backend));

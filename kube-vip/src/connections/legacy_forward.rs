@@ -16,11 +16,15 @@ pub(super) const CHAIN: &str = "FORWARD";
 const PAUSE: Duration = Duration::from_millis(300);
 
 /// A burst must stand out from the variation of the other traffic.
-const BURST_PER_OTHER_DROP: usize = 4;
+const BURST_PER_BACKGROUND_DROP: usize = 4;
 const MIN_BURST: usize = 64;
 const MAX_BURST: usize = 1024;
 
-/// Whether the chain drops a burst. `send_burst` sends at least so many packets, and returns their number. Blocks.
+/// Whether the `FORWARD` chain drops a burst of test packets. Blocks.
+///
+/// It first measures how many packets of other traffic the chain drops during a pause, and then sends a burst that is
+/// large enough to stand out. `send_burst` must send at least the given number of packets, and return how many it has
+/// sent.
 pub(super) fn drops_burst(
     is_ipv4: bool,
     send_burst: impl FnOnce(usize) -> Result<usize>,
@@ -33,33 +37,39 @@ pub(super) fn drops_burst(
     let Some(after_pause) = Counters::read(is_ipv4) else {
         return Ok(false);
     };
-    let Some(pause) = after_pause.since(&start) else {
+    let Some(background) = after_pause.since(&start) else {
         return Ok(false);
     };
 
-    let size = pause.by_chain.saturating_mul(BURST_PER_OTHER_DROP).clamp(MIN_BURST, MAX_BURST);
+    let size = background
+        .by_catch_all
+        .saturating_mul(BURST_PER_BACKGROUND_DROP)
+        .clamp(MIN_BURST, MAX_BURST);
     let sent = send_burst(size)?;
     let burst = Counters::read(is_ipv4).and_then(|end| end.since(&after_pause));
 
-    Ok(burst.is_some_and(|burst| is_burst_counted(&pause, &burst, sent)))
+    Ok(burst.is_some_and(|burst| is_burst_dropped(&background, &burst, sent)))
 }
 
-/// Whether the chain has dropped most of the `sent` packets, on top of what it drops during a pause.
-fn is_burst_counted(pause: &Drops, burst: &Drops, sent: usize) -> bool {
+/// Whether the chain has dropped most of the `sent` test packets.
+///
+/// `background` has the drops of a period without test packets, and `during_burst` those while they were sent.
+fn is_burst_dropped(background: &Drops, during_burst: &Drops, sent: usize) -> bool {
     const MIN_DROPPED_SHARE: f64 = 0.75;
     // Some of the packets may be those of a Pod with a NetworkPolicy.
-    if burst.by_network_policies > 0 {
+    if during_burst.by_network_policies > 0 {
         return false;
     }
 
-    let others = pause.by_chain as f64 * burst.duration.div_duration_f64(pause.duration);
+    let duration_ratio = during_burst.duration.div_duration_f64(background.duration);
+    let expected_background = background.by_catch_all as f64 * duration_ratio;
     let sent = sent as f64;
 
-    // Beyond this, a swing of the other traffic looks like the burst.
-    if others > 2.0 * sent {
+    // With this much other traffic, its random variation could be mistaken for the burst.
+    if expected_background > 2.0 * sent {
         return false;
     }
-    burst.by_chain as f64 - others >= MIN_DROPPED_SHARE * sent
+    during_burst.by_catch_all as f64 - expected_background >= MIN_DROPPED_SHARE * sent
 }
 
 /// The rules that drop, at one moment.
@@ -72,12 +82,16 @@ struct Counters {
 #[derive(Default)]
 struct Drops {
     /// By the chain's policy, or by one of its rules for all packets.
-    by_chain: usize,
+    by_catch_all: usize,
     by_network_policies: usize,
     duration: Duration,
 }
 
 impl Counters {
+    /// Reads the packet counters of the legacy iptables rules that drop or reject.
+    ///
+    /// Returns `None` unless `FORWARD` has a policy or rule that drops all packets, since only such a rule can be
+    /// blamed.
     fn read(is_ipv4: bool) -> Option<Self> {
         let rules = legacy_drops(is_ipv4).filter(|rules| rules.iter().any(is_catch_all))?;
         Some(Self { rules, time: Instant::now() })
@@ -92,16 +106,24 @@ impl Counters {
         let mut drops = Drops { duration: self.time - earlier.time, ..Drops::default() };
         for (new, old) in self.rules.iter().zip(&earlier.rules) {
             let packets = new.packets.saturating_sub(old.packets) as usize;
-            if is_managed("", &new.chain) {
+            if is_network_plugin_chain(&new.chain) {
                 drops.by_network_policies += packets;
             } else if is_catch_all(new) {
-                drops.by_chain += packets;
+                drops.by_catch_all += packets;
             }
         }
         Some(drops)
     }
 }
 
+/// Whether a chain belongs to a network plugin or a service proxy. Its drops are taken for those of NetworkPolicies.
+fn is_network_plugin_chain(chain: &str) -> bool {
+    // Legacy iptables has only the standard tables, so the chain's name alone decides.
+    let table = "";
+    is_managed(table, chain)
+}
+
+/// Whether a rule, or the policy, applies to all packets that come this far in `FORWARD`.
 fn is_catch_all(entry: &LegacyRule) -> bool {
     entry.chain == CHAIN && !entry.rule.selector.is_conditional
 }
@@ -110,21 +132,25 @@ fn is_catch_all(entry: &LegacyRule) -> bool {
 mod tests {
     use super::*;
 
-    fn drops(by_chain: usize, milliseconds: u64) -> Drops {
-        Drops { by_chain, by_network_policies: 0, duration: Duration::from_millis(milliseconds) }
+    fn drops(by_catch_all: usize, milliseconds: u64) -> Drops {
+        Drops {
+            by_catch_all,
+            by_network_policies: 0,
+            duration: Duration::from_millis(milliseconds),
+        }
     }
 
     #[test]
     fn only_drops_beyond_the_other_traffic_count() {
-        assert!(is_burst_counted(&drops(0, 300), &drops(64, 400), 64));
-        assert!(is_burst_counted(&drops(30, 300), &drops(160, 400), 120));
+        assert!(is_burst_dropped(&drops(0, 300), &drops(64, 400), 64));
+        assert!(is_burst_dropped(&drops(30, 300), &drops(160, 400), 120));
 
-        assert!(!is_burst_counted(&drops(0, 300), &drops(8, 400), 64));
-        assert!(!is_burst_counted(&drops(30, 300), &drops(130, 1300), 120));
+        assert!(!is_burst_dropped(&drops(0, 300), &drops(8, 400), 64));
+        assert!(!is_burst_dropped(&drops(30, 300), &drops(130, 1300), 120));
     }
 
     #[test]
     fn a_flood_is_no_evidence() {
-        assert!(!is_burst_counted(&drops(50_000, 300), &drops(60_000, 300), MAX_BURST));
+        assert!(!is_burst_dropped(&drops(50_000, 300), &drops(60_000, 300), MAX_BURST));
     }
 }

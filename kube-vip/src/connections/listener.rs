@@ -37,7 +37,7 @@ const UDP_SPACING: Duration = Duration::from_millis(1200);
 
 /// Checks that a backend listens, by a TCP handshake or by empty datagrams.
 ///
-/// `is_suspect`: a UDP backend's silence is not believed at once.
+/// `is_suspect` means that the probe is expected to fail. A UDP probe then waits longer for an ICMP error.
 pub(super) async fn probe(
     inputs: &Inputs,
     port: Port,
@@ -51,25 +51,37 @@ pub(super) async fn probe(
     }
 
     // A quick result helps only if another backend can take over the clients.
-    let is_urgent =
-        inputs.may_exclude(port) && inputs.backends(port).len() + inputs.reserves(port).len() > 1;
+    let is_urgent = inputs.may_exclude(port)
+        && inputs.backends(port).len() + inputs.fallback_backends(port).len() > 1;
     let result = match port {
+        // This backend sees its clients come from the VIP, so the probe comes from there too.
         Port::Tcp(vip) if backend.route == Route::Nat && inputs.translates_from_vip(port) => {
-            let mut result = tcp(backend.address, Some(vip.ip()), is_urgent).await;
-            if is_silent(&result) && accepts_connection(backend.address).await {
-                // In its first second, an owner drops replies to the VIP, whose NAT flows may be in replication.
-                result = tcp(backend.address, Some(vip.ip()), is_urgent).await;
-                if is_silent(&result) {
-                    return Err(Fault::IgnoresVip);
-                }
-            }
-            result
+            return probe_from_vip(backend.address, vip.ip(), is_urgent).await;
         }
         Port::Tcp(_) => tcp(backend.address, None, is_urgent).await,
         Port::Udp(_) => udp(backend.address, is_suspect).await,
     };
 
     result.or_else(|error| blame_backend(&error, backend.address.ip()))
+}
+
+/// Probes a TCP backend with `vip` as the source address, and recognises a backend that answers only the host's own.
+///
+/// If `is_urgent`, the first refusal is final.
+async fn probe_from_vip(backend: SocketAddr, vip: IpAddr, is_urgent: bool) -> Result<(), Fault> {
+    let mut result = tcp(backend, Some(vip), is_urgent).await;
+
+    let answers_only_host = is_silent(&result) && accepts_connection(backend).await;
+    if answers_only_host {
+        // Try again before blaming the backend. For a second after taking over the VIP, this host drops replies to it
+        // that match no NAT flow, because the flows may still be replicating.
+        result = tcp(backend, Some(vip), is_urgent).await;
+        if is_silent(&result) {
+            return Err(Fault::IgnoresVip);
+        }
+    }
+
+    result.or_else(|error| blame_backend(&error, backend.ip()))
 }
 
 /// Turns a probe's error into the fault of the backend at `address`; `Ok` if the backend is not to blame.
@@ -103,20 +115,27 @@ async fn accepts_connection(address: SocketAddr) -> bool {
     matches!(timeout(REPLY_TIMEOUT, half_open(address, None)).await, Ok(Ok(())))
 }
 
-/// Probes a backend whose own host's agent cannot be asked. Silence may then be due to a NetworkPolicy.
+/// Probes a backend on another host from this one, for use when that host's agent cannot be asked. Returns the problem,
+/// if any.
+///
+/// A Pod that does not answer is not reported as an error, because a NetworkPolicy may block other hosts on purpose.
 pub(crate) async fn probe_remotely(
     inputs: &Inputs,
     port: Port,
     backend: Backend,
 ) -> Option<Condition> {
-    let fault = probe(inputs, port, backend, false).await.err()?;
+    let is_suspect = false;
+    let fault = probe(inputs, port, backend, is_suspect).await.err()?;
     let finding = fault.describe(inputs.name(port), port, &backend, inputs.host());
     let is_certain = fault != Fault::Silent || !backend.is_pod;
     Some(finding.error_if(is_certain))
 }
 
-/// Where a port takes the service proxy's path, probes what the trace cannot see: the way to other nodes' Pods.
-pub(super) async fn behind_proxy(
+/// Completes the `verdict` of a packet trace for a port whose clients pass through the service proxy.
+///
+/// A trace follows packets only within this host. This also checks that the host has a route to a Pod on each other
+/// node, and that a sample of those Pods answer.
+pub(super) async fn probe_behind_proxy(
     inputs: &Inputs,
     port: Port,
     backend: Backend,
@@ -125,23 +144,17 @@ pub(super) async fn behind_proxy(
     const SAMPLES: usize = 4;
 
     if verdict == Verdict::Fails(Fault::NoProxy) && accepts_connection(port.address()).await {
-        // The proxy works outside netfilter.
+        // The trace has found no proxy rule, yet the port accepts connections. So the proxy works outside netfilter.
         return Verdict::Listens.into();
     }
 
-    let uses_proxy = backend.route == Route::Proxy || matches!(verdict, Verdict::NeedsProxy(_));
-    if !uses_proxy || port.is_udp() || inputs.has_local_policy(port) {
+    let clients_use_proxy =
+        backend.route == Route::Proxy || matches!(verdict, Verdict::NeedsProxy(_));
+    if !clients_use_proxy || port.is_udp() || inputs.has_local_policy(port) {
         return verdict.into();
     }
 
-    let mut first_pod_by_node = BTreeMap::new();
-    for other in inputs.backends(port).into_values() {
-        if other.is_pod && other.route == Route::Peer {
-            first_pod_by_node.entry(other.node).or_insert(other.address);
-        }
-    }
-    let pods: Vec<SocketAddr> = first_pod_by_node.into_values().collect();
-
+    let pods = one_pod_per_remote_node(inputs, port);
     let unrouted = pods.iter().find(|pod| !forwarding::has_route(pod.ip()));
     if let Some(pod) = unrouted
         && verdict.failure().is_none()
@@ -149,7 +162,10 @@ pub(super) async fn behind_proxy(
         return Verdict::Fails(Fault::NoRouteTo(pod.ip())).into();
     }
 
-    let probes: Vec<_> = pods.iter().take(SAMPLES).map(|pod| tcp(*pod, None, false)).collect();
+    let source = None;
+    let is_urgent = false;
+    let probes: Vec<_> =
+        pods.iter().take(SAMPLES).map(|pod| tcp(*pod, source, is_urgent)).collect();
     let results = join_all(probes).await;
 
     let mut unreachable = Vec::new();
@@ -159,6 +175,18 @@ pub(super) async fn behind_proxy(
         }
     }
     Evidence { unreachable, ..verdict.into() }
+}
+
+/// Picks one of the port's Pods from each other node.
+fn one_pod_per_remote_node(inputs: &Inputs, port: Port) -> Vec<SocketAddr> {
+    let mut first_pod_by_node = BTreeMap::new();
+    for backend in inputs.backends(port).into_values() {
+        let is_remote_pod = backend.is_pod && backend.route == Route::Peer;
+        if is_remote_pod {
+            first_pod_by_node.entry(backend.node).or_insert(backend.address);
+        }
+    }
+    first_pod_by_node.into_values().collect()
 }
 
 /// Makes staggered connection attempts, and succeeds if any does.
@@ -186,16 +214,22 @@ async fn tcp(address: SocketAddr, source: Option<IpAddr>, is_urgent: bool) -> io
     Err(error)
 }
 
+/// Makes one of a probe's staggered attempts. A higher `number` starts later, and all time out at about the same
+/// moment.
 async fn tcp_attempt(address: SocketAddr, source: Option<IpAddr>, number: u32) -> io::Result<()> {
     let delay = SPACING * number;
     sleep(delay).await;
 
-    // Each attempt has its own timeout, so that a pause of this process fails none that has not begun.
+    // The timeout runs from the attempt's actual start. With a shared deadline, a pause of this process could fail an
+    // attempt before it has sent anything.
     let result = timeout(TCP_TIMEOUT.saturating_sub(delay), half_open(address, source)).await;
     result.unwrap_or_else(|_| Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)))
 }
 
-/// Sends empty datagrams. Only an ICMP error is a failure.
+/// Probes a UDP port with empty datagrams. Only an ICMP error is a failure, because a working server need not reply.
+///
+/// If a failure is expected (`is_suspect`), the probe starts after a delay, so that a stopping Pod can be removed
+/// first. It also waits longer, because Linux limits the rate of ICMP errors.
 async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     if is_suspect {
         sleep(REFUSAL_TIME).await;
@@ -203,7 +237,7 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
 
     let socket = UdpSocket::bind(forwarding::unspecified(address.ip())).await?;
     let options = SockRef::from(&socket);
-    // As for health checks, the balancers leave these packets alone.
+    // This priority and TTL mark the packets as the agent's own, which exempts them from load balancing.
     let _ = options.set_priority(PROBE_PRIORITY);
     if address.is_ipv4() {
         options.set_ttl_v4(PROBE_TTL.into())?;
@@ -214,11 +248,13 @@ async fn udp(address: SocketAddr, is_suspect: bool) -> io::Result<()> {
     }
 
     socket.connect(address).await?;
-    let end = Instant::now() + if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
+    let max_wait = if is_suspect { UDP_TIMEOUT } else { REPLY_TIMEOUT };
+    let end = Instant::now() + max_wait;
     while Instant::now() < end {
         socket.send(&[]).await?;
         let ready = socket.ready(Interest::READABLE | Interest::ERROR);
-        if timeout_at(end.min(Instant::now() + UDP_SPACING), ready).await.is_ok() {
+        let next_send = end.min(Instant::now() + UDP_SPACING);
+        if timeout_at(next_send, ready).await.is_ok() {
             break;
         }
     }

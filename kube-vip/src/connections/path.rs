@@ -1,4 +1,4 @@
-//! Judges the clients' path through this host, by tracing connections from stand-ins for clients.
+//! Judges the clients' path through this host, by tracing connection attempts from made-up test clients.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,7 +6,7 @@ use anyhow::Result;
 use ipnet::IpNet;
 
 use super::fault::{Packets, Rule};
-use super::trace::{self, Attempt, Fate};
+use super::trace::{self, Attempt, Outcome};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict, forwarding, legacy_forward};
 use crate::config::{is_link_local, is_network};
 use crate::drivers::dataplane::{HandshakeCounters, label_of, trace_table};
@@ -25,7 +25,7 @@ const REMOTE6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1));
 /// The service proxy picks a Pod at random. With this many attempts for each, it misses a given one once in 3,000 times.
 const ATTEMPTS_PER_POD: usize = 8;
 const MAX_PROXY_ATTEMPTS: usize = 128;
-/// The source ranges, and the addresses of each network, that are tried in the search for a stand-in.
+/// The source ranges, and the addresses of each network, that are tried in the search for a test client.
 const MAX_CANDIDATES: usize = 8;
 
 pub(super) struct Tracer<'a> {
@@ -35,28 +35,37 @@ pub(super) struct Tracer<'a> {
 }
 
 /// One backend, and what is known about it so far.
-struct Case<'a> {
+struct TracedBackend<'a> {
     port: Port,
     backend: Backend,
     uplink: Option<(&'a String, &'a Link)>,
-    clients: Vec<IpAddr>,
+    /// The made-up source addresses of the attempts.
+    test_clients: Vec<IpAddr>,
     verdict: Verdict,
     /// An attempt vanished on its way through the host.
-    is_lost: bool,
+    has_lost_attempt: bool,
 }
 
-impl Case<'_> {
-    /// The attempts per client. Netfilter sends each to another backend.
+impl TracedBackend<'_> {
+    /// How many connection attempts each test client makes.
+    ///
+    /// A proxy's rules pick a backend at random for each attempt, so it takes several to cover the backends.
     fn attempts_per_client(&self) -> usize {
         if self.backend.route == Route::Proxy { ATTEMPTS_PER_POD } else { 1 }
     }
 
+    /// Whether this host has to forward a traced test packet that is addressed to `destination`. Replies to the test
+    /// clients do not count.
     fn is_forwarded(&self, destination: IpAddr) -> bool {
-        !self.clients.contains(&destination)
-            && forwarding::source_for(destination) != Some(destination)
+        let is_reply = self.test_clients.contains(&destination);
+        // The kernel picks the destination itself as the source only if that is one of the host's own addresses.
+        !is_reply && forwarding::source_for(destination) != Some(destination)
     }
 
-    /// The verdict when a fault stops all attempts.
+    /// The verdict when `fault` stops all attempts.
+    ///
+    /// If netfilter translates the backend's packets, clients may still arrive through another node's service proxy.
+    /// The verdict is then provisional, until that node reports whether it reaches the backend.
     fn failure(&self, fault: Fault) -> Verdict {
         match self.backend.route {
             Route::Translated => Verdict::MayBlockProxy(fault),
@@ -64,26 +73,30 @@ impl Case<'_> {
         }
     }
 
-    /// The verdict if the last real client has passed where the stand-ins have not.
-    fn allow_list_verdict(&self, fates: &[Fate]) -> Option<Verdict> {
+    /// Recognises an allow list: the test clients were stopped, but an attempt from a real client's address has passed.
+    ///
+    /// `outcomes` are those of the attempts from that address. Returns `None` to keep the current verdict.
+    fn allow_list_verdict(&self, outcomes: &[Outcome]) -> Option<Verdict> {
         let (Verdict::Fails(fault) | Verdict::Restricted(fault)) = &self.verdict else {
             return None;
         };
-        fates.iter().any(has_passed).then(|| Verdict::AllowList(fault.clone()))
+        outcomes.iter().any(has_passed).then(|| Verdict::AllowList(fault.clone()))
     }
 
-    /// The verdict if an attempt through the service proxy has reached the backend.
-    fn proxy_verdict(&self, fates: &[Fate]) -> Option<Verdict> {
+    /// Returns `NeedsProxy` for a failing backend if one of the test connections through the service proxy, whose
+    /// `outcomes` are given, has reached it. Returns `None` to keep the current verdict.
+    fn proxy_verdict(&self, outcomes: &[Outcome]) -> Option<Verdict> {
         let fault = self.verdict.failure()?;
-        let has_arrived = fates.iter().any(|fate| match fate {
-            Fate::Answered(to, _) | Fate::Passed(to) => *to == self.backend.address,
+        let has_arrived = outcomes.iter().any(|outcome| match outcome {
+            Outcome::Answered(to, _) | Outcome::Passed(to) => *to == self.backend.address,
             _ => false,
         });
         has_arrived.then(|| Verdict::NeedsProxy(fault.clone()))
     }
 }
 
-/// Traces connections to this host's own servers, and returns the rule that stops each, if any. Blocks.
+/// Checks by a netfilter trace whether clients can reach the servers that listen on this host at `ports`. Returns one
+/// entry for each port, which describes what stops its clients, if anything. Blocks the thread.
 pub(crate) fn trace_servers(
     inputs: &Inputs,
     links: &Links,
@@ -104,150 +117,188 @@ pub(crate) fn trace_servers(
             Verdict::Restricted(fault @ Fault::Firewall(_)) => (fault, Severity::Warning),
             _ => return None,
         };
-        Some(Condition { severity, ..fault.describe("", *port, server, inputs.host()) })
+        let frontend_name = "";
+        Some(Condition { severity, ..fault.describe(frontend_name, *port, server, inputs.host()) })
     });
     Ok(findings.collect())
 }
 
 impl Tracer<'_> {
-    /// Returns a verdict for each backend. Blocks.
+    /// Traces connection attempts to each backend through this host's netfilter rules, and returns a verdict for each.
+    /// Blocks.
+    ///
+    /// The first round uses made-up test clients. The later rounds look closer at the backends where those were
+    /// stopped.
     pub(super) fn judge(&self, backends: &[(Port, Backend)]) -> Result<Vec<Verdict>> {
-        let mut cases: Vec<_> =
-            backends.iter().map(|(port, backend)| self.case(*port, *backend)).collect();
+        let mut traced_backends: Vec<_> =
+            backends.iter().map(|(port, backend)| self.prepare(*port, *backend)).collect();
 
         self.trace_round(
-            &mut cases,
-            |case| self.stand_in_attempts(case),
-            |case, fates| Some(self.judge_stand_ins(case, fates)),
+            &mut traced_backends,
+            |traced| self.test_client_attempts(traced),
+            |traced, outcomes| Some(self.judge_test_clients(traced, outcomes)),
         )?;
         for is_ipv4 in [true, false] {
-            self.inspect_legacy_rules(&mut cases, is_ipv4)?;
+            self.inspect_legacy_rules(&mut traced_backends, is_ipv4)?;
         }
 
-        // A firewall may admit only the real clients.
+        // A firewall may admit only the real clients, so try the address of the most recent one.
         self.trace_round(
-            &mut cases,
-            |case| self.last_client_attempts(case),
-            |case, fates| case.allow_list_verdict(fates),
+            &mut traced_backends,
+            |traced| self.last_client_attempts(traced),
+            |traced, outcomes| traced.allow_list_verdict(outcomes),
         )?;
 
-        // Filter chains see the same addresses on both paths, so no NetworkPolicy tells them apart.
+        // A firewall may admit only what the service proxy has translated. Falling back to the proxy then bypasses no
+        // NetworkPolicy, because filter chains see the same addresses with and without it.
         self.trace_round(
-            &mut cases,
-            |case| self.proxy_attempts(case),
-            |case, fates| case.proxy_verdict(fates),
+            &mut traced_backends,
+            |traced| self.proxy_attempts(traced),
+            |traced, outcomes| traced.proxy_verdict(outcomes),
         )?;
 
-        Ok(cases.into_iter().map(|case| case.verdict).collect())
+        Ok(traced_backends.into_iter().map(|traced| traced.verdict).collect())
     }
 
-    fn stand_in_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
+    /// The connection attempts of the first round, from each of the backend's made-up test clients.
+    fn test_client_attempts(&self, traced: &TracedBackend<'_>) -> Vec<Attempt> {
         let mut attempts = Vec::new();
-        for client in &case.clients {
-            attempts.extend(vec![self.direct(case, *client); case.attempts_per_client()]);
+        for client in &traced.test_clients {
+            attempts.extend(vec![self.attempt_from(traced, *client); traced.attempts_per_client()]);
         }
         attempts
     }
 
-    /// Returns the verdict of the first round, and records whether its attempts were lost.
-    fn judge_stand_ins(&self, case: &mut Case<'_>, fates: &[Fate]) -> Verdict {
-        let fates: Vec<_> =
-            fates.chunks(case.attempts_per_client()).filter_map(worst_fate).collect();
-        let has_any_passed = fates.iter().any(has_passed);
-        case.is_lost = match fates.first() {
-            Some(Fate::Lost(to)) => !has_any_passed && case.is_forwarded(*to),
+    /// Turns the `outcomes` of the test clients' attempts into a verdict. Also records whether they vanished while
+    /// being forwarded, in which case legacy iptables may have dropped them.
+    fn judge_test_clients(&self, traced: &mut TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
+        let outcomes: Vec<_> =
+            outcomes.chunks(traced.attempts_per_client()).filter_map(worst_outcome).collect();
+        let has_any_passed = outcomes.iter().any(has_passed);
+        traced.has_lost_attempt = match outcomes.first() {
+            Some(Outcome::Lost(to)) => !has_any_passed && traced.is_forwarded(*to),
             _ => false,
         };
 
-        match self.verdict(case, &fates) {
-            Verdict::Fails(fault) => case.failure(fault),
-            _ if case.backend.route == Route::Translated => Verdict::Listens,
+        match self.verdict(traced, &outcomes) {
+            Verdict::Fails(fault) => traced.failure(fault),
+            // Real clients reach this backend through netfilter's translation, which the attempts have skipped. So
+            // their path stays unknown.
+            _ if traced.backend.route == Route::Translated => Verdict::Listens,
             verdict => verdict,
         }
     }
 
-    /// An attempt from the last real client, if the stand-ins were stopped.
-    fn last_client_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
-        let is_stopped = case.verdict.failure().is_some()
-            || matches!(case.verdict, Verdict::Restricted(Fault::Firewall(_)));
+    /// If the made-up test clients were stopped, returns one connection attempt from the address of the backend's most
+    /// recent real client. Otherwise returns none.
+    fn last_client_attempts(&self, traced: &TracedBackend<'_>) -> Vec<Attempt> {
+        let is_stopped = traced.verdict.failure().is_some()
+            || matches!(traced.verdict, Verdict::Restricted(Fault::Firewall(_)));
 
         if is_stopped
             && let Some(counters) = self.counters
-            && let Some(client) = counters.last_client(case.backend.address)
+            && let Some(client) = counters.last_client(traced.backend.address)
         {
-            return vec![self.direct(case, client)];
+            return vec![self.attempt_from(traced, client)];
         }
         Vec::new()
     }
 
-    /// Repeats the attempts that were lost in forwarding, to see whether legacy iptables counts them.
-    fn inspect_legacy_rules(&self, cases: &mut [Case<'_>], is_ipv4: bool) -> Result<()> {
-        let mut lost_cases = Vec::new();
+    /// Blames legacy iptables for the attempts that vanished while being forwarded, if its `FORWARD` chain drops them.
+    ///
+    /// Legacy rules cannot be traced. So the attempts are repeated in a burst, which shows in the chain's drop counters
+    /// if it drops them.
+    fn inspect_legacy_rules(
+        &self,
+        traced_backends: &mut [TracedBackend<'_>],
+        is_ipv4: bool,
+    ) -> Result<()> {
+        let mut lost_backends = Vec::new();
         let mut attempts = Vec::new();
-        for case in cases {
-            if case.is_lost
-                && case.backend.address.is_ipv4() == is_ipv4
-                && let Some(client) = case.clients.first()
+        for traced in traced_backends {
+            if traced.has_lost_attempt
+                && traced.backend.address.is_ipv4() == is_ipv4
+                && let Some(client) = traced.test_clients.first()
             {
-                attempts.push(self.direct(case, *client));
-                lost_cases.push(case);
+                attempts.push(self.attempt_from(traced, *client));
+                lost_backends.push(traced);
             }
         }
         if attempts.is_empty() {
             return Ok(());
         }
 
-        let is_dropped = legacy_forward::drops_burst(is_ipv4, |size| {
-            let burst = attempts.repeat(size.div_ceil(attempts.len()));
+        let send_burst = |min_packets: usize| -> Result<usize> {
+            let burst = attempts.repeat(min_packets.div_ceil(attempts.len()));
             trace::run(&trace_table(&self.inputs.config.instance), &burst, &[])?;
             Ok(burst.len())
-        })?;
+        };
 
-        if is_dropped {
-            for case in lost_cases {
+        if legacy_forward::drops_burst(is_ipv4, send_burst)? {
+            for traced in lost_backends {
                 let rule = Rule::legacy(legacy_forward::CHAIN, is_ipv4);
-                case.verdict = case.failure(Fault::Firewall(rule));
+                traced.verdict = traced.failure(Fault::Firewall(rule));
             }
         }
         Ok(())
     }
 
-    /// Traces the attempts of all cases together, and revises their verdicts.
+    /// Runs one netfilter trace for all backends together, and revises their verdicts.
+    ///
+    /// `attempts_for` builds the test connections to a backend. `revise` gets their outcomes, and returns the backend's
+    /// new verdict, or `None` to keep the current one.
     fn trace_round(
         &self,
-        cases: &mut [Case<'_>],
-        attempts: impl Fn(&Case<'_>) -> Vec<Attempt>,
-        revise: impl Fn(&mut Case<'_>, &[Fate]) -> Option<Verdict>,
+        traced_backends: &mut [TracedBackend<'_>],
+        attempts_for: impl Fn(&TracedBackend<'_>) -> Vec<Attempt>,
+        revise: impl Fn(&mut TracedBackend<'_>, &[Outcome]) -> Option<Verdict>,
     ) -> Result<()> {
-        let attempts: Vec<_> = cases.iter().map(attempts).collect();
-        let local = cases.iter().filter(|case| case.backend.route == Route::Local);
-        let local: Vec<_> = local.map(|case| case.backend.address.ip()).collect();
+        let attempts: Vec<_> = traced_backends.iter().map(attempts_for).collect();
+        let local = traced_backends.iter().filter(|traced| traced.backend.route == Route::Local);
+        let local_addresses: Vec<_> = local.map(|traced| traced.backend.address.ip()).collect();
 
         let table = trace_table(&self.inputs.config.instance);
-        let mut fates = trace::run(&table, &attempts.concat(), &local)?.into_iter();
+        let mut all_outcomes =
+            trace::run(&table, &attempts.concat(), &local_addresses)?.into_iter();
 
-        for (case, attempts) in cases.iter_mut().zip(&attempts) {
-            let fates: Vec<_> = fates.by_ref().take(attempts.len()).collect();
-            if let Some(verdict) = revise(case, &fates) {
-                case.verdict = verdict;
+        // The outcomes are in the order of the attempts, so each backend takes the next ones.
+        for (traced, attempts) in traced_backends.iter_mut().zip(&attempts) {
+            let outcomes: Vec<_> = all_outcomes.by_ref().take(attempts.len()).collect();
+            if let Some(verdict) = revise(traced, &outcomes) {
+                traced.verdict = verdict;
             }
         }
         Ok(())
     }
 
-    /// Prepares a backend's trace: picks an Ethernet uplink, preferably the VIP's own, and stand-in clients for it.
-    fn case(&self, port: Port, backend: Backend) -> Case<'_> {
+    /// Prepares a backend's trace: picks an Ethernet uplink, preferably the VIP's own, and test clients for it.
+    ///
+    /// Without such an uplink, or with WireGuard, there are no test clients, and nothing is traced.
+    fn prepare(&self, port: Port, backend: Backend) -> TracedBackend<'_> {
         let config = &self.inputs.config;
         let vip = port.address().ip();
         let names = config.interface_of(&vip).into_iter().chain(config.interfaces());
         let mut uplinks = names.filter_map(|name| self.links.get_key_value(name));
-        let uplink =
-            uplinks.find(|(_, link)| link.mac != Mac::default() && config.wireguard.is_none());
+        let uplink = if config.wireguard.is_some() {
+            None
+        } else {
+            uplinks.find(|(_, link)| link.mac != Mac::default())
+        };
 
-        let clients = uplink.map(|(_, link)| self.clients(port, link)).unwrap_or_default();
-        Case { port, backend, uplink, clients, verdict: Verdict::Listens, is_lost: false }
+        let test_clients =
+            uplink.map(|(_, link)| self.test_clients(port, link)).unwrap_or_default();
+        // `Listens` is the neutral verdict, which says nothing about the clients' path.
+        TracedBackend {
+            port,
+            backend,
+            uplink,
+            test_clients,
+            verdict: Verdict::Listens,
+            has_lost_attempt: false,
+        }
     }
 
+    /// Returns the client networks to which a Service port or a configured frontend is restricted, if it is.
     fn source_ranges(&self, port: Port) -> Option<Vec<IpNet>> {
         match self.inputs.ports.get(&port.key()) {
             Some(service) => service.source_ranges.clone(),
@@ -255,8 +306,11 @@ impl Tracer<'_> {
         }
     }
 
-    /// A client on the link and one behind a router, or else two from the source ranges.
-    fn clients(&self, port: Port, uplink: &Link) -> Vec<IpAddr> {
+    /// Picks up to two source addresses for test packets to `port`: one in a subnet of `uplink`, and a reserved address
+    /// that stands for a client behind a router.
+    ///
+    /// If the port admits only certain source ranges, an address outside them is replaced with one from those ranges.
+    fn test_clients(&self, port: Port, uplink: &Link) -> Vec<IpAddr> {
         let networks = uplink
             .addresses
             .iter()
@@ -264,15 +318,18 @@ impl Tracer<'_> {
         let on_link = networks.filter_map(|network| self.client_in(port, network)).take(1);
         let remote =
             [REMOTE4, REMOTE6].into_iter().filter(|client| self.is_usable_client(port, *client));
-        let usual = on_link.chain(remote);
-        let Some(ranges) = self.source_ranges(port) else { return usual.collect() };
+        let default_clients = on_link.chain(remote);
 
-        let admitted = usual.filter(|client| ranges.iter().any(|range| range.contains(client)));
+        let Some(ranges) = self.source_ranges(port) else { return default_clients.collect() };
+
+        let admitted =
+            default_clients.filter(|client| ranges.iter().any(|range| range.contains(client)));
         let from_ranges =
             ranges.iter().take(MAX_CANDIDATES).filter_map(|range| self.client_in(port, range));
         admitted.chain(from_ranges).take(2).collect()
     }
 
+    /// Picks a source address for test packets to `port` from the highest few addresses of `network`.
     fn client_in(&self, port: Port, network: &IpNet) -> Option<IpAddr> {
         network
             .hosts()
@@ -281,73 +338,88 @@ impl Tracer<'_> {
             .find(|client| self.is_usable_client(port, *client))
     }
 
+    /// Whether `client` can be the source of test packets to `port`. It must have the port's IP version, be routable
+    /// from this host, and be neither a VIP nor one of the host's own addresses.
     fn is_usable_client(&self, port: Port, client: IpAddr) -> bool {
         client.is_ipv4() == port.address().is_ipv4()
             && !self.inputs.config.vips.contains(&client)
-            && forwarding::source_for(client).is_some_and(|own| own != client)
+            && forwarding::source_for(client).is_some_and(|own_address| own_address != client)
     }
 
-    /// A packet as the balancer passes it to the kernel.
-    fn direct(&self, case: &Case<'_>, client: IpAddr) -> Attempt {
-        let uplink = match case.uplink {
-            Some((_, link)) if self.inputs.has_programs => Some((link.index, link.mac)),
+    /// Builds a connection attempt from `client`, addressed as the balancer would hand it to the kernel.
+    fn attempt_from(&self, traced: &TracedBackend<'_>, client: IpAddr) -> Attempt {
+        let uplink = match traced.uplink {
+            Some((_, link)) if self.inputs.uses_ebpf => Some((link.index, link.mac)),
             _ => None,
         };
 
-        if case.backend.route == Route::Local && self.inputs.uses_netfilter(case.port) {
-            let label = Some(label_of(case.backend.address));
-            return Attempt { client, destination: case.port, uplink, label };
+        // With delivery through netfilter, the packet keeps the frontend's address, and a label tells the DNAT rule
+        // which backend to pick.
+        if traced.backend.route == Route::Local && self.inputs.uses_netfilter(traced.port) {
+            let label = Some(label_of(traced.backend.address));
+            return Attempt { client, destination: traced.port, uplink, label };
         }
 
-        let backend = case.backend.address;
-        let destination = if case.port.is_udp() { Port::Udp(backend) } else { Port::Tcp(backend) };
+        // Otherwise the balancer has already rewritten the destination to the backend.
+        let backend = traced.backend.address;
+        let destination =
+            if traced.port.is_udp() { Port::Udp(backend) } else { Port::Tcp(backend) };
         Attempt { client, destination, uplink, label: None }
     }
 
-    /// Attempts through the service proxy, for a Pod that a firewall blocks.
-    fn proxy_attempts(&self, case: &Case<'_>) -> Vec<Attempt> {
-        let is_blocked = matches!(case.verdict, Verdict::Fails(Fault::Firewall(_)));
-        if !is_blocked || !self.inputs.has_service_proxy || !case.backend.is_pod {
+    /// For a Pod that a firewall blocks, builds connection attempts that take the service proxy's path instead.
+    fn proxy_attempts(&self, traced: &TracedBackend<'_>) -> Vec<Attempt> {
+        let is_blocked = matches!(traced.verdict, Verdict::Fails(Fault::Firewall(_)));
+        if !is_blocked || !self.inputs.has_service_proxy || !traced.backend.is_pod {
             return Vec::new();
         }
-        let Some(client) = case.clients.first() else { return Vec::new() };
+        let Some(client) = traced.test_clients.first() else { return Vec::new() };
 
-        let attempt = Attempt { destination: case.port, label: None, ..self.direct(case, *client) };
-        let count = ATTEMPTS_PER_POD * self.inputs.backends(case.port).len();
+        // The service proxy handles packets that have the frontend's address and no backend label from kube-vip.
+        let attempt =
+            Attempt { destination: traced.port, label: None, ..self.attempt_from(traced, *client) };
+        // The proxy picks a Pod at random, so it takes many attempts to be sure that one goes to this Pod.
+        let count = ATTEMPTS_PER_POD * self.inputs.backends(traced.port).len();
         vec![attempt; count.min(MAX_PROXY_ATTEMPTS)]
     }
 
-    /// Judges a backend by one fate for each stand-in. If none has passed, the first fate decides.
-    fn verdict(&self, case: &Case<'_>, fates: &[Fate]) -> Verdict {
-        let is_proxy = case.backend.route == Route::Proxy;
-        if fates.iter().any(has_passed) {
-            return self.remote_fault(case, fates).map_or(Verdict::Works, Verdict::OnLinkOnly);
+    /// Judges a backend by the outcomes of its test clients, one for each. If none has passed, the first outcome
+    /// decides.
+    ///
+    /// `Fails` is a certain fault, `Restricted` an obstacle that may be deliberate, and `Listens` means that the trace
+    /// is inconclusive.
+    fn verdict(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Verdict {
+        let is_proxy = traced.backend.route == Route::Proxy;
+        if outcomes.iter().any(has_passed) {
+            // The backend works, but perhaps only for clients on the link.
+            return self.remote_fault(traced, outcomes).map_or(Verdict::Works, Verdict::OnLinkOnly);
         }
 
-        match fates.first() {
-            Some(Fate::Dropped { table, chain, .. }) if is_managed(&table.name, chain) => {
+        match outcomes.first() {
+            // A chain of a network plugin or a service proxy has dropped it, presumably for a NetworkPolicy.
+            Some(Outcome::Dropped { table, chain, .. }) if is_managed(&table.name, chain) => {
                 if is_proxy {
                     Verdict::Listens
                 } else {
                     Verdict::Restricted(Fault::Policy)
                 }
             }
-            Some(Fate::Dropped { table, chain, rule, is_reply }) => {
+            Some(Outcome::Dropped { table, chain, rule, is_reply }) => {
                 let packets = if *is_reply { Packets::Replies } else { Packets::All };
                 let fault = Fault::Firewall(Rule::new(table, chain, *rule, packets));
-                if self.may_admit_clients(case, table, *rule) {
+                if self.may_admit_clients(traced, table, *rule) {
                     Verdict::Restricted(fault)
                 } else {
                     Verdict::Fails(fault)
                 }
             }
             // The frontend's own address has sent the reset, so nothing has translated the attempt.
-            Some(Fate::Reset(from)) if is_proxy && *from == case.backend.address => {
-                let is_service = self.inputs.service(case.port).is_some();
+            Some(Outcome::Reset(from)) if is_proxy && *from == traced.backend.address => {
+                let is_service = self.inputs.service(traced.port).is_some();
                 if is_service { Verdict::Fails(Fault::NoProxy) } else { Verdict::Listens }
             }
-            Some(Fate::Lost(destination)) => self.lost_verdict(case, *destination),
-            Some(Fate::Queued | Fate::Unanswered | Fate::Reset(_)) if !is_proxy => {
+            Some(Outcome::Lost(destination)) => self.lost_verdict(traced, *destination),
+            Some(Outcome::Queued | Outcome::Unanswered | Outcome::Reset(_)) if !is_proxy => {
                 Verdict::Restricted(Fault::Policy)
             }
             _ => Verdict::Listens,
@@ -355,94 +427,117 @@ impl Tracer<'_> {
     }
 
     /// The verdict for an attempt that vanished on its way to `destination`.
-    fn lost_verdict(&self, case: &Case<'_>, destination: IpAddr) -> Verdict {
-        if let Some(sysctl) = forwarding::disabled(self.inputs, case.port.address().ip())
-            && case.is_forwarded(destination)
+    fn lost_verdict(&self, traced: &TracedBackend<'_>, destination: IpAddr) -> Verdict {
+        if let Some(sysctl) = forwarding::disabled(self.inputs, traced.port.address().ip())
+            && traced.is_forwarded(destination)
         {
             return Verdict::Fails(sysctl);
         }
 
-        // `rp_filter` may drop what arrives on `lo`, and IPVS takes packets out of the chains.
-        if case.backend.route == Route::Proxy || !self.inputs.has_programs {
+        // An attempt can vanish without any fault: IPVS takes the proxy's packets out of the netfilter chains, and
+        // without eBPF the attempt arrives on `lo`, where `rp_filter` may drop it.
+        let is_inconclusive = traced.backend.route == Route::Proxy || !self.inputs.uses_ebpf;
+        if is_inconclusive {
+            // This verdict says nothing about the clients' path.
             Verdict::Listens
-        } else if self.may_have_policy(case) {
+        } else if self.may_have_network_policy(traced) {
+            // The drop may be deliberate.
             Verdict::Restricted(Fault::Lost)
         } else {
             Verdict::Fails(Fault::Lost)
         }
     }
 
-    fn may_have_policy(&self, case: &Case<'_>) -> bool {
-        case.backend.route == Route::Proxy && self.inputs.service(case.port).is_some()
-            || forwarding::is_forwarded(&case.backend)
+    /// Whether a NetworkPolicy can apply to the attempts, because they go to a Pod outside the host's network namespace
+    /// or to a Service's proxy rules.
+    fn may_have_network_policy(&self, traced: &TracedBackend<'_>) -> bool {
+        let is_proxied_service =
+            traced.backend.route == Route::Proxy && self.inputs.service(traced.port).is_some();
+        is_proxied_service || forwarding::is_forwarded(&traced.backend)
     }
 
-    /// Whether a drop may be an allow list or a NetworkPolicy of an unknown plugin, or due to the probe's arrival on `lo`.
-    fn may_admit_clients(&self, case: &Case<'_>, table: &ListedTable, handle: Option<u64>) -> bool {
-        let may_have_policy = self.may_have_policy(case);
-        // With source ranges, the stand-ins are among the intended clients.
-        let may_have_allow_list = self.source_ranges(case.port).is_none();
+    /// Whether `table` may admit real clients, although its rule with `handle` (or a chain's policy) has dropped the
+    /// test clients. That is also assumed if the rules cannot be read.
+    fn may_admit_clients(
+        &self,
+        traced: &TracedBackend<'_>,
+        table: &ListedTable,
+        handle: Option<u64>,
+    ) -> bool {
+        let may_have_network_policy = self.may_have_network_policy(traced);
+        // With source ranges, the test clients are taken from those, so an allow list should have admitted them.
+        let may_have_allow_list = self.source_ranges(traced.port).is_none();
         let Ok(filter) = Filter::open() else { return true };
 
         let mut may_admit = false;
         let listing = filter.rules(table, |rule: ListedRule<'_>| {
             let is_allow_list = may_have_allow_list
                 && !is_managed(&table.name, rule.chain)
-                && self.selects_clients(case, &selector_of(table, &rule));
-            let is_policy = may_have_policy && Some(rule.handle) == handle && rule.is_conditional();
-            let needs_uplink =
-                !self.inputs.has_programs && case.uplink.is_some_and(|(name, _)| rule.names(name));
-            may_admit |= is_allow_list || is_policy || needs_uplink;
+                && self.selects_clients(traced, &selector_of(table, &rule));
+            // A network plugin that kube-vip does not know may implement a NetworkPolicy with this rule.
+            let is_policy =
+                may_have_network_policy && Some(rule.handle) == handle && rule.is_conditional();
+            // Without eBPF, the attempts arrive on `lo`, and miss a rule that matches the uplink by name.
+            let matches_only_uplink =
+                !self.inputs.uses_ebpf && traced.uplink.is_some_and(|(name, _)| rule.names(name));
+            may_admit |= is_allow_list || is_policy || matches_only_uplink;
         });
         listing.is_err() || may_admit
     }
 
-    /// Whether a rule decides by the source address who reaches the backend.
-    fn selects_clients(&self, case: &Case<'_>, rule: &Selector) -> bool {
+    /// Whether a firewall rule decides by the source address who reaches the backend, as an allow list does.
+    fn selects_clients(&self, traced: &TracedBackend<'_>, rule: &Selector) -> bool {
         if rule.sources == Sources::All || !rule.has_verdict() {
             return false;
         }
 
-        // With policy Cluster, a rule for all Pods may be meant for the nodes, whose addresses kube-proxy uses.
-        if self.inputs.has_local_policy(case.port)
+        // A rule that accepts some sources for a local Pod counts even if it names no port, but only with
+        // `externalTrafficPolicy: Local`. Otherwise its sources may be the nodes, from whose addresses kube-proxy
+        // sends.
+        if self.inputs.has_local_policy(traced.port)
             && rule.action == Action::Accept
             && !rule.is_negated
         {
-            let mut pods = self.inputs.own_backends(case.port).filter(|backend| backend.is_pod);
-            if pods.any(|pod| rule.matches(&case.port.backend_address(pod.address))) {
+            let mut pods = self.inputs.own_backends(traced.port).filter(|backend| backend.is_pod);
+            if pods.any(|pod| rule.matches(&traced.port.backend_address(pod.address))) {
                 return true;
             }
         }
 
+        // Any other rule must name a port that the packets have: the backend's, or the frontend's if netfilter
+        // translates them.
         let names_port = |port: u16| rule.ports().any(|range| range.contains(&port));
-        let backend_port = case.backend.address.port();
-        let frontend_port = case.port.address().port();
+        let backend_port = traced.backend.address.port();
+        let frontend_port = traced.port.address().port();
         names_port(backend_port)
-            || (names_port(frontend_port) && self.inputs.uses_netfilter(case.port))
+            || (names_port(frontend_port) && self.inputs.uses_netfilter(traced.port))
     }
 
-    /// What keeps clients behind a router from a local backend that some stand-in has reached.
-    fn remote_fault(&self, case: &Case<'_>, fates: &[Fate]) -> Option<Fault> {
-        if case.backend.route != Route::Local || self.source_ranges(case.port).is_some() {
+    /// Finds a fault that affects only clients behind a router, for a local backend that some test client has reached.
+    ///
+    /// `outcomes` has one outcome for each test client. That of the test client behind a router decides.
+    fn remote_fault(&self, traced: &TracedBackend<'_>, outcomes: &[Outcome]) -> Option<Fault> {
+        if traced.backend.route != Route::Local || self.source_ranges(traced.port).is_some() {
             return None;
         }
 
-        let mut client_fates = case.clients.iter().zip(fates);
-        let remote = client_fates.find(|(client, _)| [REMOTE4, REMOTE6].contains(client));
-        // The remote stand-in is used only if this host has a route to it.
-        let Some((client, fate)) = remote else { return Some(Fault::NoDefaultRoute) };
+        let mut client_outcomes = traced.test_clients.iter().zip(outcomes);
+        let remote = client_outcomes.find(|(client, _)| [REMOTE4, REMOTE6].contains(client));
+        // That test client is missing only if this host has no route to it.
+        let Some((client, outcome)) = remote else { return Some(Fault::NoDefaultRoute) };
 
-        match fate {
-            Fate::Answered(_, index) if !self.inputs.reply_devices.contains(index) => {
+        match outcome {
+            // The reply leaves through a device where nothing restores the VIP as its source.
+            Outcome::Answered(_, index) if !self.inputs.translating_devices.contains(index) => {
                 let (name, _) = self.links.iter().find(|(_, link)| link.index == *index)?;
                 Some(Fault::Untranslated(name.clone()))
             }
-            Fate::Dropped { table, chain, rule, .. } if !is_managed(&table.name, chain) => {
+            Outcome::Dropped { table, chain, rule, .. } if !is_managed(&table.name, chain) => {
                 Some(Fault::Firewall(Rule::new(table, chain, *rule, Packets::Routed)))
             }
-            Fate::Unanswered if case.backend.is_pod => Some(Fault::Policy),
-            Fate::Lost(_) if client.is_ipv4() => {
-                let strict = reverse_path::strict(case.uplink.map(|(name, _)| name).into_iter());
+            Outcome::Unanswered if traced.backend.is_pod => Some(Fault::Policy),
+            Outcome::Lost(_) if client.is_ipv4() => {
+                let strict = reverse_path::strict(traced.uplink.map(|(name, _)| name).into_iter());
                 strict.first().map(|name| Fault::ReversePath((*name).clone()))
             }
             _ => None,
@@ -460,12 +555,12 @@ fn selector_of(table: &ListedTable, rule: &ListedRule<'_>) -> Selector {
 }
 
 /// The first drop, or else the first attempt that has not passed, or else the first one.
-fn worst_fate(fates: &[Fate]) -> Option<Fate> {
-    let dropped = fates.iter().find(|fate| matches!(fate, Fate::Dropped { .. }));
-    let stopped = fates.iter().find(|fate| !has_passed(fate));
-    dropped.or(stopped).or(fates.first()).cloned()
+fn worst_outcome(outcomes: &[Outcome]) -> Option<Outcome> {
+    let dropped = outcomes.iter().find(|outcome| matches!(outcome, Outcome::Dropped { .. }));
+    let stopped = outcomes.iter().find(|outcome| !has_passed(outcome));
+    dropped.or(stopped).or(outcomes.first()).cloned()
 }
 
-fn has_passed(fate: &Fate) -> bool {
-    matches!(fate, Fate::Answered(..) | Fate::Passed(_))
+fn has_passed(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Answered(..) | Outcome::Passed(_))
 }

@@ -1,4 +1,8 @@
-//! Follows the refusals that the programs withhold, and ends that where it only delays clients. No I/O.
+//! Tracks withheld refusals. No I/O.
+//!
+//! When a backend refuses a connection, the eBPF programs drop ("withhold") its reset, so that the client retries and
+//! can reach another backend. This module notices such refusals, and finds the frontends where withholding only delays
+//! clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,11 +21,12 @@ pub(super) struct Refusals {
     /// The last count of withheld refusals, by backend id.
     counts: BTreeMap<u32, u32>,
     /// Since when each backend has been refusing clients without being excluded.
-    unresolved: BTreeMap<Target, Instant>,
+    refusing_since: BTreeMap<Target, Instant>,
 }
 
 impl Refusals {
-    /// Takes a reading, and returns the ids of the backends with newly withheld refusals.
+    /// Stores the current counters, and returns the ids of the backends that have refused a connection since the last
+    /// call without the client learning of it, because the eBPF programs dropped the reset.
     pub(super) fn update_counts(&mut self, reading: &[(u32, Handshakes)]) -> Vec<u32> {
         let last = std::mem::take(&mut self.counts);
         let mut ids = Vec::new();
@@ -34,17 +39,18 @@ impl Refusals {
         ids
     }
 
-    /// Takes the refusing backends that are not excluded. Returns the frontends where a retry is in vain.
-    pub(super) fn update_unresolved(
+    /// Records which backends refuse connections but are not excluded, and returns the frontends where one has done so
+    /// for longer than a client waits to retransmit its SYN. There, a client's retry would be refused too.
+    pub(super) fn update_refusing(
         &mut self,
-        targets: impl Iterator<Item = Target>,
+        refusing_backends: impl Iterator<Item = Target>,
         now: Instant,
     ) -> BTreeSet<TransportAddr> {
-        let last = std::mem::take(&mut self.unresolved);
+        let last = std::mem::take(&mut self.refusing_since);
         let mut ports = BTreeSet::new();
-        for target @ (port, _) in targets {
+        for target @ (port, _) in refusing_backends {
             let since = last.get(&target).copied().unwrap_or(now);
-            self.unresolved.insert(target, since);
+            self.refusing_since.insert(target, since);
             if now >= since + RETRANSMISSION_TIMEOUT {
                 ports.insert(port.key());
             }

@@ -31,7 +31,7 @@ pub(crate) enum Verdict {
     OnLinkOnly(Fault),
     /// Something that may be deliberate, such as a NetworkPolicy, stops the probe.
     Restricted(Fault),
-    /// The host's firewall stops the stand-ins, but admits the last real client.
+    /// The host's firewall stops the test clients, but admits the last real client.
     AllowList(Fault),
     /// The host's firewall admits only what the service proxy has translated.
     NeedsProxy(Fault),
@@ -79,21 +79,31 @@ impl From<Verdict> for Evidence {
 }
 
 impl Evidence {
-    /// For a UDP backend that answers its host, but no client. The trace may have found the cause.
-    pub(super) fn ignored_clients(traced: Verdict) -> Self {
-        let fault = match traced {
+    /// The evidence for a UDP backend that answers its own host, but none of its clients.
+    ///
+    /// `trace_verdict` is the result of tracing a test packet. If that names no cause, a policy is assumed.
+    pub(super) fn ignored_clients(trace_verdict: Verdict) -> Self {
+        let fault = match trace_verdict {
             Verdict::Restricted(fault) => fault,
             _ => Fault::Policy,
         };
+        // UDP has no handshakes to count, so report the smallest amount that counts as failing clients.
         let traffic = Traffic::Unanswered { amount: Amount::Few, has_real_clients: true };
-        Self { traffic: Some(traffic), ..Verdict::Restricted(fault).into() }
+        Self {
+            verdict: Verdict::Restricted(fault),
+            traffic: Some(traffic),
+            unreachable: Vec::new(),
+        }
     }
 
     pub(super) fn rejects_clients(&self) -> bool {
         matches!(self.traffic, Some(Traffic::Refused | Traffic::Unanswered { .. }))
     }
 
-    /// What has stopped all probes, or some probes and all clients.
+    /// The fault that keeps clients from the backend, if any.
+    ///
+    /// A fault that affects only clients behind a router (`OnLinkOnly`) or may be deliberate (`Restricted`) counts only
+    /// while real clients fail too.
     pub(super) fn blocking_fault(&self) -> Option<&Fault> {
         match &self.verdict {
             Verdict::OnLinkOnly(fault) | Verdict::Restricted(fault) if self.rejects_clients() => {
@@ -127,7 +137,8 @@ pub(super) struct Report {
 }
 
 impl Port {
-    /// `None` for SCTP, because a probe would load a kernel module.
+    /// Converts an address, port and protocol. Returns `None` for SCTP, which is never probed, because opening such a
+    /// socket would load a kernel module.
     pub(crate) fn of(&(address, port, protocol): &TransportAddr) -> Option<Self> {
         match protocol {
             Protocol::Tcp => Some(Self::Tcp((address, port).into())),
@@ -163,7 +174,8 @@ impl fmt::Display for Port {
 }
 
 impl Verdict {
-    /// What keeps all clients from the backend on kube-vip's own path.
+    /// Returns the fault if it keeps all clients from the backend when kube-vip delivers their packets. They may still
+    /// get through by way of the service proxy.
     pub(crate) fn failure(&self) -> Option<&Fault> {
         match self {
             Self::Fails(fault) | Self::NeedsProxy(fault) => Some(fault),
@@ -173,12 +185,13 @@ impl Verdict {
 }
 
 impl Report {
-    /// Encodes as much as fits into one message.
+    /// Encodes the report as JSON. While that is too large for one peer message, the last quarter of the verdicts is
+    /// dropped, along with the alarms of frontends that have no verdict left.
     pub(super) fn encode(mut self) -> Vec<u8> {
-        const HEADER: usize = 2;
+        const HEADER_LEN: usize = 2;
         loop {
             let json = serde_json::to_vec(&self).unwrap_or_default();
-            if HEADER + json.len() <= MAX_APP_MESSAGE || self.verdicts.is_empty() {
+            if HEADER_LEN + json.len() <= MAX_APP_MESSAGE || self.verdicts.is_empty() {
                 return json;
             }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::counts::{MEMORY, Sign};
+use super::counts::{Behaviour, MEMORY};
 use super::report::{Evidence, Target, Traffic};
 use super::{Backend, Fault, Inputs, Port, Route, Verdict};
 
@@ -30,8 +30,11 @@ const MAX_INTERVAL: Duration = Duration::from_secs(60);
 /// A failure that changes no table is dropped this long after its last client.
 const ALARM_LIFETIME: Duration = Duration::from_mins(10);
 
+/// How long a backend stays in the schedule after its counters last looked suspicious.
+const SUSPICION_LIFETIME: Duration = MEMORY;
+
 /// How long a result outlives the need for it.
-const LINGER: Duration = Duration::from_secs(1);
+const RESULT_LIFETIME: Duration = Duration::from_secs(1);
 
 const MAX_BACKENDS: usize = 1024;
 const MAX_BACKENDS_PER_PORT: usize = 32;
@@ -39,11 +42,10 @@ const MAX_BACKENDS_PER_PORT: usize = 32;
 /// Why a backend is probed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
-    Counts(Sign),
+    /// Its handshake counters look suspicious.
+    Counts(Behaviour),
     /// Another backend of its frontend fails. It is probed once, in the same way.
-    Alarm {
-        traces: bool,
-    },
+    Alarm { needs_trace: bool },
     /// A node's forwarding is in question. It is probed once.
     Forwarding,
     /// `doctor` wants a result that is newer than this.
@@ -62,38 +64,42 @@ enum Phase {
 struct Probe<T> {
     phase: Phase,
     result: Option<T>,
-    /// When the backoff began, and when the result was last confirmed.
-    changed: Instant,
-    finished: Instant,
+    /// When the result last changed, or the backoff was reset.
+    backoff_start: Instant,
+    /// When the last run finished.
+    last_run: Instant,
 }
 
 impl<T: PartialEq> Probe<T> {
     fn new(now: Instant) -> Self {
-        Self { phase: Phase::Idle, result: None, changed: now, finished: now }
+        Self { phase: Phase::Idle, result: None, backoff_start: now, last_run: now }
     }
 
     /// Asks for a run, unless the result is younger than `max_age`.
-    fn refresh(&mut self, max_age: Duration, now: Instant) {
-        if self.phase == Phase::Idle && (self.result.is_none() || now - self.finished > max_age) {
+    fn schedule_if_older_than(&mut self, max_age: Duration, now: Instant) {
+        if self.phase == Phase::Idle && (self.result.is_none() || now - self.last_run > max_age) {
             self.phase = Phase::Due(now);
         }
     }
 
+    /// Stores the result of a probe run, and makes the probe idle. A changed result resets the backoff between runs.
     fn finish(&mut self, result: T, now: Instant) {
         let previous = self.result.replace(result);
         if previous != self.result {
-            self.changed = now;
+            self.backoff_start = now;
         }
         self.phase = Phase::Idle;
-        self.finished = now;
+        self.last_run = now;
     }
 
-    fn backoff(&self, least: Duration) -> Duration {
-        ((self.finished - self.changed) / 2).clamp(least, MAX_INTERVAL)
+    /// The pause before the next run: half the time for which the result has stayed the same, within limits.
+    fn backoff(&self, min_interval: Duration) -> Duration {
+        ((self.last_run - self.backoff_start) / 2).clamp(min_interval, MAX_INTERVAL)
     }
 
-    fn repeat(&mut self, least: Duration, now: Instant) {
-        self.refresh(self.backoff(least), now);
+    /// Marks the probe as due if the backoff since its last run, at least `min_interval`, has passed.
+    fn schedule_after_backoff(&mut self, min_interval: Duration, now: Instant) {
+        self.schedule_if_older_than(self.backoff(min_interval), now);
     }
 }
 
@@ -107,7 +113,7 @@ pub(super) struct Entry {
     alarm_ends: Instant,
     has_refused: bool,
     /// A refusal was withheld since the last probe of its listener began.
-    is_urgent: bool,
+    has_withheld_refusal: bool,
     /// It has answered clients since it was last suspected, so earlier results say nothing.
     has_answered: bool,
     listener: Probe<Result<(), Fault>>,
@@ -134,7 +140,7 @@ impl Entry {
             affects_clients: false,
             alarm_ends: now + ALARM_LIFETIME,
             has_refused: false,
-            is_urgent: false,
+            has_withheld_refusal: false,
             has_answered: true,
             listener: Probe::new(now),
             path: Probe::new(now),
@@ -144,65 +150,85 @@ impl Entry {
         }
     }
 
-    /// Schedules the probes of the listener and of the path whose results are too old for `reason`.
+    /// Schedules the backend's two probes, unless their results are recent enough for `reason`. The listener probe
+    /// connects to the backend, and the path probe traces a client's packet through this host.
     fn refresh_probes(&mut self, port: Port, route: Route, reason: Reason, now: Instant) {
-        // A probe runs if its result is missing or older than this, and never for `None`.
+        // These are maximum ages of a result. A probe runs if its result is missing or older.
+        const NEVER: Option<Duration> = None;
+        const AT_ONCE: Option<Duration> = Some(Duration::ZERO);
+        const IF_NO_RESULT: Option<Duration> = Some(Duration::MAX);
+
         let (max_listener_age, max_path_age) = match reason {
             // A datagram needs no reply, and an empty one would only disturb the server.
-            Reason::Counts(Sign::Ignores) if port.is_udp() => {
-                (None, Some(self.path.backoff(TRACE_INTERVAL)))
+            Reason::Counts(Behaviour::Ignores) if port.is_udp() => {
+                (NEVER, Some(self.path.backoff(TRACE_INTERVAL)))
             }
-            Reason::Counts(Sign::Withheld) => (Some(URGENT_INTERVAL), None),
+            // A client is about to retry a refused connection, so the listener's state must be known quickly.
+            Reason::Counts(Behaviour::RefusalWithheld) => (Some(URGENT_INTERVAL), NEVER),
+            // The backend has only just begun to fail.
             Reason::Counts(_) if self.has_answered => {
-                // A firewall may be half loaded, so a long run of equal results must not delay the next trace.
-                self.path.changed = now;
-                (Some(Duration::ZERO), Some(LISTENER_INTERVAL))
+                // Reset the backoff: this trace may meet a firewall in mid-reload, and then needs a prompt repeat.
+                self.path.backoff_start = now;
+                (AT_ONCE, Some(LISTENER_INTERVAL))
             }
             Reason::Counts(_) => (Some(LISTENER_INTERVAL), Some(self.path.backoff(TRACE_INTERVAL))),
-            Reason::Alarm { traces } => (Some(Duration::MAX), traces.then_some(Duration::MAX)),
-            Reason::Forwarding => (Some(Duration::MAX), Some(MAX_INTERVAL)),
+            Reason::Alarm { needs_trace: true } => (IF_NO_RESULT, IF_NO_RESULT),
+            Reason::Alarm { needs_trace: false } => (IF_NO_RESULT, NEVER),
+            Reason::Forwarding => (IF_NO_RESULT, Some(MAX_INTERVAL)),
             Reason::Request(since) => (Some(now - since), Some(now - since)),
         };
 
         if let Some(max_age) = max_listener_age
             && route != Route::Proxy
         {
-            self.listener.refresh(max_age, now);
+            self.listener.schedule_if_older_than(max_age, now);
         }
         if let Some(max_age) = max_path_age {
-            self.path.refresh(max_age, now);
+            self.path.schedule_if_older_than(max_age, now);
         }
     }
 
-    /// Extends the entry's life, and notes what `reason` says about the backend's clients.
+    /// Records why the backend is being probed. This keeps its entry in the schedule for longer, and notes whether real
+    /// clients are affected.
+    ///
+    /// A failed probe can get the backend excluded only while they are. That state is called an alarm.
     fn record_reason(&mut self, reason: Reason, now: Instant) {
         let is_suspect = matches!(reason, Reason::Counts(_));
-        let lifetime = if is_suspect { MEMORY } else { LINGER };
+        let lifetime = if is_suspect { SUSPICION_LIFETIME } else { RESULT_LIFETIME };
         self.expires = self.expires.max(now + lifetime);
 
         match reason {
-            Reason::Counts(sign) => {
+            // The backend's own clients fail.
+            Reason::Counts(behaviour) => {
                 self.alarm_ends = now + ALARM_LIFETIME;
                 self.affects_clients = true;
-                self.has_refused |= sign == Sign::Refuses;
-                if sign == Sign::Withheld {
-                    self.is_urgent = true;
+                self.has_refused |= behaviour == Behaviour::Refuses;
+                // A single refusal calls for a prompt probe, but does not show that the backend has stopped answering.
+                if behaviour == Behaviour::RefusalWithheld {
+                    self.has_withheld_refusal = true;
                 } else {
                     self.has_answered = false;
                 }
             }
+            // Another backend of the frontend has an alarm. It spreads to this one only until `alarm_ends`, which only
+            // this backend's own clients extend here. Otherwise two hosts would renew each other's alarms for ever.
             Reason::Alarm { .. } => self.affects_clients |= now < self.alarm_ends,
             Reason::Forwarding | Reason::Request(_) => {}
         }
     }
 
-    /// Combines the results of the listener probe and of the trace; `None` while they allow no verdict.
+    /// Combines the results of the backend's two probes: the listener probe, which connects to it from this host, and
+    /// the path probe, which traces a client's packet through netfilter.
+    ///
+    /// Returns `None` if neither has a result, or if the trace found no failure and the listener probe is still
+    /// pending.
     fn evidence(&self) -> Option<Evidence> {
         let evidence = match (&self.listener.result, &self.path.result) {
             (Some(Err(fault)), Some(path)) => {
                 // A rule that stops the host's own connections too is the more precise cause.
-                let meets_firewall = matches!(path.verdict, Verdict::Fails(Fault::Firewall(_)));
-                if meets_firewall && !self.backend.is_pod {
+                let is_blocked_by_firewall =
+                    matches!(path.verdict, Verdict::Fails(Fault::Firewall(_)));
+                if is_blocked_by_firewall && !self.backend.is_pod {
                     path.clone()
                 } else {
                     Verdict::Fails(fault.clone()).into()
@@ -227,21 +253,23 @@ impl Entry {
         self.evidence().map(|evidence| evidence.verdict)
     }
 
-    fn traced(&self) -> Option<&Verdict> {
+    fn trace_verdict(&self) -> Option<&Verdict> {
         self.path.result.as_ref().map(|evidence| &evidence.verdict)
     }
 
-    /// Whether a new verdict would move a Pod's clients because of a firewall.
+    /// Whether a second trace must confirm `verdict` before it counts.
+    ///
+    /// That is so if it newly blames a firewall for a Pod's failing clients. It would redirect them, and the firewall
+    /// may only be reloading.
     fn needs_confirmation(&self, verdict: &Verdict) -> bool {
-        self.backend.is_pod
-            && self.affects_clients
-            && matches!(verdict.failure(), Some(Fault::Firewall(_)))
-            && self.traced() != Some(verdict)
+        let blames_firewall = matches!(verdict.failure(), Some(Fault::Firewall(_)));
+        let is_new = self.trace_verdict() != Some(verdict);
+        self.backend.is_pod && self.affects_clients && blames_firewall && is_new
     }
 
-    fn meets_firewall(&self) -> bool {
+    fn is_blocked_by_firewall(&self) -> bool {
         matches!(
-            self.traced(),
+            self.trace_verdict(),
             Some(
                 Verdict::Fails(Fault::Firewall(_))
                     | Verdict::Restricted(Fault::Firewall(_))
@@ -254,6 +282,7 @@ impl Entry {
         self.evidence().is_some_and(|evidence| evidence.blocking_fault().is_some())
     }
 
+    /// Whether both the backend's probe and real clients of its frontend fail.
     pub(super) fn is_alarm(&self) -> bool {
         self.affects_clients && self.fails()
     }
@@ -265,12 +294,13 @@ impl Entry {
     /// When the probe that has failed last ran.
     fn failure_time(&self) -> Instant {
         match self.listener.result {
-            Some(Err(_)) => self.listener.finished,
-            _ => self.path.finished,
+            Some(Err(_)) => self.listener.last_run,
+            _ => self.path.last_run,
         }
     }
 
-    /// Whether a trace can add anything to the listener probe, which must have finished.
+    /// Whether tracing a client's packet through this host can add anything to the listener probe, which only connects
+    /// from the host itself. It cannot while that probe is pending.
     fn may_trace(&self) -> bool {
         if self.listener.phase != Phase::Idle {
             return false;
@@ -278,9 +308,13 @@ impl Entry {
 
         let listens = !matches!(self.listener.result, Some(Err(_)));
         match self.backend.route {
+            // A Pod's failed listener probe is conclusive. For another backend, the trace may name a firewall rule as
+            // the cause.
             Route::Local => listens || !self.backend.is_pod,
+            // Here the trace only looks for a firewall between the service proxy and a working Pod.
             Route::Translated => listens && self.backend.is_pod,
             Route::Proxy => true,
+            // The backend is on another host, where a trace cannot follow.
             Route::Nat | Route::Peer => false,
         }
     }
@@ -298,16 +332,20 @@ impl Schedule {
         self.0.get(&(port, backend.address))
     }
 
-    /// The backends that refuse all clients, or their probe.
+    /// Returns the backends that refuse all real clients, and those that refuse the probe while clients of their
+    /// frontend fail.
     pub(super) fn refusing(&self) -> impl Iterator<Item = Target> {
         let refusing = self.0.iter().filter(|(_, entry)| {
-            entry.traffic == Some(Traffic::Refused)
-                || entry.is_alarm() && entry.listener.result == Some(Err(Fault::Refused))
+            let refuses_clients = entry.traffic == Some(Traffic::Refused);
+            let refuses_probe = entry.listener.result == Some(Err(Fault::Refused));
+            refuses_clients || (entry.is_alarm() && refuses_probe)
         });
         refusing.map(|(target, _)| *target)
     }
 
-    /// Schedules the probes that `reason` calls for. Returns `false` while the caller should wait for their results.
+    /// Schedules the probes that `reason` calls for.
+    ///
+    /// Returns `true` if there is nothing to wait for, because their results are known or none will come.
     pub(super) fn request_probes(
         &mut self,
         port: Port,
@@ -325,13 +363,13 @@ impl Schedule {
         entry.refresh_probes(port, backend.route, reason, now);
         entry.record_reason(reason, now);
 
-        if !entry.is_alarm() {
-            return !entry.is_pending();
-        }
-        // A failure is a result, but `doctor` needs one from after its request.
+        let is_known_to_fail = entry.is_alarm();
         match reason {
-            Reason::Request(since) => since <= entry.failure_time(),
-            _ => true,
+            // `doctor` accepts only a failure that was seen after its request.
+            Reason::Request(request_time) if is_known_to_fail => {
+                entry.failure_time() >= request_time
+            }
+            _ => is_known_to_fail || !entry.is_pending(),
         }
     }
 
@@ -356,25 +394,29 @@ impl Schedule {
     pub(super) fn set_traffic(&mut self, traffic: impl Fn(Target) -> Option<Traffic>) {
         let mut blocked = BTreeSet::new();
         for ((port, backend), entry) in &self.0 {
-            if entry.meets_firewall() {
+            if entry.is_blocked_by_firewall() {
                 blocked.insert(port.backend_address(*backend));
             }
         }
 
-        // Frontends share a backend's counters. A rule that stops one of them explains the failures.
+        // Frontends share a backend's counters. If a firewall blocks the backend for one frontend, the counted failures
+        // belong to that one, and must not be held against the others.
         for (&(port, backend), entry) in &mut self.0 {
-            let is_explained =
-                !entry.meets_firewall() && blocked.contains(&port.backend_address(backend));
-            entry.traffic = if is_explained { None } else { traffic((port, backend)) };
+            let is_blocked_for_other_frontend =
+                !entry.is_blocked_by_firewall() && blocked.contains(&port.backend_address(backend));
+            entry.traffic =
+                if is_blocked_for_other_frontend { None } else { traffic((port, backend)) };
         }
     }
 
-    /// Where the stand-ins pass, a ban explains the connections that get no answer.
+    /// Disregards unanswered connections where the host's firewall may ban some clients on purpose, provided that the
+    /// traced test packets pass.
     pub(super) fn ignore_banned_clients(&mut self, inputs: &Inputs) {
         for ((port, _), entry) in &mut self.0 {
             let is_unanswered = matches!(entry.traffic, Some(Traffic::Unanswered { .. }));
+            // Without a default route, only the test client on the link was traced, and it has passed.
             let has_passed = matches!(
-                entry.traced(),
+                entry.trace_verdict(),
                 Some(Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute))
             );
             if is_unanswered && has_passed && inputs.may_ban_clients(*port) {
@@ -383,63 +425,76 @@ impl Schedule {
         }
     }
 
-    /// Ends the alarms that have had no client for long, unless they have an effect that keeps the clients away.
+    /// Ends the alarm of each backend whose clients have not failed for [`ALARM_LIFETIME`]. An alarm is the state in
+    /// which both a backend's probe and real clients fail.
+    ///
+    /// An alarm is extended instead while it `has_effect`, such as an exclusion, because the backend then gets no
+    /// clients that could fail.
     pub(super) fn end_alarms(&mut self, has_effect: impl Fn(Target) -> bool, now: Instant) {
         for (target, entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
             if has_effect(*target) {
                 entry.alarm_ends = now + ALARM_LIFETIME;
             } else if entry.alarm_ends <= now {
+                // A failed probe without affected clients is no alarm.
                 entry.affects_clients = false;
-                entry.expires = entry.expires.max(now + LINGER);
+                entry.expires = entry.expires.max(now + RESULT_LIFETIME);
             }
         }
     }
 
-    /// Probes a frontend's failed listeners at the first pace again.
+    /// Resets the backoff of a frontend's listener probes, so that failed backends are probed at the shortest interval
+    /// again.
     ///
-    /// If the next server of a rolling restart stops, the last one's return must be known before clients retransmit.
+    /// In a rolling restart, the previous server may be back when the next one stops. That must be known before the
+    /// refused clients retransmit.
     pub(super) fn reset_backoff(&mut self, port: Port, now: Instant) {
         for (_, entry) in self.0.iter_mut().filter(|((other, _), _)| *other == port) {
-            entry.listener.changed = now;
+            entry.listener.backoff_start = now;
         }
     }
 
-    /// Repeats failed probes, and forgets what is no longer needed.
+    /// Removes outdated entries from the probe schedule, and then schedules failed probes again.
+    ///
+    /// An entry stays only if this host still probes the same backend, and the entry is unexpired or still fails
+    /// clients.
     pub(super) fn retry_and_prune(&mut self, inputs: &Inputs, now: Instant) {
         let ports: BTreeSet<Port> = self.entries().map(|(port, _)| port).collect();
         self.forget_outdated_traces(inputs, &ports, now);
 
-        let mut own = BTreeMap::new();
+        let mut own_backends = BTreeMap::new();
         for port in ports {
             for backend in inputs.own_backends(port) {
-                own.insert((port, backend.address), backend);
+                own_backends.insert((port, backend.address), backend);
             }
         }
         self.0.retain(|target, entry| {
-            let is_unchanged = own.get(target) == Some(&entry.backend);
+            let is_unchanged = own_backends.get(target) == Some(&entry.backend);
             is_unchanged && (now < entry.expires || entry.is_alarm())
         });
 
         self.repeat_probes(now);
     }
 
-    /// Schedules the next probe of each backend with a withheld refusal or an alarm, once its pause is over.
+    /// Schedules the probes that need repeating, once their pause is over.
     fn repeat_probes(&mut self, now: Instant) {
-        for entry in self.0.values_mut().filter(|entry| entry.is_urgent) {
-            entry.listener.refresh(URGENT_INTERVAL, now);
+        // These backends have refused a client that is about to retry.
+        for entry in self.0.values_mut().filter(|entry| entry.has_withheld_refusal) {
+            entry.listener.schedule_if_older_than(URGENT_INTERVAL, now);
         }
+        // For a failing backend, repeat the probe that has failed: that of its listener, or else the trace of its path.
         for ((port, _), entry) in self.0.iter_mut().filter(|(_, entry)| entry.is_alarm()) {
             match entry.listener.result {
                 Some(Err(Fault::Refused)) if !port.is_udp() => {
-                    entry.listener.repeat(REFUSED_INTERVAL, now);
+                    entry.listener.schedule_after_backoff(REFUSED_INTERVAL, now);
                 }
-                Some(Err(_)) => entry.listener.repeat(LISTENER_INTERVAL, now),
-                _ => entry.path.repeat(TRACE_INTERVAL, now),
+                Some(Err(_)) => entry.listener.schedule_after_backoff(LISTENER_INTERVAL, now),
+                _ => entry.path.schedule_after_backoff(TRACE_INTERVAL, now),
             }
         }
     }
 
-    /// Discards the traces of ports whose packets now meet other rules.
+    /// Discards the stored packet traces of each port whose delivery settings have changed. Its packets now pass
+    /// through different netfilter rules, so those results no longer apply.
     fn forget_outdated_traces(&mut self, inputs: &Inputs, ports: &BTreeSet<Port>, now: Instant) {
         let mut deliveries = BTreeMap::new();
         for &port in ports {
@@ -458,9 +513,11 @@ impl Schedule {
         }
     }
 
-    /// Starts up to `limit` probes of listeners, beginning with those that have no result yet.
+    /// Marks up to `limit` due listener probes as running, and returns them for the caller to run. Probes without a
+    /// result come first, and then those that have waited longest.
     ///
-    /// Each comes with whether it is expected to fail.
+    /// The flag says whether the probe is expected to fail, because the backend has refused clients or failed the last
+    /// one.
     pub(super) fn start_listeners(&mut self, limit: usize) -> Vec<(Port, Backend, bool)> {
         let due = self.due(limit, |entry| match entry.listener.phase {
             Phase::Due(since) => Some((entry.listener.result.is_some(), since)),
@@ -470,7 +527,7 @@ impl Schedule {
         let mut started = Vec::new();
         for (port, entry) in due {
             entry.listener.phase = Phase::Running;
-            entry.is_urgent = false;
+            entry.has_withheld_refusal = false;
             let has_refused = std::mem::take(&mut entry.has_refused);
             let has_failed = matches!(entry.listener.result, Some(Err(_)));
             started.push((port, entry.backend, has_refused || has_failed));
@@ -495,15 +552,16 @@ impl Schedule {
         started
     }
 
-    /// The first `limit` entries by `order`, which is `None` for those that are not due.
+    /// Returns up to `limit` entries whose probes are due, sorted by `sort_key`. That returns `None` for an entry that
+    /// is not due.
     fn due<K: Ord>(
         &mut self,
         limit: usize,
-        order: impl Fn(&Entry) -> Option<K>,
+        sort_key: impl Fn(&Entry) -> Option<K>,
     ) -> impl Iterator<Item = (Port, &mut Entry)> {
         let mut due: Vec<_> =
-            self.0.iter_mut().filter(|(_, entry)| order(entry).is_some()).collect();
-        due.sort_by_key(|(_, entry)| order(entry));
+            self.0.iter_mut().filter(|(_, entry)| sort_key(entry).is_some()).collect();
+        due.sort_by_key(|(_, entry)| sort_key(entry));
         due.into_iter().take(limit).map(|((port, _), entry)| (*port, entry))
     }
 
@@ -535,17 +593,18 @@ impl Schedule {
         let entry = self.0.get_mut(&target).filter(|entry| entry.path.phase == Phase::Running);
         let Some(entry) = entry else { return false };
 
-        let is_confirmed = std::mem::take(&mut entry.awaits_confirmation);
-        if !is_confirmed && entry.needs_confirmation(&evidence.verdict) {
+        let is_second_trace = std::mem::take(&mut entry.awaits_confirmation);
+        if !is_second_trace && entry.needs_confirmation(&evidence.verdict) {
             entry.awaits_confirmation = true;
             entry.path.phase = Phase::Due(now + CONFIRMATION_DELAY);
-            entry.expires = entry.expires.max(now + CONFIRMATION_DELAY + LINGER);
+            entry.expires = entry.expires.max(now + CONFIRMATION_DELAY + RESULT_LIFETIME);
             return false;
         }
 
-        // An allow list stays one while none of its clients is connected.
+        // An allow list is recognised only while one of its clients is connected. Otherwise the same rule yields
+        // `Restricted`, so keep the earlier, more precise verdict.
         if let Verdict::Restricted(fault) = &evidence.verdict
-            && entry.traced() == Some(&Verdict::AllowList(fault.clone()))
+            && entry.trace_verdict() == Some(&Verdict::AllowList(fault.clone()))
         {
             evidence.verdict = Verdict::AllowList(fault.clone());
         }
@@ -558,18 +617,22 @@ impl Schedule {
         has_recovered
     }
 
-    /// All verdicts. Frontends take turns, so that one of them cannot crowd the others out of a message.
+    /// The evidence about all backends, in round-robin order, so that a truncated report still covers each frontend.
+    ///
+    /// A frontend's failing and working backends take turns separately, because the peers need both for a comparison.
     pub(super) fn verdicts(&self) -> Vec<(Target, Evidence)> {
-        let mut turns = BTreeMap::<(Port, bool), usize>::new();
-        let mut ranked = BTreeMap::new();
+        let mut group_sizes = BTreeMap::<(Port, bool), usize>::new();
+        let mut by_round = BTreeMap::new();
         for (&(port, backend), entry) in &self.0 {
-            let turn = turns.entry((port, entry.fails())).or_default();
-            *turn += 1;
+            // The nth backend of each group goes into round n.
+            let group = (port, entry.fails());
+            let round = group_sizes.entry(group).or_default();
+            *round += 1;
             if let Some(evidence) = entry.evidence() {
-                ranked.insert((*turn, (port, backend)), evidence);
+                by_round.insert((*round, (port, backend)), evidence);
             }
         }
 
-        ranked.into_iter().map(|((_, target), verdict)| (target, verdict)).collect()
+        by_round.into_iter().map(|((_, target), evidence)| (target, evidence)).collect()
     }
 }

@@ -6,7 +6,7 @@ use kube_vip_common::handshake::Handshakes;
 use kube_vip_quorum::transport::MAX_APP_MESSAGE;
 use tokio::time::Instant;
 
-use super::counts::{Counts, Sign};
+use super::counts::{Behaviour, Counts};
 use super::fault::Rule;
 use super::report::{Amount, Evidence, Report, Traffic};
 use super::schedule::{Reason, Schedule};
@@ -117,7 +117,7 @@ fn a_failing_backend_is_probed_until_it_answers_a_probe_or_a_client() {
     let mut schedule = Schedule::default();
     let mut now = Instant::now();
     let backend = inputs.backends(port())[&address(0)];
-    schedule.request_probes(port(), backend, Reason::Counts(Sign::Refuses), now);
+    schedule.request_probes(port(), backend, Reason::Counts(Behaviour::Refuses), now);
     assert!(schedule.verdicts().is_empty());
     for _ in 0..100 {
         assert_eq!(schedule.start_listeners(8).len(), 1);
@@ -146,7 +146,7 @@ impl ClosedPort {
             now: Instant::now(),
             is_excluded,
         };
-        closed.request(Reason::Counts(Sign::Refuses));
+        closed.request(Reason::Counts(Behaviour::Refuses));
         closed
     }
 
@@ -178,7 +178,7 @@ fn the_probes_of_a_closed_port_slow_down_and_end() {
     // A peer's alarm, which lasts a little longer, does not renew this one.
     closed.probes_in(530);
     for _ in 0..20 {
-        closed.request(Reason::Alarm { traces: false });
+        closed.request(Reason::Alarm { needs_trace: false });
         closed.probes_in(1);
     }
     assert_eq!(closed.probes_in(120), 0);
@@ -196,7 +196,7 @@ fn an_excluded_backend_is_probed_each_minute_and_at_once_when_another_fails() {
 }
 
 /// Feeds increments of opened, answered, completed and refused to counters that are about to wrap.
-fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
+fn count(increments: &[[u32; 4]]) -> (Vec<Option<Behaviour>>, [u64; 4]) {
     let backend = port().backend_address(address(0));
     let mut counts = Counts::default();
     let mut raw = Handshakes::default();
@@ -206,11 +206,11 @@ fn count(increments: &[[u32; 4]]) -> (Vec<Option<Sign>>, [u64; 4]) {
         counts.update(vec![(1, raw)], |_| Some(backend), false, Instant::now()).remove(&backend)
     };
     assert_eq!(read(&[u32::MAX - 1; 4]), None);
-    let signs = increments.iter().map(&mut read).collect();
+    let behaviours = increments.iter().map(&mut read).collect();
     for _ in 0..4 {
         read(&[0; 4]);
     }
-    (signs, counts.totals(&backend).unwrap().outcomes().map(|(_, count)| count))
+    (behaviours, counts.totals(&backend).unwrap().outcomes().map(|(_, count)| count))
 }
 
 /// The refusals that are reported for the last backend, after readings of one id as (backend, refusals).
@@ -239,8 +239,8 @@ fn a_backend_does_not_inherit_the_counts_of_its_id() {
 
 #[test]
 fn a_handshake_in_flight_is_not_a_failure() {
-    let (signs, totals) = count(&[[5, 0, 0, 0], [0, 5, 0, 0], [0, 0, 5, 0]]);
-    assert_eq!((signs, totals), (vec![None, Some(Sign::Answers), None], [5, 0, 0, 0]));
+    let (behaviours, totals) = count(&[[5, 0, 0, 0], [0, 5, 0, 0], [0, 0, 5, 0]]);
+    assert_eq!((behaviours, totals), (vec![None, Some(Behaviour::Answers), None], [5, 0, 0, 0]));
 }
 
 /// Whether replies count as lost after eight answered SYNs, of which none is acknowledged.
@@ -266,9 +266,9 @@ fn repeated_syns_tell_lost_replies_from_a_scan() {
 
 #[test]
 fn only_a_majority_of_failures_raises_a_suspicion() {
-    assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Sign::Answers)], [2, 1, 2, 4]));
-    assert_eq!(count(&[[9, 4, 4, 5]]).0, [Some(Sign::Refuses)]);
-    assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Sign::Ignores)]);
+    assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Behaviour::Answers)], [2, 1, 2, 4]));
+    assert_eq!(count(&[[9, 4, 4, 5]]).0, [Some(Behaviour::Refuses)]);
+    assert_eq!(count(&[[9, 1, 1, 0], [0; 4]]).0, [None, Some(Behaviour::Ignores)]);
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_flood_of_withheld_refusals_causes_five_probes_a_second() {
 
     let mut probes = 0;
     for _ in 0..1000 {
-        schedule.request_probes(port(), backend, Reason::Counts(Sign::Withheld), now);
+        schedule.request_probes(port(), backend, Reason::Counts(Behaviour::RefusalWithheld), now);
         schedule.retry_and_prune(&inputs, now);
         probes += schedule.start_listeners(8).len();
         schedule.finish_listener((port(), address(0)), Ok(()), now);
@@ -308,7 +308,7 @@ fn a_refusing_frontend_is_released_when_outlier_detection_is_turned_off() {
     Arc::make_mut(&mut inputs.config).outlier_detection = false;
     let released = Verdicts::merge(&inputs, HOSTS.into_iter().zip(&reports));
     assert_ne!(released, refusing);
-    assert_eq!(released.clone().following(&inputs, &refusing), released);
+    assert_eq!(released.clone().keep_refusing_frontends(&inputs, &refusing), released);
 }
 
 /// The verdicts that a host reports after each of these traces of a Pod whose clients fail.
@@ -321,7 +321,7 @@ fn reported_after(traces: &[Verdict]) -> Vec<Verdict> {
 
     let mut reported = Vec::new();
     for verdict in traces {
-        schedule.request_probes(port(), pod, Reason::Counts(Sign::Ignores), now);
+        schedule.request_probes(port(), pod, Reason::Counts(Behaviour::Ignores), now);
         schedule.start_listeners(1);
         schedule.finish_listener(target, Ok(()), now);
 

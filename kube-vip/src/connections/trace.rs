@@ -32,12 +32,12 @@ static TABLE_IN_USE: Mutex<()> = Mutex::new(());
 const LOOPBACK_INDEX: u32 = 1;
 
 /// The chains that see a packet first and after destination NAT, and those that see it last.
-const ENTRIES: [(&str, Hook<'_>); 3] = [
+const FIRST_CHAINS: [(&str, Hook<'_>); 3] = [
     ("prerouting", Hook::PreroutingFirst),
     ("translated", Hook::PreroutingLast),
     ("output", Hook::OutputFirst),
 ];
-const EXITS: [(&str, Hook<'_>); 2] =
+const LAST_CHAINS: [(&str, Hook<'_>); 2] =
     [("input", Hook::InputLast), ("postrouting", Hook::BeforeSourceNat)];
 
 /// The first packet of a connection.
@@ -53,7 +53,7 @@ pub(super) struct Attempt {
 
 /// How far an attempt has come.
 #[derive(Clone, Debug, Default)]
-pub(super) enum Fate {
+pub(super) enum Outcome {
     /// It has not reached netfilter, as with an eBPF network plugin.
     #[default]
     Unseen,
@@ -74,42 +74,56 @@ pub(super) enum Fate {
     Answered(SocketAddr, u32),
 }
 
-impl Fate {
+impl Outcome {
     /// Whether a later event may still change it.
     fn is_open(&self) -> bool {
         matches!(self, Self::Unseen | Self::Lost(_) | Self::Queued | Self::Unanswered)
     }
 }
 
-/// Traces the attempts, and lets SYNs reach `backends`. Blocks.
-pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Result<Vec<Fate>> {
+/// Injects a test packet for each connection attempt, follows it through netfilter with `nftrace`, and returns the
+/// outcomes in the same order. Blocks the thread.
+///
+/// A temporary nftables table, `table_name`, turns the tracing on. It also keeps the packets from leaving the host,
+/// except for SYNs to `backends`.
+pub(super) fn run(
+    table_name: &str,
+    attempts: &[Attempt],
+    backends: &[IpAddr],
+) -> Result<Vec<Outcome>> {
+    /// The first source port is a random one in 32768..49152, so that those of all attempts fit above it.
+    const LOWEST_PORT: u16 = 0x8000;
+    const RANDOM_PORT_BITS: u32 = 14;
+
     if attempts.is_empty() {
         return Ok(Vec::new());
     }
 
-    let _table = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = TABLE_IN_USE.lock().unwrap_or_else(PoisonError::into_inner);
+
+    // The low bits become the marker that identifies the packets, and the high bits select the first source port.
     let random = RandomState::new().hash_one(0);
     let mut trace = Trace {
-        table,
+        table: table_name,
         attempts,
-        number: random as u32,
-        // 14 random bits leave room for the attempts' ports above it.
-        first_port: 0x8000 + (random >> 50) as u16,
-        fates: vec![Fate::Unseen; attempts.len()],
+        marker: random as u32,
+        first_port: LOWEST_PORT + (random >> (u64::BITS - RANDOM_PORT_BITS)) as u16,
+        outcomes: vec![Outcome::Unseen; attempts.len()],
         packets: BTreeMap::new(),
     };
 
     let events = TraceEvents::open()?;
     let filter = Filter::open()?;
+    // The eBPF egress program turns a frame into an incoming one only if it comes from this kind of socket.
     let mut socket = PacketSocket::open_fenced()?;
 
     let mut creation = Batch::new();
     let mut removal = Batch::new();
     for (family, is_ipv4) in [(Family::Ipv4, true), (Family::Ipv6, false)] {
         if attempts.iter().any(|attempt| attempt.client.is_ipv4() == is_ipv4) {
-            let table = Table { family, name: table };
+            let table = Table { family, name: table_name };
             let backends = backends.iter().filter(|backend| backend.is_ipv4() == is_ipv4);
-            add_rules(&mut creation, table, trace.number, backends);
+            add_rules(&mut creation, table, trace.marker, backends);
             removal.delete_table(table);
         }
     }
@@ -117,10 +131,13 @@ pub(super) fn run(table: &str, attempts: &[Attempt], backends: &[IpAddr]) -> Res
     filter.change(creation)?;
     let result = trace.exchange(&events, &mut socket);
     filter.change(removal)?;
-    result.map(|()| trace.fates)
+    result.map(|()| trace.outcomes)
 }
 
-/// Creates the table that traces the packets which carry `number`, and drops all but the SYNs to `backends`.
+/// Creates the table that turns on `nftrace` for the test packets: TCP SYNs with the sequence number `number`, the
+/// replies to them, and UDP datagrams with `number` as their payload.
+///
+/// The table also keeps those packets from leaving the host, except for SYNs to `backends`.
 fn add_rules<'a>(
     batch: &mut Batch,
     table: Table<'_>,
@@ -139,21 +156,25 @@ fn add_rules<'a>(
 
     recreate_table(batch, table);
 
-    let [(input, _), (postrouting, _)] = EXITS;
+    let [(input_chain, _), (postrouting_chain, _)] = LAST_CHAINS;
     for backend in backends {
-        accept_to_backend(batch, table, postrouting, &syn, *backend);
+        accept_to_backend(batch, table, postrouting_chain, &syn, *backend);
     }
 
-    add_rule(batch, table, input, &datagram, &[Do(Verdict::Drop)]);
+    // No server may receive a datagram, since it would take it for a request.
+    add_rule(batch, table, input_chain, &datagram, &[Do(Verdict::Drop)]);
+
+    let enable_nftrace = [Put(One, &[1]), SetTrace(One)];
     for packet in [syn, reply, datagram] {
-        add_rule(batch, table, postrouting, &packet, &[Do(Verdict::Drop)]);
-        for (chain, _) in ENTRIES {
-            add_rule(batch, table, chain, &packet, &[Put(One, &[1]), SetTrace(One)]);
+        add_rule(batch, table, postrouting_chain, &packet, &[Do(Verdict::Drop)]);
+        for (chain, _) in FIRST_CHAINS {
+            add_rule(batch, table, chain, &packet, &enable_nftrace);
         }
     }
 }
 
-/// Matches the packets of `protocol` that have `number` at `offset` from the start of their transport header.
+/// Builds the nftables expressions that match packets of `protocol` with the four bytes `number` at `offset` in their
+/// transport header. `One` is the register that holds each loaded value.
 fn match_segment<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expression<'r>; 4] {
     [
         Load(Meta::Transport, One),
@@ -165,11 +186,13 @@ fn match_segment<'r>(protocol: &'r [u8], offset: u32, number: &'r [u8]) -> [Expr
 
 /// Creates `table` afresh, with its chains but without rules.
 fn recreate_table(batch: &mut Batch, table: Table<'_>) {
-    // A killed agent may have left the table.
-    batch.add_table(table, false);
+    // A killed agent may have left the table behind. Adding it first lets the deletion succeed either way.
+    let is_owned = false;
+    batch.add_table(table, is_owned);
     batch.delete_table(table);
-    batch.add_table(table, false);
-    for (chain, hook) in ENTRIES.into_iter().chain(EXITS) {
+
+    batch.add_table(table, is_owned);
+    for (chain, hook) in FIRST_CHAINS.into_iter().chain(LAST_CHAINS) {
         batch.add_chain(table, chain, Some(hook));
     }
 }
@@ -182,8 +205,15 @@ fn accept_to_backend(
     packet: &[Expression<'_>],
     backend: IpAddr,
 ) {
+    const IPV4_DESTINATION_OFFSET: u32 = 16;
+    const IPV6_DESTINATION_OFFSET: u32 = 24;
+
     let address = frames::octets(backend);
-    let destination_offset = if table.family == Family::Ipv4 { 16 } else { 24 };
+    let destination_offset = if table.family == Family::Ipv4 {
+        IPV4_DESTINATION_OFFSET
+    } else {
+        IPV6_DESTINATION_OFFSET
+    };
     let destination =
         Expression::Packet { offset: destination_offset, length: address.len() as u32, to: One };
 
@@ -204,32 +234,32 @@ fn add_rule(
 struct Trace<'a> {
     table: &'a str,
     attempts: &'a [Attempt],
-    /// The sequence number of SYNs, and the payload of datagrams.
-    number: u32,
+    /// The random number that identifies the packets: the sequence number of SYNs, and the payload of datagrams.
+    marker: u32,
     /// Attempts have consecutive source ports.
     first_port: u16,
-    fates: Vec<Fate>,
+    outcomes: Vec<Outcome>,
     /// The last headers by trace id.
     packets: BTreeMap<u32, TracedPacket>,
 }
 
 impl Trace<'_> {
-    /// Sends all attempts, waits for their fates, and resets the connections that a backend has answered.
+    /// Sends all attempts, waits for their outcomes, and resets the connections that a backend has answered.
     fn exchange(&mut self, events: &TraceEvents, socket: &mut PacketSocket) -> Result<()> {
         for index in 0..self.attempts.len() {
-            self.send(socket, index, SYN, self.number);
+            self.send(socket, index, SYN, self.marker);
             self.read_events(events)?;
         }
 
         let end = Instant::now() + TIMEOUT;
-        while self.fates.iter().any(Fate::is_open) && Instant::now() < end {
+        while self.outcomes.iter().any(Outcome::is_open) && Instant::now() < end {
             events.wait(end.saturating_duration_since(Instant::now()));
             self.read_events(events)?;
         }
 
-        for (index, fate) in self.fates.iter().enumerate() {
-            if matches!(fate, Fate::Answered(..) | Fate::Dropped { is_reply: true, .. }) {
-                self.send(socket, index, RST, self.number.wrapping_add(1));
+        for (index, outcome) in self.outcomes.iter().enumerate() {
+            if matches!(outcome, Outcome::Answered(..) | Outcome::Dropped { is_reply: true, .. }) {
+                self.send(socket, index, RST, self.marker.wrapping_add(1));
             }
         }
         Ok(())
@@ -263,23 +293,26 @@ impl Trace<'_> {
             frames::ip(client, destination.address().ip(), protocol, DEFAULT_TTL, &segment);
 
         let (interface, mac) = uplink.unwrap_or((LOOPBACK_INDEX, Mac::default()));
+        // The rule that picks the backend reads the label from the source MAC address.
         let source = label.map_or(mac.0, kube_vip_common::label::to_mac);
         let frame = match uplink {
+            // This EtherType makes the uplink's egress program feed a copy back into the uplink's ingress.
             Some(_) => [&mac.0[..], &source, &LOOPBACK_ETHERTYPE.to_be_bytes(), &packet].concat(),
             None => frames::ethernet(mac, mac, client.is_ipv4(), &packet),
         };
 
-        // The egress program drops the original, which looks like an error.
+        // After making that copy, the egress program drops the frame, so the send reports an error even if it worked.
         let _ = socket.send(interface, &frame);
     }
 
+    /// Returns the index of the attempt that was sent from `client`, if any. Attempts have consecutive source ports.
     fn index_of(&self, client: SocketAddr) -> Option<usize> {
         let index = usize::from(client.port().checked_sub(self.first_port)?);
         let attempt = self.attempts.get(index)?;
         (attempt.client == client.ip()).then_some(index)
     }
 
-    /// Updates the fate of the attempt to which the event's packet belongs, if any.
+    /// Updates the outcome of the attempt to which the event's packet belongs, if any.
     fn record_event(&mut self, event: TraceEvent) {
         let TraceEvent { id, packet, table, chain, rule, is_dropped, is_queued } = event;
         if let Some(packet) = packet {
@@ -290,35 +323,42 @@ impl Trace<'_> {
         let reply = self.index_of(packet.destination);
         let Some(index) = reply.or(self.index_of(packet.source)) else { return };
         let is_reply = reply.is_some();
-        let is_trace_table = table.name == self.table;
-        let is_exit = is_trace_table && EXITS.iter().any(|(name, _)| *name == chain);
+        // Our temporary table has chains before and after all of the host's own.
+        let is_own_table = table.name == self.table;
+        let is_last_chain = is_own_table && LAST_CHAINS.iter().any(|(name, _)| *name == chain);
 
-        self.fates[index] = if is_exit {
-            fate_at_exit(packet, is_reply, is_dropped)
+        self.outcomes[index] = if is_last_chain {
+            outcome_at_last_chain(packet, is_reply, is_dropped)
         } else if is_dropped {
-            // A `reject` sends its reset before the rule's event.
-            Fate::Dropped { table, chain, rule, is_reply }
+            // This may replace `Reset`: for a `reject` rule, the events of its reset arrive before the rule's own.
+            Outcome::Dropped { table, chain, rule, is_reply }
         } else if is_queued {
-            Fate::Queued
-        } else if is_trace_table {
-            // The attempt counts as lost until a later event shows it again.
-            Fate::Lost(packet.destination.ip())
+            Outcome::Queued
+        } else if is_own_table {
+            // The packet has entered netfilter. If no later event replaces this outcome, it has vanished on the way.
+            Outcome::Lost(packet.destination.ip())
         } else {
             return;
         };
     }
 }
 
-/// The fate of an attempt whose packet has reached one of the [`EXITS`].
-fn fate_at_exit(packet: &TracedPacket, is_reply: bool, is_dropped: bool) -> Fate {
+/// The outcome of an attempt whose packet, or its reply, has passed all of the host's rules and reached one of the
+/// [`LAST_CHAINS`] of the temporary table.
+fn outcome_at_last_chain(
+    packet: &TracedPacket,
+    is_reply: bool,
+    is_stopped_by_own_rule: bool,
+) -> Outcome {
     if is_reply && packet.tcp_flags & RST != 0 {
-        Fate::Reset(packet.source)
+        Outcome::Reset(packet.source)
     } else if is_reply {
-        Fate::Answered(packet.source, packet.output_interface)
-    } else if is_dropped {
-        // Only the trace's own rule has stopped it.
-        Fate::Passed(packet.destination)
+        Outcome::Answered(packet.source, packet.output_interface)
+    } else if is_stopped_by_own_rule {
+        // The packet was not meant to go further, so no reply is expected.
+        Outcome::Passed(packet.destination)
     } else {
-        Fate::Unanswered
+        // The SYN goes on to the backend. The event of a reply will replace this outcome.
+        Outcome::Unanswered
     }
 }

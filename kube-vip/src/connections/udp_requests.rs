@@ -22,6 +22,8 @@ const QUIC: &[u8] = b"\xc0\x0a\x0a\x0a\x0a\x08kube-vip\x08kube-vip";
 /// Servers ignore shorter datagrams (RFC 9000 §14.1).
 const QUIC_LENGTH: usize = 1200;
 
+/// Whether a UDP backend replies to a harmless request in time. The protocol is guessed from the frontend's port
+/// number, or else from the backend's. The result is false if neither is known.
 pub(super) async fn answers(port: Port, backend: SocketAddr) -> bool {
     let Some(request) = request(port.address().port()).or_else(|| request(backend.port())) else {
         return false;
@@ -29,6 +31,7 @@ pub(super) async fn answers(port: Port, backend: SocketAddr) -> bool {
     matches!(timeout(TIMEOUT, exchange(backend, &request)).await, Ok(Ok(())))
 }
 
+/// Returns a request that a server on this well-known UDP port answers: DNS on 53, and QUIC on 443 and 853.
 fn request(port: u16) -> Option<Vec<u8>> {
     match port {
         53 => Some(DNS.to_vec()),
@@ -41,6 +44,7 @@ fn request(port: u16) -> Option<Vec<u8>> {
     }
 }
 
+/// Sends `request` to `backend` over UDP, and waits for any reply.
 async fn exchange(backend: SocketAddr, request: &[u8]) -> io::Result<()> {
     let socket = UdpSocket::bind(forwarding::unspecified(backend.ip())).await?;
     socket.connect(backend).await?;

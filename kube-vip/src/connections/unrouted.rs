@@ -22,6 +22,8 @@ impl UnroutedClients {
         self.0.is_empty()
     }
 
+    /// Remembers `client` for [`LIFETIME`] as the latest client of `port` to which this host has no route. A new port
+    /// is ignored if the table is full.
     pub(super) fn add(&mut self, port: Port, client: IpAddr, now: Instant) {
         if self.0.len() < MAX_PORTS || self.0.contains_key(&port) {
             self.0.insert(port, (client, now + LIFETIME));

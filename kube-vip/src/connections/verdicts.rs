@@ -1,10 +1,10 @@
 //! The verdicts of all hosts, and their effect on the tables. No I/O: hosts with the same reports agree.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::judgement::{Effect, Judgement, compare, keep_sessions};
+use super::judgement::{Effect, Judgement, compare_and_exclude, keep_pods_with_sessions};
 use super::report::{Report, Target};
 use super::{Backend, Fault, Frontends, Inputs, Port, Route, Verdict};
 use crate::plan::{self, ForwardingPath, Frontend};
@@ -17,8 +17,9 @@ type BackendCache = BTreeMap<Port, BTreeMap<SocketAddr, Backend>>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Verdicts {
     ports: BTreeMap<Port, BTreeMap<SocketAddr, Judgement>>,
+    /// The frontends where both clients and a probe fail, each with whether it takes a trace to see the fault.
     alarms: BTreeMap<Port, bool>,
-    /// The frontends whose backends all refuse, so that their [reserves](Inputs::reserves) take over.
+    /// The frontends whose backends all refuse, so that their [`Inputs::fallback_backends`] take over.
     refusing: BTreeSet<Port>,
     /// The nodes that forward to no Pod.
     pub(crate) faulty_nodes: BTreeMap<String, Fault>,
@@ -46,7 +47,8 @@ impl Verdicts {
         merged
     }
 
-    /// Adds what `host` reports about itself, and about the backends that it is the one to probe.
+    /// Merges the `report` of `host`: whether that host forwards to Pods, and its probe results. A result is ignored
+    /// unless `host` is responsible for probing that backend.
     fn add_report(
         &mut self,
         inputs: &Inputs,
@@ -60,8 +62,8 @@ impl Verdicts {
         self.has_working_peer |= report.forwards && host != inputs.host();
 
         for ((port, address), evidence) in &report.verdicts {
-            let of_port = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
-            if let Some(backend) = of_port.get(address)
+            let port_backends = backends.entry(*port).or_insert_with(|| inputs.backends(*port));
+            if let Some(backend) = port_backends.get(address)
                 && inputs.prober(*port, backend) == host
             {
                 let judgement = Judgement::new(*backend, host, evidence.clone());
@@ -70,8 +72,9 @@ impl Verdicts {
         }
     }
 
-    /// Decides for each frontend which backends are excluded, and whether all refuse. `unrouted` are the Pods from
-    /// [`Self::add_unrouted_pods`].
+    /// Decides for each frontend which backends are excluded, and whether all of them refuse connections.
+    ///
+    /// `unrouted` are the Pods whose node has no route to some client.
     fn decide_effects(
         &mut self,
         inputs: &Inputs,
@@ -81,28 +84,36 @@ impl Verdicts {
         for (port, judgements) in &mut self.ports {
             let backend_count =
                 backends.entry(*port).or_insert_with(|| inputs.backends(*port)).len();
+
+            // A failed probe alone excludes nothing. `alarms` has the frontends where real clients fail too.
             let may_exclude = self.alarms.contains_key(port) && inputs.may_exclude(*port);
             let max_exclusions = may_exclude.then_some(backend_count / 2);
-            compare(judgements, max_exclusions);
+            compare_and_exclude(judgements, max_exclusions);
             if inputs.has_sticky_pods(*port) {
-                keep_sessions(judgements);
+                keep_pods_with_sessions(judgements);
             }
 
+            // If an unrouted Pod stays in use, its verdict depends on whether the VIP's owner can serve the clients.
             for (address, judgement) in judgements.iter_mut() {
                 if unrouted.contains(&(*port, *address)) && judgement.effect != Effect::Excluded {
-                    judgement.evidence.verdict = verdict_on_returned_flows(inputs, *port);
+                    judgement.evidence.verdict = verdict_without_route_to_clients(inputs, *port);
                 }
             }
 
             let refusals = judgements
                 .values()
                 .filter(|judgement| judgement.evidence.verdict == Verdict::Fails(Fault::Refused));
-            if may_exclude && refusals.count() == backend_count {
+            let all_refuse = refusals.count() == backend_count;
+            if may_exclude && all_refuse {
                 self.refusing.insert(*port);
             }
         }
     }
 
+    /// Stores the `judgement` of one of the port's backends.
+    ///
+    /// If the backend has a fault and real clients fail too (`affects_clients`), the port is added to `alarms`, along
+    /// with whether it takes a packet trace to detect one of its faults.
     fn add(&mut self, port: Port, judgement: Judgement, affects_clients: bool) {
         if affects_clients && let Some(fault) = judgement.evidence.blocking_fault() {
             *self.alarms.entry(port).or_default() |= fault.needs_trace();
@@ -110,9 +121,11 @@ impl Verdicts {
         self.ports.entry(port).or_default().insert(judgement.backend.address, judgement);
     }
 
-    /// Adds and returns the Pods with a client to which only the owner has a route.
+    /// Gives a verdict to the Pods whose node has no route to some client, while the VIP's owner has one. Returns those
+    /// Pods.
     ///
-    /// The owner serves such clients, but hides them or gets all their load. So the Pod is excluded if that is possible.
+    /// Their node sends such a client's packets back to the owner. The owner can serve the client, but only by hiding
+    /// its address or by loading its own Pods. So the Pod is marked as failing, to get it excluded if possible.
     fn add_unrouted_pods(
         &mut self,
         inputs: &Inputs,
@@ -121,16 +134,13 @@ impl Verdicts {
         let mut pods = BTreeSet::new();
         for &(host, report) in reports {
             for &(port, client) in &report.unrouted_clients {
-                let of_owner = reports.iter().find(|(name, _)| *name == inputs.entry_host(port));
-                let owner_has_route =
-                    of_owner.is_some_and(|(_, report)| report.routed_clients.contains(&client));
-                if !owner_has_route {
+                if !owner_has_route(inputs, reports, port, client) {
                     continue;
                 }
 
                 // An exclusion would end the Pod's UDP sessions.
                 let verdict = if port.is_udp() {
-                    verdict_on_returned_flows(inputs, port)
+                    verdict_without_route_to_clients(inputs, port)
                 } else {
                     Verdict::Fails(Fault::NoDefaultRoute)
                 };
@@ -151,8 +161,12 @@ impl Verdicts {
         pods
     }
 
-    /// A backend that joins a refusing frontend has no verdict yet. The others must not return meanwhile.
-    pub(super) fn following(mut self, inputs: &Inputs, previous: &Self) -> Self {
+    /// Keeps a frontend marked as "all backends refuse" if it was so in `previous`, and all backends with a verdict
+    /// still refuse.
+    ///
+    /// A backend that has just joined the frontend has no verdict yet. Without this, it would lift the mark, and the
+    /// refusing backends would get connections again.
+    pub(super) fn keep_refusing_frontends(mut self, inputs: &Inputs, previous: &Self) -> Self {
         for port in &previous.refusing {
             let all_refuse =
                 self.of(*port).all(|(_, verdict)| *verdict == Verdict::Fails(Fault::Refused));
@@ -168,7 +182,9 @@ impl Verdicts {
         self.alarms.iter().map(|(port, needs_trace)| (*port, *needs_trace))
     }
 
-    /// The frontends whose Pod's node returns some clients to the owner's service proxy, each with that node.
+    /// The frontends with a Pod whose node has no route to some clients, each with the name of that node.
+    ///
+    /// The node sends those clients' packets back to the VIP's owner, whose service proxy serves them.
     pub(crate) fn returned_to_proxy(&self) -> Vec<(Port, &str)> {
         let mut ports = Vec::new();
         for (port, judgements) in &self.ports {
@@ -206,12 +222,13 @@ impl Verdicts {
         self.get(port, backend).is_some_and(|judgement| judgement.effect == Effect::Excluded)
     }
 
-    /// Whether a backend's failure changes the tables, or its node's readiness.
+    /// Whether a backend's failure changes where clients are sent.
     pub(super) fn has_effect(&self, (port, backend): Target) -> bool {
         let Some(judgement) = self.get(port, backend) else { return false };
-        judgement.effect != Effect::None
-            || matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_))
-            || self.faulty_nodes.contains_key(&judgement.host)
+        let affects_backend_selection = judgement.effect != Effect::None;
+        let falls_back_to_proxy = matches!(judgement.evidence.verdict, Verdict::NeedsProxy(_));
+        let is_on_faulty_node = self.faulty_nodes.contains_key(&judgement.host);
+        affects_backend_selection || falls_back_to_proxy || is_on_faulty_node
     }
 
     /// The frontends with a backend that fails, and did not in `previous`.
@@ -229,20 +246,29 @@ impl Verdicts {
         ports
     }
 
-    /// The part that can change the plan.
-    pub(super) fn effects(&self) -> impl PartialEq + use<'_> {
-        let mut alarms = Vec::new();
+    /// An opaque summary of everything in the verdicts that influences the plan. If two summaries are equal, there is
+    /// no need to plan again.
+    pub(super) fn effects_on_plan(&self) -> impl PartialEq + use<'_> {
+        // Only the backends of frontends with failing clients matter.
+        let mut backend_states = Vec::new();
         for port in self.alarms.keys() {
             for (address, judgement) in self.judgements(*port) {
                 let verdict = &judgement.evidence.verdict;
                 let needs_proxy = matches!(verdict, Verdict::NeedsProxy(_));
-                alarms.push((port, address, judgement.effect, verdict.failure(), needs_proxy));
+                backend_states.push((
+                    port,
+                    address,
+                    judgement.effect,
+                    verdict.failure(),
+                    needs_proxy,
+                ));
             }
         }
-        (alarms, &self.refusing, &self.faulty_nodes, self.has_working_peer)
+        (backend_states, &self.refusing, &self.faulty_nodes, self.has_working_peer)
     }
 
-    /// The planned frontends, without failing backends and paths.
+    /// Returns the planned frontends as the probe results modify them: failing backends are excluded, and a frontend
+    /// whose direct path a firewall blocks is left to the service proxy.
     pub(crate) fn apply(&self, inputs: &Inputs) -> Frontends {
         let mut frontends = inputs.frontends.clone();
         for port in self.alarms.keys() {
@@ -256,7 +282,8 @@ impl Verdicts {
         frontends
     }
 
-    /// The frontend as the verdicts change it, or `None` to keep the planned one.
+    /// Applies the verdicts to one planned frontend: leaves it to the service proxy if a firewall requires that, or
+    /// else excludes its failing backends. Returns `None` to keep the planned frontend.
     fn exclude_faulty_backends(
         &self,
         inputs: &Inputs,
@@ -270,12 +297,13 @@ impl Verdicts {
 
         let mut backends = planned.served_by().into_owned();
         if self.refusing.contains(&port) {
-            // All backends refuse, so those that only a TCP check has kept out take their place.
-            let reserves = inputs.reserves(port);
+            // All backends in use refuse connections. Replace them with those that a connect-only health check has
+            // excluded, since these may have recovered already.
+            let fallback_backends = inputs.fallback_backends(port);
             for (address, backend) in &mut backends {
                 if self.verdict(port, *address).is_some() {
                     backend.excluded = true;
-                } else if reserves.contains(address) {
+                } else if fallback_backends.contains(address) {
                     backend.excluded = false;
                 }
             }
@@ -287,7 +315,7 @@ impl Verdicts {
             return None;
         }
 
-        // The plan may be newer than the verdicts.
+        // The plan may have changed since the verdicts were made, so make sure that some backend remains.
         let has_usable_backend = backends
             .values()
             .any(|backend| backend.share() > 0 && !matches!(backend.way, ForwardingPath::None(_)));
@@ -297,7 +325,7 @@ impl Verdicts {
         Some(Frontend { backends, pods: None, delegated: None, ..planned.clone() })
     }
 
-    /// What the probes have found, however harmless.
+    /// Describes what the probes have found wrong with a backend, even if it is harmless to clients.
     pub(crate) fn finding(
         &self,
         inputs: &Inputs,
@@ -307,7 +335,8 @@ impl Verdicts {
         self.get(port, backend)?.finding(inputs.name(port), port)
     }
 
-    /// The reason and text of one condition for all ports of a Service.
+    /// Summarises the failing backends of a Service's `ports` in one status condition, which describes the most severe
+    /// failure. Returns its reason code and its message, or `None` if no backend fails its clients.
     pub(crate) fn condition(
         &self,
         inputs: &Inputs,
@@ -334,6 +363,7 @@ impl Verdicts {
         Some((code.name(), finding.summary()))
     }
 
+    /// Returns these verdicts with all exclusions of backends cancelled. The probe results themselves stay.
     pub(super) fn without_exclusions(mut self) -> Self {
         self.refusing.clear();
         for (_, judgement) in self.ports.values_mut().flatten() {
@@ -341,6 +371,17 @@ impl Verdicts {
         }
         self
     }
+}
+
+/// Whether the owner of the port's VIP reports that it has a route to `client`.
+fn owner_has_route(
+    inputs: &Inputs,
+    reports: &[(&str, &Report)],
+    port: Port,
+    client: IpAddr,
+) -> bool {
+    let owners_report = reports.iter().find(|(host, _)| *host == inputs.entry_host(port));
+    owners_report.is_some_and(|(_, report)| report.routed_clients.contains(&client))
 }
 
 /// The frontend left to the service proxy, if a firewall admits only the proxy's path to one of its local backends.
@@ -364,26 +405,34 @@ fn delegate_for_firewall(
     None
 }
 
-/// The frontend with the service proxy as the only backend for new connections.
+/// Returns a copy of the `planned` frontend that sends all new connections to this host's service proxy.
+///
+/// The real backends stay with weight 0. The proxy is represented by a local backend at the frontend's own address.
 fn with_proxy(inputs: &Inputs, port: Port, planned: &Frontend) -> Frontend {
     let mut backends = planned.served_by().into_owned();
     for backend in backends.values_mut() {
         backend.weight = 0;
     }
 
-    let proxy = plan::Backend::new(Some(inputs.host().into()), 1, ForwardingPath::Here);
+    let weight = 1;
+    let proxy = plan::Backend::new(Some(inputs.host().into()), weight, ForwardingPath::Here);
     backends.insert(port.address(), proxy);
     Frontend { backends, pods: None, ..planned.clone() }
 }
 
-/// The verdict on a Pod whose node returns some clients to the owner.
-fn verdict_on_returned_flows(inputs: &Inputs, port: Port) -> Verdict {
+/// The verdict on a Pod whose node has no route to some clients, and sends their packets back to the VIP's owner.
+fn verdict_without_route_to_clients(inputs: &Inputs, port: Port) -> Verdict {
+    // The owner's service proxy can serve those clients from any Pod.
     if inputs.service(port).is_some() && !inputs.has_local_policy(port) {
         return Verdict::NeedsProxy(Fault::NoDefaultRoute);
     }
 
+    // Otherwise only a backend on the owner itself can serve them.
     let owner = Some(inputs.entry_host(port));
-    if inputs.backends(port).values().any(|backend| backend.node.as_deref() == owner) {
+    let owner_has_backend =
+        inputs.backends(port).values().any(|backend| backend.node.as_deref() == owner);
+    if owner_has_backend {
+        // This Pod still serves the clients that its node can reach.
         Verdict::OnLinkOnly(Fault::NoDefaultRoute)
     } else {
         Verdict::Fails(Fault::NoDefaultRoute)

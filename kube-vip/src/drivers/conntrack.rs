@@ -16,8 +16,11 @@ use crate::config::{Protocol, ServicePorts, TransportAddr};
 use crate::linux::netfilter::{self, Filter};
 use crate::plan::Desired;
 
-/// The proxy's rules follow the Service's status, so a new port is swept this many seconds later.
-const SWEEP_SECONDS: [u32; 6] = [1, 2, 3, 4, 6, 10];
+/// The proxy's rules follow the Service's status, so a new port's entries are deleted at these ages, in seconds.
+const SWEEP_AGES: [u32; 6] = [1, 2, 3, 4, 6, 10];
+
+/// The age of a port that has just come to the proxy.
+const INITIAL_AGE: u32 = 0;
 
 /// This long after a port has left the proxy, no handshake is under way through it.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
@@ -29,57 +32,68 @@ const RETURN_TIME: Duration = Duration::from_secs(15);
 pub(crate) struct Conntrack {
     ports: ServicePorts,
     /// The ports that have recently come to this host's proxy, each with its age in seconds.
-    new_ports: BTreeMap<SocketAddr, u32>,
+    newly_proxied_ports: BTreeMap<SocketAddr, u32>,
     /// When each TCP port has left the proxy.
-    returned_ports: BTreeMap<SocketAddr, Instant>,
+    formerly_proxied_ports: BTreeMap<SocketAddr, Instant>,
     sweep: Option<JoinHandle<()>>,
     /// When this host gave up each address.
-    released: BTreeMap<IpAddr, Instant>,
+    released_addresses: BTreeMap<IpAddr, Instant>,
 }
 
 impl Driver for Conntrack {
-    /// Deletes the entries that the new plan makes stale, and notes the ports that need later sweeps.
+    /// Deletes the conntrack entries that a new plan makes stale, at the moment when it takes effect.
+    ///
+    /// Also notes the ports that move to or from the service proxy (kube-proxy), and the VIPs that this host gives up.
+    /// `tick` deletes the entries of those ports later.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
-        self.flush(transition, outcome);
+        self.flush_new_addresses(transition, outcome);
         self.record_new_udp_ports(transition);
-        self.record_returned_ports(transition);
+        self.record_formerly_proxied_ports(transition);
 
-        let delegated = newly_delegated_ports(transition);
-        if !delegated.is_empty() {
-            block_in_place(|| delete_untranslated(&delegated));
-            self.new_ports.extend(delegated.into_iter().map(|port| (port, 0)));
+        // An entry without NAT would keep its client from being translated by the proxy's rules.
+        let handed_over = ports_handed_to_proxy(transition);
+        if !handed_over.is_empty() {
+            block_in_place(|| delete_untranslated(&handed_over));
+            self.newly_proxied_ports
+                .extend(handed_over.into_iter().map(|port| (port, INITIAL_AGE)));
         }
 
         for held in transition.from.addresses.difference(&transition.to.addresses) {
-            self.released.insert(held.address, Instant::now());
+            self.released_addresses.insert(held.address, Instant::now());
         }
     }
 
+    /// Flushes the conntrack entries of the VIPs that were added only after the switch to the new plan.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
-        self.flush(transition, outcome);
+        self.flush_new_addresses(transition, outcome);
         done()
     }
 
-    /// Starts at most one sweep in the background: for the new ports if one is due, otherwise for the returned ports.
+    /// Runs once a second, and starts at most one sweep of the conntrack table in the background.
+    ///
+    /// Ports that have recently come to the service proxy are swept several times, at the ages in [`SWEEP_AGES`]. Ports
+    /// that have left the proxy are swept once, when no other sweep is due.
     fn tick(&mut self, _: &Desired) -> Step<'_> {
-        self.released.retain(|_, time| time.elapsed() < RETURN_TIME);
+        // A host that regains an address after this time counts as a new owner.
+        self.released_addresses.retain(|_, time| time.elapsed() < RETURN_TIME);
         if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
             return done();
         }
 
-        for age in self.new_ports.values_mut() {
+        for age in self.newly_proxied_ports.values_mut() {
             *age += 1;
         }
-        if self.new_ports.values().any(|age| SWEEP_SECONDS.contains(age)) {
-            let ports = self.new_ports.keys().copied().collect();
+        if self.newly_proxied_ports.values().any(|age| SWEEP_AGES.contains(age)) {
+            let ports = self.newly_proxied_ports.keys().copied().collect();
             self.sweep = Some(spawn_blocking(move || delete_untranslated(&ports)));
         } else {
-            let due =
-                self.returned_ports.extract_if(.., |_, time| time.elapsed() >= HANDSHAKE_TIME);
+            let due = self
+                .formerly_proxied_ports
+                .extract_if(.., |_, time| time.elapsed() >= HANDSHAKE_TIME);
             let ports: BTreeSet<_> = due.map(|(port, _)| port).collect();
             if !ports.is_empty() {
                 self.sweep = Some(spawn_blocking(move || delete_unanswered(&ports)));
@@ -87,72 +101,82 @@ impl Driver for Conntrack {
         }
 
         // Forget the ports that have had their last sweep.
-        self.new_ports.retain(|_, age| SWEEP_SECONDS.iter().any(|second| second > age));
+        self.newly_proxied_ports
+            .retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
         done()
     }
 }
 
 impl Conntrack {
-    /// Applies `flush-conntrack`: deletes the entries of the addresses that are new to this host.
-    fn flush(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
-        let mut flushed = Vec::new();
+    /// Applies the option `flush-conntrack`: deletes the conntrack entries of the VIPs that are new to this host.
+    fn flush_new_addresses(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
+        let mut addresses_to_flush = Vec::new();
         for held in std::mem::take(&mut outcome.added) {
-            let is_requested =
+            let has_flush_option =
                 transition.config.vips.get(&held.address).is_some_and(|vip| vip.flushed);
-            if !is_requested || self.released.contains_key(&held.address) {
+            // A host that had the address a moment ago still has its connections, which must survive.
+            let was_held_recently = self.released_addresses.contains_key(&held.address);
+            if !has_flush_option || was_held_recently {
                 continue;
             }
 
-            // The list includes addresses whose lifetime was only extended, as after a restart.
+            // `outcome.added` also has addresses whose lifetime was only extended, as after a restart.
             let link = transition.view.links.get(held.interface.as_str());
             let was_present = link
                 .is_some_and(|link| link.addresses.iter().any(|net| net.addr() == held.address));
             if !was_present {
-                flushed.push(held.address);
+                addresses_to_flush.push(held.address);
             }
         }
 
         // For a VIP with egress, its Service decides which entries are deleted.
-        netfilter::delete_connections(&flushed, |flow| {
-            let [client, ..] = flow.addresses;
+        netfilter::delete_connections(&addresses_to_flush, |flow| {
+            let [original_source, ..] = flow.addresses;
+            let original_destination = flow.target;
             for egress in transition.config.egress.services.values() {
                 if egress.vips.iter().any(|vip| flow.addresses.contains(vip)) {
-                    return egress.flushes(flow.protocol, client, flow.target);
+                    return egress.flushes(flow.protocol, original_source, original_destination);
                 }
             }
             true
         });
     }
 
-    /// Notes when a TCP port returns from the service proxy to the eBPF programs, and forgets one that is delegated
-    /// again.
-    fn record_returned_ports(&mut self, transition: &Transition<'_>) {
-        for change in
-            transition.from.dataplane.frontends.changes(&transition.to.dataplane.frontends)
-        {
+    /// Records the time at which a TCP port moves from the service proxy (kube-proxy) back to the eBPF programs, so
+    /// that its unanswered conntrack entries can be deleted later. Forgets a port that is delegated to the proxy again.
+    fn record_formerly_proxied_ports(&mut self, transition: &Transition<'_>) {
+        let old_frontends = &transition.from.dataplane.frontends;
+        let new_frontends = &transition.to.dataplane.frontends;
+        for change in old_frontends.changes(new_frontends) {
             let (vip, port, Protocol::Tcp) = *change.key else { continue };
             let port = SocketAddr::new(vip, port);
             let Some(new) = change.new else { continue };
 
             let was_delegated = change.old.is_some_and(|old| old.delegated.is_some());
             if new.delegated.is_some() {
-                self.returned_ports.remove(&port);
+                self.formerly_proxied_ports.remove(&port);
             } else if was_delegated && transition.has_programs {
-                self.returned_ports.insert(port, Instant::now());
+                self.formerly_proxied_ports.insert(port, Instant::now());
             }
         }
     }
 
     /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves them.
+    ///
+    /// Their conntrack entries are deleted over the next seconds. A datagram that arrives before the proxy's rules
+    /// would otherwise leave its flow untranslated for as long as the client keeps sending.
     fn record_new_udp_ports(&mut self, transition: &Transition<'_>) {
         let ports = &transition.view.ports;
         let before = std::mem::replace(&mut self.ports, ports.clone());
 
         let created = before.changes(ports).filter(|change| change.old.is_none());
         let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
+
+        // Add all ports of the addresses that this host has just taken over.
         for held in transition.to.addresses.difference(&transition.from.addresses) {
-            // Ports are sorted by their address first.
-            for (port, _) in ports.starting_at(&(held.address, 0, Protocol::Tcp)) {
+            // Ports are sorted by address first, and this is the lowest possible key with that address.
+            let lowest_key = (held.address, 0, Protocol::Tcp);
+            for (port, _) in ports.starting_at(&lowest_key) {
                 let (address, ..) = *port;
                 if address != held.address {
                     break;
@@ -163,17 +187,19 @@ impl Conntrack {
 
         for port @ (address, number, protocol) in candidates {
             let frontend = transition.to.dataplane.frontends.get(&port);
-            let is_proxied = !transition.has_programs
-                || frontend.is_some_and(|frontend| frontend.delegated.is_some());
+            // The service proxy serves the ports that are delegated to it, and all ports if eBPF is not in use.
+            let is_delegated = frontend.is_some_and(|frontend| frontend.delegated.is_some());
+            let is_proxied = is_delegated || !transition.has_programs;
             if protocol == Protocol::Udp && is_proxied {
-                self.new_ports.insert(SocketAddr::new(address, number), 0);
+                self.newly_proxied_ports.insert(SocketAddr::new(address, number), INITIAL_AGE);
             }
         }
     }
 }
 
-/// The existing ports of held VIPs that this transition hands to the service proxy.
-fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
+/// Returns the ports that kube-vip has balanced so far and now leaves to the service proxy (kube-proxy). Only VIPs that
+/// are assigned to this host count.
+fn ports_handed_to_proxy(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
     let after = &transition.to.dataplane;
     let mut ports = BTreeSet::new();
     for change in transition.from.dataplane.frontends.changes(&after.frontends) {
@@ -188,13 +214,14 @@ fn newly_delegated_ports(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
     ports
 }
 
-/// Deletes the entries to `ports` that have no NAT, except those of open connections.
+/// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.
 fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {
             // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
             let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
-            !is_open && flow.server == flow.target && ports.contains(&flow.target)
+            let is_untranslated = flow.server == flow.target;
+            !is_open && is_untranslated && ports.contains(&flow.target)
         })
     });
     if let Err(error) = result {
@@ -202,9 +229,10 @@ fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     }
 }
 
-/// Deletes the entries of TCP connections to `ports` that have seen no reply. The proxy may have sent a SYN to a silent
-/// node. Its entry lasts two minutes, and would lead that client's port to the same Pod whenever the kernel gets its
-/// packets again.
+/// Deletes the entries of TCP connections to `ports` that have seen no reply.
+///
+/// The service proxy may have sent such a SYN to a Pod on a dead node. The entry would last two minutes, and send any
+/// new connection from the same client port to that Pod if the proxy handles the port again.
 fn delete_unanswered(ports: &BTreeSet<SocketAddr>) {
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {

@@ -82,7 +82,7 @@ pub(crate) struct Outcome {
     /// The addresses that were assigned or renewed, until conntrack has been flushed for them.
     pub(super) added: Vec<HeldAddress>,
     /// Some addresses are to be added after the switch.
-    pub(super) postponed: bool,
+    pub(super) has_postponed_addresses: bool,
 }
 
 impl Outcome {
@@ -91,6 +91,7 @@ impl Outcome {
         self.fail_with(errors.into_iter().map(|error| format!("{:#}", error.into())));
     }
 
+    /// Records each message as a failure to apply the plan on this host.
     pub(crate) fn fail_with(&mut self, messages: impl IntoIterator<Item = String>) {
         for message in messages {
             self.failures.push(Code::ReconcileFailed.about(HOST, message));

@@ -1,4 +1,5 @@
-//! What each of these drivers does in the steps of a transition.
+//! What each of these drivers does in the three steps of a transition to a new plan: *build* prepares what the plan
+//! needs, *switch* puts it into effect, and *retire* removes what only the old plan needed.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,51 +20,56 @@ use crate::plan::{self, Desired, HeldAddress, OpenFlows};
 const MAX_EAGER_ADDRESSES: usize = 50;
 
 impl Driver for Addresses {
-    /// Adds the new addresses, and removes the old ones that would have no fence after the switch.
+    /// Prepares for the new plan: adds its addresses, and removes the old ones that must not stay until `retire`.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
         let Transition { config, view, from, to, has_programs, .. } = *transition;
+        // Adopt or remove the VIPs that another program has left on this host.
         if config.election.fails_over() {
             let config = Arc::clone(config);
             self.take_over(Box::new(move |link, address| is_vip_link(&config, link, address)));
         }
 
-        let routing = config.routing.as_ref();
-        let awaits_restart = config.awaits_restart();
-        let were_limited = self.are_limited();
-        let must_expire = (!has_programs && !awaits_restart) || to.dataplane.addresses_expire;
+        // Without eBPF, addresses get a limited lifetime, so that they vanish if the agent dies. A graceful restart
+        // needs them to stay.
+        let did_expire = self.are_limited();
+        let must_expire =
+            (!has_programs && !config.awaits_restart()) || to.dataplane.addresses_expire;
         self.limit(must_expire);
         // A change between expiring and permanent addresses concerns all of them, not only the new ones.
-        let is_audit = transition.is_audit || were_limited != self.are_limited();
-        self.set_global_scope(routing.is_some_and(|routing| routing.global_scope));
+        let checks_all = transition.is_audit || did_expire != must_expire;
+        self.set_global_scope(config.routing.as_ref().is_some_and(|routing| routing.global_scope));
 
-        // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them.
-        outcome.postponed = has_programs
-            && to.addresses.difference(&from.addresses).nth(MAX_EAGER_ADDRESSES).is_some();
-        let urgent = outcome.postponed.then(|| plan::unbalanced(&to.addresses, &view.ports));
+        // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them. So only the
+        // addresses that have no balanced port are added now.
+        outcome.has_postponed_addresses = has_programs && transition.adds_many_addresses();
+        let urgent =
+            outcome.has_postponed_addresses.then(|| plan::unbalanced(&to.addresses, &view.ports));
 
         Box::pin(async move {
+            // `Addresses::build` is the inherent method, which compares with all of the kernel's addresses.
             let report = match urgent {
                 Some(urgent) => Addresses::build(self, &urgent).await,
-                None if is_audit => Addresses::build(self, &to.addresses).await,
+                None if checks_all => Addresses::build(self, &to.addresses).await,
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
             record_added(report, outcome);
 
-            // The switch lifts the fence of a removed VIP, and the kernel would answer for its address.
+            // The new plan stops blocking ARP and ND replies for a removed VIP, so its address must be gone by then.
             let report = if transition.may_have_leftovers() {
-                self.retain(|held| !transition.unfences(held)).await
+                self.retain(|held| transition.may_stay_during_switch(held)).await
             } else {
-                self.retire_from(&from.addresses, &transition.fenced_addresses()).await
+                self.retire_from(&from.addresses, &transition.addresses_during_switch()).await
             };
             outcome.fail(report.errors);
         })
     }
 
-    /// Adds the postponed addresses, and removes those that only the old plan had.
+    /// Runs once the new plan is in effect. Adds the addresses that `build` has left for later because there were many,
+    /// and removes those that only the old plan had.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -71,14 +77,15 @@ impl Driver for Addresses {
     ) -> Step<'a> {
         Box::pin(async move {
             let wanted = &transition.to.addresses;
-            if outcome.postponed {
+            if outcome.has_postponed_addresses {
                 record_added(Addresses::build(self, wanted).await, outcome);
             }
 
+            // An audit compares with all of the kernel's addresses. Otherwise only the known difference is removed.
             let report = if transition.is_audit {
                 Addresses::retire(self, wanted).await
             } else {
-                self.retire_from(&transition.fenced_addresses(), wanted).await
+                self.retire_from(&transition.addresses_during_switch(), wanted).await
             };
             outcome.fail(report.errors);
         })
@@ -99,21 +106,33 @@ impl Driver for Addresses {
 }
 
 impl Transition<'_> {
-    /// Whether the host may have addresses that the last plan does not list, as after a killed agent.
+    /// Whether the new plan adds more than [`MAX_EAGER_ADDRESSES`] addresses.
+    fn adds_many_addresses(&self) -> bool {
+        self.to.addresses.difference(&self.from.addresses).nth(MAX_EAGER_ADDRESSES).is_some()
+    }
+
+    /// Whether the host may have addresses that the last plan does not list.
     fn may_have_leftovers(&self) -> bool {
-        self.is_retry || (self.is_audit && self.from.dataplane.vips.is_empty())
+        // The agent starts from an empty plan, although a killed predecessor may have left addresses.
+        let may_be_first_plan = self.is_audit && self.from.dataplane.vips.is_empty();
+        // A failed transition may have left some too.
+        self.is_retry || may_be_first_plan
     }
 
-    /// Whether the switch would leave this address without a fence. Routed addresses never have one.
-    fn unfences(&self, held: &HeldAddress) -> bool {
-        !self.config.is_only_routed() && !self.to.dataplane.vips.contains_key(&held.address)
+    /// Whether an address may stay assigned while the new plan is put into effect.
+    ///
+    /// The data plane keeps the kernel from answering ARP and ND for a VIP that this host does not own, but only for
+    /// the VIPs in the plan. Routed addresses need no such protection.
+    fn may_stay_during_switch(&self, held: &HeldAddress) -> bool {
+        self.config.is_only_routed() || self.to.dataplane.vips.contains_key(&held.address)
     }
 
-    /// The addresses that are assigned during the switch.
-    fn fenced_addresses(&self) -> CowSet<HeldAddress> {
+    /// The addresses that are assigned while the new plan is put into effect: its own, and the old ones that may stay
+    /// until afterwards.
+    fn addresses_during_switch(&self) -> CowSet<HeldAddress> {
         let mut addresses = self.to.addresses.clone();
         for held in self.from.addresses.difference(&self.to.addresses) {
-            if !self.unfences(held) {
+            if self.may_stay_during_switch(held) {
                 addresses.insert(held.clone());
             }
         }
@@ -121,7 +140,8 @@ impl Transition<'_> {
     }
 }
 
-/// Whether `address` is a VIP that the configuration may put on `link`.
+/// Whether `address` is a configured VIP, and `link` is a device to which it may be assigned: its tunnel, its
+/// interface, or a device that is configured for it.
 fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
     let Some(vip) = config.vips.get(address) else { return false };
     if config.tunnel(address).is_some_and(|tunnel| tunnel.name == link) {
@@ -129,6 +149,7 @@ fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
     }
 
     let is_its_interface = || config.interface_of(address).is_some_and(|name| name == link);
+    // `holding` says on which device the VIP's owner assigns the address.
     match vip.holding {
         Holding::Interface => is_its_interface(),
         Holding::Device(name) => name == link || is_its_interface(),
@@ -136,6 +157,8 @@ fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
     }
 }
 
+/// Copies the result of adding addresses into a transition's `outcome`: the added addresses, those that another program
+/// had already configured, and the errors.
 fn record_added(report: Report, outcome: &mut Outcome) {
     outcome.added.extend(report.added);
     outcome.foreign = report.foreign;
@@ -143,7 +166,10 @@ fn record_added(report: Report, outcome: &mut Outcome) {
 }
 
 impl Driver for Proxies {
-    /// Listens before a VIP is assigned, or the kernel would refuse its first clients. The switch reports any error.
+    /// Prepares for a new plan by opening its listeners before its VIPs are assigned, or the kernel would refuse their
+    /// first clients.
+    ///
+    /// Errors are ignored here, because the next step, `switch`, tries again and reports them.
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         if self.lacks_listener(&transition.to.proxies) {
             self.configure(transition.config);
@@ -171,6 +197,8 @@ impl Driver for Proxies {
 }
 
 impl Driver for dataplane::Driver {
+    /// Prepares for a new plan by running the periodic upkeep at once. That renews the nftables rules that must be in
+    /// place before any address is added.
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
         self.tick(transition.to)
     }
@@ -186,9 +214,10 @@ impl Driver for dataplane::Driver {
 
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
-                if has_peers
-                    && (is_retry || changes != Changes::default() || from.dataplane != to.dataplane)
-                {
+                let may_have_changed_maps = is_retry || changes != Changes::default();
+                let needs_snapshot =
+                    has_peers && (may_have_changed_maps || from.dataplane != to.dataplane);
+                if needs_snapshot {
                     outcome.snapshot = self.snapshot(&to.dataplane, config);
                 }
                 changes.log();
@@ -196,26 +225,33 @@ impl Driver for dataplane::Driver {
             Err(error) => outcome.fail([error]),
         }
 
+        // Tell the later drivers on which interfaces the balancer runs at TC ingress.
         let at_tc = self.attachments().filter(|(_, attachment)| attachment.has_tc_ingress());
         outcome.tc_interfaces = at_tc.map(|(_, attachment)| attachment.uplink.index).collect();
     }
 
-    /// The nftables fence must outlive the addresses.
+    /// Does the upkeep of the nftables rules, once a second.
     fn tick(&mut self, desired: &Desired) -> Step<'_> {
+        // The rules that block ARP and ND replies for unowned VIPs expire, and must last as long as any address does.
         if !desired.addresses.is_empty() {
             self.refresh_rules();
         }
+        // A firewall reload may have flushed the rules that deliver packets to backends.
         self.repair_deliveries();
         done()
     }
 
     fn close(&mut self, _: &Fence, outcome: &mut Outcome) -> Step<'_> {
-        outcome.qdiscs.extend(std::mem::replace(self, Self::idle()).close());
+        // Closing consumes the driver, so an idle one takes its place.
+        let driver = std::mem::replace(self, Self::idle());
+        let interfaces_with_our_qdisc = driver.close();
+        outcome.qdiscs.extend(interfaces_with_our_qdisc);
         done()
     }
 }
 
 impl Driver for Option<Arc<Peers>> {
+    /// Passes the data plane's new snapshot to flow replication, if that runs and the data plane has changed.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         if let (Some(peers), Some(snapshot)) = (self, outcome.snapshot.take()) {
             peers.set_snapshot(MapSnapshot { awaits_ipv6: transition.awaits_ipv6, ..snapshot });

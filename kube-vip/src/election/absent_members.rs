@@ -18,7 +18,8 @@ pub(super) struct Absences {
 }
 
 impl Absences {
-    /// Records the missing members, and returns those whose timeout has just expired.
+    /// Records which quorum members are `missing` from peer discovery, and returns those that have been missing for
+    /// [`ABSENCE_TIMEOUT`]. Their timer then restarts, so that a failed removal is retried.
     pub(super) fn update(&mut self, missing: &[String], now: Instant) -> Vec<String> {
         self.since.retain(|name, _| missing.contains(name));
 

@@ -37,6 +37,7 @@ impl LastClaim {
         *self.shared.lock().unwrap_or_else(PoisonError::into_inner) = Some((now, claim.clone()));
     }
 
+    /// The VIP and the MAC address of the last announcement by another host, if it has arrived since `start`.
     fn since(&self, start: Instant) -> Option<(IpAddr, Mac)> {
         let last_claim = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
         match &*last_claim {
@@ -46,7 +47,10 @@ impl LastClaim {
     }
 }
 
-/// Creates a probe for VIP owners on the primary interface.
+/// Creates the check that runs before this host bootstraps a new quorum: it probes the primary interface for a host
+/// that already answers for a VIP.
+///
+/// The check returns a reason not to bootstrap, or `None`. A failure to probe is such a reason.
 pub(super) fn for_config(config: &Config, last_claim: &LastClaim) -> BootstrapProbe {
     let interface = config.interface.clone();
     let last_claim = last_claim.clone();
@@ -78,6 +82,7 @@ async fn find_owner(
 
     let start = Instant::now();
     let answer = tokio::task::spawn_blocking(move || send_probes(index, mac, &vips)).await??;
+    // The eBPF programs may have consumed the answer before the socket saw it.
     Ok(answer.or_else(|| last_claim.since(start)))
 }
 

@@ -59,14 +59,18 @@ impl Carrier {
         }
     }
 
-    /// Returns whether to leave a Lease because one of its `interfaces` has lost its carrier. This happens once,
-    /// because the other hosts may have lost that link too. `interfaces` says whether each one has a carrier.
+    /// Returns whether this host should now leave a Lease to others, because one of the Lease's interfaces has lost its
+    /// carrier. `interfaces` says for each whether it has one.
+    ///
+    /// The Lease is offered only once per loss, for [`HANDOVER_TIME`], because the other hosts may have lost that link
+    /// too.
     pub(super) fn update_handover(
         &mut self,
         interfaces: &BTreeMap<&str, bool>,
         has_successor: bool,
         now: Instant,
     ) -> bool {
+        // End a handover that has timed out, or whose link is back.
         if let Some(handover) = &self.handover {
             let has_ended = now >= handover.start + HANDOVER_TIME;
             if has_ended || !is_down(interfaces, &handover.interface) {
@@ -74,6 +78,7 @@ impl Carrier {
             }
         }
 
+        // Schedule one if a link has gone down since the last call.
         if self.handover.is_none()
             && has_successor
             && let Some(lost) = self.up.iter().find(|name| is_down(interfaces, name))
@@ -98,7 +103,8 @@ impl Carrier {
         }
     }
 
-    /// Records the carrier's state, and returns whether this host may own VIPs now.
+    /// Records whether the uplink has a carrier (`is_up`), and returns whether this host may own VIPs now. A short loss
+    /// of carrier is tolerated.
     pub(super) fn update_eligibility(
         &mut self,
         is_up: bool,
@@ -107,6 +113,7 @@ impl Carrier {
     ) -> bool {
         let was_up = std::mem::replace(&mut self.was_up, is_up);
         if is_up {
+            // A standby that regains its carrier first waits for the owner, which may have lost it too.
             let ended_outage = self.down.take();
             if ended_outage.is_some_and(|down| down.was_standby) {
                 self.waits_until = Some(now + self.return_delay);

@@ -85,7 +85,7 @@ impl Owned {
         Self { vips, forever: config.single_node }
     }
 
-    /// Renews the ownership of each VIP.
+    /// Tells the kernel that this host owns each VIP for another [`TERM`], or for ever on a single node.
     fn offer(&self, fence: &Fence) {
         let end = boot_time() + TERM.as_nanos() as u64;
         let term = Term { epoch: EPOCH, until: if self.forever { u64::MAX } else { end } };
@@ -101,6 +101,8 @@ fn is_owner(config: &Config) -> bool {
     config.single_node || config.start_as_leader
 }
 
+/// Renews the ownership of the VIPs until `owned` is closed. It skips the renewal while the main loop has no
+/// `heartbeat`, so that a hung agent loses them.
 async fn renew_periodically(
     fence: Fence,
     owned: watch::Receiver<Owned>,

@@ -37,7 +37,10 @@ pub(super) struct Situation<'a> {
 }
 
 impl LocalServer {
-    /// Decides this host's election action from the server's health.
+    /// Decides from the health of the local API server whether this host competes for the control plane's VIP.
+    ///
+    /// While the server is down, this host gives others a head start. If it owns the VIP, it also releases it once, for
+    /// [`HANDOVER_TIMEOUT`].
     pub(super) fn participation(
         &mut self,
         situation: Situation<'_>,
@@ -58,11 +61,13 @@ impl LocalServer {
             self.worse_since = None;
         }
 
+        // A server that was never up may not be meant to run on this node.
         let may_release = self.was_up && situation.owns && self.released_at.is_none();
         if may_release {
             if self.awaits_better_peer(situation, now) {
                 return Participation::Takes;
             }
+            // A handover helps no client unless some agent reaches an API server.
             if situation.reaches_api {
                 self.released_at = Some(now);
             }
@@ -74,8 +79,11 @@ impl LocalServer {
         }
     }
 
-    /// Whether to keep the VIPs until another node's server has been healthy for `check_time`. An unready server still
-    /// has its connections, and a stall of etcd makes all servers unready.
+    /// Whether to keep the VIPs although the local API server is unready, because no other node's server has been
+    /// healthy for `check_time` yet.
+    ///
+    /// An unready server still has its connections, and a stall of etcd makes all servers unready. One that accepts no
+    /// connections is not waited on.
     fn awaits_better_peer(&self, situation: Situation<'_>, now: Instant) -> bool {
         let hears_peers = situation.has_better_peer.is_some();
         let has_lasting_better_peer =

@@ -194,8 +194,10 @@ impl Member {
         self.admin_client.subscribe()
     }
 
-    /// Updates the bootstrap policy after peer discovery. Discovered peers may join unless they were removed
-    /// explicitly; [`Self::retire_absent`] removes missing ones.
+    /// Decides whether this host may create a new cluster, after peer discovery has changed the configuration.
+    ///
+    /// The membership needs no change here: discovered peers may join unless they were removed explicitly, and
+    /// [`Self::retire_absent`] removes missing ones.
     fn update_bootstrap(&mut self, before: &Config, config: &Config) {
         if config.start_as_leader {
             let is_unchanged = before.start_as_leader && before.remote_peers == config.remote_peers;
@@ -258,6 +260,8 @@ impl Member {
         }
     }
 
+    /// This host's role for `vip`: its owner if the quorum has granted it, and otherwise a follower of the host that it
+    /// is assigned to.
     fn role(&self, vip: &IpAddr, status: &node::NodeStatus, applied: &Applied) -> VipRole {
         if let Some(&epoch) = status.holding.get(vip) {
             return VipRole::Owner { epoch };
@@ -327,7 +331,8 @@ impl Member {
 }
 
 impl Election for Member {
-    /// Admits peers that were added to the configuration, and removes those that were deleted from it.
+    /// Applies a changed secret, VIPs and peers. With a static peer list, also asks the leader to admit the added peers
+    /// and to remove the deleted ones.
     fn configure(&mut self, before: &Config, config: &Config) {
         if let config::Election::Quorum(old) = &before.election
             && let config::Election::Quorum(new) = &config.election
@@ -372,6 +377,8 @@ impl Election for Member {
         }
     }
 
+    /// This host may own VIPs only if its uplink allows it, its kernel enforces ownership deadlines (`fenced`), and it
+    /// is not leaving.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
         let roles = self.standings(config);
         let has_other_owner =
@@ -430,6 +437,8 @@ impl Election for Member {
     }
 }
 
+/// Builds the Raft node's settings from the configuration. Fails if the secret is unusable, or if this host has no
+/// address.
 fn node_settings(
     config: &Config,
     quorum: &Quorum,
@@ -480,6 +489,8 @@ fn peer_difference(config: &Config, other: &Config) -> impl Iterator<Item = Stri
     ids.filter(|id| other.remote_peers.iter().all(|peer| peer.id != *id))
 }
 
+/// Spawns the task that tells `node` whether this host may own VIPs, and overrides that while the main loop has no
+/// `heartbeat`.
 fn spawn_watchdog(
     node: &Arc<Node>,
     eligible: watch::Receiver<bool>,
@@ -516,6 +527,7 @@ impl node::Fence for Writer {
     }
 }
 
+/// The VIPs that the quorum assigns to hosts, each with its preferred owners.
 fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
     let mut elected = BTreeMap::new();
     for (address, vip) in config.vips.iter() {

@@ -160,6 +160,7 @@ fn replace_secrets(keyring: &Keyring, secrets: Secrets) {
     }
 }
 
+/// Stores the warning that other users can read the secret file, or clears it. A new warning is also logged.
 fn set_exposure_warning(exposed: &watch::Sender<Option<String>>, warning: Option<String>) {
     exposed.send_if_modified(|current| {
         if *current == warning {

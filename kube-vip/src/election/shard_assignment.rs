@@ -13,8 +13,8 @@ use crate::plan;
 /// A Lease's name and holder.
 pub(super) type Held<'a> = (&'a str, Option<&'a str>);
 
-/// The action of `host` for each Lease shard. Spreads the shards evenly over the `eligible` hosts with minimal
-/// movement.
+/// Decides whether `host` takes, waits for or leaves each of the Leases over which Service addresses are sharded. The
+/// shards are spread evenly over the `eligible` hosts, with as few moves as possible.
 pub(super) fn shard_participations<'a>(
     host: &str,
     eligible: &BTreeSet<&'a str>,
@@ -24,7 +24,7 @@ pub(super) fn shard_participations<'a>(
     // For each holder, the targets that would apply if it failed.
     let mut failovers = BTreeMap::new();
 
-    let mut parts = Vec::new();
+    let mut participations = Vec::new();
     for (index, &(_, holder)) in leases.iter().enumerate() {
         // If another host holds the shard and should keep it, what matters is who takes over when that host fails.
         let mut successor = targets[index];
@@ -41,13 +41,15 @@ pub(super) fn shard_participations<'a>(
         }
 
         let takes = successor.is_none_or(|successor| successor == host);
-        parts.push(participation(host, holder, takes));
+        participations.push(participation(host, holder, takes));
     }
-    parts
+    participations
 }
 
-/// The action of `host` for a per-Service Lease. `near` are the preferred hosts. Only one host tries to acquire a
-/// free Lease, to avoid conflicting API writes.
+/// Decides whether `host` takes, waits for or leaves the Lease of a single Service. Hosts in `near`, which have its
+/// Pods, are preferred.
+///
+/// Only one host tries to acquire a free Lease, to avoid conflicting API writes.
 pub(super) fn service_lease_participation<'a>(
     host: &str,
     eligible: &BTreeSet<&'a str>,
@@ -72,6 +74,8 @@ fn is_near(near: Option<&BTreeSet<String>>, host: &str) -> bool {
     near.is_some_and(|hosts| hosts.contains(host))
 }
 
+/// Turns the decision whether `host` should have a Lease (`takes`) into an action. If it should not, it releases a
+/// Lease that it holds, and otherwise gives the other hosts a head start.
 fn participation(host: &str, holder: Option<&str>, takes: bool) -> Participation {
     if takes {
         Participation::Takes

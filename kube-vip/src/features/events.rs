@@ -26,7 +26,8 @@ impl ErrorEvents {
         Self { reason, action, due: BTreeMap::new() }
     }
 
-    /// Takes the current errors, and returns an event for each that has lasted for [`GRACE`] and has not had one.
+    /// Takes the Services' current `errors`, and returns the warning events to send. Each error is reported once, when
+    /// it has lasted for [`GRACE`]. An error that has disappeared is forgotten.
     pub(super) fn due_events<'a>(
         &mut self,
         config: &Config,
@@ -41,6 +42,7 @@ impl ErrorEvents {
             let Some(service) = config.services.get(name) else { continue };
             let key = (name.clone(), error.clone());
 
+            // `None` means that the error has been reported already.
             let mut report_at = match old.get(&key) {
                 Some(known) => *known,
                 None => Some(now + GRACE),

@@ -28,7 +28,8 @@ use crate::view::View;
 
 /// An optional feature. The functions without `self` also run where no agent does.
 pub(crate) trait Feature: Driver {
-    /// Why the agent must not start with this configuration.
+    /// Explains why the agent must not start with this configuration and these interfaces. Returns `None` if the
+    /// feature has no objection, which is the default.
     fn check(_: &Config, _: &Links) -> Option<String>
     where
         Self: Sized,
@@ -41,7 +42,7 @@ pub(crate) trait Feature: Driver {
     where
         Self: Sized;
 
-    /// Adds its observations to the planner's input. `holds` says whether this host holds a Lease.
+    /// Adds the feature's observations to the planner's input. `_holds` says whether this host holds a Lease.
     fn observe(&self, _: &mut View, _holds: &dyn Fn(Option<&LeaseName>) -> bool) {}
 
     /// Whether Services may be waiting for an interface that it creates.
@@ -54,7 +55,7 @@ pub(crate) trait Feature: Driver {
         Vec::new()
     }
 
-    /// Why the agent is not ready.
+    /// Why the feature keeps the agent from being ready, if it does.
     fn unready(&self, _: &Applied<'_>) -> Option<Condition> {
         None
     }
@@ -66,14 +67,15 @@ pub(crate) trait Feature: Driver {
 
     fn report(&self, _: &Applied<'_>, _: &mut Status) {}
 
-    /// Appends its table to the output of `kube-vip status`.
+    /// Appends the feature's table to the output of `kube-vip status`. By default it has none.
     fn render(_: &mut String, _: &Status, _: Style)
     where
         Self: Sized,
     {
     }
 
-    /// Its problems, for `doctor`, the page and the metrics.
+    /// Finds the feature's problems in a status, for `kube-vip doctor`, the status page and the metrics. By default
+    /// there are none.
     fn diagnose(_: &Status) -> Vec<Condition>
     where
         Self: Sized,
@@ -81,6 +83,7 @@ pub(crate) trait Feature: Driver {
         Vec::new()
     }
 
+    /// The Prometheus gauges that the feature exports. By default there are none.
     fn gauges() -> &'static [Gauge]
     where
         Self: Sized,
@@ -88,7 +91,8 @@ pub(crate) trait Feature: Driver {
         &[]
     }
 
-    /// Removes what a killed agent has left, after its addresses.
+    /// Returns the task that removes what this feature of a killed agent has left on the host, with a name for what it
+    /// removes. It runs after the agent's addresses are removed. By default there is nothing to do.
     fn clean_up<'a>(_instance: &'a str, _: &'a Links) -> Option<Cleanup<'a>>
     where
         Self: Sized,
@@ -110,6 +114,7 @@ pub(crate) struct Registration {
     pub(crate) clean_up: for<'a> fn(&'a str, &'a Links) -> Option<Cleanup<'a>>,
 }
 
+/// Collects the associated functions of the feature `F` as function pointers, so that all features fit in one table.
 pub(super) const fn register<F: Feature + 'static>(name: &'static str) -> Registration {
     Registration {
         name,
@@ -174,7 +179,7 @@ pub(crate) struct Applied<'a> {
 }
 
 impl Startup<'_> {
-    /// Has each change of an observation start a reconciliation.
+    /// Spawns a task that triggers a reconciliation whenever the value of `observation` changes.
     pub(super) fn watch<T: Send + Sync + 'static>(&self, mut observation: watch::Receiver<T>) {
         let wake = Arc::clone(self.wake);
         tokio::spawn(async move {
@@ -190,7 +195,8 @@ impl ClusterAccess<'_> {
         Events::start(self.server.clone(), &self.manager.node)
     }
 
-    /// Keeps records in the Lease object `name`, in the agent's namespace.
+    /// Opens a store that the nodes share, which keeps records in the Lease object `name` in the agent's namespace. The
+    /// other Lease settings are copied from `election`.
     pub(super) fn store(self, name: &str, election: &Lease) -> Result<Store> {
         let name = self.server.installation().store(name);
         let lease = Lease { namespace: None, name, ..election.clone() };
@@ -199,6 +205,7 @@ impl ClusterAccess<'_> {
 }
 
 impl Applied<'_> {
+    /// Whether the status request asks about any of these Services. A request without a selection asks about all.
     pub(super) fn selects<'s>(&self, services: impl IntoIterator<Item = &'s String>) -> bool {
         self.selection.is_none_or(|names| services.into_iter().any(|name| names.contains(name)))
     }

@@ -26,6 +26,7 @@ macro_rules! registrations {
 
 pub(crate) const ALL: &[Registration] = kube_vip_plan::all_features!(registrations);
 
+/// Starts all optional features, and returns those that this agent can use.
 pub(crate) fn start(mut startup: Startup<'_>) -> Result<Vec<Box<dyn Feature>>> {
     let mut features = Vec::new();
     for registration in ALL {

@@ -10,8 +10,11 @@ pub(crate) fn floor(time: Instant) -> Instant {
     round_down(time, BEAT)
 }
 
-/// Work that repeats after a second or more shares one beat of each round.
-fn step_for(period: Duration) -> Duration {
+/// The spacing of the time grid to which work with this `period` is aligned.
+///
+/// Frequent work runs with a heartbeat, every 200 ms. Work that repeats after a second or more is aligned to a
+/// one-second grid, so that all of it shares one wakeup.
+fn grid_spacing(period: Duration) -> Duration {
     if period < ROUND { BEAT } else { ROUND }
 }
 
@@ -23,9 +26,13 @@ pub(crate) fn nearest(time: Instant) -> Instant {
     floor(time + BEAT / 2)
 }
 
-/// When work that ran at `time` repeats: at most half a beat after `period`, and once up to a round earlier.
+/// When periodic work that ran at `time` should run next: `period` later, moved onto a time grid that the whole process
+/// shares, to save wakeups.
+///
+/// The result is at most 100 ms late. For work that is not on the grid yet, it may be early by up to the grid's
+/// spacing, which is at most a second.
 pub(crate) fn after(time: Instant, period: Duration) -> Instant {
-    round_down(time + period + BEAT / 2, step_for(period))
+    round_down(time + period + BEAT / 2, grid_spacing(period))
 }
 
 /// Sleeps until [`after`].
@@ -33,9 +40,10 @@ pub(crate) fn sleep(period: Duration) -> Sleep {
     sleep_until(after(Instant::now(), period))
 }
 
-/// An interval whose first tick is due at once. Missed ticks are skipped.
+/// Creates an interval whose ticks are aligned with the agent's other periodic work, to save wakeups. The first tick is
+/// due at once, and missed ticks are skipped.
 pub(crate) fn interval(period: Duration) -> Interval {
-    let mut interval = interval_at(round_down(Instant::now(), step_for(period)), period);
+    let mut interval = interval_at(round_down(Instant::now(), grid_spacing(period)), period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Skip);
     interval
 }

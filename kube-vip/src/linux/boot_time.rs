@@ -12,14 +12,14 @@ pub fn boot_time() -> u64 {
     // SAFETY: the kernel fills the struct; this clock exists since Linux 2.6.39.
     unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &mut time) };
     // Both fields are narrower on 32-bit targets.
-    let shown = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
+    let in_namespace = time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64;
 
     // The agent never changes its time namespace, so the offset is cached.
     let offset = OFFSET.get_or_init(|| {
         // The file is missing on kernels without time namespaces.
         offset(&fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default())
     });
-    shown.wrapping_add_signed(offset.wrapping_neg())
+    in_namespace.wrapping_add_signed(offset.wrapping_neg())
 }
 
 /// Parses the boot time offset in `/proc/self/timens_offsets`, in nanoseconds.

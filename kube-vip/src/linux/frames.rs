@@ -15,6 +15,10 @@ const ADVERTISEMENT: usize = 86;
 const SOLICITATION: usize = 78;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
+/// ARP operations.
+const ARP_REQUEST: u16 = 1;
+const ARP_REPLY: u16 = 2;
+
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
@@ -44,29 +48,34 @@ pub(crate) fn announcement(mac: Mac, address: IpAddr) -> Vec<Vec<u8>> {
 
 /// A gratuitous ARP request, with a zero target hardware address (RFC 5227 §1.1, §2.3).
 pub(crate) fn arp_request(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
-    arp(1, (mac, vip), (Mac::default(), vip))
+    arp(ARP_REQUEST, (mac, vip), (Mac::default(), vip))
 }
 
 /// A gratuitous ARP reply, whose target hardware address equals the sender's (RFC 5944 §4.6).
 pub(crate) fn arp_reply(mac: Mac, vip: Ipv4Addr) -> [u8; MIN_FRAME] {
-    arp(2, (mac, vip), (mac, vip))
+    arp(ARP_REPLY, (mac, vip), (mac, vip))
 }
 
 /// A duplicate address probe. Its sender address is unspecified, so it updates no cache (RFC 5227 §2.1.1, RFC 4862
 /// §5.4.2).
 pub(crate) fn probe(mac: Mac, address: IpAddr) -> Vec<u8> {
     match address {
-        IpAddr::V4(v4) => arp(1, (mac, Ipv4Addr::UNSPECIFIED), (Mac::default(), v4)).to_vec(),
+        IpAddr::V4(v4) => {
+            arp(ARP_REQUEST, (mac, Ipv4Addr::UNSPECIFIED), (Mac::default(), v4)).to_vec()
+        }
         IpAddr::V6(v6) => neighbour_probe(mac, v6).to_vec(),
     }
 }
 
 /// An ordinary ARP request (RFC 826).
 pub(crate) fn who_has(mac: Mac, own: Ipv4Addr, address: Ipv4Addr) -> [u8; MIN_FRAME] {
-    arp(1, (mac, own), (Mac::default(), address))
+    arp(ARP_REQUEST, (mac, own), (Mac::default(), address))
 }
 
-/// Asks for a neighbour, by a [`probe`] unless this host has an IPv4 address in its network.
+/// Builds a frame that asks for the MAC address of the neighbour `address`.
+///
+/// It is an ordinary ARP request if `own`, this host's address in that network, is an IPv4 address. Otherwise it is a
+/// duplicate address [`probe`], which needs no sender address.
 pub(crate) fn request(mac: Mac, own: Option<IpAddr>, address: IpAddr) -> Vec<u8> {
     match (own, address) {
         (Some(IpAddr::V4(own)), IpAddr::V4(address)) => who_has(mac, own, address).to_vec(),
@@ -74,10 +83,14 @@ pub(crate) fn request(mac: Mac, own: Option<IpAddr>, address: IpAddr) -> Vec<u8>
     }
 }
 
-/// Like [`claim`], but ignores ARP requests.
+/// Returns the IP and MAC address that an ARP reply or a neighbour advertisement announces. Unlike [`claim`], this
+/// ignores ARP requests.
 pub(crate) fn answer(frame: &[u8]) -> Option<(IpAddr, Mac)> {
+    const ARP_OPERATION_OFFSET: usize = 20;
+
     let (address, mac) = claim(frame)?;
-    let is_reply = address.is_ipv6() || frame.get(20..22) == Some(&[0, 2]);
+    let arp_operation = frame.get(ARP_OPERATION_OFFSET..ARP_OPERATION_OFFSET + 2);
+    let is_reply = address.is_ipv6() || arp_operation == Some(ARP_REPLY.to_be_bytes().as_slice());
     is_reply.then_some((address, mac))
 }
 
@@ -128,6 +141,8 @@ fn mac_at(frame: &[u8], offset: usize) -> Option<Mac> {
     frame.get(offset..offset + 6)?.try_into().ok().map(Mac)
 }
 
+/// Builds a broadcast ARP frame, padded to the minimum Ethernet length. The sender and the target each have a MAC and
+/// an IP address.
 fn arp(
     operation: u16,
     (sender, sender_address): (Mac, Ipv4Addr),
@@ -158,9 +173,11 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
 
     let mut message = [0; 32];
     let mut out = &mut message[..];
+    // The type, the code and room for the checksum; then the flags and the target address.
     out.put_slice(&[NEIGHBOUR_ADVERTISEMENT, 0, 0, 0]);
     out.put_slice(&[OVERRIDE, 0, 0, 0]);
     out.put_slice(&vip.octets());
+    // One option, whose length is given in units of 8 bytes.
     out.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
     out.put_slice(&mac.0);
 
@@ -171,6 +188,7 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
 
 /// A neighbour solicitation from `::` to the address's solicited-node group.
 fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
+    // The type comes first, and the target address follows the 8-byte header.
     let mut message = [0; 24];
     message[0] = NEIGHBOUR_SOLICITATION;
     message[8..].copy_from_slice(&address.octets());
@@ -217,6 +235,7 @@ pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -
 /// A packet between two addresses of one family (RFC 791 §3.1 with DF set, RFC 8200 §3).
 pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
     const DONT_FRAGMENT: u8 = 0x40;
+    const IPV4_HEADER_LEN: u16 = 20;
 
     let addresses = [octets(from), octets(to)].concat();
 
@@ -224,7 +243,8 @@ pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]
     if to.is_ipv4() {
         // Version 4, and a header of five words.
         header.put_u16(0x4500);
-        header.put_u16(20 + payload.len() as u16);
+        header.put_u16(IPV4_HEADER_LEN + payload.len() as u16);
+        // The identification and the fragment offset are zero.
         header.put_slice(&[0, 0, DONT_FRAGMENT, 0, ttl, protocol]);
         header.put_u16_ne(internet_checksum(&[&header, &addresses]));
     } else {
@@ -237,8 +257,12 @@ pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]
 
 /// Builds a UDP datagram (RFC 768).
 pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
-    let length = 8 + payload.len() as u16;
+    const HEADER_LEN: u16 = 8;
+
+    let length = HEADER_LEN + payload.len() as u16;
     let header = [from.port(), to.port(), length].map(u16::to_be_bytes).concat();
+
+    // The checksum also covers a pseudo-header: the two addresses, the protocol and the length.
     let pseudo = [[0, UDP], length.to_be_bytes()].concat();
     let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header, payload]);
     [&header[..], &checksum::udp(sum).to_ne_bytes(), payload].concat()
@@ -263,15 +287,16 @@ pub(crate) fn tcp_with_data(
     header: TcpHeader,
     data: &[u8],
 ) -> Vec<u8> {
-    const WORDS: u8 = 5;
+    const HEADER_WORDS: u8 = 5;
 
     let mut segment = [from.port(), to.port()].map(u16::to_be_bytes).concat();
     segment.put_u32(header.sequence);
     segment.put_u32(header.acknowledgement);
     // The header's length, the flags, and the largest window.
-    segment.put_slice(&[WORDS << 4, header.flags, 0xff, 0xff]);
+    segment.put_slice(&[HEADER_WORDS << 4, header.flags, 0xff, 0xff]);
 
-    let length = u16::from(WORDS) * 4 + data.len() as u16;
+    // The checksum also covers a pseudo-header: the two addresses, the protocol and the length.
+    let length = u16::from(HEADER_WORDS) * 4 + data.len() as u16;
     let pseudo = [[0, TCP], length.to_be_bytes()].concat();
     let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &segment, data]);
 

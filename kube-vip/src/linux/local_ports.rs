@@ -15,7 +15,7 @@ pub(crate) struct Ports {
 }
 
 impl Ports {
-    /// Skips invalid items.
+    /// Parses a list of ports and ranges like `8080,49152-65535`. Invalid items are skipped.
     pub(crate) fn parse(text: &str) -> Self {
         let mut ranges = Vec::new();
         for item in text.trim().split(',') {
@@ -29,6 +29,7 @@ impl Ports {
         Self { ranges }
     }
 
+    /// Returns the set of all ports for which `is_included` holds, with consecutive ones merged into ranges.
     pub(crate) fn matching(is_included: impl Fn(u16) -> bool) -> Self {
         let mut ranges: Vec<PortRange> = Vec::new();
         for port in (1..=u16::MAX).filter(|port| is_included(*port)) {

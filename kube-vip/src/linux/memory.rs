@@ -30,7 +30,8 @@ pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
     cgroups.lines().filter_map(|line| hierarchy_limit(root, line)).min()
 }
 
-/// The lowest limit in the hierarchy that a line of `/proc/self/cgroup` names.
+/// Returns the lowest memory limit, in bytes, of the cgroup that a `line` of `/proc/self/cgroup` names and of its
+/// ancestors. Returns `None` if there is none, or the line is not about memory. `root` contains /sys.
 fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
     let (_id, rest) = line.split_once(':')?;
     let (controllers, path) = rest.split_once(":/")?;
@@ -111,5 +112,7 @@ unsafe extern "C" fn drop_read_only_pages(
         // SAFETY: these pages are file-backed and unmodified, so they fault back in unchanged.
         unsafe { libc::madvise(first_page as *mut c_void, length, libc::MADV_DONTNEED) };
     }
+
+    // Any result but zero stops the iteration.
     1
 }

@@ -76,10 +76,11 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
+    /// Opens an rtnetlink connection for requests, and spawns the task that drives it.
     pub(crate) fn open() -> Result<Self, NetlinkError> {
         let (mut connection, handle, _) = proto::new_connection(NETLINK_ROUTE)
             .map_err(|cause| NetlinkError::Open { purpose: "requests", cause })?;
-        // Without these messages, a truncated reply would look complete.
+        // Receive the final `NLMSG_DONE` or acknowledgement too. Without it, a truncated reply would look complete.
         connection.set_forward_done(true);
         connection.set_forward_ack(true);
         Ok(Self { handle, task: tokio::spawn(connection) })
@@ -211,7 +212,9 @@ fn encode_attribute(kind: u16, content: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// Sends one request, for callers that are not async: the kernel answers within the system call.
+/// Opens an rtnetlink socket, sends one request on it, and returns the socket for reading the reply.
+///
+/// This is for callers that are not async. They need not wait, because the kernel answers within the system call.
 pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<Socket> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
@@ -250,12 +253,14 @@ pub(crate) fn dump_now<T>(
     }
 }
 
+/// Sends an rtnetlink request from code that is not async, and returns the kernel's error, if any.
 fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
     let (answer, _) = send_now(message, NLM_F_ACK)?.recv_from_full()?;
     let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer);
     match answer.map_err(io::Error::other)?.payload {
         NetlinkPayload::Error(error) => match error.code {
             Some(code) => Err(io::Error::from_raw_os_error(code.get().saturating_abs())),
+            // An error message without a code is an acknowledgement.
             None => Ok(()),
         },
         NetlinkPayload::InnerMessage(_) => Ok(()),
@@ -263,7 +268,11 @@ fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
     }
 }
 
-/// Collects the replies, and returns whether they are complete and consistent.
+/// Collects the replies to one request. Returns them with whether they are consistent, which they are not if a
+/// concurrent change interrupted the dump or some were lost.
+///
+/// Fails if the kernel reports an error, or if the stream ends before the last reply. `action` names the request in the
+/// error.
 async fn collect(
     action: &str,
     replies: impl Stream<Item = NetlinkMessage<Compact>>,

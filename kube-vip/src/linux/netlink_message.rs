@@ -10,6 +10,7 @@ use rtnetlink::packet_route::link::LinkAttribute;
 #[derive(Clone, Debug)]
 pub(super) struct Compact(pub(super) RouteNetlinkMessage);
 
+/// Whether the agent reads this attribute of a link. All others are discarded on arrival, to save memory.
 fn is_used(attribute: &LinkAttribute) -> bool {
     matches!(
         attribute,
@@ -29,6 +30,7 @@ fn is_used(attribute: &LinkAttribute) -> bool {
 impl NetlinkDeserializable for Compact {
     type Error = <RouteNetlinkMessage as NetlinkDeserializable>::Error;
 
+    /// Parses a routing message, and discards the link attributes that the agent does not read, to save memory.
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, Self::Error> {
         let mut message = RouteNetlinkMessage::deserialize(header, payload)?;
         if let NewLink(link) | DelLink(link) = &mut message {

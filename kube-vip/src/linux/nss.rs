@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use kube_vip_base::name_service;
 
-/// Must run before any lookup, and before a second thread starts.
+/// Restricts glibc's name lookups to its built-in sources, so that it never loads the host's NSS modules.
+///
+/// This must run before any lookup, and before a second thread starts.
 #[cfg(target_env = "gnu")]
 pub(crate) fn forbid_modules() {
     use std::ffi::{CString, c_char, c_int};

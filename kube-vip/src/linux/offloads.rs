@@ -15,7 +15,7 @@ const ETH_SS_FEATURES: u32 = 4;
 /// `ETH_GSTRING_LEN`, in words.
 const NAME_WORDS: usize = 8;
 
-/// A device and all below it, such as a bond's ports.
+/// Returns the name of `device`, followed by those of all devices below it, such as a bond's ports.
 pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
     let mut devices = vec![device.to_owned()];
     let Ok(entries) = fs::read_dir(Path::new("/sys/class/net").join(device)) else {
@@ -48,35 +48,46 @@ pub(crate) fn are_lost_under_xdp(device: &str) -> bool {
     })
 }
 
+/// Whether an offload `feature`, named as in `ethtool -k`, is active on `device`.
 pub(crate) fn is_on(device: &str, feature: &str) -> io::Result<bool> {
+    // The reply has a block for every 32 features, with the words `available`, `requested`, `active` and
+    // `never_changed`.
+    const WORDS_PER_BLOCK: usize = 4;
+    const ACTIVE_WORD: usize = 2;
+
     let (bit, blocks) = locate(device, feature)?;
-    // A block has the words `available`, `requested`, `active` and `never_changed`.
-    let words = ethtool(device, &[ETHTOOL_GFEATURES, blocks as u32], 4 * blocks)?;
-    let active = words[4 * (bit / 32) + 2];
-    Ok(active & 1 << (bit % 32) != 0)
+    let words = ethtool(device, &[ETHTOOL_GFEATURES, blocks as u32], WORDS_PER_BLOCK * blocks)?;
+
+    let block = bit / 32;
+    let active = words[WORDS_PER_BLOCK * block + ACTIVE_WORD];
+    Ok(active & (1 << (bit % 32)) != 0)
 }
 
+/// Turns an offload `feature`, named as in `ethtool -k`, off on `device`. Fails if it is still on afterwards.
 pub(crate) fn switch_off(device: &str, feature: &str) -> io::Result<()> {
     let (bit, blocks) = locate(device, feature)?;
 
     let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
     for block in 0..blocks {
-        // A block has the words `valid` and `requested`.
-        let valid = if block == bit / 32 { 1 << (bit % 32) } else { 0 };
-        request.extend([valid, 0]);
+        // Each block covers 32 features with two words: a mask of those to change, and their new values.
+        let mask = if block == bit / 32 { 1 << (bit % 32) } else { 0 };
+        request.extend([mask, 0]);
     }
     ethtool(device, &request, 0)?;
 
     if is_on(device, feature)? { Err(io::Error::other("the driver keeps it on")) } else { Ok(()) }
 }
 
-/// A feature's bit, which differs between kernels, and the number of 32-bit blocks.
+/// Looks an offload `feature` up by name in the kernel's list, whose order differs between versions.
+///
+/// Returns its bit index in ethtool's feature bitmaps, and the number of 32-bit blocks that such a bitmap has.
 fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
-    // The request selects string sets by a 64-bit mask, which takes two words.
+    // Ask how many feature names there are. The request selects that string set by a 64-bit mask, in two words.
     let set = 1 << ETH_SS_FEATURES;
     let mask = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
     let feature_count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1]], 1)?[0];
 
+    // Read the names, which have a fixed length and are padded with NUL bytes.
     let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count];
     let names = ethtool(device, &request, NAME_WORDS * feature_count as usize)?;
     let position = names.chunks(NAME_WORDS).position(|words| {
@@ -89,7 +100,8 @@ fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
     Ok((bit, blocks))
 }
 
-/// Sends a command, and returns the `results` words that the kernel writes after it.
+/// Runs the `SIOCETHTOOL` ioctl on `device`. `command` is the start of the request structure, in 32-bit words. Returns
+/// the `results` words that the kernel writes after it.
 fn ethtool(device: &str, command: &[u32], results: usize) -> io::Result<Vec<u32>> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
 

@@ -51,10 +51,14 @@ impl PacketSocket {
         Socket::new(Domain::PACKET, Type::RAW, None).map(Self)
     }
 
-    /// Opens a socket whose frames the eBPF fence recognises as the agent's, and always checks against the lease.
+    /// Opens a socket whose frames carry a priority by which kube-vip's eBPF programs recognise them as the agent's.
+    ///
+    /// The programs drop the agent's ARP and NDP announcements for any VIP whose lease has expired, so that a stalled
+    /// agent cannot claim it. Without the priority, they could take the frames for those of another load balancer that
+    /// has taken over the host, and let them through.
     pub fn open_fenced() -> io::Result<Self> {
         let socket = Self::open()?;
-        // This fails without `CAP_NET_ADMIN`; the frames then get only the ordinary lease check.
+        // This fails without `CAP_NET_ADMIN`. The frames are then treated like those of any other process.
         let _ = socket.0.set_priority(AGENT_PRIORITY);
         Ok(socket)
     }
@@ -128,7 +132,8 @@ impl AsyncPacketSocket {
         self.0.async_io(Interest::READABLE, |_| self.try_receive(buffer)).await
     }
 
-    /// Like [`Self::receive`], but fails unless a frame is queued in the kernel.
+    /// Reads an incoming frame without waiting, and returns its interface index and length. Frames that this host has
+    /// sent are skipped. Fails with `WouldBlock` if none is queued.
     pub(crate) fn try_receive(&self, buffer: &mut [u8]) -> io::Result<(u32, usize)> {
         loop {
             let (length, from) = recvfrom::<LinkAddr>(self.0.as_raw_fd(), buffer)?;

@@ -33,6 +33,8 @@ pub(crate) fn drop_unneeded_except_kill(keep_sys_admin: bool) {
     keep_only(&needed);
 }
 
+/// Returns the capabilities that the agent keeps. They include `CAP_SYS_ADMIN` only on request, or if the kernel is too
+/// old to have `CAP_BPF`.
 fn needed(keep_sys_admin: bool) -> HashSet<Capability> {
     let mut needed: HashSet<Capability> = NEEDED.into();
     if keep_sys_admin || !caps::runtime::thread_all_supported().contains(&Capability::CAP_BPF) {
@@ -52,6 +54,7 @@ fn keep_only(needed: &HashSet<Capability>) {
     }
 }
 
+/// Removes all capabilities but the `needed` ones from the calling thread, and clears its ambient and inheritable sets.
 fn try_keep_only(needed: &HashSet<Capability>) -> Result<(), caps::errors::CapsError> {
     let supported = caps::runtime::thread_all_supported();
     // Shrink the bounding set first, because that needs `CAP_SETPCAP`. A process without it is already restricted.

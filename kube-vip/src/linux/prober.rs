@@ -25,7 +25,8 @@ impl Prober {
         self.0.send(interface, &frames::probe(source, address))
     }
 
-    /// Passes on the replies from all interfaces, for this long.
+    /// Listens on all interfaces for `time`, and calls `each` for every ARP frame or neighbour advertisement, with the
+    /// IP and MAC address that it claims. Blocks the thread.
     pub(crate) fn listen(&self, time: Duration, mut each: impl FnMut(Reply)) -> io::Result<()> {
         let end = Instant::now() + time;
         let mut buffer = [0; 128];

@@ -31,7 +31,10 @@ pub fn usage() -> Usage {
     Usage { open_files, ..parse(&stat, &status, &limits, &system) }
 }
 
-/// Each VIP has a descriptor, and listing 10,000 of them would delay a handover.
+/// Counts this process's open file descriptors.
+///
+/// It avoids listing them where the kernel allows that: each VIP has a descriptor, and listing 10,000 of them would
+/// delay a handover.
 fn open_files() -> u64 {
     const DIRECTORY: &str = "/proc/self/fd";
 
@@ -46,7 +49,10 @@ fn open_files() -> u64 {
     entries.saturating_sub(1) as u64
 }
 
+/// Extracts the resource usage from the contents of `/proc/self/stat`, `/proc/self/status`, `/proc/self/limits` and
+/// `/proc/stat` (`system`). The caller fills in `open_files`.
 fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Usage {
+    // The numbers of fields in `/proc/self/stat`.
     const USER_TIME: usize = 14;
     const SYSTEM_TIME: usize = 15;
     const START_TIME: usize = 22;
@@ -61,12 +67,15 @@ fn parse(stat: &str, status: &str, limits: &str, system: &str) -> Usage {
     }
 }
 
-/// Converts a field of `/proc/self/stat`, numbered as in `proc(5)`, from clock ticks.
+/// Reads a time from `/proc/self/stat`, and converts it from clock ticks to seconds. `field` is numbered as in
+/// `proc(5)`.
 fn seconds(stat: &str, field: usize) -> f64 {
+    const FIRST_FIELD_AFTER_NAME: usize = 3;
+
     // The second field is the program's name in parentheses and may hold anything.
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
-    let ticks =
-        after_name.split_whitespace().nth(field - 3).and_then(|word| word.parse::<f64>().ok());
+    let word = after_name.split_whitespace().nth(field - FIRST_FIELD_AFTER_NAME);
+    let ticks = word.and_then(|word| word.parse::<f64>().ok());
     ticks.unwrap_or_default() / USER_HZ
 }
 

@@ -11,7 +11,8 @@ const VERSION_2_PROXY: u8 = 0x21;
 const TCP_OVER_IPV4: u8 = 0x11;
 const TCP_OVER_IPV6: u8 = 0x21;
 
-/// The header for a TCP connection between two addresses of one IP version.
+/// Builds the PROXY protocol header, as text for version 1 or binary for version 2, for a TCP connection from `client`
+/// to `server`. Both must have the same IP version.
 pub(crate) fn header(version: ProxyProtocol, client: SocketAddr, server: SocketAddr) -> Vec<u8> {
     let source = client.ip().to_canonical();
     let destination = server.ip().to_canonical();

@@ -7,26 +7,37 @@ use std::path::Path;
 /// The `rp_filter` value for strict mode (RFC 3704 §2.2).
 const STRICT: u8 = 1;
 
-/// The uplinks in strict mode, if there are several uplinks or the default route uses another device.
+/// Returns those of the uplinks (`interfaces`) whose strict `rp_filter` may drop clients' packets.
+///
+/// That can happen if the route back to a client may use another device: if there are several uplinks, or if the
+/// default route does not use this one.
 pub(crate) fn strict<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<&'a String> {
     let mut interfaces: Vec<_> = interfaces.collect();
     let has_several = interfaces.len() > 1;
     interfaces.retain(|name| {
-        read("all").max(read(name)) == STRICT
-            && (has_several || default_device().is_some_and(|device| device != **name))
+        // The kernel uses the higher of the two values.
+        let is_strict = read("all").max(read(name)) == STRICT;
+        is_strict && (has_several || default_device().is_some_and(|device| device != **name))
     });
     interfaces
 }
 
-/// The device of the preferred IPv4 default route. Routes are listed by address, so a full table is not read.
+/// Returns the device of the preferred IPv4 default route, if there is one.
+///
+/// `/proc/net/route` is sorted by destination, so only its first route is read, even with a full routing table.
 fn default_device() -> Option<String> {
     const ANY: &str = "00000000";
 
     let routes = BufReader::new(File::open("/proc/net/route").ok()?);
+    // Skip the column headings.
     let line = routes.lines().nth(1)?.ok()?;
     let mut fields = line.split_whitespace();
     let device = fields.next()?;
-    (fields.next()? == ANY && device != "*").then(|| device.to_owned())
+    let destination = fields.next()?;
+
+    let is_default_route = destination == ANY;
+    let has_device = device != "*";
+    (is_default_route && has_device).then(|| device.to_owned())
 }
 
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {

@@ -22,7 +22,8 @@ fn is_executable(path: &Path) -> bool {
     fs::metadata(path).is_ok_and(|metadata| metadata.is_file() && metadata.mode() & 0o111 != 0)
 }
 
-/// Checks the file, and every directory and symbolic link on the way to it.
+/// Checks that only root can change the file at `path`: it, and every directory and symbolic link on the way to it,
+/// must be owned by root and not be writable by others. The error names a remedy.
 pub(crate) fn check(path: &Path) -> Result<(), String> {
     let failed = |error| format!("failed to inspect {}: {error}", path.display());
 
@@ -30,6 +31,7 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
     fs::metadata(path).map_err(failed)?;
     let absolute = path::absolute(path).map_err(failed)?;
 
+    // Walk from the root directory down to the file.
     for part in Vec::from_iter(absolute.ancestors()).into_iter().rev() {
         let metadata = fs::symlink_metadata(part).map_err(failed)?;
         let shown = part.display();
@@ -43,7 +45,9 @@ pub(crate) fn check(path: &Path) -> Result<(), String> {
         // In a sticky directory such as /tmp, others cannot replace root's files.
         let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;
         if metadata.is_symlink() {
-            check(&part.with_file_name(fs::read_link(part).map_err(failed)?))?;
+            // A relative target starts at the link's directory.
+            let target = fs::read_link(part).map_err(failed)?;
+            check(&part.with_file_name(target))?;
         } else if metadata.mode() & foreign_write_bits != 0 && !is_sticky {
             return Err(format!("{shown} is writable by other users; run `chmod go-w {shown}`"));
         }

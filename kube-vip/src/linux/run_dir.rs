@@ -33,6 +33,7 @@ pub(crate) fn lacks_volume() -> bool {
     statfs(&run_dir()).is_ok_and(|found| found.filesystem_type() == OVERLAYFS_SUPER_MAGIC)
 }
 
+/// Picks the runtime directory: the one in `/run`, or the one in `/dev/shm` if only that is writable.
 fn choose(is_read_only: impl Fn(&Path) -> bool) -> &'static str {
     let needs_fallback =
         is_read_only(Path::new(DEFAULT_RUN_DIR)) && !is_read_only(Path::new(SHARED_MEMORY));
@@ -56,6 +57,7 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
     }
 }
 
+/// Makes `dir` accessible only to its owner. Fails unless it is a real directory that this process's user owns.
 fn restrict_permissions(dir: &Path) -> io::Result<()> {
     let found = fs::symlink_metadata(dir)?;
     // Any user can create directories in `/dev/shm`.
@@ -106,6 +108,8 @@ fn runs_as_root(pid: u32) -> bool {
 
 /// Parses a line of `/proc/locks`, and returns the PID if it holds a lock on this file.
 fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
+    // A line looks like `1: FLOCK  ADVISORY  WRITE 1234 00:1a:567 0 EOF`, with the PID and then the file's device
+    // numbers and inode.
     let mut words = line.split_whitespace().skip(1);
     // Lines of waiting processes have `->` in this column.
     if words.next()? != "FLOCK" {
@@ -116,8 +120,9 @@ fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
     let mut file_id = words.next()?.split(':');
     let major = u64::from_str_radix(file_id.next()?, 16).ok()?;
     let minor = u64::from_str_radix(file_id.next()?, 16).ok()?;
-    let node: u64 = file_id.next()?.parse().ok()?;
-    (libc::makedev(major as u32, minor as u32) == device && node == inode).then_some(pid)
+    let locked_inode: u64 = file_id.next()?.parse().ok()?;
+    let locked_device = libc::makedev(major as u32, minor as u32);
+    (locked_device == device && locked_inode == inode).then_some(pid)
 }
 
 #[cfg(test)]

@@ -12,7 +12,10 @@ pub(crate) struct RuntimeThread {
 }
 
 impl RuntimeThread {
+    /// Starts a thread with a single-threaded Tokio runtime of its own, and waits until that is ready. The thread ends
+    /// when the returned value is dropped.
     pub(crate) fn spawn(name: &str) -> io::Result<Self> {
+        // Nothing is sent on this channel. Dropping the sender completes `end`.
         let (lifeline, end) = oneshot::channel();
         let (started, result) = std::sync::mpsc::channel();
 

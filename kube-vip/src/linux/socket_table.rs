@@ -14,7 +14,10 @@ struct Socket {
     is_listening: bool,
 }
 
-/// The kernel lists these before all connections (`net/ipv4/tcp_ipv4.c`, `tcp_get_idx`).
+/// Returns the local addresses of all listening TCP sockets.
+///
+/// The kernel lists listeners before all connections (`net/ipv4/tcp_ipv4.c`, `tcp_get_idx`), so reading stops at the
+/// first other socket.
 pub(crate) fn tcp_listeners() -> BTreeSet<SocketAddr> {
     let mut listeners = BTreeSet::new();
     for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
@@ -24,8 +27,9 @@ pub(crate) fn tcp_listeners() -> BTreeSet<SocketAddr> {
     listeners
 }
 
-/// The local addresses to which a UDP socket is connected. Linux also makes such an address the socket's source, so the
-/// socket fails once the address is removed.
+/// Returns the host's own addresses to which a local UDP socket is connected.
+///
+/// Linux also makes such an address the socket's source, so the socket fails once the address is removed.
 pub(crate) fn addresses_with_udp_clients() -> BTreeSet<IpAddr> {
     let sockets = read("/proc/net/udp").chain(read("/proc/net/udp6"));
     let clients = sockets
@@ -47,6 +51,8 @@ fn parse_socket(line: &str) -> Option<Socket> {
     })
 }
 
+/// Parses an address and port as `/proc/net/tcp` prints them, in hexadecimal like `0100007F:0050`. An IPv4-mapped IPv6
+/// address is returned as IPv4.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
 

@@ -89,15 +89,16 @@ impl StateFile {
         self.write_with(|out| out.write_all(&serde_json::to_vec(value)?))
     }
 
-    /// Like [`Self::write`], for content that is streamed. The writer is not buffered.
+    /// Replaces the file atomically with what `content` writes. The writer is not buffered.
     ///
     /// # Errors
-    /// As for [`Self::write`].
+    /// The directory is read-only or full. The previous file is then removed if possible, because it is outdated.
     pub fn write_with(
         &self,
         content: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> io::Result<()> {
-        let temporary = self.path.with_extension(&TEMPORARY_SUFFIX[1..]);
+        let extension = TEMPORARY_SUFFIX.trim_start_matches('.');
+        let temporary = self.path.with_extension(extension);
         let result = self.create(&temporary, content);
         result.and_then(|()| fs::rename(&temporary, &self.path)).inspect_err(|_| {
             let _ = fs::remove_file(&temporary);
@@ -105,6 +106,8 @@ impl StateFile {
         })
     }
 
+    /// Writes a new state file at `path`, with mode 0600: a JSON header line, the `content`, and a line with the
+    /// SHA-256 of both.
     fn create(
         &self,
         path: &Path,
@@ -113,7 +116,7 @@ impl StateFile {
         if let Some(dir) = path.parent() {
             run_dir::make(dir)?;
         }
-        // An interrupted write may have left it. `create_new` reports a failure.
+        // An interrupted write may have left the file. If it cannot be removed, `create_new` fails.
         let _ = fs::remove_file(path);
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
 
@@ -140,12 +143,13 @@ impl StateFile {
         Ok((serde_json::from_slice(&content).map_err(|_| StateFileError::Corrupt)?, age))
     }
 
-    /// Like [`Self::read`], without decoding the content.
+    /// Returns the file's content, and the time since it was written.
     ///
     /// # Errors
-    /// The file must be ignored.
+    /// The file must be ignored, because it is missing, corrupt, accessible to other users, from an earlier boot, or
+    /// was written for other settings (`scope`).
     pub fn read_bytes(&self) -> Result<(Vec<u8>, Duration), StateFileError> {
-        // Opening a FIFO would block.
+        // Without `O_NONBLOCK`, opening a FIFO would block.
         let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
         let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(&self.path) {
             Ok(file) => file,
@@ -239,9 +243,12 @@ fn seconds_since_boot() -> u64 {
     Duration::from_nanos(boot_time()).as_secs()
 }
 
-/// The state files in `dir`, including unfinished ones, each with its instance.
+/// Lists the state files in `dir`, including half-written ones, each with the name of its instance. They are named
+/// `INSTANCE.NAME.state`.
 fn list(dir: &Path) -> impl Iterator<Item = (String, PathBuf)> {
-    fs::read_dir(dir).into_iter().flatten().flatten().filter_map(|entry| {
+    // An unreadable directory or entry is skipped.
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         let stem = name.strip_suffix(SUFFIX).or(name.strip_suffix(TEMPORARY_SUFFIX))?;
         let (instance, _) = stem.split_once('.').filter(|(instance, _)| !instance.is_empty())?;

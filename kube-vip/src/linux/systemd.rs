@@ -13,7 +13,8 @@ pub(crate) fn ignores_notifications() -> bool {
     is_service && env::var_os(SOCKET_VARIABLE).is_none()
 }
 
-/// Does nothing outside systemd.
+/// Tells systemd that the process `pid` is now the service's main process (`sd_notify(3)`). Does nothing outside
+/// systemd.
 pub(crate) fn set_main_process(pid: u32) -> io::Result<()> {
     let Some(socket) = env::var_os(SOCKET_VARIABLE) else { return Ok(()) };
     let address = match socket.as_bytes().strip_prefix(b"@") {

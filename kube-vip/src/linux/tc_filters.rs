@@ -27,26 +27,37 @@ pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
     dump_now(RouteNetlinkMessage::GetTrafficFilter(query), usize::MAX, parse)
 }
 
-/// Whether an `ingress` qdisc has clsact's place. It runs the filters of both directions at ingress
-/// (`net/sched/sch_ingress.c`, `ingress_tcf_block`).
+/// Whether the interface has an `ingress` qdisc instead of `clsact`. That would run the filters of both directions at
+/// ingress (`net/sched/sch_ingress.c`, `ingress_tcf_block`).
 pub(crate) fn has_ingress_qdisc(ifindex: u32) -> bool {
     let query = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
     let found = dump_now(query, 1, |payload| is_ingress_qdisc(payload, ifindex).then_some(()));
     found.is_ok_and(|found| !found.is_empty())
 }
 
+/// Whether a qdisc message describes an `ingress` qdisc on this interface.
 fn is_ingress_qdisc(payload: &[u8], ifindex: u32) -> bool {
-    let (words, _) = payload.as_chunks();
-    // `TCA_KIND` is the first attribute.
-    let Some(([_, index, _, _, _, _], kind)) = words.split_first_chunk() else { return false };
+    // The message has the five 32-bit words of `struct tcmsg`, and then `TCA_KIND`: a header word and the name.
+    let (words, _) = payload.as_chunks::<4>();
+    let Some(([_family, index, _handle, _parent, _info, _kind_header], kind)) =
+        words.split_first_chunk()
+    else {
+        return false;
+    };
     u32::from_ne_bytes(*index) == ifindex && kind.as_flattened().starts_with(b"ingress\0")
 }
 
-/// Reads only `struct tcmsg` (include/uapi/linux/rtnetlink.h), so that unknown options cannot hide a filter.
+/// Parses a netlink message that describes a TC filter.
+///
+/// It decodes only `struct tcmsg` (include/uapi/linux/rtnetlink.h), so that unknown options cannot hide a filter.
+/// kube-vip's own filters are recognised by their program's name anywhere in the message.
 fn parse(payload: &[u8]) -> Option<Filter> {
     let (words, _) = payload.as_chunks();
-    let [_, _, handle, _, info] = words.first_chunk()?.map(u32::from_ne_bytes);
+    let [_family, _ifindex, handle, _parent, info] = words.first_chunk()?.map(u32::from_ne_bytes);
     let is_kube_vip = payload.windows(NAME.len()).any(|window| window == NAME);
-    // Each priority is listed once without a handle.
-    (handle != 0).then_some(Filter { priority: (info >> 16) as u16, handle, is_kube_vip })
+    // The lower half of `info` is the protocol.
+    let priority = (info >> 16) as u16;
+
+    // Besides its filters, each priority is listed once without a handle.
+    (handle != 0).then_some(Filter { priority, handle, is_kube_vip })
 }

@@ -14,14 +14,16 @@ const GROUP_BACKLOG: i32 = i32::MAX;
 
 /// Listens on an address. `[::]` is dual-stack, and falls back to `0.0.0.0` if IPv6 is disabled.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = open(address, false, |_| Ok(()))?;
+    let is_ipv6_only = false;
+    let socket = open(address, is_ipv6_only, |_| Ok(()))?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
-/// Like [`bind`], with sockets over which the kernel spreads the connections. The host need not have the address yet.
+/// Opens `count` listening sockets on `address`, over which the kernel spreads the connections (`SO_REUSEPORT`). The
+/// host need not have the address yet. As with [`bind`], `[::]` is dual-stack, unless `is_ipv6_only`.
 ///
-/// `is_shared` says that this process still has other sockets on the port, which allow `SO_REUSEPORT`.
+/// `is_shared` says that this process still has other sockets on the port, which the new ones must be able to join.
 pub(crate) fn bind_group(
     address: SocketAddr,
     count: usize,
@@ -33,7 +35,7 @@ pub(crate) fn bind_group(
         let socket = open(address, is_ipv6_only, |socket| {
             // `IP_FREEBIND` serves both IP versions.
             socket.set_freebind_v4(true)?;
-            // The first socket binds alone, so that it joins no other program's.
+            // The first socket binds without `SO_REUSEPORT`, so that it fails if another program has the port.
             socket.set_reuse_port(is_shared || index > 0)
         })?;
 
@@ -90,12 +92,15 @@ fn open_at(
 /// # Errors
 /// The key has more than 80 bytes, or the kernel lacks `CONFIG_TCP_MD5SIG`.
 pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> io::Result<()> {
-    // `struct tcp_md5sig` (include/uapi/linux/tcp.h), which libc lacks: a `sockaddr_storage`, two bytes of flags, the key's
-    // length, an interface, the key.
-    const LENGTH: usize = 130;
-    const KEY: usize = 136;
+    // libc lacks `struct tcp_md5sig` (include/uapi/linux/tcp.h), so it is built by hand. It has a `sockaddr_storage`,
+    // two bytes of flags, the key's length, an interface, and the key.
+    const KEY_LEN_OFFSET: usize = 130;
+    const KEY_OFFSET: usize = 136;
+    const MAX_KEY_LEN: usize = 80;
 
-    let mut option = [0; KEY + 80];
+    let mut option = [0; KEY_OFFSET + MAX_KEY_LEN];
+
+    // The peer's address comes first, as a `sockaddr_in` or a `sockaddr_in6`.
     let family = match remote {
         SocketAddr::V4(v4) => {
             option[4..8].copy_from_slice(&v4.ip().octets());
@@ -108,8 +113,10 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
         }
     };
     option[..2].copy_from_slice(&(family as u16).to_ne_bytes());
-    option[LENGTH..][..2].copy_from_slice(&(key.len() as u16).to_ne_bytes());
-    option.get_mut(KEY..KEY + key.len()).ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(key);
+
+    option[KEY_LEN_OFFSET..][..2].copy_from_slice(&(key.len() as u16).to_ne_bytes());
+    let key_field = option.get_mut(KEY_OFFSET..KEY_OFFSET + key.len());
+    key_field.ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(key);
 
     let value = option.as_ptr().cast();
     let length = option.len() as libc::socklen_t;

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use tokio::io::unix::AsyncFd;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
 use super::poll::poll;
 
@@ -25,16 +25,20 @@ impl Timer {
         Self(KernelTimer::open().ok())
     }
 
-    /// Cancel safe.
+    /// Sleeps until `deadline`, on the kernel's timer if possible. Cancel safe.
     pub(crate) async fn sleep_until(&mut self, deadline: Instant) {
-        // Tokio's timer also makes a task yield whose deadlines keep lying in the past.
-        if let Some(timer) = &mut self.0
+        if let Some(kernel_timer) = &mut self.0
             && Instant::now() < deadline
-            && timer.sleep_until(deadline).await.is_ok()
         {
-            return;
+            let result = kernel_timer.sleep_until(deadline).await;
+            if result.is_ok() {
+                return;
+            }
         }
-        sleep_until(deadline).await;
+
+        // Tokio's timer is the fallback. It also handles deadlines in the past, because it yields to other tasks now
+        // and then, so that a caller that is always late cannot starve them.
+        tokio::time::sleep_until(deadline).await;
     }
 }
 
@@ -46,6 +50,8 @@ impl KernelTimer {
         Ok(Self { timer, expiry, armed: None })
     }
 
+    /// Sleeps until `deadline` on the `timerfd`. Cancel safe: a later call with the same deadline does not arm it
+    /// again.
     async fn sleep_until(&mut self, deadline: Instant) -> io::Result<()> {
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());

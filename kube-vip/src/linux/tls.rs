@@ -35,7 +35,7 @@ impl Settings {
         Self { verifies_name: false, ..self }
     }
 
-    /// Returns the current configuration, rebuilding it if needed.
+    /// Returns the TLS client configuration. It is cached, and rebuilt when the CA file's modification time changes.
     pub(crate) fn get(&mut self) -> Result<Arc<ClientConfig>, String> {
         let modified = match &self.trust {
             Trust::Anybody => None,
@@ -57,6 +57,8 @@ impl Settings {
     }
 }
 
+/// Builds a TLS client configuration that verifies servers against a CA file, or not at all, as `trust` says. Without
+/// `verifies_name`, a certificate from the CA is accepted for any host name.
 fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, String> {
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
@@ -148,6 +150,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 struct AcceptAnyName(Arc<WebPkiServerVerifier>);
 
 impl ServerCertVerifier for AcceptAnyName {
+    /// Verifies the certificate chain, but accepts a certificate that was issued for another name.
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,

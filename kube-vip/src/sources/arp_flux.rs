@@ -34,24 +34,29 @@ pub struct FluxProbe {
     /// Index and MAC address of each uplink with a carrier.
     uplinks: Vec<(u32, Mac)>,
     /// The interfaces that might answer.
-    others: BTreeMap<String, Mac>,
+    candidates: BTreeMap<String, Mac>,
     /// Parents of macvlan uplinks. They receive clients' ARP requests but not our probes, so they always count.
-    parents: BTreeSet<String>,
+    macvlan_parents: BTreeSet<String>,
 }
 
 impl FluxProbe {
+    /// Collects what a probe for ARP flux needs: an address to ask for, the uplinks to ask on, and the interfaces that
+    /// might answer. ARP flux means that another interface of this host answers ARP requests that are meant for an
+    /// uplink.
+    ///
+    /// `uplinks` names the interfaces on which clients' traffic should arrive.
     pub fn of(uplinks: &[&String], links: &Links) -> Self {
         let uplinks: Vec<&Link> = uplinks.iter().filter_map(|name| links.get(*name)).collect();
 
-        let mut others = BTreeMap::new();
-        let mut parents = BTreeSet::new();
+        let mut candidates = BTreeMap::new();
+        let mut macvlan_parents = BTreeSet::new();
         for (name, link) in links.iter().filter(|(_, link)| may_answer(link, &uplinks)) {
-            others.insert(name.clone(), link.mac);
+            candidates.insert(name.clone(), link.mac);
             let is_parent = uplinks
                 .iter()
                 .any(|uplink| uplink.kind == "macvlan" && uplink.parent == Some(link.index));
             if is_parent {
-                parents.insert(name.clone());
+                macvlan_parents.insert(name.clone());
             }
         }
 
@@ -60,16 +65,17 @@ impl FluxProbe {
         Self {
             address: network.map(|network| network.addr()),
             uplinks: connected.map(|uplink| (uplink.index, uplink.mac)).collect(),
-            others,
-            parents,
+            candidates,
+            macvlan_parents,
         }
     }
 
-    /// The interfaces that answer a probe on an uplink.
+    /// Sends an ARP probe for one of this host's addresses on each uplink, and returns the names of the host's other
+    /// interfaces that answer it. Blocks for [`REPLY_TIMEOUT`].
     fn responders(&self) -> io::Result<BTreeSet<String>> {
         let mut found = BTreeSet::new();
         let Some(address) = self.address else { return Ok(found) };
-        if self.others.is_empty() {
+        if self.candidates.is_empty() {
             return Ok(found);
         }
 
@@ -80,10 +86,9 @@ impl FluxProbe {
         }
 
         prober.listen(REPLY_TIMEOUT, |reply| {
-            if reply.address == address
-                && self.uplinks.iter().any(|(_, mac)| *mac == reply.destination)
-            {
-                let answering = self.others.iter().filter(|(_, mac)| **mac == reply.mac);
+            let is_for_uplink = self.uplinks.iter().any(|(_, mac)| *mac == reply.destination);
+            if reply.address == address && is_for_uplink {
+                let answering = self.candidates.iter().filter(|(_, mac)| **mac == reply.mac);
                 found.extend(answering.map(|(name, _)| name.clone()));
             }
         })?;
@@ -95,6 +100,7 @@ fn ipv4_network(link: &Link) -> Option<IpNet> {
     link.addresses.iter().find(|address| address.addr().is_ipv4() && is_network(address)).copied()
 }
 
+/// Whether `link` could answer ARP requests in place of one of the `uplinks`, with a different MAC address.
 fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
     // Each Pod has a veth without a network.
     let belongs_to_pod = link.kind == "veth" && ipv4_network(link).is_none();
@@ -103,18 +109,19 @@ fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
     link.carrier && has_own_mac && !belongs_to_pod
 }
 
-/// Probes whenever the inputs change, and publishes the interfaces that answer. An interface stays listed while it
-/// has a carrier, because the mitigation stops it from answering later probes.
-pub fn follow(mut asked: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
+/// Spawns a task that probes for ARP flux whenever `inputs` changes. The returned channel has the names of the other
+/// interfaces that answer ARP on an uplink's segment.
+pub fn follow(mut inputs: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSet<String>> {
     let (found, receiver) = watch::channel(BTreeSet::new());
     tokio::spawn(async move {
-        // New inputs cancel the probes in progress.
-        let mut is_open = asked.changed().await.is_ok();
-        while is_open {
-            let inputs = asked.borrow_and_update().clone();
-            is_open = tokio::select! {
-                changed = asked.changed() => changed.is_ok(),
-                () = probe(inputs, &found) => asked.changed().await.is_ok(),
+        let mut next_change = inputs.changed().await;
+        while next_change.is_ok() {
+            let current = inputs.borrow_and_update().clone();
+            next_change = tokio::select! {
+                // New inputs cancel the probes in progress.
+                change = inputs.changed() => change,
+                // Once all probes are done, there is nothing to do until the inputs change.
+                () = probe(current, &found) => inputs.changed().await,
             };
         }
     });
@@ -133,11 +140,13 @@ async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
             BTreeSet::new()
         });
 
-        responders.extend(inputs.parents.iter().cloned());
+        // The parent of a macvlan uplink answers clients, although our probes never reach it.
+        responders.extend(inputs.macvlan_parents.iter().cloned());
         found.send_if_modified(|before| {
-            // The mitigation silences an interface, so it stays listed while it is a candidate.
+            // Once an interface is listed, the agent sets `arp_ignore` on it, so it answers no later probe. It
+            // therefore stays listed for as long as it is among the interfaces that could answer.
             for name in before.iter() {
-                if inputs.others.contains_key(name) {
+                if inputs.candidates.contains_key(name) {
                     responders.insert(name.clone());
                 }
             }
@@ -174,7 +183,7 @@ mod tests {
         let links = links.map(|(name, link)| (name.to_owned(), link)).into();
         let inputs = FluxProbe::of(&[&"mv0".to_owned()], &links);
         assert_eq!(inputs.address, "10.0.0.1".parse().ok());
-        assert!(inputs.others.keys().eq(["eth0", "wlan0"]), "{inputs:?}");
-        assert!(inputs.parents.iter().eq(["eth0"]), "{inputs:?}");
+        assert!(inputs.candidates.keys().eq(["eth0", "wlan0"]), "{inputs:?}");
+        assert!(inputs.macvlan_parents.iter().eq(["eth0"]), "{inputs:?}");
     }
 }

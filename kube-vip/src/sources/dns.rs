@@ -43,7 +43,8 @@ pub struct Resolution {
     pub trouble: Option<String>,
 }
 
-/// Resolves the wanted names periodically until all receivers are dropped.
+/// Spawns a task that resolves the `wanted` DNS names periodically, and returns a channel with the latest result for
+/// each. The task ends when either channel closes.
 pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Receiver<Names> {
     let (names, receiver) = watch::channel(Names::new());
     let mut resolvers = Resolvers {
@@ -78,13 +79,14 @@ struct Resolvers {
 }
 
 impl Resolvers {
-    /// Starts and stops lookup tasks to match `wanted`.
+    /// Starts a lookup task for each DNS name that is newly `wanted`, and drops the tasks and results of all names that
+    /// no longer are.
     fn sync_tasks(&mut self, wanted: &Wanted) {
         for (_, task) in self.tasks.extract_if(.., |name, _| !wanted.contains_key(name)) {
             task.abort();
         }
 
-        // Receivers are not notified here, but by the lookups.
+        // Returning false edits the map without waking its receivers. The lookups do that when they have a result.
         self.names.send_if_modified(|names| {
             names.retain(|name, _| wanted.contains_key(name));
             for name in wanted.keys() {
@@ -105,7 +107,10 @@ impl Resolvers {
         }
     }
 
-    /// The limits that apply to a namespace's lookups, in the order in which they are acquired.
+    /// Returns the semaphores that limit the concurrent DNS lookups of a namespace, in the order in which to acquire
+    /// them.
+    ///
+    /// `None` stands for the names in the agent's own settings, which are exempt from the global limit.
     fn slots_for(&mut self, namespace: Option<Arc<str>>) -> Vec<Arc<Semaphore>> {
         let is_from_settings = namespace.is_none();
         let own = self
@@ -196,19 +201,28 @@ fn log_change(name: &str, old: &Resolution, new: &Resolution) {
 
 /// A name's recent addresses, each with the time at which it disappeared from DNS, if it has.
 #[derive(Default)]
-struct AddressHistory(BTreeMap<IpAddr, Option<Instant>>);
+struct AddressHistory {
+    missing_since: BTreeMap<IpAddr, Option<Instant>>,
+}
 
 impl AddressHistory {
-    fn record(&mut self, addresses: &[IpAddr], now: Instant) {
-        for (address, left) in &mut self.0 {
-            *left = if addresses.contains(address) { None } else { left.or(Some(now)) };
+    /// Records the result of a lookup, and forgets the addresses that have been missing for [`RETENTION`].
+    fn record(&mut self, resolved: &[IpAddr], now: Instant) {
+        for (address, since) in &mut self.missing_since {
+            if !resolved.contains(address) && since.is_none() {
+                *since = Some(now);
+            }
         }
-        self.0.extend(addresses.iter().map(|address| (*address, None)));
-        self.0.retain(|_, left| left.is_none_or(|left| now.duration_since(left) < RETENTION));
+        for address in resolved {
+            self.missing_since.insert(*address, None);
+        }
+
+        self.missing_since
+            .retain(|_, since| since.is_none_or(|since| now.duration_since(since) < RETENTION));
     }
 
     fn addresses(&self) -> Vec<IpAddr> {
-        self.0.keys().copied().collect()
+        self.missing_since.keys().copied().collect()
     }
 }
 

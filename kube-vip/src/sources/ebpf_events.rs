@@ -25,12 +25,16 @@ pub async fn listen(
     dispatch(events, claims, moved, Arc::default()).await;
 }
 
-/// Like [`listen`], and notifies `refused` when the programs have withheld a refusal.
+/// Reads the events of the eBPF programs and passes them on: address conflicts to `claims`, NAT clients with a new MAC
+/// address to `moved`, and most others to the log.
+///
+/// `backend_refused` is notified when a backend has refused a connection and the programs have kept that from the
+/// client, so that the agent can probe the backend before the client retries.
 pub(crate) async fn dispatch(
     events: RingBuf<MapData>,
     claims: mpsc::Sender<Claim>,
     moved: mpsc::Sender<IpAddr>,
-    refused: Arc<Notify>,
+    backend_refused: Arc<Notify>,
 ) {
     let Ok(mut events) = poll(events) else { return };
     while let Ok(mut ready) = events.readable_mut().await {
@@ -39,7 +43,7 @@ pub(crate) async fn dispatch(
             match decode_or_log(&record) {
                 Some(Notification::Claim(claim)) => drop(claims.try_send(claim)),
                 Some(Notification::ClientMoved(client)) => drop(moved.try_send(client)),
-                Some(Notification::Refusal) => refused.notify_one(),
+                Some(Notification::Refusal) => backend_refused.notify_one(),
                 None => {}
             }
         }
@@ -53,35 +57,39 @@ enum Notification {
     Refusal,
 }
 
-/// Decodes a ring buffer record. `None` if it is invalid or unknown, or only needs logging.
+/// Decodes an event from the eBPF ring buffer into a notification for the agent. Events that are only informational are
+/// logged here. Returns `None` for those, and for invalid or unknown events.
 fn decode_or_log(record: &[u8]) -> Option<Notification> {
     let event = event(record)?;
-    let by = match event.kind {
-        ARP_CONFLICT => "ARP",
-        ND_CONFLICT => "neighbour discovery",
+    match event.kind {
+        ARP_CONFLICT => Some(address_conflict(&event, "ARP")),
+        ND_CONFLICT => Some(address_conflict(&event, "neighbour discovery")),
+        CLIENT_ELSEWHERE => Some(Notification::ClientMoved(event.address.to_ip())),
+        REFUSAL_WITHHELD => Some(Notification::Refusal),
         PORTS_EXHAUSTED => {
             log_exhaustion(&event);
-            return None;
+            None
         }
-        CLIENT_ELSEWHERE => return Some(Notification::ClientMoved(event.address.to_ip())),
-        REFUSAL_WITHHELD => return Some(Notification::Refusal),
         kind if kind & LOG_LINE != 0 => {
             // The bits beside the flag hold the reason.
             let reason = kind ^ LOG_LINE;
             let mac = Mac(event.mac.octets);
             info!(target: "kube_vip_ebpf::log", "reason {reason} from {mac} on interface {}", event.ifindex);
-            return None;
+            None
         }
-        _ => return None,
-    };
+        _ => None,
+    }
+}
 
+/// Builds the notification that another host has claimed an address through `protocol`.
+fn address_conflict(event: &Event, protocol: &'static str) -> Notification {
     let address = event.address.to_ip();
     let mac = Mac(event.mac.octets);
     let interface = match if_indextoname(event.ifindex) {
         Ok(name) => name.to_string_lossy().into_owned(),
         Err(_) => format!("ifindex {}", event.ifindex),
     };
-    Some(Notification::Claim(Claim { address, mac, interface, by }))
+    Notification::Claim(Claim { address, mac, interface, by: protocol })
 }
 
 fn log_exhaustion(event: &Event) {

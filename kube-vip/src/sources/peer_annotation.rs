@@ -39,7 +39,8 @@ pub(crate) fn services_leases(node: &Node) -> Option<u32> {
     Some(annotation.leases)
 }
 
-/// The node's addresses on additional links; `None` without a valid annotation.
+/// Returns the addresses on additional interfaces that a node's agent has published in its Node annotation. The
+/// annotation of the agent for Services is preferred. Returns `None` if there is no valid one.
 pub(crate) fn link_addresses(node: &Node) -> Option<Vec<IpAddr>> {
     let mut texts = [SERVICES_PEER, PEER].into_iter().filter_map(|key| node.peers.get(key));
     let annotation = texts.find_map(|text| serde_json::from_str::<PeerAnnotation>(text).ok())?;

@@ -20,11 +20,13 @@ const PERIOD: Duration = Duration::from_secs(5);
 /// After a boot, the proxy often starts just after the agent.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 
-/// Becomes true once a service proxy is detected, and stays true because the proxy's rules outlive its restarts.
+/// Returns a channel that becomes true once a service proxy, such as kube-proxy, is detected on this node. It then
+/// stays true, because the proxy's rules outlive its restarts.
 pub fn follow(server: Access) -> watch::Receiver<bool> {
     let (sender, receiver) = watch::channel(false);
     tokio::spawn(async move {
-        // A proxy without a health port is detected only through the API server.
+        // The result is saved for restarts, because a proxy without a health port is detected only through the API
+        // server, which may then be down.
         let saved = Part::optional(server.saved(), "service-proxy");
         let mut is_detected = saved.subscribe();
         tokio::select! {
@@ -37,12 +39,13 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
     receiver
 }
 
-/// Returns once a service proxy answers.
+/// Looks for a service proxy on this node, with growing pauses, and returns once one answers. Stores the result in
+/// `saved`.
 async fn detect(server: &Access, saved: &Part<bool>) {
-    let mut api = None;
+    let mut cached_cluster_ip = None;
     let mut pause = FIRST_PAUSE;
     loop {
-        if let Some(address) = answering(server, &mut api).await {
+        if let Some(address) = answering(server, &mut cached_cluster_ip).await {
             info!(
                 %address,
                 "service proxy detected; it handles UDP from this node, and ports whose Pods \
@@ -52,7 +55,7 @@ async fn detect(server: &Access, saved: &Part<bool>) {
             return;
         }
         // A negative result is saved only once the API server has been asked for its cluster IP.
-        if api.is_some() {
+        if cached_cluster_ip.is_some() {
             saved.set(false);
         }
 
@@ -61,8 +64,10 @@ async fn detect(server: &Access, saved: &Part<bool>) {
     }
 }
 
-/// Tries kube-proxy's health port, then the API server's cluster IP, which only a service proxy makes reachable.
-/// `api` caches that cluster IP.
+/// Returns an address whose acceptance of a connection shows that a service proxy runs: kube-proxy's health port, or
+/// else the API server's cluster IP, which only a service proxy makes reachable.
+///
+/// `api` caches that cluster IP. It is `None` until a lookup has completed, and `Some(None)` if that has found none.
 async fn answering(server: &Access, api: &mut Option<Option<SocketAddr>>) -> Option<SocketAddr> {
     if accepts(HEALTH).await {
         return Some(HEALTH);

@@ -55,7 +55,8 @@ struct Route {
     is_ban: bool,
 }
 
-/// Returns after the first reading, and follows the routes until all receivers are dropped.
+/// Returns a channel with the networks to which this host has no route. Reads the routes once before it returns, and
+/// then after each netlink event, until all receivers are dropped.
 pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> {
     let mut events = Events::open(&GROUPS, EVENT_BUFFER)?;
     let (sender, receiver) = watch::channel(Unrouted::default());
@@ -74,7 +75,8 @@ pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> 
     Ok(receiver)
 }
 
-/// Returns the pause before the next reading.
+/// Reads the routes, and publishes the unrouted networks if they have changed. Returns the pause before the next
+/// reading, which grows with the CPU time of this one.
 async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
     let (unrouted, cost) = spawn_blocking(|| timed(read)).await.unwrap_or_default();
     if *sender.borrow() != unrouted {
@@ -83,7 +85,8 @@ async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
     MIN_PAUSE.max(cost * PAUSE_FACTOR)
 }
 
-/// Lists the routes of both IP versions, and finds their gaps and bans. Blocks.
+/// Lists the routes of both IP versions. Finds the networks that have no route, and one network that the administrator
+/// has banned with a route, for instance of type `blackhole`. Blocks.
 fn read() -> Unrouted {
     let mut unrouted = Unrouted::default();
     for (family, any) in [
@@ -96,6 +99,7 @@ fn read() -> Unrouted {
 
         match dump_now(query, MAX_NETWORKS, |payload| parse(payload, any)) {
             Ok(routes) => {
+                // One ban is enough, as the example in a warning. The smallest network has the longest prefix.
                 let bans = routes.iter().filter(|route| route.is_ban);
                 let smallest = bans.map(|route| route.destination).max_by_key(IpNet::prefix_len);
                 unrouted.banned = unrouted.banned.or(smallest);
@@ -133,7 +137,9 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
     }
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
 
-    // A deliberate ban is no gap, or the owner would serve the client. fail2ban makes single addresses unreachable.
+    // A route that discards packets on purpose counts as routed. Otherwise kube-vip would work around the missing
+    // route, and serve the clients that it shuts out. An `unreachable` route counts as deliberate only for a single
+    // address, which is what fail2ban adds.
     let counts_as_routed = match route.header.kind {
         RouteType::Unicast => true,
         _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
@@ -142,19 +148,26 @@ fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
         _ => return None,
     };
 
-    // Routing daemons and network plugins discard the packets for networks of their own.
+    // Only the discarding routes that were added with `ip route` (protocol `boot`) are reported as bans of clients.
+    // Routing daemons and network plugins add such routes too, but for networks of their own.
     let is_ban = destination.prefix_len() > 0
         && route.header.kind != RouteType::Unicast
         && route.header.protocol == RouteProtocol::Boot;
     Some(Route { destination, counts_as_routed, is_ban })
 }
 
-/// The parts of `all` whose most specific route is missing or unreachable.
+/// Returns the parts of the network `all` whose most specific route is missing or unreachable.
+///
+/// The result is empty if there are no routes at all, or so many that the list may be incomplete: when in doubt, a
+/// network counts as routed.
 fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
-    let mut gaps = Vec::new();
-    if (1..MAX_NETWORKS).contains(&routes.len()) {
-        add_gaps(all, routes, false, &mut gaps);
+    if routes.is_empty() || routes.len() >= MAX_NETWORKS {
+        return Vec::new();
     }
+
+    let mut gaps = Vec::new();
+    let has_less_specific_route = false;
+    add_gaps(all, routes, has_less_specific_route, &mut gaps);
     gaps
 }
 

@@ -6,7 +6,7 @@ use futures_util::StreamExt as _;
 use serde::{Deserialize, Serialize};
 
 use super::columns::{RowCount, SUMMARY_ROWS};
-use super::model::{BackendState, BackendStatus, FrontendStatus, Status};
+use super::model::{BackendState, BackendStatus, FrontendStatus, Status, VipStatus};
 use super::services::ServiceStatus;
 use super::stream::{LongStatus, Parts};
 
@@ -41,38 +41,54 @@ impl Brief {
         Self { status, omitted: Omitted::default() }
     }
 
-    /// Keeps all VIPs, the first Services and frontends, and a few later ones that a summary would show.
+    /// Cuts a long status down to what the summarised tables of `kube-vip status` need: all VIPs, the first Services
+    /// and frontends, and a few later ones of interest. The others are only counted.
     pub(super) async fn of(LongStatus { head, vips, services, frontends }: LongStatus) -> Self {
         let vips = vips.concat().await;
-
-        // `kubectl vip` names a Service for each of the first VIPs.
-        let mut unnamed_vips: BTreeSet<_> =
-            vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
-        let (services, omitted_services) = select(services, service_rows, |service| {
-            let mut names_vip = false;
-            for address in &service.addresses {
-                names_vip |= unnamed_vips.remove(address);
-            }
-            if names_vip {
-                return Some(COMMON_KIND.to_owned());
-            }
-
-            // Each reason is a kind of its own, so that a rare problem is kept too.
-            let problem = service.troubles.first()?;
-            Some(problem.reason.clone())
-        })
-        .await;
-
-        let (frontends, omitted_frontends) = select(frontends, frontend_rows, |frontend| {
-            has_problem(frontend).then(|| COMMON_KIND.to_owned())
-        })
-        .await;
+        let (services, omitted_services) = select_services(services, &vips).await;
+        let (frontends, omitted_frontends) = select_frontends(frontends).await;
 
         Self {
             status: Status { vips, services, frontends, ..head },
             omitted: Omitted { services: omitted_services, frontends: omitted_frontends },
         }
     }
+}
+
+/// Keeps the first Services, one for each of the first VIPs, and a few for each kind of problem. Also returns the
+/// number of table rows that the others would have.
+async fn select_services(
+    services: Parts<ServiceStatus>,
+    vips: &[VipStatus],
+) -> (Vec<ServiceStatus>, RowCount) {
+    // `kubectl vip` shows a Service beside each of the first VIPs.
+    let mut vips_without_service: BTreeSet<_> =
+        vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
+
+    // `select` keeps a limited number of entries of each kind that this closure returns.
+    select(services, service_rows, |service| {
+        let mut is_first_at_a_vip = false;
+        for address in &service.addresses {
+            is_first_at_a_vip |= vips_without_service.remove(address);
+        }
+        if is_first_at_a_vip {
+            return Some(COMMON_KIND.to_owned());
+        }
+
+        // Each reason is a kind of its own, so that a rare problem is kept too.
+        let problem = service.troubles.first()?;
+        Some(problem.reason.clone())
+    })
+    .await
+}
+
+/// Keeps the first frontends, and a few later ones that have a problem of any kind. Also returns the number of table
+/// rows that the others would have.
+async fn select_frontends(frontends: Parts<FrontendStatus>) -> (Vec<FrontendStatus>, RowCount) {
+    select(frontends, frontend_rows, |frontend| {
+        has_problem(frontend).then(|| COMMON_KIND.to_owned())
+    })
+    .await
 }
 
 fn service_rows(service: &ServiceStatus) -> RowCount {
@@ -97,9 +113,10 @@ fn is_down(backend: &BackendStatus) -> bool {
     backend.state == BackendState::NotReady || !is_up
 }
 
-/// Keeps the first entries and some of each notable kind, and counts the rows of the others.
+/// Shortens a list that arrives in `parts`. It keeps the first [`FIRST_ENTRIES`] entries, and up to [`SUMMARY_ROWS`] of
+/// each notable kind. Also returns how many table `rows` the other entries would have taken.
 ///
-/// `kind` names the group of a notable entry, and is `None` for an ordinary one.
+/// `kind` names the group of a notable entry, such as its problem, and returns `None` for an ordinary one.
 async fn select<T>(
     mut parts: Parts<T>,
     rows: fn(&T) -> RowCount,

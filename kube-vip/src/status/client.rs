@@ -55,6 +55,8 @@ pub enum RequestError {
     Order(#[from] AdminError),
 }
 
+/// The end of the error message for an agent that does not answer, which names the `others` that have a socket on this
+/// host. It is empty if there are none.
 fn hint(others: &[String]) -> String {
     match others {
         [] => String::new(),
@@ -67,7 +69,8 @@ pub fn fetch(dir: &Path, instance: &str) -> Result<Status, RequestError> {
     fetch_service(dir, instance, None)
 }
 
-/// Fetches what the tables of the status need.
+/// Fetches the shortened status that the tables of `kube-vip status` need. An older agent cannot shorten it, and is
+/// asked for the whole status instead.
 pub(crate) fn fetch_brief(dir: &Path, instance: &str) -> Result<Brief, RequestError> {
     match round_trip(dir, instance, &BriefRequest { brief: () }, IO_TIMEOUT, parse_brief)? {
         Some(brief) => Ok(brief),
@@ -76,7 +79,8 @@ pub(crate) fn fetch_brief(dir: &Path, instance: &str) -> Result<Brief, RequestEr
     }
 }
 
-/// Returns `None` if the response is valid JSON of another type.
+/// Parses the response to a request for the shortened status. Returns `None` if it is valid JSON of another type, such
+/// as a refusal.
 fn parse_brief(answer: AnswerBytes) -> serde_json::Result<Option<Brief>> {
     match parse(answer) {
         Ok(brief) => Ok(Some(brief)),
@@ -131,7 +135,7 @@ pub fn order(dir: &Path, instance: &str, order: AdminCommand) -> Result<(), Requ
     }
 }
 
-/// Lets an instance examine its host, network and cluster.
+/// Asks a running instance to diagnose its host, network and cluster, and returns the problems that it finds.
 pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>, RequestError> {
     match send_request(dir, instance, &Request::Diagnose, DIAGNOSIS_TIMEOUT)? {
         Answer::Findings(findings) => Ok(findings),
@@ -156,7 +160,8 @@ pub(crate) fn fetch_conditions(
     }
 }
 
-/// Lets an instance follow the connections of a Service or load balancer.
+/// Asks a running instance to check each step on the way of the connections to the Service or load balancer `name`, and
+/// returns the result of each.
 pub(crate) fn fetch_steps(
     dir: &Path,
     instance: &str,
@@ -173,7 +178,8 @@ pub(crate) fn fetch_steps(
     }
 }
 
-/// Sends a command to the agent of a plain host, and waits as long as that command may take.
+/// Sends a command to an agent that runs outside Kubernetes, and waits as long as that command may take. If the agent
+/// is too old to parse it, its refusal is reworded.
 pub(crate) fn host_command(
     dir: &Path,
     instance: &str,
@@ -193,7 +199,8 @@ pub(crate) fn host_command(
     }
 }
 
-/// Fetches the server report, which is empty for an agent that reports no servers.
+/// Fetches the state of the backend servers of an agent outside Kubernetes. The report is empty for a Kubernetes node,
+/// and if the request fails.
 pub(crate) fn fetch_servers(dir: &Path, instance: &str, status: &Status) -> ServerReport {
     if status.kubernetes.is_some() {
         return ServerReport::default();
@@ -205,6 +212,7 @@ pub(crate) fn fetch_servers(dir: &Path, instance: &str, status: &Status) -> Serv
     }
 }
 
+/// The error for an `answer` that does not fit the request: the agent's refusal, or else a protocol error.
 fn unexpected_response(dir: &Path, instance: &str, answer: Answer) -> RequestError {
     match answer {
         Answer::Refused(why) => RequestError::Refused(why),
@@ -232,7 +240,7 @@ fn parse<T: DeserializeOwned>(mut answer: AnswerBytes) -> serde_json::Result<T> 
 
 type AnswerBytes = io::BufReader<io::Take<UnixStream>>;
 
-/// Sends a request and parses the response with `read`.
+/// Connects to an instance's control socket, sends one request, and parses the response with `read`.
 fn round_trip<T>(
     dir: &Path,
     instance: &str,
@@ -278,7 +286,7 @@ fn write_request(
     stream.write_all(&line)
 }
 
-/// The instances that run on this host, by name.
+/// The names of the instances that run on this host: those whose control socket accepts a connection.
 pub fn instances(dir: &Path) -> Vec<String> {
     let mut all = other_instances(dir, "");
     all.retain(|name| UnixStream::connect(path(dir, name)).is_ok());
@@ -292,13 +300,20 @@ pub(crate) fn process_id(dir: &Path, instance: &str) -> Option<u32> {
     credentials.pid().try_into().ok()
 }
 
+/// The sorted names of the instances, other than `instance`, that have a control socket in `dir`. They need not be
+/// running.
 fn other_instances(dir: &Path, instance: &str) -> Vec<String> {
     let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
-    let mut names: Vec<String> = entries
-        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
-        .filter_map(|name| Some(name.strip_suffix(".sock")?.to_owned()))
-        .filter(|name| name != instance && !name.starts_with('.'))
-        .collect();
+
+    let mut names = Vec::new();
+    for entry in entries.flatten() {
+        let Ok(file_name) = entry.file_name().into_string() else { continue };
+        let Some(name) = file_name.strip_suffix(".sock") else { continue };
+        // Dot files are temporary sockets that have not been renamed yet.
+        if name != instance && !name.starts_with('.') {
+            names.push(name.to_owned());
+        }
+    }
     names.sort();
     names
 }

@@ -42,6 +42,7 @@ impl Cell {
         Self { text: number.to_string(), colour: None, right: true }
     }
 
+    /// The cell's text, wrapped in ANSI colour codes if it has a colour and the style allows colours.
     pub(crate) fn paint(&self, style: Style) -> String {
         match self.colour {
             Some(colour) if style.colour => format!("\x1b[{colour}m{}\x1b[0m", self.text),
@@ -62,6 +63,7 @@ pub(crate) fn optional(value: Option<impl ToString>) -> Cell {
     Cell::plain(value.map_or_else(|| "-".to_owned(), |value| value.to_string()))
 }
 
+/// Formats a duration in the largest unit of which it has at least two, such as `90 s` or `3 h`.
 pub(crate) fn duration(seconds: u64) -> String {
     match seconds {
         ..120 => format!("{seconds} s"),
@@ -70,6 +72,8 @@ pub(crate) fn duration(seconds: u64) -> String {
     }
 }
 
+/// The cell for the state of a DHCP client, UPnP mapping or WireGuard tunnel. It is red and includes the `error` if
+/// there is one, and green for a working state.
 pub(crate) fn state(state: &str, error: Option<&str>) -> Cell {
     match (state, error) {
         (_, Some(error)) => not_ready(&format!("{state}: {error}")),
@@ -116,7 +120,8 @@ impl Table {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Appends the table and a blank line, unless it has no rows.
+    /// Appends the table to `out` with aligned columns, followed by a blank line. A table without rows prints nothing,
+    /// and a very long one is summarised unless the style is wide.
     pub(crate) fn print(mut self, out: &mut String, style: Style) {
         if self.rows.is_empty() {
             return;
@@ -165,7 +170,8 @@ impl Table {
         self.rows.iter().filter_map(move |row| row.get(column))
     }
 
-    /// Keeps a few rows, first some with each kind of problem, and returns a line about the rest.
+    /// Shortens a long table to a few rows, preferring some with each kind of problem. Returns a line that counts the
+    /// omitted rows.
     fn cut_to_summary(&mut self) -> String {
         let kept = self.summary_rows();
         for (index, row) in std::mem::take(&mut self.rows).into_iter().enumerate() {
@@ -180,7 +186,8 @@ impl Table {
         format!("{all} more rows, {problems} with a problem; -o json lists all\n")
     }
 
-    /// Returns the indices of the rows that a summary shows.
+    /// The indices of the rows to keep when a long table is summarised, about [`SUMMARY_ROWS`] in all. Rows with a
+    /// problem are chosen first, each with the first row of the entry that it belongs to.
     fn summary_rows(&self) -> BTreeSet<usize> {
         let mut kept = BTreeSet::new();
         for problem in self.problem_rows() {
@@ -224,7 +231,8 @@ fn has_problem(row: &[Cell]) -> bool {
     row.iter().any(|cell| cell.colour == Some(RED))
 }
 
-/// A row's problems, without the words that are numbers or addresses.
+/// A key that is equal for rows with the same kind of problem: the words of their red cells, without those that contain
+/// digits, such as numbers and addresses.
 fn problem_kind(row: &[Cell]) -> Vec<&str> {
     let problems = row.iter().filter(|cell| cell.colour == Some(RED));
     let words = problems.flat_map(|cell| cell.text.split(' '));

@@ -22,11 +22,13 @@ impl Connections {
         Self { capacity, tasks: JoinSet::new(), open: Vec::new() }
     }
 
-    /// Serves a new connection. At capacity, closes the longest-idle one first.
+    /// Spawns the task that `serve` returns for a new connection. If the limit of connections is reached, the one that
+    /// has been idle longest is closed first.
     pub(super) fn add<F>(&mut self, serve: impl FnOnce(IdleSince) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        // Reap the tasks that have finished.
         while self.tasks.try_join_next().is_some() {}
         self.open.retain(|(_, task)| !task.is_finished());
         if self.open.len() >= self.capacity {
@@ -38,11 +40,13 @@ impl Connections {
         self.open.push((idle, task));
     }
 
-    /// Busy connections are closed last.
+    /// Closes the connection that has been idle longest. A busy one is closed only if none is idle.
     fn close_longest_idle(&mut self) {
         let longest = self.open.iter().enumerate().min_by_key(|(_, (idle, _))| {
             let since = idle.since();
-            (since.is_none(), since)
+            // `false` sorts first, and so does the earliest time.
+            let is_busy = since.is_none();
+            (is_busy, since)
         });
 
         if let Some((index, _)) = longest {

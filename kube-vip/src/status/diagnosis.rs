@@ -17,10 +17,19 @@ pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 
 /// A conflict that has been silent for longer may have been resolved.
 const RECENT_SECONDS: u64 = 60;
 
-/// Returns the conditions, unranked.
+/// Finds all problems that a status shows: those of the host, of the optional features, and of each VIP, frontend,
+/// Service and proxy. They are neither sorted nor deduplicated.
 pub(crate) fn diagnose(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    for check in [data_plane, interfaces, peers, quorum, routers, outage] {
+    let host_checks = [
+        diagnose_data_plane,
+        diagnose_interfaces,
+        diagnose_peers,
+        diagnose_quorum,
+        routers,
+        diagnose_api_server,
+    ];
+    for check in host_checks {
         found.extend(check(status));
     }
     for feature in features::ALL {
@@ -52,7 +61,8 @@ pub(crate) fn diagnose(status: &Status) -> Vec<Condition> {
     found
 }
 
-/// `remedy` is known if a privilege or limit is the cause.
+/// The condition for a host that cannot use eBPF. A `remedy` is known if a missing privilege or a limit is the cause,
+/// which has a code of its own.
 pub(crate) fn no_ebpf(message: impl Into<String>, remedy: Option<&str>) -> Condition {
     match remedy {
         Some(remedy) => Code::EbpfNotPermitted.condition(HOST, message, remedy),
@@ -60,7 +70,9 @@ pub(crate) fn no_ebpf(message: impl Into<String>, remedy: Option<&str>) -> Condi
     }
 }
 
-fn data_plane(status: &Status) -> Vec<Condition> {
+/// Finds the data plane's problems: eBPF is unavailable, only address lifetimes would take the VIPs from a hung agent,
+/// or an eBPF table is nearly full.
+fn diagnose_data_plane(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(plane) = &status.data_plane else { return found };
     let reason = plane.reason.as_deref().unwrap_or_default();
@@ -91,7 +103,9 @@ fn data_plane(status: &Status) -> Vec<Condition> {
     found
 }
 
-fn interfaces(status: &Status) -> Vec<Condition> {
+/// Finds the interfaces that lack an eBPF program: the ingress program that balances, or the egress program that
+/// translates replies. There are none unless eBPF is the data plane.
+fn diagnose_interfaces(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     if status.data_plane.as_ref().is_none_or(|plane| plane.kind != DataPlaneKind::Programs) {
         return found;
@@ -123,6 +137,7 @@ fn interfaces(status: &Status) -> Vec<Condition> {
     found
 }
 
+/// The condition for an interface without the egress program, which restores the VIP as the source of replies.
 fn untranslated(interface: &str, reason: &str) -> Condition {
     let message = format!("replies through {interface} are not translated: {reason}");
     Code::RepliesNotTranslated.condition(
@@ -133,7 +148,7 @@ fn untranslated(interface: &str, reason: &str) -> Condition {
 }
 
 /// The conditions of the paths to peers, and of the connections to their agents.
-fn peers(status: &Status) -> Vec<Condition> {
+fn diagnose_peers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     for peer in &status.peers {
         let id = &peer.id;
@@ -147,12 +162,12 @@ fn peers(status: &Status) -> Vec<Condition> {
         }
     }
 
-    found.extend(replication(status));
+    found.extend(diagnose_replication(status));
     found
 }
 
 /// The conditions of the connections to the peers' agents, except for peers whose path is already reported as down.
-fn replication(status: &Status) -> Vec<Condition> {
+fn diagnose_replication(status: &Status) -> Vec<Condition> {
     let Some(replication) = &status.replication else { return Vec::new() };
     let down = status.peers.iter().filter(|peer| peer.reason.is_some());
     let already_reported: BTreeSet<_> = down.map(|peer| &peer.id).collect();
@@ -177,7 +192,8 @@ fn replication(status: &Status) -> Vec<Condition> {
     found
 }
 
-fn quorum(status: &Status) -> Vec<Condition> {
+/// Finds the problems of the Raft cluster: it has no quorum or leader, or its hosts are configured with different VIPs.
+fn diagnose_quorum(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(quorum) = &status.quorum else { return found };
 
@@ -188,6 +204,8 @@ fn quorum(status: &Status) -> Vec<Condition> {
     found
 }
 
+/// The condition for a host whose Raft cluster reports an error, or has no leader that it can reach. Returns `None`
+/// otherwise.
 fn no_quorum(quorum: &QuorumStatus) -> Option<Condition> {
     if let Some(error) = &quorum.trouble {
         return Some(Code::NoQuorum.about(HOST, error));
@@ -195,6 +213,8 @@ fn no_quorum(quorum: &QuorumStatus) -> Option<Condition> {
     quorum.leader.is_none().then(|| Code::NoLeader.about(HOST, "this host reaches no leader"))
 }
 
+/// A condition for each other host that has claimed the VIP by ARP or neighbour discovery. A recent claim is an error;
+/// an older one may have been resolved, and is only a note.
 pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
     let address = vip.address;
     let mut found = Vec::new();
@@ -245,6 +265,7 @@ pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
     Some(Code::NoOwner.condition(vip.address, format!("{} has no owner", vip.address), remedy))
 }
 
+/// A condition for each BGP session that is down, or is established but has a problem.
 pub(crate) fn routers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(routing) = &status.routing else { return found };
@@ -266,13 +287,16 @@ pub(crate) fn routers(status: &Status) -> Vec<Condition> {
     found
 }
 
-/// The conditions of the connection to the API server. During an outage, stale watches are not listed.
-fn outage(status: &Status) -> Vec<Condition> {
+/// Finds the problems with the Kubernetes API server: reduced protection against its outage, an outage itself, or stale
+/// watches. During an outage, the stale watches are not listed.
+fn diagnose_api_server(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     let Some(kubernetes) = &status.kubernetes else { return found };
     let outage = &kubernetes.outage;
 
-    if let Some((effect, reason)) = outage.effect().zip(outage.reason.as_deref()) {
+    if let Some(effect) = outage.effect()
+        && let Some(reason) = &outage.reason
+    {
         found.push(
             Code::OutageProtectionReduced
                 .about(HOST, format!("without the API server, {effect}: {reason}")),
@@ -292,7 +316,8 @@ fn outage(status: &Status) -> Vec<Condition> {
     found
 }
 
-/// A Service's conditions, except those that repeat a backend's.
+/// Turns the problems of a Service into conditions, except those that the conditions of its backends already cover. A
+/// lasting problem that has left the Service without an address is raised to an error.
 pub(crate) fn service(service: &ServiceStatus) -> Vec<Condition> {
     let name = format!("{}/{}", service.namespace, service.name);
     let mut found = Vec::new();
@@ -316,7 +341,7 @@ pub(crate) fn service(service: &ServiceStatus) -> Vec<Condition> {
     found
 }
 
-/// The backends that fail a health check or have no path.
+/// A condition for each backend of the frontend that fails a health check or has no path.
 pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
     let mut failures = Vec::new();
     for backend in &frontend.backends {
@@ -327,7 +352,8 @@ pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
     backends(&frontend.name, &failures, frontend.backends.len())
 }
 
-/// The code and the reason of a backend's failure, unless only a probe has found it.
+/// Why a backend gets no connections or fails its health check, as a condition's code and text. Returns `None` if it
+/// works, or if only a connection probe has found a failure, which is reported separately.
 fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
     if let Some(code) = backend.connections.cause
         && let Some(reason) = &backend.reason
@@ -348,6 +374,8 @@ fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
     None
 }
 
+/// Finds the problems of an HTTP or TCP proxy: it cannot listen, has no backends, or has failing ones. The latter are
+/// skipped if a frontend of the same name already reports them.
 pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Condition> {
     let ProxyStatus { name, port, .. } = proxy;
     let is_balanced = status.frontends.iter().any(|frontend| frontend.name == *name);
@@ -386,7 +414,8 @@ fn proxied_backends(proxy: &ProxyStatus) -> Vec<Condition> {
     backends(&proxy.name, &failures, proxy.backends.len())
 }
 
-/// Describes the failed backends among `total`; as warnings while another one works.
+/// Turns the `failures` among the `total` backends of the load balancer `name` into conditions. They are only warnings
+/// while at least one backend works.
 pub(crate) fn backends(
     name: &str,
     failures: &[(SocketAddr, Code, &str)],

@@ -12,7 +12,8 @@ use crate::settings::{ControlPlane, ElectionBackend, Manager, Mode};
 const LINE: &str =
     "================================================================================\n";
 
-/// Renders the dump. `manager` is `None` outside Kubernetes.
+/// Renders the agent's configuration and state as a text report, section by section. `manager` is `None` outside
+/// Kubernetes.
 pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
     let plane = manager.and_then(|manager| manager.control_plane.as_ref());
 
@@ -31,6 +32,7 @@ pub fn dump(status: &Status, manager: Option<&Manager>) -> String {
 struct Dump(String);
 
 impl Dump {
+    /// Writes the dump's banner, with the time, the node's name and the process ID.
     fn header(&mut self, status: &Status) {
         let mut now = String::new();
         // Writing to a `String` cannot fail.
@@ -56,6 +58,7 @@ impl Dump {
         let _ = writeln!(self.0, "{name}: {value}");
     }
 
+    /// Writes the section with the VIPs, the instance's name, its version and its configuration file.
     fn basic(&mut self, status: &Status, plane: Option<&ControlPlane>) {
         self.section("BASIC CONFIGURATION");
         let vips: Vec<_> = status.vips.iter().map(|vip| vip.address.to_string()).collect();
@@ -96,6 +99,8 @@ impl Dump {
         self.line("Services Enabled", has_services);
     }
 
+    /// Writes a line for each BGP peer, and then a section that says for each routed VIP whether it is announced, or
+    /// why not.
     fn bgp(&mut self, status: &Status) {
         let routers = status.routing.as_ref().map_or(&[][..], |routing| &routing.routers);
         for router in routers {
@@ -113,6 +118,7 @@ impl Dump {
         }
     }
 
+    /// Writes the section on the API server and the number of requests to it. Writes nothing outside Kubernetes.
     fn kubernetes(&mut self, status: &Status, manager: Option<&Manager>) {
         let Some(kubernetes) = &status.kubernetes else { return };
 
@@ -129,6 +135,7 @@ impl Dump {
         }
     }
 
+    /// Writes the section that lists each uplink with the hooks of its eBPF programs.
     fn interfaces(&mut self, status: &Status) {
         self.section("NETWORK INTERFACES");
         for uplink in &status.uplinks {
@@ -137,6 +144,7 @@ impl Dump {
         }
     }
 
+    /// Writes the section on leader election: its kind, the Lease's timing, and the owner of each VIP.
     fn election(
         &mut self,
         status: &Status,
@@ -170,6 +178,7 @@ impl Dump {
         self.line("Node Labeling Enabled", manager.is_some_and(|manager| manager.label_node));
     }
 
+    /// Writes the section with the process's resource usage, followed by the tables of `kube-vip status`.
     fn statistics(&mut self, status: &Status) {
         self.section("RUNTIME STATISTICS");
         if let Some(process) = &status.process {
@@ -182,6 +191,7 @@ impl Dump {
         let _ = writeln!(self.0, "\n{}", tables.trim_end());
     }
 
+    /// Writes the section that says whether nftables rules stop this host from using a VIP when its lease expires.
     fn nftables(&mut self, status: &Status) {
         self.section("NFTABLES CONFIGURATION");
         let fence = status.fence.as_ref().map(|fence| fence.strength);

@@ -21,6 +21,8 @@ pub(crate) trait Report: Default + Serialize + DeserializeOwned {
         fields.get(Self::FIELD).and_then(|value| Self::deserialize(value).ok()).unwrap_or_default()
     }
 
+    /// Stores this report as JSON in the status's Kubernetes part, under [`Self::FIELD`]. Does nothing outside
+    /// Kubernetes.
     fn add_to(&self, status: &mut super::Status) {
         match (serde_json::to_value(self), &mut status.kubernetes) {
             (Ok(value), Some(kubernetes)) => {

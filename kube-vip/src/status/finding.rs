@@ -69,6 +69,7 @@ impl Severity {
         }
     }
 
+    /// The severity's name for the terminal: padded to the longest name, and red for an error.
     pub(super) fn label(self, style: Style) -> String {
         let text = format!("{:7}", self.name());
         let cell = if self == Self::Error { not_ready(&text) } else { Cell::plain(text) };

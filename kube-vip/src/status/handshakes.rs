@@ -52,6 +52,7 @@ impl ConnectionStatus {
 }
 
 impl HandshakeStatus {
+    /// The number of TCP handshakes with each outcome, by the outcome's name.
     pub(crate) fn outcomes(self) -> [(&'static str, u64); 4] {
         let Self { accepted, refused, unanswered, incomplete, .. } = self;
         [
@@ -63,7 +64,8 @@ impl HandshakeStatus {
     }
 }
 
-/// Renders a row for each backend with failed handshakes; in wide style, with any.
+/// Appends the table of TCP handshake outcomes, with a row for each backend that has had a failed one. The wide style
+/// lists every backend whose handshakes are counted.
 pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Style) {
     let mut table =
         Table::new(&["HANDSHAKES", "ACCEPTED", "REFUSED", "UNANSWERED", "INCOMPLETE", "WITHHELD"]);

@@ -40,7 +40,8 @@ const VERDICT_TIMEOUT: Duration = Duration::from_millis(800);
 /// The metrics of this many Services are built within milliseconds.
 pub(crate) const MAX_QUICK_SERVICES: usize = 128;
 
-/// Runs large work on a thread of its own, so that other requests and the elections need not wait.
+/// Runs `work` on a blocking thread if it `is_large`, so that other requests and the elections need not wait, and
+/// otherwise inline. Returns `None` if that thread panics or is cancelled.
 pub(crate) async fn offload<T: Send + 'static>(
     is_large: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -131,7 +132,10 @@ impl HttpServer {
         self.listen(config.health_check_port, config.prometheus_server, config.prometheus_details)
     }
 
-    /// Like [`Self::apply`]. With `details`, remote clients get all metrics and the status page.
+    /// Opens and closes listeners so that the health endpoints are served on the port `health`, and the metrics at the
+    /// address `metrics`. With `details`, remote clients get all metrics and the status page.
+    ///
+    /// Returns an error message for each address on which listening has failed.
     pub(crate) fn listen(
         &mut self,
         health: Option<u16>,
@@ -154,7 +158,7 @@ impl HttpServer {
         for (address, (endpoints, key)) in wanted {
             match self.listeners.get_mut(&address) {
                 None => self.open_listener(address, endpoints, key),
-                // A new socket could not be bound until the old task has stopped.
+                // The socket is reused, because a new one could not be bound until the old task has stopped.
                 Some(listener) if listener.endpoints != endpoints => {
                     *listener =
                         Listener::start(Arc::clone(&listener.socket), endpoints, &self.source);
@@ -165,7 +169,8 @@ impl HttpServer {
         self.failed.values().cloned().collect()
     }
 
-    /// `key` is the setting that names the address.
+    /// Starts to serve `endpoints` at `address`. A failure is remembered, and logged unless it is the same as the last.
+    /// `key` is the name of the setting that has the address, for the messages.
     fn open_listener(&mut self, address: SocketAddr, endpoints: Endpoints, key: &str) {
         match tcp::bind(address) {
             Ok(socket) => {
@@ -186,6 +191,7 @@ impl HttpServer {
     }
 }
 
+/// Accepts HTTP connections for ever, and serves each in its own task.
 async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
     let mut connections = Connections::new(MAX_CONNECTIONS);
     loop {
@@ -202,7 +208,8 @@ async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
     }
 }
 
-/// Serves one connection, and closes it if its first request does not come in time. Local clients see all details.
+/// Serves one HTTP connection, and closes it if its first request does not come in time. A client on this host gets all
+/// endpoints, even if the listener offers only the public ones.
 async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
     let endpoints = match endpoints {
         Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_local_client) => {
@@ -340,8 +347,10 @@ impl Source {
         }
     }
 
-    /// Serves a health endpoint. `select` picks the relevant failure. `busy` is the failure to report, if any, when
-    /// the query times out.
+    /// Answers a health check with 200, or with 503 and the reason. It fails if the agent's main loop has stalled, or
+    /// if `select` finds a failure in the agent's report of its health.
+    ///
+    /// If that report does not arrive in time, the check fails with `busy`, or passes if that is `None`.
     async fn health_page(
         &self,
         select: fn(AgentHealth) -> Option<String>,
@@ -365,7 +374,8 @@ impl Source {
         }
     }
 
-    /// Queries the agent. Returns `None` on timeout.
+    /// Sends a query to the agent's main loop, and waits for the answer. `query` builds it around the channel for that
+    /// answer. Returns `None` if none arrives within `limit`.
     async fn query<T>(
         &self,
         query: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,

@@ -78,7 +78,8 @@ pub enum OutageRule {
 }
 
 impl OutageStatus {
-    /// What happens to addresses in an outage.
+    /// Describes for the user what happens to the VIPs while the API server is unreachable. Returns `None` if no rule
+    /// for that is known.
     pub(crate) fn effect(&self) -> Option<&'static str> {
         Some(match self.rule? {
             OutageRule::Alone => "addresses are kept (no other agent)",

@@ -6,6 +6,8 @@ use super::{Code, Condition};
 use crate::config::Config;
 use crate::view::Link;
 
+/// Finds the configured interfaces that are missing, down or without carrier. The main interface and those of VRRP
+/// groups get a code that makes the host unready.
 pub(crate) fn conditions(config: &Config, links: &BTreeMap<String, Link>) -> Vec<Condition> {
     let mut found = Vec::new();
     for name in config.interfaces() {

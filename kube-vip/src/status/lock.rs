@@ -65,13 +65,16 @@ pub struct InstanceLock {
 }
 
 impl InstanceLock {
-    /// Locks the instance name without blocking.
+    /// Claims the instance name on this host, and fails at once if another process has it.
+    ///
+    /// It takes a file lock, and also binds an abstract Unix socket (the marker), which containers that do not share
+    /// `dir` can see too.
     pub fn acquire(dir: &Path, instance: &str) -> Result<Self, LockError> {
         let path = dir.join(format!("{instance}.lock"));
         let lock = match Lock::acquire(path.clone(), Some(instance))? {
             Ok(lock) => lock,
             Err(mut holder) => {
-                // The PID in the file may belong to a container's PID namespace.
+                // The PID in the file may belong to a container's PID namespace, so the marker's owner is preferred.
                 if let Some(marker) = marker_address(&path)
                     && let MarkerOwner::Root(pid) = marker_owner(&marker)
                 {
@@ -103,8 +106,10 @@ struct MarkerTaken {
     pid: Option<u32>,
 }
 
-/// Binds the abstract socket that marks the name as taken. Returns `None` if that is impossible, leaving only the
-/// file lock.
+/// Binds the abstract Unix socket (the marker) that tells other processes that the instance of this lock file runs.
+/// Fails if another root process has bound it.
+///
+/// Returns `Ok(None)` if binding is impossible for any other reason, so that only the file lock protects the name.
 fn bind_marker(path: &Path) -> Result<Option<Socket>, MarkerTaken> {
     let Some(address) = marker_address(path) else { return Ok(None) };
 
@@ -146,7 +151,7 @@ enum MarkerOwner {
     Closed,
 }
 
-/// Finds out who listens on a marker socket, by connecting to it.
+/// Finds out which process has bound the abstract socket that marks an instance as running, by connecting to it.
 fn marker_owner(address: &SockAddr) -> MarkerOwner {
     let client = match connect_nonblocking(address) {
         Ok(client) => client,
@@ -172,7 +177,7 @@ fn connect_nonblocking(address: &SockAddr) -> io::Result<Socket> {
 }
 
 /// Further lock files stay empty, because each name takes a page of memory.
-const MAX_NAMED_LOCKS: usize = 256;
+const MAX_LOCKS_WITH_HOLDER: usize = 256;
 
 /// Locks on the instance's VIPs, held until dropped.
 #[derive(Debug)]
@@ -200,11 +205,13 @@ impl VipLocks {
         let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
         let mut new = BTreeMap::new();
         for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
-            new.insert(*vip, self.lock(*vip, new.len())?);
+            let existing_locks = self.held.len() + new.len();
+            new.insert(*vip, self.lock(*vip, existing_locks)?);
         }
 
         self.held.append(&mut new);
         self.held.retain(|vip, _| wanted.contains(vip));
+        // Rebuild the map to release its spare memory.
         pack(&mut self.held);
         Ok(())
     }
@@ -212,7 +219,8 @@ impl VipLocks {
     /// Locks one more VIP. The next [change](Self::change) unlocks it unless it is listed there.
     pub fn take(&mut self, vip: IpAddr) -> Result<(), LockError> {
         if !self.held.contains_key(&vip) {
-            self.held.insert(vip, self.lock(vip, 0)?);
+            let lock = self.lock(vip, self.held.len())?;
+            self.held.insert(vip, lock);
         }
         Ok(())
     }
@@ -221,11 +229,20 @@ impl VipLocks {
         self.held.remove(vip);
     }
 
-    /// `pending` locks are taken, but not yet in `held`.
-    fn lock(&self, vip: IpAddr, pending: usize) -> Result<Lock, LockError> {
+    /// Locks the file of one VIP, and fails if another instance has locked it. `existing_locks` is the number of VIPs
+    /// that this instance has locked so far.
+    fn lock(&self, vip: IpAddr, existing_locks: usize) -> Result<Lock, LockError> {
         let path = self.dir.join(format!("vip-{vip}.lock"));
-        let name = (self.held.len() + pending < MAX_NAMED_LOCKS).then_some(&*self.instance);
-        Lock::acquire(path, name)?.map_err(|holder| LockError::VipTaken { vip, holder })
+
+        // The file names its holder, for the error message of another instance. A file with content takes a page of
+        // memory, so only the first few do.
+        let records_holder = existing_locks < MAX_LOCKS_WITH_HOLDER;
+        let instance = records_holder.then_some(self.instance.as_str());
+
+        match Lock::acquire(path, instance)? {
+            Ok(lock) => Ok(lock),
+            Err(holder) => Err(LockError::VipTaken { vip, holder }),
+        }
     }
 
     /// The VIPs that are held.
@@ -239,7 +256,8 @@ impl VipLocks {
 struct Lock(File);
 
 impl Lock {
-    /// The inner error identifies the current holder.
+    /// Locks the file at `path` without blocking, and records `instance` in it, if given. Returns `Ok(Err(holder))` if
+    /// another process has the lock.
     fn acquire(path: PathBuf, instance: Option<&str>) -> Result<Result<Self, Holder>, LockError> {
         match Self::try_acquire(&path, instance) {
             Ok(Ok(file)) => Ok(Ok(Self(file))),
@@ -248,7 +266,8 @@ impl Lock {
         }
     }
 
-    /// Locks the file at `path`, and writes `instance` and the PID into it. The inner error is the current holder.
+    /// Locks the file at `path`, and writes `instance` and the PID into it. Returns `Ok(Err(holder))` if another
+    /// process has the lock. It starts again whenever the file is replaced meanwhile.
     fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
         loop {
             let mut file = open_creating_dir(path)?;
@@ -279,6 +298,7 @@ impl Lock {
 }
 
 impl Drop for Lock {
+    /// Removes the lock file, unless its path now names another file. The path is not stored, but read from `/proc`.
     fn drop(&mut self) {
         let path = fs::read_link(format!("/proc/self/fd/{}", self.0.as_raw_fd()));
         if let Ok(path) = path.as_ref()
@@ -310,6 +330,7 @@ fn is_at(file: &File, path: &Path) -> bool {
     }
 }
 
+/// Reads from a lock file which instance and process hold it.
 fn holder(file: &mut File) -> Holder {
     let mut bytes = Vec::new();
     // Limit the read, because the file could contain anything.
@@ -317,7 +338,7 @@ fn holder(file: &mut File) -> Holder {
     holder_of(&bytes)
 }
 
-/// Parses a lock file.
+/// Parses the content of a lock file: the instance name and the PID, separated by white space. Either may be missing.
 pub(crate) fn holder_of(bytes: &[u8]) -> Holder {
     let text = String::from_utf8_lossy(bytes);
     let mut words = text.split_whitespace();
@@ -447,11 +468,12 @@ mod tests {
     fn many_vips_are_locked_without_file_contents() {
         let dir = TempDir::new();
         let vip = |number: usize| IpAddr::from((number as u32).to_be_bytes());
-        let _locks = VipLocks::acquire(dir.path(), "a", (0..=MAX_NAMED_LOCKS).map(vip)).unwrap();
+        let _locks =
+            VipLocks::acquire(dir.path(), "a", (0..=MAX_LOCKS_WITH_HOLDER).map(vip)).unwrap();
         let holder = |number| match VipLocks::acquire(dir.path(), "b", [vip(number)]) {
             Err(LockError::VipTaken { holder, .. }) => holder.instance,
             other => panic!("{other:?}"),
         };
-        assert_eq!([holder(0), holder(MAX_NAMED_LOCKS)], ["a", ""]);
+        assert_eq!([holder(0), holder(MAX_LOCKS_WITH_HOLDER)], ["a", ""]);
     }
 }

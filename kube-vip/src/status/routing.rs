@@ -109,6 +109,8 @@ impl RouterStatus {
     }
 }
 
+/// Appends the table of BGP peers to the output of `kube-vip status`, after a line about the kernel routing table if
+/// one is used.
 pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
     if let Some(table) = routing.table {
         let _ = writeln!(out, "routes: in table {table}, for a routing daemon to announce\n");
@@ -130,6 +132,7 @@ pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
     table.print(out, style);
 }
 
+/// The last cell of a BGP peer's row: its current problem in red, or else its last error.
 fn remark_cell(router: &RouterStatus) -> Cell {
     if let Some(problem) = router.problem() {
         not_ready(&problem)

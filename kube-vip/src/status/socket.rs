@@ -52,7 +52,8 @@ pub struct AgentSocket {
 }
 
 impl AgentSocket {
-    /// Listens, for root only. A socket left by a dead agent is replaced.
+    /// Creates the instance's control socket, which only root may use. Fails if a running agent answers there; a socket
+    /// that a dead agent has left is replaced.
     pub async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
         let path = path(dir, instance);
         if let Ok(live) = UnixStream::connect(&path).await {
@@ -81,7 +82,10 @@ impl AgentSocket {
         Ok((listener, identity))
     }
 
-    /// Serves requests forever. Calls to `reply` are sequential; deferred replies run concurrently.
+    /// Serves control requests for ever, for an agent that balances nothing and therefore refuses the diagnostic ones.
+    ///
+    /// `reply` is called for one request at a time. A reply that it defers is completed concurrently with later
+    /// requests.
     pub async fn serve<F>(&self, reply: impl FnMut(Request) -> F)
     where
         F: Future<Output = Reply>,
@@ -99,8 +103,10 @@ impl AgentSocket {
         .await;
     }
 
-    /// Like [`Self::serve`], with handlers for further requests: `steps` follows the connections of the named Service,
-    /// `conditions` lists those of a scope, and `host` runs a command and sends its own response.
+    /// Serves requests on the control socket for ever. Each is read and answered in its own task.
+    ///
+    /// `reply` handles the basic requests, one at a time. `steps` checks the way of a named Service's connections,
+    /// `conditions` lists the problems within a scope, and `host` runs a command and sends its own response.
     pub(crate) async fn serve_with_doctor<F, S, C, H>(
         &self,
         mut reply: impl FnMut(Request) -> F,
@@ -166,6 +172,8 @@ enum Query {
 }
 
 impl Query {
+    /// Parses a request line by trying each kind of request in turn. The basic [`Request`] comes last, so its error is
+    /// the one returned if none fits.
     fn parse(line: &str) -> serde_json::Result<Self> {
         serde_json::from_str(line)
             .map(Self::Steps)
@@ -199,6 +207,7 @@ async fn read_request(stream: UnixStream, queue: mpsc::Sender<(Query, UnixStream
     }
 }
 
+/// Sends a reply to the client: at once, when a deferred answer is complete, or as a stream for a long status.
 async fn send_reply(mut stream: UnixStream, reply: Reply) {
     match reply {
         Reply::Now(answer) => send(stream, answer).await,
@@ -211,7 +220,8 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
     }
 }
 
-/// Like [`send_reply`], but cuts a long status down to a [`Brief`].
+/// Like [`send_reply`], but shortens a long status to a [`Brief`]. While that takes time, it keeps the client from
+/// timing out.
 async fn send_brief(mut stream: UnixStream, reply: Reply) {
     let Reply::Long(status) = reply else { return send_reply(stream, reply).await };
     let mut brief = pin!(Brief::of(*status));
@@ -239,6 +249,7 @@ pub(super) async fn send(mut stream: UnixStream, answer: impl Serialize) {
 }
 
 impl Drop for AgentSocket {
+    /// Removes the socket file, unless a successor has replaced it with its own.
     fn drop(&mut self) {
         if identity(&self.path).is_ok_and(|there| there == self.identity) {
             let _ = fs::remove_file(&self.path);

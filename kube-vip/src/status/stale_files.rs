@@ -68,6 +68,7 @@ fn locked_vip(path: &Path) -> Option<IpAddr> {
     file_name.strip_prefix(VIP)?.strip_suffix(LOCK)?.parse().ok()
 }
 
+/// The paths of all entries in `dir`. A missing directory counts as empty.
 fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
     match fs::read_dir(dir) {
         Ok(entries) => entries.map(|entry| Ok(entry?.path())).collect(),

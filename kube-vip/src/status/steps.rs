@@ -41,6 +41,7 @@ pub(crate) enum StepsResponse {
 }
 
 impl Step {
+    /// The problem that this step of a diagnosis has found, unless it has passed or was skipped.
     pub(crate) fn finding(&self) -> Option<&Condition> {
         match &self.outcome {
             Outcome::Finding(finding) => Some(finding),
@@ -53,6 +54,8 @@ impl Step {
     }
 }
 
+/// Formats the steps of a diagnosis for the terminal, grouped under their subjects. Each step gets a line with its
+/// outcome, and a problem gets a second line with its remedy.
 pub(crate) fn render(steps: &[Step], style: Style) -> String {
     let mut out = String::new();
     for steps in steps.chunk_by(|one, next| one.subject == next.subject) {

@@ -34,7 +34,10 @@ pub struct LongStatus {
 }
 
 impl LongStatus {
-    /// Writes the same bytes as serializing the complete [`Answer::Status`].
+    /// Streams the status as JSON, with the same bytes as serializing the complete [`Answer::Status`].
+    ///
+    /// The status is serialized with its three long lists empty, and their entries are spliced in at that place as they
+    /// are built.
     pub(super) async fn write(self, out: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let text = serde_json::to_string(&Answer::Status(Box::new(self.head)))?;
         let (before, after) = text.split_once(LISTS).ok_or(io::ErrorKind::InvalidData)?;
@@ -45,6 +48,8 @@ impl LongStatus {
     }
 }
 
+/// Writes `opening`, and then the entries of a list as comma-separated JSON, one part at a time. The caller closes the
+/// list.
 async fn write_list<T: Serialize>(
     out: &mut (impl AsyncWrite + Unpin),
     opening: &str,
@@ -83,6 +88,8 @@ impl<'de, W: Write> Visitor<'de> for Copier<W> {
         f.write_str("a status")
     }
 
+    /// Reads the agent's answer, an object with one key. A `status` is copied to the writer as it is parsed. For
+    /// `refused`, the reason is returned as the inner error.
     fn visit_map<A: MapAccess<'de>>(self, mut answer: A) -> Result<Self::Value, A::Error> {
         match answer.next_key::<String>()?.as_deref() {
             Some("status") => answer.next_value_seed(self).map(Ok),

@@ -38,7 +38,8 @@ pub struct TrackerStatus {
 }
 
 impl VrrpStatus {
-    /// The fault, the warning, and the failing trackers that lower the priority.
+    /// A message for each problem of this VRRP group: its fault, its warning, and each failing tracker that has a
+    /// weight, and thus changes the priority.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
         let weighted = self.track.iter().filter(|tracker| tracker.weight != 0);
         let failing = weighted.filter_map(|tracker| {

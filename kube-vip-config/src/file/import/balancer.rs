@@ -50,7 +50,8 @@ impl Balancer<'_> {
         self.needs_proxy || self.vips.is_empty() && !self.listen.iter().any(IpAddr::is_unspecified)
     }
 
-    /// Merges servers with the same host and port, which both programs allow, by adding their weights and limits.
+    /// Merges servers with the same host and port by adding their weights and connection limits. HAProxy and keepalived
+    /// allow such duplicates, but kube-vip does not.
     ///
     /// Backups come last, and add nothing to an earlier entry.
     fn merge_duplicates(&mut self) {
@@ -75,7 +76,9 @@ impl Balancer<'_> {
         }
     }
 
-    /// The entry of `loadBalancers`. It has the first server's check, and a backend lists its own only if that differs.
+    /// Builds this load balancer's YAML entry for `loadBalancers`.
+    ///
+    /// The first server's health check becomes that of the load balancer. A backend lists its own only if it differs.
     pub(super) fn node(mut self) -> Node {
         self.merge_duplicates();
 

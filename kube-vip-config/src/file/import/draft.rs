@@ -57,6 +57,7 @@ impl<'a> Draft<'a> {
         }
     }
 
+    /// Whether the command line's flags set the top-level configuration key `key`.
     pub(super) fn has_flag(&self, key: &str) -> bool {
         let mut root = Map::default().node();
         self.flags.apply_to(&mut root);
@@ -67,8 +68,12 @@ impl<'a> Draft<'a> {
         !self.vips.is_empty() || self.has_flag("vip")
     }
 
-    /// Counts generated entries against the limit.
-    pub(super) fn reserve(&mut self, statement: &Statement, entries: usize) -> Result<()> {
+    /// Adds to the number of generated entries. Fails, naming `statement`, if the import grows too large.
+    pub(super) fn count_toward_limit(
+        &mut self,
+        statement: &Statement,
+        entries: usize,
+    ) -> Result<()> {
         self.entries += entries;
         ensure!(
             self.entries <= MAX_ENTRIES,
@@ -79,17 +84,23 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    /// Counts the time in which each server searches its section's statements for settings.
-    pub(super) fn reserve_searches(
+    /// Counts the work of converting a section's servers toward the limit on the size of an import. Each server scans all
+    /// statements of the section for its settings, so a huge section would take quadratic time.
+    pub(super) fn count_lookups_toward_limit(
         &mut self,
         section: &Statement,
-        servers: usize,
-        statements: usize,
+        server_count: usize,
+        statement_count: usize,
     ) -> Result<()> {
-        const SEARCHED_PER_ENTRY: usize = 64;
-        self.reserve(section, servers.saturating_mul(statements) / SEARCHED_PER_ENTRY)
+        /// Scanning this many statements counts as much as generating one entry.
+        const LOOKUPS_PER_ENTRY: usize = 64;
+
+        let lookups = server_count.saturating_mul(statement_count);
+        self.count_toward_limit(section, lookups / LOOKUPS_PER_ENTRY)
     }
 
+    /// Adds a VIP to the generated configuration, unless it is there already. `statement` is the line that defines it,
+    /// for error messages. The prefix length is written only if it describes a subnet.
     pub(super) fn add_vip(&mut self, statement: &Statement, vip: IpNet) {
         if self.vips.insert(vip.addr()) {
             let text = if is_network(&vip) { vip.to_string() } else { vip.addr().to_string() };
@@ -97,17 +108,23 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Whether a port's address is a VIP. Without a `vrrp_instance`, one that the host lacks becomes a VIP.
-    pub(super) fn adopts(&mut self, statement: &Statement, address: IpAddr) -> bool {
-        if self.interface.is_none() && !address.is_unspecified() && !self.is_local(address) {
-            statement.differs(format!(
-                "this host lacks {address}, so it becomes a VIP; no other host may have it"
-            ));
-            self.add_vip(statement, address.into());
+    /// Makes a load balancer's `address` a VIP if this host does not have it and no `vrrp_instance` defines the VIPs,
+    /// and tells the user so.
+    pub(super) fn add_vip_if_missing(&mut self, statement: &Statement, address: IpAddr) {
+        // Only a `vrrp_instance` sets the interface.
+        let has_vrrp_instance = self.interface.is_some();
+        if has_vrrp_instance || address.is_unspecified() || self.is_local(address) {
+            return;
         }
-        self.vips.contains(&address)
+
+        statement.report_difference(format!(
+            "this host lacks {address}, so it becomes a VIP; no other host may have it"
+        ));
+        self.add_vip(statement, address.into());
     }
 
+    /// Whether an address is this host's own: loopback, on one of its interfaces, or named as local by the imported
+    /// files.
     pub(super) fn is_local(&self, address: IpAddr) -> bool {
         address.is_loopback()
             || self.environment.is_local(address)
@@ -123,7 +140,7 @@ impl<'a> Draft<'a> {
         let interface = self.take_interface(messages);
         let uses_kernel = self.balancers.iter().any(|balancer| !balancer.is_proxied());
         if uses_kernel {
-            messages.differs(
+            messages.report_difference(
                 "the kernel balances ahead of the host's firewall (limit clients with `sourceRanges`), and a backend \
                  on a kube-vip host sees the client's address, which that host's firewall must admit to the backend's \
                  port; `forwardingMethod: proxy` avoids both",
@@ -157,7 +174,7 @@ impl<'a> Draft<'a> {
     fn take_interface(&mut self, messages: &mut Messages) -> Option<String> {
         let interface = self.interface.take().or_else(|| self.environment.interface());
         if interface.is_none() && !self.has_flag("interface") {
-            messages.differs("the files name no interface; assuming eth0 (--interface)");
+            messages.report_difference("the files name no interface; assuming eth0 (--interface)");
         }
         interface
     }

@@ -24,6 +24,7 @@ impl Map {
         Self::of(statement).text("type", Some(kind))
     }
 
+    /// Appends the entry `key: value`, unless the value is `None`.
     pub(super) fn with(mut self, key: &str, value: Option<Value>) -> Self {
         if let Some(value) = value {
             let line = self.line;
@@ -44,6 +45,7 @@ impl Map {
         self.with(key, value.map(Value::Bool))
     }
 
+    /// Appends a duration in whole seconds, or else in milliseconds, unless it is `None`.
     pub(super) fn duration(self, key: &str, value: Option<Duration>) -> Self {
         let text = value.map(|duration| match duration.subsec_millis() {
             0 => format!("{}s", duration.as_secs()),
@@ -57,7 +59,7 @@ impl Map {
         self.with(key, (!items.is_empty()).then_some(Value::List(items)))
     }
 
-    /// A list, or its only item.
+    /// Appends a list of strings under `key`. A single item is written as a plain value instead of a list.
     pub(super) fn texts<T: ToString>(self, key: &str, items: impl IntoIterator<Item = T>) -> Self {
         let mut items = Vec::from_iter(items);
         if items.len() == 1 {
@@ -71,6 +73,11 @@ impl Map {
     /// A key that is true or absent.
     pub(super) fn switch(self, key: &str, is_on: bool) -> Self {
         self.flag(key, is_on.then_some(true))
+    }
+
+    /// A key that is false or absent, for a setting that is on by default.
+    pub(super) fn false_if(self, key: &str, is_off: bool) -> Self {
+        self.flag(key, is_off.then_some(false))
     }
 
     pub(super) fn nested(self, key: &str, map: Option<Self>) -> Self {

@@ -27,11 +27,11 @@ impl Messages {
     }
 
     /// A difference that no single line causes.
-    pub(super) fn differs(&mut self, text: impl Into<String>) {
+    pub(super) fn report_difference(&mut self, text: impl Into<String>) {
         self.add(Level::Different, ("", 0), text.into());
     }
 
-    /// The file, lines and text of each message, in order.
+    /// The file name, line numbers and text of each message of one severity, sorted by file and line.
     fn at_level(&self, level: Level) -> Vec<(&String, &Vec<usize>, &String)> {
         let mut all: Vec<_> = self
             .lines
@@ -43,6 +43,7 @@ impl Messages {
         all
     }
 
+    /// Formats the messages of one severity for the user, each after the file and lines that it is about.
     pub(super) fn lines(&self, level: Level) -> Vec<String> {
         let texts = self.at_level(level).into_iter().map(|(file, lines, text)| match lines[..] {
             _ if file.is_empty() => text.clone(),
@@ -52,13 +53,15 @@ impl Messages {
         texts.map(|text| printable(&text).into_owned()).collect()
     }
 
+    /// Lists the keywords of the directives that were left out without any effect, or returns `None` if there are none.
     pub(super) fn summary(&self) -> Option<String> {
         let keywords: Vec<_> =
             self.at_level(Level::NoEffect).into_iter().map(|(_, _, keyword)| keyword).collect();
         (!keywords.is_empty()).then(|| printable(&list(&keywords)).into_owned())
     }
 
-    /// The end of the generated file.
+    /// The text that ends the generated file: a comment for each difference in behaviour, and the breaking problems
+    /// under the key `undecided`, which makes the file invalid until the user deals with them.
     pub(super) fn appendix(&self) -> String {
         let mut text = String::new();
         for line in self.lines(Level::Different) {

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Error, Result, anyhow, ensure};
 
 use self::draft::Draft;
+use self::haproxy::HaproxyOutcome;
 use self::messages::{Level, Messages};
 use self::statement::Statement;
 use self::syntax::{Dialect, Parser};
@@ -85,7 +86,8 @@ pub struct Options {
     pub prefers_kernel: bool,
 }
 
-/// Like [`convert`], with all messages in one list.
+/// Converts keepalived and HAProxy files to a kube-vip configuration like [`convert`], but returns all messages in one
+/// list, with the breaking problems first.
 pub fn import(
     paths: &[PathBuf],
     flags: &Overrides,
@@ -132,13 +134,13 @@ pub fn convert_with(
     // HAProxy's ports depend on keepalived's VIPs, and keepalived's scripts on whether HAProxy is replaced.
     let mut draft = Draft::new(flags, environment, options);
     let instances = keepalived::Instances::read(&files.keepalived, &mut draft)?;
-    let fate = haproxy::convert(&files.haproxy, &mut draft)?;
+    let outcome = haproxy::convert(&files.haproxy, &mut draft)?;
     if options.prefers_kernel && draft.balancers.iter().any(|balancer| !balancer.is_proxied()) {
-        messages.differs(haproxy::KERNEL_TRADE_OFF);
+        messages.report_difference(haproxy::KERNEL_TRADE_OFF);
     }
-    instances.convert(&fate, &mut draft)?;
+    instances.convert(&outcome, &mut draft)?;
 
-    let keep_reason = if let haproxy::Fate::Kept(reason) = fate { Some(reason) } else { None };
+    let keep_reason = if let HaproxyOutcome::Kept(reason) = outcome { Some(reason) } else { None };
     files.report_keepalived(&mut messages);
     match &keep_reason {
         Some(reason) => ensure!(
@@ -161,6 +163,7 @@ struct Files {
 }
 
 impl Files {
+    /// Parses each file, and sorts its statements by whether it is a keepalived or an HAProxy file.
     fn parse(
         paths: &[PathBuf],
         environment: &dyn Environment,
@@ -171,7 +174,8 @@ impl Files {
         for path in paths {
             match parser.parse(path)? {
                 (_, statements) if statements.is_empty() => {
-                    messages.differs(format!("{}: the file has no settings", path.display()));
+                    messages
+                        .report_difference(format!("{}: the file has no settings", path.display()));
                 }
                 (Dialect::Keepalived, statements) => files.keepalived.extend(statements),
                 (Dialect::HaProxy, statements) => files.haproxy.extend(statements),
@@ -192,7 +196,8 @@ impl Files {
         }
     }
 
-    /// Validates the result like any file. Its line numbers are statement ids, which lead an error back to its source.
+    /// Validates the generated configuration like any file, and reports an error at the imported statement that caused
+    /// it. For that, the generated tree has statement ids in place of line numbers.
     fn validate(&self, root: &Node, flags: &Overrides) -> Result<Config> {
         top_level::read_tree(root, "", "localhost", flags).map_err(|error| {
             let id = error.problems().first().and_then(|problem| problem.line);
@@ -205,7 +210,8 @@ impl Files {
     }
 }
 
-/// Renders the file and the messages. `keep_reason` says why HAProxy must keep running, if it must.
+/// Assembles the result of an import: the YAML text, and the messages by severity. `keep_reason` says why HAProxy must
+/// keep running, if it must.
 fn conversion(
     root: &Node,
     config: &Config,
@@ -225,7 +231,7 @@ fn conversion(
     Conversion { yaml, breaking, different, no_effect: messages.summary(), keeps_haproxy }
 }
 
-/// The error for an empty result, with the gravest message as its cause.
+/// The error for an import that produced nothing. It gives the most severe message as the likely cause.
 fn nothing_to_import(messages: &Messages) -> Error {
     let cause = [Level::Breaking, Level::Different]
         .into_iter()

@@ -1,4 +1,6 @@
 //! A directive of a foreign configuration, which records how much of it was imported.
+//!
+//! The `take_*` methods mark the words that they read as imported. The user is told about all words that stay unmarked.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -14,6 +16,9 @@ use crate::text::{quote, shorten};
 /// The effect of omitting a directive, and the explanation; `None` if the directive is unknown.
 pub(super) type Effect = Option<(Level, &'static str)>;
 
+/// The index of a statement's first word.
+const KEYWORD_INDEX: usize = 0;
+
 #[derive(Debug, Default)]
 pub(super) struct Statement {
     /// Unique across files. It is the line number of the generated YAML nodes, so that errors lead back here.
@@ -23,7 +28,7 @@ pub(super) struct Statement {
     pub(super) words: Vec<String>,
     pub(super) children: Vec<Statement>,
     /// The indices of the imported words.
-    pub(super) used: RefCell<BTreeSet<usize>>,
+    pub(super) imported_words: RefCell<BTreeSet<usize>>,
     pub(super) notes: RefCell<BTreeSet<(Level, String)>>,
     /// Its words are not what the other program would read, for this reason.
     pub(super) caveat: Option<&'static str>,
@@ -37,27 +42,30 @@ impl Statement {
         self.words.get(index).map_or("", String::as_str)
     }
 
-    /// Imports a word, and the keyword with it.
-    pub(super) fn word(&self, index: usize) -> Result<&str> {
-        self.used.borrow_mut().extend([0, index]);
+    /// Returns the word at `index`, or an error if there is none. Marks it and the statement's keyword as imported, so
+    /// that they are not reported as unknown.
+    pub(super) fn take_word(&self, index: usize) -> Result<&str> {
+        self.imported_words.borrow_mut().extend([KEYWORD_INDEX, index]);
         self.words.get(index).map(String::as_str).ok_or_else(|| self.error("missing value"))
     }
 
     pub(super) fn parse<T: FromStr>(&self, index: usize) -> Result<T> {
-        let word = self.word(index)?;
+        let word = self.take_word(index)?;
         word.parse().map_err(|_| self.error(format!("invalid value {}", quote(word))))
     }
 
-    /// Imports the option `name`, searching from the word `first`. Returns the index of its value.
-    pub(super) fn option(&self, first: usize, name: &str) -> Option<usize> {
+    /// Finds the last occurrence of the option `name`, from the word at index `first` on, and returns the index of the
+    /// word after it. Marks the option and the statement's keyword as imported, so that they are not reported as
+    /// unknown.
+    pub(super) fn take_option(&self, first: usize, name: &str) -> Option<usize> {
         let index = (first..self.words.len()).rfind(|index| self.peek(*index) == name)?;
-        self.used.borrow_mut().extend([0, index]);
+        self.imported_words.borrow_mut().extend([KEYWORD_INDEX, index]);
         Some(index + 1)
     }
 
     /// Marks the option `name` as imported, although it has no counterpart.
     pub(super) fn ignore_option(&self, first: usize, name: &str) {
-        self.option(first, name);
+        self.take_option(first, name);
     }
 
     /// Marks the option `name` and its value as imported, although they have no counterpart.
@@ -71,6 +79,7 @@ impl Statement {
         keywords.split('|').any(|keyword| self.starts_with(keyword))
     }
 
+    /// Whether the statement's first words are those of `keyword`. A word that ends in `*` matches by prefix.
     fn starts_with(&self, keyword: &str) -> bool {
         keyword.split(' ').enumerate().all(|(index, word)| match word.strip_suffix('*') {
             Some(prefix) => self.peek(index).starts_with(prefix),
@@ -78,27 +87,27 @@ impl Statement {
         })
     }
 
-    /// Imports the option `name` and its value.
+    /// Parses the value of the option `name`, and marks both as imported.
     pub(super) fn argument<T: FromStr>(&self, first: usize, name: &str) -> Result<Option<T>> {
-        self.option(first, name).map(|index| self.parse(index)).transpose()
+        self.take_option(first, name).map(|index| self.parse(index)).transpose()
     }
 
-    /// Marks all words as imported.
-    pub(super) fn take_all(&self) {
-        self.used.borrow_mut().extend(0..self.words.len());
+    /// Marks all words as imported, so that none is reported as unknown.
+    pub(super) fn mark_imported(&self) {
+        self.imported_words.borrow_mut().extend(0..self.words.len());
     }
 
-    /// Imports the keyword, which may be several words, if the statement starts with it.
-    pub(super) fn take(&self, keyword: &str) -> bool {
+    /// Whether the statement starts with `keyword`, which may be several words. If so, marks those as imported.
+    pub(super) fn take_keyword(&self, keyword: &str) -> bool {
         let matches = self.is(keyword);
         if matches {
-            self.used.borrow_mut().extend(0..keyword.split(' ').count());
+            self.imported_words.borrow_mut().extend(0..keyword.split(' ').count());
         }
         matches
     }
 
     pub(super) fn all<'a>(&'a self, keyword: &'a str) -> impl Iterator<Item = &'a Self> {
-        self.children.iter().filter(move |child| child.take(keyword))
+        self.children.iter().filter(move |child| child.take_keyword(keyword))
     }
 
     /// The statements in all child blocks with this keyword.
@@ -106,27 +115,37 @@ impl Statement {
         self.all(keyword).flat_map(|block| &block.children)
     }
 
-    /// Imports the last child with one of the `|`-separated keywords, and ignores the earlier ones that it overrides.
-    pub(super) fn child(&self, keywords: &str) -> Option<&Self> {
-        let matches = self
-            .children
-            .iter()
-            .filter(|child| keywords.split('|').any(|keyword| child.take(keyword)));
-        matches.reduce(|earlier, later| {
-            earlier.ignore();
-            later
-        })
+    /// Returns the last child with one of the `|`-separated keywords, and marks its keyword as imported. Earlier matches
+    /// are overridden by it, and so are marked as having no effect.
+    pub(super) fn take_child(&self, keywords: &str) -> Option<&Self> {
+        let mut last_match: Option<&Self> = None;
+        for child in &self.children {
+            if child.take_any_keyword(keywords) {
+                if let Some(overridden) = last_match {
+                    overridden.ignore();
+                }
+                last_match = Some(child);
+            }
+        }
+        last_match
     }
 
+    /// Whether the statement starts with one of the `|`-separated keywords. Marks the first that matches as imported.
+    pub(super) fn take_any_keyword(&self, keywords: &str) -> bool {
+        keywords.split('|').any(|keyword| self.take_keyword(keyword))
+    }
+
+    /// Parses the value of the last child `KEYWORD VALUE` that has one of the `|`-separated keywords, and marks it as
+    /// imported. Returns `None` if there is no such child.
     pub(super) fn value<T: FromStr>(&self, keywords: &str) -> Result<Option<T>> {
-        let Some(child) = self.child(keywords) else { return Ok(None) };
+        let Some(child) = self.take_child(keywords) else { return Ok(None) };
         // keepalived ignores further words, and people put remarks there.
-        child.take_all();
+        child.mark_imported();
         child.parse(1).map(Some)
     }
 
     /// Records how the imported form differs.
-    pub(super) fn differs(&self, text: impl Display) {
+    pub(super) fn report_difference(&self, text: impl Display) {
         self.notes.borrow_mut().insert((Level::Different, text.to_string()));
     }
 
@@ -135,34 +154,37 @@ impl Statement {
     }
 
     /// Omits the statement with its block.
-    pub(super) fn skip(&self, level: Level, reason: impl Display) {
+    pub(super) fn omit(&self, level: Level, reason: impl Display) {
         self.skipped.set(true);
         self.notes.replace([(level, reason.to_string())].into());
     }
 
     pub(super) fn ignore(&self) {
-        self.skip(Level::NoEffect, "");
+        self.omit(Level::NoEffect, "");
     }
 
     pub(super) fn error(&self, text: impl Display) -> Error {
         anyhow!("{}, line {}: {}: {text}", self.file, self.line, shorten(self.peek(0)))
     }
 
-    /// How many entries of the generated file it counts as, with its block. Patterns are slow to compile.
-    pub(super) fn size(&self) -> usize {
+    /// Estimates the cost of converting this statement and its children, for the limit on the size of an import. The
+    /// unit is one entry of the generated file. Long statements count as several, and so do regular expressions, which
+    /// are slow to compile.
+    pub(super) fn cost(&self) -> usize {
         const BYTES_PER_ENTRY: usize = 128;
-        const ENTRIES_PER_PATTERN: usize = 20;
+        const ENTRIES_PER_REGEX: usize = 20;
 
         let bytes: usize = self.words.iter().map(String::len).sum();
-        let has_pattern = self
+        let has_regex = self
             .words
             .iter()
             .any(|word| matches!(word.trim_start_matches('!'), "rstring" | "rstatus" | "regex"));
-        let base_size = if has_pattern { ENTRIES_PER_PATTERN } else { 1 };
-        let children_size: usize = self.children.iter().map(Self::size).sum();
-        base_size + bytes / BYTES_PER_ENTRY + children_size
+        let base_cost = if has_regex { ENTRIES_PER_REGEX } else { 1 };
+        let children_cost: usize = self.children.iter().map(Self::cost).sum();
+        base_cost + bytes / BYTES_PER_ENTRY + children_cost
     }
 
+    /// Finds the statement with this id in this one's tree.
     pub(super) fn find(&self, id: u64) -> Option<&Self> {
         if self.id == id {
             Some(self)
@@ -171,10 +193,13 @@ impl Statement {
         }
     }
 
-    /// Reports the notes and everything that was not imported, for the whole block. `effect` rates omitted directives.
+    /// Adds the user's messages for this statement and its children to `out`: the notes from its conversion, and
+    /// whatever was not imported.
+    ///
+    /// For a directive that was left out without a note, `effect` gives the severity and the text.
     pub(super) fn report(&self, effect: fn(&Self) -> Effect, out: &mut Messages) {
         let mut notes = self.notes.borrow().clone();
-        let is_omitted = self.skipped.get() || self.used.borrow().is_empty();
+        let is_omitted = self.skipped.get() || self.imported_words.borrow().is_empty();
         if !is_omitted {
             self.add_unread_notes(&mut notes);
         } else if notes.is_empty() {
@@ -192,11 +217,12 @@ impl Statement {
         }
     }
 
-    /// Adds notes on what an imported statement lacks: a word that was not read, and its caveat.
+    /// Adds breaking notes for the parts of an imported statement that were lost: a word that no converter has read,
+    /// and any warning from splitting its line into words.
     fn add_unread_notes(&self, notes: &mut BTreeSet<(Level, String)>) {
-        let used = self.used.borrow();
+        let imported_words = self.imported_words.borrow();
         // Only the first unread word is shown, since the next may be a password.
-        if let Some(index) = (0..self.words.len()).find(|index| !used.contains(index)) {
+        if let Some(index) = (0..self.words.len()).find(|index| !imported_words.contains(index)) {
             let word = quote(self.peek(index));
             let text = format!("{word} is unknown here, and was not imported");
             notes.insert((Level::Breaking, text));
@@ -206,7 +232,8 @@ impl Statement {
         }
     }
 
-    /// Turns notes into messages that start with the keyword. For a note without effect, the keyword is all.
+    /// Adds each note to `out` as a message that starts with the statement's keyword. If leaving out the statement has
+    /// no effect, the message is the keyword alone.
     fn add_messages(&self, notes: BTreeSet<(Level, String)>, out: &mut Messages) {
         let keyword = if self.is("option") {
             shorten(&format!("option {}", self.peek(1)))

@@ -1,7 +1,9 @@
 //! Parses keepalived and HAProxy files into statements.
 
+use std::iter::Peekable;
 use std::path::Path;
 use std::rc::Rc;
+use std::str::Chars;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
@@ -40,6 +42,7 @@ pub(super) enum Dialect {
 }
 
 impl Dialect {
+    /// Guesses which program a file is for: HAProxy if a line starts one of its sections, and otherwise keepalived.
     fn detect(text: &str) -> Self {
         let mut keywords = text.lines().filter_map(|line| line.split_whitespace().next());
         if keywords.any(|keyword| HAPROXY_SECTIONS.contains(&keyword)) {
@@ -72,6 +75,8 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses a keepalived or HAProxy file, with its includes. Returns which of the two it is, and its top-level
+    /// statements.
     pub(super) fn parse(&mut self, path: &Path) -> Result<(Dialect, Vec<Statement>)> {
         let text = self.read(path)?;
         let dialect = Dialect::detect(&text);
@@ -156,6 +161,8 @@ impl<'a> Parser<'a> {
         self.open.last_mut().map_or(&mut self.top_level, |block| &mut block.children)
     }
 
+    /// Handles a brace in a keepalived file: `{` opens the preceding statement as a block, and `}` closes the innermost
+    /// block and puts it back into its parent.
     fn apply_brace(&mut self, brace: &str) -> Result<(), &'static str> {
         if brace == "{" {
             let block = self.current_block().pop().ok_or("unexpected {")?;
@@ -169,9 +176,9 @@ impl<'a> Parser<'a> {
 
     /// Adds a statement to the open block, or parses the files that it includes.
     fn add_keepalived(&mut self, statement: Statement, path: &Path, depth: usize) -> Result<()> {
-        if statement.peek(0).starts_with(['@', '$', '~'])
-            || statement.words.iter().any(|word| word.starts_with("${"))
-        {
+        let is_preprocessor_line = statement.peek(0).starts_with(['@', '$', '~']);
+        let uses_parameter = statement.words.iter().any(|word| word.starts_with("${"));
+        if is_preprocessor_line || uses_parameter {
             return Err(statement.error(
                 "conditions and parameters are not supported; write them out for this host",
             ));
@@ -196,11 +203,11 @@ impl<'a> Parser<'a> {
             statement.error(format!("more than {MAX_INCLUDE_DEPTH} levels of includes"))
         );
 
-        let files = self.environment.glob(&path.with_file_name(statement.word(1)?));
+        let files = self.environment.glob(&path.with_file_name(statement.take_word(1)?));
         if files.is_empty() {
             let level =
                 if statement.peek(1).contains('*') { Level::Different } else { Level::Breaking };
-            statement.skip(level, "no file matches");
+            statement.omit(level, "no file matches");
             // The statement is kept only so that its note is reported.
             self.top_level.push(statement);
         }
@@ -212,6 +219,7 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
+    /// Adds a line of an HAProxy file, either as a new section or to the current one.
     fn add_haproxy(&mut self, statement: Statement) -> Result<()> {
         ensure!(
             statement.peek(0) != ".if",
@@ -237,56 +245,118 @@ struct Line {
 
 /// Splits a line into words. In both dialects a comment may begin inside a word.
 fn split(line: &str, dialect: Dialect) -> Result<Line, &'static str> {
-    let is_haproxy = dialect == Dialect::HaProxy;
-    let mut words = Vec::new();
-    let mut word: Option<String> = None;
-    let mut open_quote = None;
-    let mut caveat = None;
-    let mut characters = line.chars().peekable();
+    let mut splitter = Splitter::default();
+    let mut rest = line.chars().peekable();
 
-    while let Some(character) = characters.next() {
-        let next = characters.peek().copied();
-        match character {
-            char::REPLACEMENT_CHARACTER => return Err("invalid character; save the file as UTF-8"),
-            '\\' if is_haproxy && open_quote != Some('\'') => {
-                let escaped = unescape(&mut characters).ok_or("invalid escape sequence")?;
-                if !escaped.is_ascii() {
-                    caveat.get_or_insert("a byte above 0x7f needs `sendHex`");
-                }
-                word.get_or_insert_default().push(escaped);
-            }
-            '$' if is_haproxy
-                && open_quote == Some('"')
-                && next.is_some_and(starts_variable_name) =>
-            {
-                caveat = Some(
-                    "an environment variable was copied as text; write its value into the result",
-                );
-                word.get_or_insert_default().push(character);
-            }
-            '\\' if !is_haproxy && open_quote.is_some() && next == open_quote => {
-                word.get_or_insert_default().extend(characters.next());
-            }
-            _ if open_quote == Some(character) => open_quote = None,
-            _ if open_quote.is_some() => word.get_or_insert_default().push(character),
-            '"' => open_quote = Some(character),
-            '\'' if is_haproxy || (word.is_none() && may_be_command(&words)) => {
-                open_quote = Some(character);
-            }
-            '#' => break,
-            '!' if !is_haproxy => break,
-            '{' if !is_haproxy && next.is_none_or(char::is_whitespace) => {
-                // A brace is a word of its own, even directly after another.
-                words.extend(word.take());
-                word = Some("{".to_owned());
-            }
-            _ if character.is_whitespace() => words.extend(word.take()),
-            _ => word.get_or_insert_default().push(character),
+    while let Some(character) = rest.next() {
+        if character == char::REPLACEMENT_CHARACTER {
+            return Err("invalid character; save the file as UTF-8");
+        }
+        let starts_comment =
+            character == '#' || (character == '!' && dialect == Dialect::Keepalived);
+        if starts_comment && splitter.open_quote.is_none() {
+            break;
+        }
+
+        match dialect {
+            Dialect::HaProxy => splitter.read_haproxy(character, &mut rest)?,
+            Dialect::Keepalived => splitter.read_keepalived(character, &mut rest),
         }
     }
 
-    words.extend(word);
-    if open_quote.is_some() { Err("missing closing quote") } else { Ok(Line { words, caveat }) }
+    if splitter.open_quote.is_some() {
+        return Err("missing closing quote");
+    }
+    splitter.end_word();
+    Ok(Line { words: splitter.words, caveat: splitter.caveat })
+}
+
+/// A line that is being split into words.
+#[derive(Default)]
+struct Splitter {
+    words: Vec<String>,
+    /// The word that is being read.
+    word: Option<String>,
+    open_quote: Option<char>,
+    caveat: Option<&'static str>,
+}
+
+impl Splitter {
+    /// Handles one character while splitting a line into words by HAProxy's quoting rules. Backslash escapes work
+    /// everywhere except within single quotes. Records a warning in `caveat` for what cannot be copied faithfully.
+    fn read_haproxy(
+        &mut self,
+        character: char,
+        rest: &mut Peekable<Chars<'_>>,
+    ) -> Result<(), &'static str> {
+        let next = rest.peek().copied();
+        match character {
+            '\\' if self.open_quote != Some('\'') => {
+                let escaped = unescape(rest).ok_or("invalid escape sequence")?;
+                if !escaped.is_ascii() {
+                    self.caveat.get_or_insert("a byte above 0x7f needs `sendHex`");
+                }
+                self.push(escaped);
+            }
+            '$' if self.open_quote == Some('"') && next.is_some_and(starts_variable_name) => {
+                self.caveat = Some(
+                    "an environment variable was copied as text; write its value into the result",
+                );
+                self.push(character);
+            }
+            '"' | '\'' if self.open_quote.is_none() => self.open_quote = Some(character),
+            _ => self.read_plain(character),
+        }
+        Ok(())
+    }
+
+    /// Handles one character while splitting a line into words by keepalived's quoting rules. `rest` is the remainder
+    /// of the line.
+    fn read_keepalived(&mut self, character: char, rest: &mut Peekable<Chars<'_>>) {
+        if let Some(quote) = self.open_quote {
+            // A backslash escapes nothing but the closing quote.
+            if character == '\\' && rest.next_if_eq(&quote).is_some() {
+                self.push(quote);
+            } else {
+                self.read_plain(character);
+            }
+            return;
+        }
+
+        let next = rest.peek().copied();
+        match character {
+            '"' => self.open_quote = Some(character),
+            // Single quotes count only around a command. Elsewhere, as in a password, they are part of the word.
+            '\'' if self.word.is_none() && may_be_command(&self.words) => {
+                self.open_quote = Some(character);
+            }
+            '{' if next.is_none_or(char::is_whitespace) => {
+                // A brace is a word of its own, even directly after another.
+                self.end_word();
+                self.push(character);
+            }
+            _ => self.read_plain(character),
+        }
+    }
+
+    /// Reads a character that closes the open quote, separates words, or else belongs to the current word.
+    fn read_plain(&mut self, character: char) {
+        if self.open_quote == Some(character) {
+            self.open_quote = None;
+        } else if self.open_quote.is_none() && character.is_whitespace() {
+            self.end_word();
+        } else {
+            self.push(character);
+        }
+    }
+
+    fn push(&mut self, character: char) {
+        self.word.get_or_insert_default().push(character);
+    }
+
+    fn end_word(&mut self) {
+        self.words.extend(self.word.take());
+    }
 }
 
 fn starts_variable_name(character: char) -> bool {
@@ -298,8 +368,9 @@ fn may_be_command(earlier_words: &[String]) -> bool {
     earlier_words.first().is_some_and(|keyword| keyword != "auth_pass")
 }
 
-/// Reads what follows a backslash. Before other characters it stays (HAProxy's configuration manual, §2.2).
-fn unescape(rest: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Option<char> {
+/// Decodes the HAProxy escape sequence that follows a backslash. Returns `None` for an invalid hexadecimal escape.
+/// Before an ordinary character, the backslash stands for itself (HAProxy's configuration manual, §2.2).
+fn unescape(rest: &mut Peekable<Chars<'_>>) -> Option<char> {
     match rest.next_if(|next| " #\\'\"$rntx".contains(*next)) {
         Some('r') => Some('\r'),
         Some('n') => Some('\n'),

@@ -187,6 +187,7 @@ fn multicast_group(section: &Section<'_>, is_ipv4: bool) -> Option<IpAddr> {
     }
 }
 
+/// Parses the less common keys of a VRRP group: `syncGroup`, `trackInterface` and `multicastGroup`.
 fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
     let multicast_group = multicast_group(section, group.is_ipv4());
 
@@ -197,6 +198,7 @@ fn options(section: &Section<'_>, group: &Group) -> GroupOptions {
     }
 }
 
+/// Parses a VRRP group's `vipInterfaces`, a map from some of its `vips` to the interface that carries each.
 fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Vec<(IpAddr, String)> {
     if !group.has("vipInterfaces") {
         return Vec::new();
@@ -208,6 +210,7 @@ fn vip_interfaces(group: &Section<'_>, vips: &[IpAddr]) -> Vec<(IpAddr, String)>
     vips.iter().zip(keys).filter_map(|(vip, key)| Some((*vip, section.text(key)?.value))).collect()
 }
 
+/// Parses a VRRP group's `password`. An empty one means none, and a long one is truncated with a notice.
 fn password(section: &Section<'_>) -> Option<Password> {
     // YAML reads 0x10 or 1_000 as a number, whose text would be another password.
     let Value::Text(text) = &section.get("password")?.value else {
@@ -221,6 +224,7 @@ fn password(section: &Section<'_>) -> Option<Password> {
     (!text.is_empty()).then(|| Password::new(text))
 }
 
+/// Parses the commands that a VRRP group runs when its state changes. `notifyTimeout` limits the run time of each.
 fn notify(section: &Section<'_>) -> Vec<Notify> {
     let timeout = if section.is("notifyTimeout", "none") {
         Duration::MAX

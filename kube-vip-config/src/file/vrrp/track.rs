@@ -15,6 +15,7 @@ const MAX_TRACKERS: usize = 64;
 
 type ReadTarget = fn(&Section<'_>) -> Option<(String, Tracked)>;
 
+/// Parses a VRRP group's `track` list: the checks whose results change its priority or state.
 pub(super) fn read(group: &Section<'_>) -> Vec<Tracker> {
     let nodes = group.list("track");
     if nodes.len() > MAX_TRACKERS {
@@ -55,6 +56,8 @@ fn interface(section: &Section<'_>) -> Option<(String, Tracked)> {
     Some((name.clone(), Tracked::Interface(name)))
 }
 
+/// Parses a VRRP tracker that runs a command periodically. Returns the program as its default name, and the tracker's
+/// target.
 fn script(section: &Section<'_>) -> Option<(String, Tracked)> {
     let default = HealthCheck::TCP;
     let period = section.duration("period", CHECK_PERIODS).unwrap_or(default.period);
@@ -84,6 +87,8 @@ fn process(section: &Section<'_>) -> Option<(String, Tracked)> {
     Some((name, Tracked::Server((Ipv4Addr::LOCALHOST, 0).into(), check)))
 }
 
+/// Parses a VRRP tracker that runs a health check against a server, by default on this host. Returns the server's
+/// address as its default name, and the tracker's target.
 fn server(section: &Section<'_>) -> Option<(String, Tracked)> {
     if !section.has("port") {
         section
@@ -96,6 +101,7 @@ fn server(section: &Section<'_>) -> Option<(String, Tracked)> {
     Some((address.to_string(), Tracked::Server(address, check)))
 }
 
+/// Parses a tracker's `weight`, by which it raises or lowers the group's priority.
 fn weight(section: &Section<'_>) -> Option<i16> {
     let text = section.text("weight")?.value;
     let weight = text.parse().ok().filter(|weight| (-254..=254).contains(weight));

@@ -15,6 +15,7 @@ use crate::settings::peers::named_peers;
 use crate::text::{quote, words};
 
 impl Reader<'_> {
+    /// Reads how the owner of the control plane's VIP is elected, with the settings of that method.
     pub(super) fn election(&mut self, mode: Mode, vips: &[IpAddr]) -> ElectionBackend {
         match self.settings.text("vip_leaderelectiontype") {
             "raft" => ElectionBackend::Raft(self.raft()),
@@ -24,7 +25,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads `cp_preferred_node` and its failback delay, and refuses them where they cannot work.
+    /// Reads the node that should hold the control plane's VIP, and the delay after which the VIP returns to it.
+    /// Reports an error if the other settings do not support that.
     pub(super) fn preferred_node(&mut self, plane: &ControlPlane) -> Option<PreferredNode> {
         let name = self.non_empty("cp_preferred_node").map(|name| name.trim().to_lowercase());
         let failback = self.non_zero_seconds("cp_failback_seconds");
@@ -45,6 +47,7 @@ impl Reader<'_> {
         Some(PreferredNode { name: name?, failback })
     }
 
+    /// Reads the endpoints and TLS files for an election through etcd.
     fn etcd(&mut self) -> Endpoints {
         let urls = words::list(self.settings.text("etcdEndpoints")).map(ToOwned::to_owned);
         let urls: Vec<String> = urls.collect();
@@ -63,6 +66,8 @@ impl Reader<'_> {
         Endpoints { urls, authority, certificate, key }
     }
 
+    /// Reads the settings of an election through Raft: peers, state directory and shared secret. The secret may come
+    /// from a Kubernetes Secret, named as `NAME` or `NAMESPACE/NAME`.
     fn raft(&mut self) -> Raft {
         let settings = self.settings;
         let port = settings.number("vip_peerport");
@@ -90,6 +95,8 @@ impl Reader<'_> {
         Raft { first, peers, secret, secret_object, state_dir }
     }
 
+    /// Where Raft's shared secret comes from: `vip_secret` if that is set, and otherwise the file `secret` in
+    /// `state_dir`. After reporting an invalid secret, the result is only a placeholder.
     fn secret(&mut self, state_dir: &Path) -> SecretSource {
         let text = self.settings.text("vip_secret");
         if text.is_empty() {

@@ -43,9 +43,10 @@ impl Settings {
             return None;
         }
 
+        // The numbers are those of Go's `slog`: -4 is debug, 0 info, 4 warn and 8 error.
         Some(match self.number::<i64>("vip_loglevel") {
             ..0 => "debug",
-            // In Go kube-vip, 4 changed from info to warn, and 5 was debug. Prefer logging too much.
+            // No number means warn here, because 4 meant info in Go kube-vip before v0.8.10.
             0..8 => "info",
             _ => "error",
         })
@@ -68,6 +69,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
+    /// Converts all settings of `kube-vip manager` to typed form. Errors are collected in `self.problems`, and the
+    /// result is usable only if there are none.
     fn manager(&mut self) -> Manager {
         self.problems.extend(self.settings.unfinished());
 
@@ -127,6 +130,8 @@ impl Reader<'_> {
         }
     }
 
+    /// Reports an error if neither the control plane nor Services are enabled, or if MetalLB compatibility is enabled
+    /// outside ARP mode.
     fn validate_features(
         &mut self,
         mode: Mode,
@@ -171,6 +176,8 @@ impl Reader<'_> {
         Duration::from_millis(if milliseconds < 500 { 3000 } else { milliseconds })
     }
 
+    /// Reads what happens when the VIP's interface is down: how long the owner waits before giving up the VIP, and
+    /// whether an interface that is not up is tolerated.
     fn link_down_policy(&self) -> LinkDownPolicy {
         let waits = self.settings.is_on("vip_loseleadership");
         let timeout = self.seconds("vip_loseleadership_timeout_seconds");
@@ -224,6 +231,7 @@ impl Reader<'_> {
         }
     }
 
+    /// Validates and returns the instance name, which separates agents on one node.
     fn instance(&mut self) -> String {
         let name = self.settings.instance().to_owned();
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
@@ -245,6 +253,8 @@ impl Reader<'_> {
         address
     }
 
+    /// Reads the port of the health endpoint; 0 disables it. It must differ from the port of `prometheus`, the metrics
+    /// server.
     fn health_check_port(&mut self, prometheus: Option<SocketAddr>) -> Option<u16> {
         let name = "health_check_port";
         let port = Some(self.settings.number::<u16>(name)).filter(|port| *port > 0)?;
@@ -257,28 +267,34 @@ impl Reader<'_> {
         Some(port)
     }
 
-    /// The default port depends on the role, because control plane and Service agents often share a node.
+    /// The port for traffic between agents. An agent that serves Services defaults to the next higher one, because it
+    /// often shares a node with a control plane agent.
     fn peer_port(&self, serves_services: bool) -> u16 {
         let port: u16 = self.settings.number("vip_peerport");
         let is_explicit = self.settings.value("vip_peerport").origin != Origin::Default;
         if serves_services && !is_explicit { port + 1 } else { port }
     }
 
-    /// As in Go kube-vip, ARP always elects, BGP on request, and table mode never. Raft or etcd implies an election.
+    /// Whether one elected node announces the control plane's VIP, rather than all nodes.
+    ///
+    /// As in Go kube-vip, ARP always elects, BGP on request, and routing table mode never. An election type other than
+    /// `kubernetes`, such as Raft or etcd, implies an election.
     fn elects_control_plane(&self) -> bool {
         let settings = self.settings;
         let is_routed = settings.is_on("bgp_enable") || settings.is_on("vip_routingtable");
-        !is_routed
-            || settings.is_on("vip_arp")
-            || (settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection"))
-            || settings.text("vip_leaderelectiontype") != "kubernetes"
+        let is_on_link = !is_routed || settings.is_on("vip_arp");
+        let elects_for_bgp = settings.is_on("bgp_enable") && settings.is_on("vip_leaderelection");
+        let has_own_election = settings.text("vip_leaderelectiontype") != "kubernetes";
+        is_on_link || elects_for_bgp || has_own_election
     }
 
+    /// Reads the settings of the control plane's VIP: its addresses, its election, and whether and how connections are
+    /// balanced across the API servers.
     fn control_plane(&mut self, mode: Mode) -> ControlPlane {
         let settings = self.settings;
         let (vips, names) = self.vips();
         let agreement = self.election(mode, &vips);
-        let balances = match &agreement {
+        let needs_balancer = match &agreement {
             ElectionBackend::Lease | ElectionBackend::Vrrp(_) => {
                 settings.is_on("lb_enable") || mode == Mode::WireGuard
             }
@@ -297,7 +313,7 @@ impl Reader<'_> {
             port: settings.number("port"),
             lease: self.lease("vip_leasename", settings.text("vip_leaseannotations")),
             agreement,
-            balancer: balances.then(|| self.balancer()),
+            balancer: needs_balancer.then(|| self.balancer()),
             health: self.health(),
         }
     }
@@ -388,6 +404,8 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads the settings of the load balancer in front of the API servers. Its health checks run every 5 seconds by
+    /// default.
     fn balancer(&mut self) -> Balancer {
         let interval = self
             .non_zero_seconds("backend_health_check_interval")
@@ -396,6 +414,7 @@ impl Reader<'_> {
         Balancer { port: self.settings.number("lb_port"), forwarding, interval }
     }
 
+    /// Reads the HTTP health check of the control plane; `None` if no URL is set.
     fn health(&mut self) -> Option<HealthCheck> {
         let name = "control_plane_health_check_address";
         let url = self.non_empty(name)?;
@@ -422,6 +441,8 @@ impl Reader<'_> {
         (!names.is_empty()).then_some(names)
     }
 
+    /// Parses the setting `name` as a list of CIDRs, and reports the invalid ones. Returns `None` if the setting gives
+    /// no list.
     fn networks(&mut self, name: &str) -> Option<Vec<IpNet>> {
         let mut networks = Vec::new();
         for word in self.names(name)? {
@@ -437,9 +458,11 @@ impl Reader<'_> {
         Some(networks)
     }
 
+    /// Reads the settings for LoadBalancer Services, whose VIPs are announced in the given `mode`.
     fn services(&mut self, mode: Mode) -> Services {
         let settings = self.settings;
-        // A tunnel must follow its Service's Pods under policy Local.
+        // WireGuard needs an election per Service, because with `externalTrafficPolicy: Local` a tunnel must be on a
+        // node with the Service's Pods.
         let elect_each = settings.is_on("svc_election") || mode == Mode::WireGuard;
         // As in Go kube-vip, all nodes announce routed addresses, except in table mode with leader election.
         let elected = !mode.is_routed()

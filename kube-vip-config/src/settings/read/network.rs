@@ -7,8 +7,8 @@ use crate::config::EgressSettings;
 use crate::settings::{Dhcp, Mode, Origin};
 use crate::text::{is_dns_name, quote, words};
 
-/// The default of `svc_dhcp_limit` in a cluster with tenants.
-const TENANT_LEASES: usize = 16;
+/// The default of `svc_dhcp_limit` if `svc_allowed_networks` is set.
+const RESTRICTED_DHCP_LIMIT: usize = 16;
 
 impl Reader<'_> {
     pub(super) fn dhcp(&self) -> Dhcp {
@@ -38,11 +38,13 @@ impl Reader<'_> {
         true
     }
 
+    /// The maximum number of DHCP leases per namespace. The default is lower if the administrator restricts the
+    /// networks of Services, which suggests that not all namespaces are trusted.
     pub(super) fn dhcp_limit(&self) -> usize {
         let is_default = self.settings.value("svc_dhcp_limit").origin == Origin::Default;
-        let has_tenants = self.names("svc_allowed_networks").is_some();
-        if is_default && has_tenants {
-            TENANT_LEASES
+        let restricts_services = self.names("svc_allowed_networks").is_some();
+        if is_default && restricts_services {
+            RESTRICTED_DHCP_LIMIT
         } else {
             self.settings.number("svc_dhcp_limit")
         }
@@ -58,6 +60,8 @@ impl Reader<'_> {
         }
     }
 
+    /// The prefix lengths in `vip_subnet`: the first entry for IPv4, and the second for IPv6. An entry that is absent
+    /// or not a number gives `None`.
     pub(super) fn prefixes(&self) -> [Option<u8>; 2] {
         let mut lengths = words::list(self.settings.text("vip_subnet"))
             .map(|word| word.trim_start_matches('/').parse().ok());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::Reader;
 use crate::config::{Password, Router, RouterAddress, RoutingTable, Speaker};
 use crate::settings::manager::Bgp;
-use crate::settings::routers::{OtherFamily, parse, router_address, routers, system};
+use crate::settings::routers::{OtherFamily, parse, router_address, routers, system as as_number};
 
 /// The hold time that Go kube-vip's BGP library substitutes for 0.
 const UNSET_HOLD_TIME: Duration = Duration::from_secs(90);
@@ -19,7 +19,8 @@ const UNICAST: u8 = 1;
 const ROUTE_TYPES: [u8; 5] = [UNICAST, 2, 6, 7, 8];
 
 impl Reader<'_> {
-    /// Reads the BGP speaker and its routers, of which there must be at least one source.
+    /// Reads the local BGP settings and the peers. Reports an error if there are no peers, and neither a Secret nor
+    /// node annotations could supply any.
     pub(super) fn bgp(&mut self) -> Bgp {
         let other_family = self.other_family();
         let listed = routers(self.settings.text("bgp_peers"), other_family);
@@ -68,12 +69,14 @@ impl Reader<'_> {
         other_family
     }
 
+    /// Reads the one BGP peer that `bgp_peeraddress` and its related settings describe; `None` without a valid address.
     fn single_router(&mut self) -> Option<Router> {
         let address = RouterAddress::Numbered(self.optional("bgp_peeraddress", router_address)?);
+        // `Password::new` returns an `Option` too, which is `None` for empty text.
         let password =
             self.optional("bgp_peerpass", |text| Password::new(text.as_bytes())).flatten();
         let ttl = self.settings.is_on("bgp_multihop").then_some(Router::MULTIHOP_TTL);
-        let remote_as = self.optional("bgp_peeras", system);
+        let remote_as = self.optional("bgp_peeras", as_number);
         Some(Router { password, ttl, ..Router::new(address, remote_as) })
     }
 
@@ -102,7 +105,7 @@ impl Reader<'_> {
 
         let router_id = self.optional("bgp_routerid", |text| parse(text, "an IPv4 address"));
         Speaker {
-            local_as: self.optional("bgp_as", system).unwrap_or_default(),
+            local_as: self.optional("bgp_as", as_number).unwrap_or_default(),
             router_id: router_id.unwrap_or(Ipv4Addr::UNSPECIFIED),
             hold_time: if hold_time.is_zero() { UNSET_HOLD_TIME } else { hold_time },
             keepalive: self.seconds("bgp_keepalive_interval"),
@@ -112,6 +115,8 @@ impl Reader<'_> {
         }
     }
 
+    /// Reads the settings of routing table mode, in which VIPs are written as kernel routes. A table id of 0 means the
+    /// main table, and a route type of 0 means unicast.
     pub(super) fn table(&mut self) -> RoutingTable {
         let settings = self.settings;
         let kind = settings.number::<u8>("vip_routingtabletype").max(UNICAST);

@@ -39,21 +39,21 @@ pub(super) const HEALTH: Group = Group {
             .flag("controlPlaneHealthCheckPeriodSeconds")
             .key("controlPlaneHealthCheck.periodSeconds")
             .does("Health check interval in seconds")
-            .of(CHECK),
+            .option_of(CHECK),
         number("control_plane_health_check_timeout_seconds", "3")
             .flag("controlPlaneHealthCheckTimeoutSeconds")
             .key("controlPlaneHealthCheck.timeoutSeconds")
             .does("Health check timeout in seconds")
-            .of(CHECK),
+            .option_of(CHECK),
         number("control_plane_health_check_failure_threshold", "3")
             .flag("controlPlaneHealthCheckFailureThreshold")
             .key("controlPlaneHealthCheck.failureThreshold")
             .does("Consecutive failures before the API server is marked down")
-            .of(CHECK),
+            .option_of(CHECK),
         text("control_plane_health_check_ca_path")
             .flag("controlPlaneHealthCheckCAPath")
             .key("controlPlaneHealthCheck.caPath")
             .does("CA bundle to trust in addition to the system's")
-            .of(CHECK),
+            .option_of(CHECK),
     ],
 };

@@ -25,8 +25,8 @@ pub(super) const CONTROL_PLANE: Group = Group {
             .flag("port")
             .key("port")
             .does("API server port"),
-        text("cp_preferred_node").flag("preferredNode").key("preferredNode").does("Node that takes the VIP first when it has no owner").of("cp_enable"),
-        setting("cp_failback_seconds", Kind::Number(0, 86400), "0").flag("failbackSeconds").key("failbackSeconds").does("Return the VIP to the preferred node once it has been back this long; needs lb_enable; 0 never does").of("cp_enable"),
+        text("cp_preferred_node").flag("preferredNode").key("preferredNode").does("Node that takes the VIP first when it has no owner").option_of("cp_enable"),
+        setting("cp_failback_seconds", Kind::Number(0, 86400), "0").flag("failbackSeconds").key("failbackSeconds").does("Return the VIP to the preferred node once it has been back this long; needs lb_enable; 0 never does").option_of("cp_enable"),
         text("vip_interface")
             .flag("interface")
             .key("interface")

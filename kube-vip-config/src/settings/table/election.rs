@@ -68,7 +68,7 @@ pub(super) const ELECTION: Group = Group {
             .flag("loseLeadershiptTimeoutSeconds")
             .key("loseLeadershipTimeoutSeconds")
             .does("Timeout for --loseLeadership in seconds (the flag's typo is Go kube-vip's)")
-            .of("vip_loseleadership"),
+            .option_of("vip_loseleadership"),
         text("etcdCACert")
             .no_variable()
             .flag("etcdCACert")
@@ -97,12 +97,12 @@ pub(super) const RAFT: Group = Group {
             .flag("startAsLeader")
             .key("startAsLeader")
             .does("Bootstrap a new Raft cluster; set on the first node only")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vip_peers", Kind::List, "")
             .flag("remotePeers")
             .key("remotePeers")
             .does("Peers as NAME:ADDRESS[:PORT], in addition to discovered Nodes")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vip_peerport", Kind::Number(1, 65535), "10000")
             .flag("peerPort")
             .key("peerPort")
@@ -112,7 +112,7 @@ pub(super) const RAFT: Group = Group {
             .flag("stateDir")
             .key("stateDir")
             .does("Directory for Raft state and the shared `secret` file")
-            .of(TYPE),
+            .option_of(TYPE),
         text("vip_secretname")
             .flag("secretName")
             .key("secretName")
@@ -120,11 +120,11 @@ pub(super) const RAFT: Group = Group {
                 "Secret (NAME or NAMESPACE/NAME) whose `secret` key initialises a missing \
                  secret file",
             )
-            .of(TYPE),
+            .option_of(TYPE),
         text("vip_secret")
             .key("secret")
             .does("Shared secret from `kube-vip secret`; overrides the file and --secretName")
-            .of(TYPE)
+            .option_of(TYPE)
             .secret(),
     ],
 };
@@ -137,37 +137,37 @@ pub(super) const VRRP: Group = Group {
             .flag("vrrpId")
             .key("vrrpId")
             .does("Virtual router ID, unique on the link")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vrrp_priority", Kind::Number(1, 254), "100")
             .flag("vrrpPriority")
             .key("vrrpPriority")
             .does("The highest priority wins")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vrrp_interval", Kind::Duration, "1s")
             .flag("vrrpInterval")
             .key("vrrpInterval")
             .does("Advertisement interval")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vrrp_version", Kind::Word(&["2", "3"]), "2")
             .flag("vrrpVersion")
             .key("vrrpVersion")
             .does("Protocol version; IPv6 uses 3")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vrrp_password", Kind::Text, "")
             .flag("vrrpPassword")
             .key("vrrpPassword")
             .does("Version 2 password")
-            .of(TYPE)
+            .option_of(TYPE)
             .secret(),
         setting("vrrp_preempt", Kind::Bool, "true")
             .flag("vrrpPreempt")
             .key("vrrpPreempt")
             .does("Take over from a lower priority")
-            .of(TYPE),
+            .option_of(TYPE),
         setting("vrrp_peers", Kind::List, "")
             .flag("vrrpPeers")
             .key("vrrpPeers")
             .does("Unicast peers, instead of multicast")
-            .of(TYPE),
+            .option_of(TYPE),
     ],
 };

@@ -77,6 +77,6 @@ pub(super) const HOST: Group = Group {
             .flag("mirrorDestInterface")
             .key("mirrorDestInterface")
             .does("Interface to mirror the Service interface's traffic to")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
     ],
 };

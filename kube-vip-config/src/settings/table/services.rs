@@ -18,7 +18,7 @@ pub(super) const SERVICES: Group = Group {
                 "Name that gives this installation its own objects, Leases, instance, ports and \
                  loadBalancerClass",
             )
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("svc_takeover")
             .flag("takeOver")
             .key("takeOver")
@@ -26,7 +26,7 @@ pub(super) const SERVICES: Group = Group {
                 "Serve the Services of another load balancer as soon as it stops; if unset, \
                  agents without svc_installation replace those of Go kube-vip",
             )
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("svc_election")
             .flag("servicesElection")
             .key("enableServicesElection")
@@ -69,7 +69,7 @@ pub(super) const SERVICES: Group = Group {
             .flag("serviceInterface")
             .key("servicesInterface")
             .does("Interface for Service VIPs; auto selects it by subnet")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         setting("svc_allowed_networks", Kind::List, "")
             .flag("servicesAllowedNetworks")
             .key("servicesAllowedNetworks")
@@ -117,11 +117,11 @@ pub(super) const SERVICES: Group = Group {
         text("KUBEVIP_CONFIG_MAP")
             .default("kubevip")
             .does("Name of the address pool ConfigMap")
-            .of("pools_enable"),
+            .option_of("pools_enable"),
         text("KUBEVIP_NAMESPACE")
             .default("kube-system")
             .does("Namespace of the address pool ConfigMap")
-            .of("pools_enable"),
+            .option_of("pools_enable"),
         switch("metallb_enable")
             .flag("metallb")
             .key("enableMetalLB")
@@ -132,7 +132,7 @@ pub(super) const SERVICES: Group = Group {
             .flag("metallbNamespace")
             .key("metallbNamespace")
             .does("Namespace of MetalLB's objects")
-            .of("metallb_enable"),
+            .option_of("metallb_enable"),
         switch("enable_service_security")
             .flag("onlyAllowTrafficServicePorts")
             .key("enableServiceSecurity")
@@ -142,7 +142,7 @@ pub(super) const SERVICES: Group = Group {
             .flag("disableServiceUpdates")
             .key("disableServiceUpdates")
             .does("Do not update Service status or annotations")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("enable_endpoints")
             .flag("enableEndpoints")
             .key("enableEndpoints")
@@ -156,14 +156,14 @@ pub(super) const SERVICES: Group = Group {
         switch("per_service_election_on_demand")
             .flag("perServiceElectionOnDemand")
             .does("Run a separate election for Services annotated with forcePerServiceElection")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("enable_upnp")
             .key("enableUPNP")
             .does(
                 "Request UPnP port mappings for Services with kube-vip.io/forwardUPNP; needs \
                  --arp",
             )
-            .of("svc_enable"),
+            .option_of("svc_enable"),
     ],
 };
 
@@ -184,21 +184,21 @@ pub(super) const EGRESS: Group = Group {
                 "Pod networks, as destinations to exclude from egress NAT; replaces the \
                  discovered ones",
             )
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         setting("egress_servicecidr", Kind::List, "")
             .key("egressServiceCidr")
             .does(
                 "Service networks, as destinations to exclude from egress NAT; replaces the \
                  discovered ones",
             )
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("egress_enableinternalsnat")
             .does("Despite its name, ignore kube-vip.io/egress-no-internal-traffic")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
         switch("egress_clean")
             .also(&["EGRESS_CLEAN"])
             .key("egressClean")
             .does("Remove Go kube-vip's egress rules at startup, except those of legacy iptables")
-            .of("svc_enable"),
+            .option_of("svc_enable"),
     ],
 };

@@ -46,7 +46,8 @@ impl Contest {
         self.contenders.clear();
     }
 
-    /// Notes that the claim is in a message. Returns whether that message is the first.
+    /// Records that this host's claim to take over is being sent to the other agents. Returns
+    /// whether it is sent for the first time.
     pub(super) fn send(&mut self) -> bool {
         let is_first = self.progress == Progress::Unsent;
         if is_first {
@@ -55,7 +56,10 @@ impl Contest {
         is_first
     }
 
-    /// See [`Group::caught_up`](super::Group::caught_up). Returns when that is due again.
+    /// Advances the listening period that follows this host's takeover claim, in which competing
+    /// claims may arrive. All messages up to `as_of` have been sent and read.
+    ///
+    /// Returns the end of that period while it lasts, and otherwise `None`.
     pub(super) fn caught_up(&mut self, as_of: Duration) -> Option<Duration> {
         let until = match self.progress {
             Progress::Unsent | Progress::Complete => return None,
@@ -72,7 +76,9 @@ impl Contest {
         }
     }
 
-    /// Notes another agent's claim. Returns whether a contender has withdrawn.
+    /// Tracks the contenders, which are the other agents that are about to take over the same
+    /// Lease. A `Taking` claim adds its sender, and a claim that shows it has given up removes it.
+    /// Returns whether one was removed.
     pub(super) fn hear(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
         match kind {
             ClaimKind::Taking => {

@@ -20,8 +20,9 @@ struct Holder {
 }
 
 impl EarlyClaims {
-    /// Remembers a `Held` claim and its sender's failover delay. Any other claim makes this host
-    /// forget the holder.
+    /// Handles a claim to a Lease that this host has no election for yet. Remembers who holds the
+    /// Lease, and the failover delay that it asks for. Any other claim makes this host forget the
+    /// holder.
     pub(super) fn hear(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Held {
             self.0.insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });
@@ -41,7 +42,8 @@ impl EarlyClaims {
         self.0.retain(|_, holder| now < holder.heard + CLAIM_LIFETIME);
     }
 
-    /// A seat that has heard the holder's last message, if there was one.
+    /// Creates the state that tracks the agents' claims to `lease`, and replays the holder's last
+    /// claim if one arrived before.
     pub(super) fn new_seat(&mut self, lease: LeaseId, members: &Members) -> Seat {
         let mut seat = Seat::default();
         if let Some(Holder { node, heard, claim, delay }) = self.0.remove(&lease) {

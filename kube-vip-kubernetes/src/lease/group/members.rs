@@ -87,11 +87,12 @@ impl Member {
         self.heard.is_some_and(|heard| now < heard + lifetime) && !self.is_down() && !self.was_down
     }
 
-    fn is_on(&self, links: &BTreeSet<u32>) -> bool {
+    fn is_heard_on(&self, links: &BTreeSet<u32>) -> bool {
         self.links.keys().any(|link| links.contains(link))
     }
 
-    /// Counts all of its links as heard at `now`.
+    /// Treats every interface on which this agent was heard before as if it had been heard there at
+    /// `now`.
     fn refresh_links(&mut self, now: Duration) {
         for heard in self.links.values_mut() {
             *heard = Some(now);
@@ -119,8 +120,11 @@ impl Members {
         }
     }
 
-    /// Replaces the other agents, given by node name with whether each is expected to run, and
-    /// divides them into delegates and quiet agents. Returns whether the delegates have changed.
+    /// Replaces the list of other agents, given by node name with whether each is expected to run.
+    /// Returns whether the delegates have changed.
+    ///
+    /// In a large cluster, only the first `max_delegates` agents in a common order are delegates,
+    /// which send regular heartbeats and vote. The others are quiet.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
         let previous_roster = self.roster();
 
@@ -149,7 +153,8 @@ impl Members {
         self.roster() != previous_roster
     }
 
-    /// Whether this agent is a delegate, and the other delegates with whether each is expected to run.
+    /// A snapshot for detecting changes among the delegates (the agents that vote): whether this
+    /// agent is one, and the names of the others, each with whether it is expected to run.
     fn roster(&self) -> (bool, Vec<(String, bool)>) {
         let delegates =
             self.delegates.iter().map(|(name, member)| (name.clone(), member.is_expected));
@@ -164,6 +169,7 @@ impl Members {
         self.delegates.get_mut(node).or_else(|| self.quiet.get_mut(node))
     }
 
+    /// Restores the indexes of the interfaces on which an earlier process had heard `node`.
     pub(super) fn restore_links(&mut self, node: &str, links: impl IntoIterator<Item = u32>) {
         if let Some(member) = self.get_mut(node) {
             member.links.extend(links.into_iter().map(|link| (link, None)));
@@ -175,7 +181,11 @@ impl Members {
         member.links.keys().copied().collect()
     }
 
-    /// Notes a message. Returns whether that may change a decision on any Lease; `None` if the sender is unknown.
+    /// Records a message from the agent `from`. `link` is the interface index if it came as a
+    /// link-layer frame, and `has_api` is whether the sender reaches the API server.
+    ///
+    /// Returns whether the elections must be re-evaluated, because a voting agent has reappeared or
+    /// changed; `None` if the sender is unknown.
     pub(super) fn hear(
         &mut self,
         now: Duration,
@@ -197,7 +207,7 @@ impl Members {
 
         let ends_silence = member.heard.is_none() || (is_delegate && !was_live);
         if ends_silence {
-            // Silence on all paths says nothing against a link.
+            // It was silent on all paths, which is no evidence that a particular link has failed.
             member.refresh_links(now);
         }
         if let Some(link) = link {
@@ -212,8 +222,8 @@ impl Members {
         Some(is_delegate && has_changed)
     }
 
-    /// Records whether a node's kernel answers probes. Returns the previous liveness, which still
-    /// held at `as_of`, if it differs.
+    /// Records whether a node's kernel answers probes. `as_of` is the last time at which the
+    /// previous state was still valid. Returns the previous state if it has changed.
     pub(super) fn set_liveness(
         &mut self,
         node: &str,
@@ -253,7 +263,8 @@ impl Members {
         self.delegates.len() + self.quiet.len()
     }
 
-    /// This agent's message interval while it holds nothing.
+    /// The interval of this agent's heartbeats while it holds no Lease. It grows with the number of
+    /// agents, to bound the total message rate.
     pub(super) fn heartbeat(&self) -> Duration {
         if self.is_delegate {
             HEARTBEAT * self.heartbeat_factor()
@@ -306,15 +317,15 @@ impl Members {
             .is_none_or(|member| member.liveness == Liveness::Unknown || member.ignores_probes)
     }
 
-    pub(crate) fn is_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
-        self.get(node).is_some_and(|member| member.is_on(links))
+    pub(crate) fn is_heard_on(&self, node: &str, links: &BTreeSet<u32>) -> bool {
+        self.get(node).is_some_and(|member| member.is_heard_on(links))
     }
 
     pub(super) fn reaches_api(&self, node: &str) -> bool {
         self.get(node).is_some_and(|member| member.has_api)
     }
 
-    pub(crate) fn has_api(&self, now: Duration, except: Option<&str>) -> bool {
+    pub(crate) fn any_other_has_api(&self, now: Duration, except: Option<&str>) -> bool {
         let mut others = self.delegates.iter().filter(|(name, _)| Some(name.as_str()) != except);
         others.any(|(_, member)| member.has_api && member.is_live(now, self.lifetime()))
     }
@@ -338,7 +349,9 @@ impl Members {
         !self.is_empty() && self.last_message.is_none_or(|heard| heard + HEARTBEAT * 3 / 2 <= now)
     }
 
-    /// This host's position among the successors of a Lease. Delegates come first.
+    /// This host's zero-based position in the order in which agents take over `lease` from
+    /// `holder`. All agents derive that order from a hash of the Lease and the node name. Delegates
+    /// (the voting agents of a large cluster) come before all other, quiet agents.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
         let own_score = lease.score(&self.node);
         let rivals = self.delegates.iter().filter(|(name, member)| {
@@ -355,7 +368,8 @@ impl Members {
         rivals.count() + better_quiet as usize
     }
 
-    /// The delegates that have a vote.
+    /// The other agents that count towards a majority: the delegates that are expected to run, or
+    /// are heard anyway.
     fn voters(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
         let lifetime = self.lifetime();
         self.delegates
@@ -363,9 +377,11 @@ impl Members {
             .filter(move |(_, member)| member.is_expected || member.is_live(now, lifetime))
     }
 
-    /// The last moment at which this host was known to be in a majority.
+    /// The latest time since which enough other agents have been heard to form a majority with this
+    /// host. `None` if that has never happened, or no other agent has a vote.
     fn majority_heard(&self, now: Duration) -> Option<Duration> {
         let mut heard: Vec<_> = self.voters(now).map(|(_, member)| member.heard).collect();
+        // Most recent first.
         heard.sort_unstable_by(|one, other| other.cmp(one));
 
         let others_needed = heard.len().div_ceil(2);
@@ -373,8 +389,10 @@ impl Members {
         *heard.get(last_needed)?
     }
 
-    /// The strongest rule that can decide the ownership of addresses on the interfaces `links`
-    /// without the API server.
+    /// Chooses how the owner of the VIPs on the interfaces `links` is decided while the API server
+    /// is unreachable. In order of preference: this is the only agent; other agents are heard on
+    /// the VIPs' link; a majority of agents is heard. Failing these, ownership ends with the Lease
+    /// (`Strict`).
     pub(crate) fn rule(&self, now: Duration, links: &BTreeSet<u32>) -> Rule {
         if let Some(obstacle) = &self.obstacle {
             return Rule::Strict(obstacle.clone());
@@ -384,7 +402,7 @@ impl Members {
         }
 
         let mut all = self.delegates.values().chain(self.quiet.values());
-        if !links.is_empty() && all.any(|member| member.is_on(links)) {
+        if !links.is_empty() && all.any(|member| member.is_heard_on(links)) {
             return Rule::Link;
         }
         if self.majority_heard(now).is_some_and(|heard| now < heard + self.lifetime()) {
@@ -400,10 +418,11 @@ impl Members {
         ))
     }
 
-    /// The moment from which an owner may count a term that no record backs.
+    /// The time from which an owner that cannot renew its Lease may count a new term: the last
+    /// evidence that it is still connected. `None` if it may not extend its term.
     ///
-    /// Under the link rule that needs some sign that this host still receives. A deaf owner would otherwise attract
-    /// clients with its announcements for ever.
+    /// Even on a shared link, that needs some sign that this host still receives. An owner that can
+    /// only send would otherwise attract clients with its announcements for ever.
     pub(crate) fn keep_from(&self, now: Duration, links: &BTreeSet<u32>) -> Option<Duration> {
         match self.rule(now, links) {
             Rule::Alone => Some(now),
@@ -431,10 +450,10 @@ mod tests {
         members.hear(Duration::ZERO, "n2", None, true);
         for liveness in [Liveness::Down, Liveness::Unknown, Liveness::Unknown] {
             members.set_liveness("n2", liveness, Duration::ZERO);
-            assert!(!members.has_api(HEARTBEAT, None));
+            assert!(!members.any_other_has_api(HEARTBEAT, None));
         }
         members.hear(HEARTBEAT, "n2", None, true);
-        assert!(members.has_api(HEARTBEAT, None));
+        assert!(members.any_other_has_api(HEARTBEAT, None));
     }
 
     #[test]

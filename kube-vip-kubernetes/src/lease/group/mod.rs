@@ -80,7 +80,8 @@ impl Group {
         Self::with_delegates(node, DELEGATES)
     }
 
-    /// Lets a simulation of few hosts behave like a large group. The number must be odd.
+    /// Creates a group in which at most `delegates` agents vote, which must be an odd number. This
+    /// lets a simulation of few hosts behave like a large cluster.
     pub fn with_delegates(node: String, delegates: usize) -> Self {
         Self {
             members: Members::new(node, delegates),
@@ -104,7 +105,9 @@ impl Group {
         }
     }
 
-    /// Sets the other agents by node name, each with whether it is expected to run.
+    /// Sets the other agents by node name, each with whether it is expected to run. If that changes
+    /// who votes (the delegates), all elections are re-evaluated, and a delegate sends a heartbeat
+    /// at once.
     pub fn set_members(&mut self, members: BTreeMap<String, bool>) {
         if self.members.set(members) {
             if self.members.is_delegate() {
@@ -119,7 +122,8 @@ impl Group {
         self.members.is_delegate()
     }
 
-    /// Sets the reason why some agent would not know that a Lease is kept.
+    /// Sets or clears the reason why Leases must not be kept without the API server: some agent
+    /// would not learn that the owner still answers.
     pub fn set_obstacle(&mut self, obstacle: Option<String>) {
         if self.members.obstacle != obstacle {
             self.members.obstacle = obstacle;
@@ -132,7 +136,9 @@ impl Group {
         self.seat(lease).links = links;
     }
 
-    /// Sets how long an owner may be silent if a move ends connections, as it does for the `costly` Leases.
+    /// Sets how long other agents should tolerate this host's silence before they take over. It
+    /// applies only to the `costly` Leases, whose move would end connections. An increase is
+    /// announced at once.
     pub fn set_failover_delay(&mut self, delay: Duration, costly: &BTreeSet<LeaseId>) {
         self.members.failover_delay = delay;
         for (lease, seat) in &mut self.seats {
@@ -144,7 +150,8 @@ impl Group {
         }
     }
 
-    /// A follower that has lost one of a Lease's links announces itself as a reserve.
+    /// Records whether one of the interfaces for a Lease's VIPs is down. While it is, this host
+    /// tells the other agents that it leaves a free Lease to them.
     pub fn set_lost_link(&mut self, lease: LeaseId, is_lost: bool) {
         let seat = self.seat(lease);
         if seat.has_lost_link != is_lost {
@@ -153,14 +160,16 @@ impl Group {
         }
     }
 
-    /// Whether every agent that is heard has announced that it would be a poor owner.
+    /// Whether every other voting agent that is heard has announced itself as a reserve, meaning
+    /// that it would be a poor owner of `lease`.
     pub fn are_all_reserves(&self, now: Duration, lease: LeaseId) -> bool {
         let Some(seat) = self.seats.get(&lease) else { return false };
         let mut others = self.members.delegates().filter(|node| self.members.is_live(now, node));
         others.all(|node| seat.is_reserve(now, node))
     }
 
-    /// The delay that the owner of a Lease has announced, if any.
+    /// How long the Lease's owner, be it this host or another, has asked the agents to tolerate its
+    /// silence before they take over. `None` without such a delay, or if the VIPs are routed.
     pub fn failover_delay(&self, lease: LeaseId) -> Option<Duration> {
         let seat = self.seats.get(&lease).filter(|seat| !seat.links.is_empty())?;
         let delay = if seat.is_owner() {
@@ -201,11 +210,13 @@ impl Group {
         self.members.links_of(node)
     }
 
-    /// Continues from an earlier process on this host, which knew this epoch.
+    /// Restores what an earlier process on this host knew about a Lease: its newest `epoch`
+    /// (`leaseTransitions`), and whether this host owned it. The state expires unless an election
+    /// uses it.
     pub fn restore(&mut self, now: Duration, lease: LeaseId, epoch: u32, was_owner: bool) {
         let seat = self.seat(lease);
         seat.restored = Some((now, was_owner));
-        seat.highest = Some(epoch);
+        seat.highest_epoch = Some(epoch);
         seat.expires = Some(now + UNUSED_LIFETIME);
     }
 
@@ -214,16 +225,19 @@ impl Group {
         self.inherited_outage = since;
     }
 
-    /// The arguments for [`Self::restore`].
+    /// The state to save for [`Self::restore`]: each Lease with its newest epoch, and whether this
+    /// host owns it or did before a restart. Leases held by a host outside the group are left out.
     pub fn epochs(&self) -> impl Iterator<Item = (LeaseId, u32, bool)> {
         let seats = self.seats.iter().filter(|(_, seat)| !seat.is_foreign);
         seats.filter_map(|(lease, seat)| {
-            let epoch = seat.highest?;
+            let epoch = seat.highest_epoch?;
             Some((*lease, epoch, seat.is_owner() || seat.was_owner()))
         })
     }
 
-    /// Handles an authenticated message. `link` is the interface, if it came as a frame on the link.
+    /// Handles an authenticated message from the agent `from`: records that the agent is alive, and
+    /// applies its claims to Leases. `link` is the interface index if the message came as a
+    /// link-layer frame.
     pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
         let heard = self.note_activity(now);
         let was_absent = self.members.is_absent(now, from);
@@ -244,11 +258,12 @@ impl Group {
         }
     }
 
-    /// Passes another agent's claim to the Lease's seat, or keeps it as an early claim if there is
-    /// no seat yet.
+    /// Applies another agent's claim to this host's state for that Lease (its seat), and schedules
+    /// any reply. A claim to a Lease that has no such state yet is remembered for later.
     fn hear_claim(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Kept {
-            // The Lease may have been deleted without its owner's knowledge. Its addresses are still in use.
+            // The sender answers for the addresses without the API server, and may not know that the
+            // Lease was deleted. Track the Lease even without an election, since they are in use.
             let seat = self.seats.entry(lease).or_insert_with(Seat::unused);
             if let Some(expires) = &mut seat.expires {
                 *expires = now + UNUSED_LIFETIME;
@@ -267,12 +282,14 @@ impl Group {
         }
     }
 
-    /// Reports whether the kernel of one of [`Self::monitored`] answers.
+    /// Reports whether the kernel of a node from [`Self::monitored`] answers probes. When a node
+    /// goes down or comes back, all elections are re-evaluated.
     pub fn set_liveness(&mut self, node: &str, liveness: Liveness) {
         let Some(before) = self.members.set_liveness(node, liveness, self.last_active) else {
             return;
         };
         if liveness == Liveness::Down && self.holds_any() {
+            // If only one direction has failed, a burst of messages keeps that node from taking over.
             self.signs_of_life = SIGNS_OF_LIFE;
         }
         if liveness == Liveness::Down || before == Liveness::Down {
@@ -280,20 +297,30 @@ impl Group {
         }
     }
 
-    /// The nodes to probe: the holders that this host would succeed, and for a holder all delegates.
+    /// The nodes that this host should probe: the holders of the Leases that it is among the next
+    /// to take over, and all voting agents if it holds a Lease itself.
     pub fn monitored(&self) -> BTreeSet<String> {
-        let watching = self.seats.values().filter(|seat| seat.is_successor);
-        let rivals = watching.filter_map(|seat| seat.rival.as_ref());
-        let mut nodes: BTreeSet<&String> =
-            rivals.filter(|rival| rival.claim.kind.is_active()).map(|rival| &rival.node).collect();
+        let mut nodes: BTreeSet<&String> = BTreeSet::new();
+        for seat in self.seats.values() {
+            if seat.is_successor
+                && let Some(holder) = &seat.rival
+                && holder.claim.kind.is_active()
+            {
+                nodes.insert(&holder.node);
+            }
+        }
+
         if self.holds_any() {
             nodes.extend(self.members.delegates());
         }
         nodes.into_iter().cloned().collect()
     }
 
-    /// Builds the message that is due, if any, and schedules the next one. A heartbeat covers all
-    /// Leases; other messages cover only those with news.
+    /// Builds the next message to the other agents if one is due, and schedules the following one.
+    ///
+    /// A heartbeat has this host's claims to all Leases. Between heartbeats, messages carry only
+    /// changed claims (the news), or search for missing agents while this host keeps a Lease
+    /// without the API server.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
         self.note_activity(now);
         self.early_claims.expire(now);
@@ -312,7 +339,7 @@ impl Group {
             self.next_heartbeat = now + self.members.heartbeat();
         }
         // A large group slows the heartbeats, but claims must be repeated before they lapse.
-        if self.seats.values().any(|seat| seat.is_owner() || seat.is(ClaimKind::Taking)) {
+        if self.seats.values().any(|seat| seat.is_owner() || seat.claims(ClaimKind::Taking)) {
             self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
 
@@ -325,7 +352,9 @@ impl Group {
         Some(Message { has_api: self.offers_api(), claims })
     }
 
-    /// Returns this agent's claims to `leases`, and notes that they are being sent.
+    /// Collects this agent's claims to `leases` for an outgoing message. Claims that must be
+    /// repeated are queued again. The first message of a takeover starts the period of listening
+    /// for competing claims.
     fn send_claims(&mut self, leases: BTreeSet<LeaseId>, now: Duration) -> Vec<(LeaseId, Claim)> {
         let mut claims = Vec::new();
         for lease in leases {
@@ -334,7 +363,7 @@ impl Group {
             if seat.has_news() {
                 self.news.insert(lease);
             }
-            if seat.is(ClaimKind::Taking) {
+            if seat.claims(ClaimKind::Taking) {
                 let is_first_message = seat.contest.send();
                 if is_first_message {
                     self.contests.insert(lease);
@@ -357,7 +386,8 @@ impl Group {
         self.next_catch_up <= now
     }
 
-    /// Reports that all polled messages were sent before `as_of`, and all that had arrived by then have been received.
+    /// Reports that all polled messages were sent before `as_of`, and all that had arrived by then
+    /// have been read. A takeover waits for this, so that it cannot miss a competing claim.
     pub fn caught_up(&mut self, as_of: Duration) {
         self.next_catch_up = Duration::MAX;
         self.contests.retain(|lease| {
@@ -368,13 +398,15 @@ impl Group {
                 return true;
             }
 
-            // The contest no longer listens, so its candidate can go on.
+            // The listening period is over, so wake the Lease's election.
             self.changed.insert(*lease);
             false
         });
     }
 
-    /// The Leases whose addresses the link is to be asked for now. Each result goes to [`Self::checked`].
+    /// Returns the link checks to run now: probes that find out whether another host answers for a
+    /// Lease's addresses. They are those that elections have requested, and periodic ones for
+    /// Leases that are kept without renewal. Pass each result to [`Self::checked`].
     pub fn take_checks(&mut self, now: Duration) -> Vec<CheckRequest> {
         let mut checks = Vec::new();
         for lease in std::mem::take(&mut self.requested_checks) {
@@ -390,7 +422,8 @@ impl Group {
         checks
     }
 
-    /// Adds periodic checks of kept Leases, round-robin from the one after the last that was checked.
+    /// Adds probes for another owner of the Leases that this host keeps without the API server. At
+    /// most `KEPT_CHECKS` Leases are probed at a time, round-robin.
     fn add_kept_checks(&mut self, now: Duration, checks: &mut Vec<CheckRequest>) {
         let is_isolated = self.members.is_isolated(now);
         let last = self.last_kept_check;
@@ -404,7 +437,8 @@ impl Group {
         }
     }
 
-    /// Reports a check that began at `started`.
+    /// Reports the result of probing the link for a Lease's addresses: `responder` is who answered,
+    /// if anyone did. The result is ignored if one of a probe that `started` later is known.
     pub fn checked(&mut self, lease: LeaseId, started: Duration, responder: Option<Responder>) {
         let Some(seat) = self.seats.get_mut(&lease) else { return };
         if seat.check.is_none_or(|last| last.started <= started) {
@@ -413,7 +447,8 @@ impl Group {
         }
     }
 
-    /// Reports that some other host's frame has arrived, during or after a check.
+    /// Reports that some other host's frame has arrived during or after a link probe, which proves
+    /// that this host can receive. Wakes the elections, unless another frame came shortly before.
     pub fn hear_link(&mut self, now: Duration) {
         let last = self.members.heard_link.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
@@ -421,7 +456,8 @@ impl Group {
         }
     }
 
-    /// Like [`Self::hear_link`], for a frame of the default gateway.
+    /// Reports that a frame of the default gateway has arrived, which proves that this host is not
+    /// cut off. Wakes the elections, unless another such frame came shortly before.
     pub fn hear_gateway(&mut self, now: Duration) {
         self.members.heard_link = Some(now);
         let last = self.members.heard_gateway.replace(now);
@@ -467,7 +503,7 @@ impl Group {
         self.seats.values().any(Seat::is_owner)
     }
 
-    /// Whether `node` was the last to claim some Lease, and has not been succeeded by this host.
+    /// Whether `node` was the last agent to claim some Lease that this host does not own.
     pub fn is_holder(&self, node: &str) -> bool {
         let followed = self.seats.values().filter(|seat| !seat.is_owner());
         let mut rivals = followed.filter_map(|seat| seat.rival.as_ref());
@@ -476,10 +512,11 @@ impl Group {
 
     /// The number of Leases that this host owns without a current record.
     pub fn kept(&self) -> usize {
-        self.seats.values().filter(|seat| seat.is(ClaimKind::Kept)).count()
+        self.seats.values().filter(|seat| seat.claims(ClaimKind::Kept)).count()
     }
 
-    /// Whether another agent may still answer under a Lease without renewing it.
+    /// Whether another agent may still answer for a Lease's addresses although it cannot renew the
+    /// Lease. That is possible for one lease `duration` after its last claim.
     pub fn is_kept_elsewhere(&self, now: Duration, lease: LeaseId, duration: Duration) -> bool {
         let rival = self.seats.get(&lease).and_then(|seat| seat.rival.as_ref());
         rival.is_some_and(|rival| {
@@ -487,7 +524,8 @@ impl Group {
         })
     }
 
-    /// Since when the requests for all Leases have failed.
+    /// When this host's API server outage began, possibly before a restart. `None` if the requests
+    /// for some Lease succeed, or none has failed.
     pub fn api_failed(&self) -> Option<Duration> {
         if self.has_api() {
             return None;
@@ -498,7 +536,7 @@ impl Group {
 
     /// Whether another agent that is heard reaches the API server.
     pub fn peer_has_api(&self, now: Duration) -> bool {
-        self.members.has_api(now, None)
+        self.members.any_other_has_api(now, None)
     }
 
     /// Whether an agent is heard without the API server, while this one reaches it.
@@ -523,7 +561,8 @@ impl Group {
         monitored.find(|node| self.hears(now, node) && self.members.lacks_probes(node))
     }
 
-    /// The weakest rule among this host's Leases.
+    /// How ownership is decided while the API server is unreachable. The rule depends on a Lease's
+    /// interfaces, so this returns the weakest among this host's Leases.
     pub fn rule(&self, now: Duration) -> Rule {
         if self.members.obstacle.is_none() && self.seats.values().any(|seat| seat.is_foreign) {
             let reason = "a Lease is held by Go kube-vip, an older release or an agent that cannot annotate its Node; \
@@ -537,8 +576,9 @@ impl Group {
         weakest.unwrap_or_else(|| self.members.rule(now, &BTreeSet::new()))
     }
 
-    /// Notes that the process runs. Returns the earliest time at which a message that is read now can have arrived,
-    /// since it may have waited through a pause.
+    /// Records that the process is running, in order to detect pauses. Returns the earliest time at
+    /// which a message that is read now can have arrived: the start of a pause that has just ended,
+    /// or else `now`.
     fn note_activity(&mut self, now: Duration) -> Duration {
         let last_active = std::mem::replace(&mut self.last_active, now);
         if last_active + PAUSE < now {
@@ -566,7 +606,8 @@ impl Group {
         self.seats.entry(lease).or_insert_with(|| self.early_claims.new_seat(lease, &self.members))
     }
 
-    /// Lends a Lease's state to its candidate, and schedules what that asks for.
+    /// Runs one `step` of an election with its Lease's claim state (its seat), which is created if
+    /// necessary. Then schedules the messages and link probes that the step has asked for.
     pub(super) fn with_seat<T>(
         &mut self,
         lease: LeaseId,
@@ -595,7 +636,8 @@ impl Group {
 
         let has_stopped_offering_api = offered_api && !seat.offers_api() && !self.offers_api();
         if has_stopped_offering_api && self.is_delegate() {
-            // The others must not wait for this agent, which may be about to exit.
+            // Agents without the API server leave takeovers to one that has it. Tell them at once not
+            // to wait for this one, which may be about to exit.
             self.signs_of_life = self.signs_of_life.max(REPEATS);
         }
         result

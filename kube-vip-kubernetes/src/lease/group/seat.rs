@@ -108,8 +108,8 @@ pub(crate) struct Seat {
     pub(crate) duration: Duration,
     pub(crate) rival: Option<Rival>,
     /// The newest epoch under which any host is known to have answered.
-    pub(crate) highest: Option<u32>,
-    own: Option<Claim>,
+    pub(crate) highest_epoch: Option<u32>,
+    own_claim: Option<Claim>,
     /// The silence that this host asks its successors to tolerate.
     pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
@@ -156,12 +156,12 @@ impl Seat {
         Self { expires: Some(Duration::ZERO), ..Self::default() }
     }
 
-    pub(crate) fn is(&self, kind: ClaimKind) -> bool {
-        self.own.is_some_and(|own| own.kind == kind)
+    pub(crate) fn claims(&self, kind: ClaimKind) -> bool {
+        self.own_claim.is_some_and(|own| own.kind == kind)
     }
 
     pub(super) fn is_owner(&self) -> bool {
-        self.is(ClaimKind::Held) || self.is(ClaimKind::Kept)
+        self.claims(ClaimKind::Held) || self.claims(ClaimKind::Kept)
     }
 
     /// Whether agents without the API server can leave a takeover to this one.
@@ -169,32 +169,34 @@ impl Seat {
         self.has_api && self.is_eligible
     }
 
-    /// Sets this host's claim, and schedules its repetition if it has changed. `None` stops
-    /// claiming.
+    /// Sets the claim that this host sends to the other agents about this Lease; `None` stops
+    /// claiming. A changed claim is sent several times, in case of packet loss.
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
-        let has_changed = self.own != claim;
-        self.own = claim;
+        let has_changed = self.own_claim != claim;
+        self.own_claim = claim;
         if has_changed && claim.is_some() {
             self.repeats = REPEATS;
             self.contest.restart();
         }
 
         if self.is_owner() {
+            // This host has won, so competing takeovers no longer matter.
             self.contest.decide();
         }
 
         if let Some(claim) = claim
             && claim.kind.is_active()
         {
-            self.highest = newest([self.highest, Some(claim.epoch)]);
+            self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
             self.ended = None;
             self.restored = None;
         }
     }
 
-    /// Ends this host's tenure, without telling the others yet.
+    /// Stops claiming the Lease. The final `claim` is sent only after [`Self::announce_end`], once
+    /// the kernel has stopped answering.
     pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
-        self.own = None;
+        self.own_claim = None;
         self.ended = Some((claim, now));
         self.announces_end = false;
     }
@@ -209,7 +211,8 @@ impl Seat {
         self.restored.is_some_and(|(_, was_owner)| was_owner)
     }
 
-    /// Keeps only what an election that has ended still has to announce.
+    /// Resets the state when this host's election for the Lease stops. What is needed to announce
+    /// the release and to track the next holder is kept until `expires`.
     pub(super) fn leave(&mut self, expires: Duration) {
         *self = Self {
             links: std::mem::take(&mut self.links),
@@ -217,13 +220,14 @@ impl Seat {
             ended: self.ended,
             announces_end: self.announces_end,
             repeats: self.repeats,
-            highest: self.highest,
+            highest_epoch: self.highest_epoch,
             expires: Some(expires),
             ..Self::default()
         };
     }
 
-    /// Notes another agent's claim. Returns whether the candidate has to consider it.
+    /// Handles a claim to this Lease by the agent `from`. Returns whether this host's election must
+    /// be re-evaluated. The rival is the other agent with the strongest claim.
     pub(super) fn hear(
         &mut self,
         now: Duration,
@@ -233,7 +237,7 @@ impl Seat {
     ) -> bool {
         let has_withdrawn = self.contest.hear(now, from, claim.kind);
         let is_news = self.handle_claim(now, from, claim, members);
-        if self.is(ClaimKind::Taking) {
+        if self.claims(ClaimKind::Taking) {
             return is_news || has_withdrawn;
         }
 
@@ -245,7 +249,8 @@ impl Seat {
         is_news
     }
 
-    /// Replies to a claim, and makes it the rival's if it is the strongest. Returns whether it is news.
+    /// Updates the state of this Lease for each kind of claim from another agent, and schedules any
+    /// reply. Returns whether this host's election must be re-evaluated.
     fn handle_claim(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         match claim.kind {
             ClaimKind::Intent => {
@@ -254,7 +259,7 @@ impl Seat {
             }
             ClaimKind::Veto => {
                 self.vetoed = Some(now);
-                self.is(ClaimKind::Intent)
+                self.claims(ClaimKind::Intent)
             }
             ClaimKind::Suspicion => self.hear_suspicion(now, claim.epoch, members),
             ClaimKind::Delay => {
@@ -269,6 +274,7 @@ impl Seat {
             }
             ClaimKind::Reserve => {
                 let last_heard = self.reserves.insert(from.to_owned(), now);
+                // Only a new or lapsed announcement changes anything.
                 last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
             }
             ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
@@ -281,8 +287,8 @@ impl Seat {
         }
     }
 
-    /// Handles another agent's intent to take the Lease. A delegate vetoes it if the holder may
-    /// still answer.
+    /// Handles another agent's announcement that it intends to take the Lease. A voting agent (a
+    /// delegate) objects with a veto if the current holder may still answer for the VIPs.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
@@ -297,11 +303,12 @@ impl Seat {
         self.intended = Some(now);
     }
 
-    /// Handles another agent's report that the holder of `epoch` ignores its probes. The report
-    /// counts only if this host cannot probe the holder itself. Returns whether the rival has only
-    /// now become suspected.
+    /// Handles another agent's report that the holder with `epoch` ignores its probes. The report
+    /// counts only if this host cannot probe the holder (its rival) itself, and has not heard it
+    /// recently. Returns whether the holder has only now become suspected.
     fn hear_suspicion(&mut self, now: Duration, epoch: u32, members: &Members) -> bool {
         if self.has_active_claim() {
+            // This host may be the suspected one, so it shows that it is alive.
             self.schedule_reply();
         }
 
@@ -317,19 +324,22 @@ impl Seat {
         true
     }
 
+    /// Handles the claim of an agent that answers for the VIPs or is about to. Records its epoch,
+    /// and replies if this host has a competing claim or the sender needs an acknowledgement.
     fn hear_active_claim(&mut self, from: &str, claim: Claim, members: &Members) {
-        self.highest = newest([self.highest, Some(claim.epoch)]);
+        self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
 
-        // Without a link that decides, a successor needs the replies of a majority.
+        // An agent that is not on the VIPs' link needs the replies of a majority to take over.
         let awaits_reply = claim.kind == ClaimKind::Taking
             && members.is_delegate()
-            && !members.is_on(from, &self.links);
+            && !members.is_heard_on(from, &self.links);
         if self.has_active_claim() || awaits_reply {
             self.schedule_reply();
         }
     }
 
-    /// Makes a claim the rival's, unless the current rival's takes precedence. Returns whether it is news.
+    /// Records `claim` as the strongest claim of another agent (the rival), unless the current one
+    /// takes precedence. Returns whether this host's election must be re-evaluated.
     fn update_rival(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         if self.is_superseded(now, from, claim, members) {
             return false;
@@ -344,7 +354,7 @@ impl Seat {
             rival.heard = now;
             rival.is_suspected = false;
 
-            let competes_with_own_claim = self.own.is_some();
+            let competes_with_own_claim = self.own_claim.is_some();
             return was_suspected || has_lapsed || competes_with_own_claim;
         }
 
@@ -355,8 +365,9 @@ impl Seat {
         true
     }
 
-    /// Whether `claim` is to be ignored, because the claim of a rival other than the sender takes
-    /// precedence.
+    /// Whether to ignore `claim` from the agent `from`, because a third agent's claim takes
+    /// precedence. A claim of ownership must beat that of a live holder. A release counts only if
+    /// there is no such holder and no newer epoch.
     fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         let holder = self.live_rival_other_than(now, from, members);
         if claim.kind.is_active() {
@@ -372,6 +383,7 @@ impl Seat {
         holder.is_some() || ends_older_tenure
     }
 
+    /// The other agent that currently claims the Lease and is still heard, unless that is `node`.
     fn live_rival_other_than(
         &self,
         now: Duration,
@@ -382,7 +394,7 @@ impl Seat {
     }
 
     fn has_active_claim(&self) -> bool {
-        self.own.is_some_and(|own| own.kind.is_active())
+        self.own_claim.is_some_and(|own| own.kind.is_active())
     }
 
     /// Sends this host's claim at least once more.
@@ -390,7 +402,9 @@ impl Seat {
         self.repeats = self.repeats.max(1);
     }
 
-    /// Whether all agents that are heard, except the last holder, leave a free Lease to others.
+    /// Whether all other agents that are heard, except the last holder, have announced that they
+    /// leave a free Lease to others. False if such announcements are off, or too few agents are
+    /// heard.
     pub(crate) fn has_only_reserves(&self, now: Duration, members: &Members) -> bool {
         let holder = self.rival.as_ref().map(|rival| &rival.node);
         let mut others = members.delegates().filter(|node| Some(*node) != holder);
@@ -410,30 +424,42 @@ impl Seat {
         self.reserves.get(node).is_some_and(|at| now < *at + CLAIM_LIFETIME)
     }
 
-    /// Whether a holder's fence may be open, and neither the link nor the record would show that to `successor`.
+    /// Whether the holder's kernel may still answer for the VIPs without `successor` being able to
+    /// notice, either by probing the link or by reading the Lease.
     fn is_unprotected(&self, now: Duration, successor: &str, members: &Members) -> bool {
         let Some(rival) = &self.rival else { return false };
-        let is_recorded = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
-        rival.node != successor
-            && rival.claim.kind.is_active()
-            && !is_recorded
-            && !members.is_on(&rival.node, &self.links)
-            && now < rival.expiry(self.duration)
+        if rival.node == successor || !rival.claim.kind.is_active() {
+            return false;
+        }
+
+        let shows_in_lease = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
+        let shows_on_link = members.is_heard_on(&rival.node, &self.links);
+        !shows_in_lease && !shows_on_link && now < rival.expiry(self.duration)
     }
 
     pub(super) fn has_news(&self) -> bool {
         self.repeats > 0 || self.must_send_veto
     }
 
-    /// What to say about this Lease in the next message.
+    /// Takes the claims about this Lease for the next message to the other agents: a recent
+    /// release, this host's current claim, its failover delay and a pending veto.
     pub(super) fn statements(&mut self, now: Duration) -> impl Iterator<Item = Claim> + use<> {
         self.repeats = self.repeats.saturating_sub(1);
-        let ended = self.ended.filter(|(_, at)| self.announces_end && now < *at + CLAIM_LIFETIME);
-        let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest.unwrap_or_default() };
+
+        let release = match self.ended {
+            Some((claim, ended_at)) if self.announces_end && now < ended_at + CLAIM_LIFETIME => {
+                Some(claim)
+            }
+            _ => None,
+        };
+        let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest_epoch.unwrap_or_default() };
         let veto = std::mem::take(&mut self.must_send_veto).then_some(veto);
-        [ended.map(|(claim, _)| claim), self.own, self.delay_claim(), veto].into_iter().flatten()
+
+        [release, self.own_claim, self.delay_claim(), veto].into_iter().flatten()
     }
 
+    /// The claim with which an owner asks the other agents to tolerate its silence for the failover
+    /// delay. It carries milliseconds in place of an epoch.
     fn delay_claim(&self) -> Option<Claim> {
         // Without a link, successors wait for the whole term anyway.
         if !self.is_owner() || self.failover_delay.is_zero() || self.links.is_empty() {
@@ -443,13 +469,17 @@ impl Seat {
         Some(Claim { kind: ClaimKind::Delay, epoch: milliseconds })
     }
 
-    /// Once the record has expired, an agent that sends no claims may have taken the Lease.
+    /// Whether to probe the link for a second owner of a Lease that this host keeps without
+    /// renewing it. An agent that this host does not hear may have taken over if the Lease has
+    /// expired or this host `is_isolated`.
     pub(super) fn needs_kept_check(&self, now: Duration, is_isolated: bool) -> bool {
-        self.is(ClaimKind::Kept)
+        self.claims(ClaimKind::Kept)
             && !self.links.is_empty()
             && (is_isolated || self.confirmed_until <= now)
     }
 
+    /// Builds a request to probe the link for the Lease's addresses. A probe before a takeover
+    /// names the last holder; an owner's periodic probe does not.
     pub(super) fn request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
         let holder = match &self.rival {
             Some(rival) if !is_periodic => Some(rival.node.clone()),

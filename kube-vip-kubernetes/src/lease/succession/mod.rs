@@ -68,7 +68,8 @@ impl Step<'_> {
         }
     }
 
-    /// The claim of another agent that is still heard.
+    /// The strongest claim of another agent to this Lease, if that agent is still heard. Schedules
+    /// another step for when the claim lapses.
     fn live_rival(&mut self) -> Option<Rival> {
         let rival = self.seat.rival.clone()?;
         if !rival.is_live(self.now.boot, self.members) {
@@ -117,7 +118,8 @@ impl Succession {
         self.decision.take()
     }
 
-    /// This host's role at `now`.
+    /// Whether this host owns the Lease at `now`, and otherwise who does. Other agents' messages
+    /// take precedence over the Lease object when they are more recent.
     pub fn standing(&self, now: Duration) -> Standing {
         if let Some(term) = self.tenure.as_ref().and_then(Tenure::term)
             && now < term.until
@@ -132,11 +134,12 @@ impl Succession {
         Standing::Follower { holder }
     }
 
-    /// The holder in the record, unless that is this host and it is ineligible.
+    /// The holder named in the Lease object. `None` if there is none, or it is this host while that
+    /// is ineligible.
     fn recorded_holder(&self) -> Option<String> {
         let holder = &self.record()?.holder;
         let is_current =
-            !holder.is_empty() && (self.candidate.fit || *holder != self.candidate.name);
+            !holder.is_empty() && (self.candidate.is_eligible || *holder != self.candidate.name);
         is_current.then(|| holder.clone())
     }
 
@@ -145,13 +148,19 @@ impl Succession {
         self.tenure.as_ref().is_some_and(Tenure::is_confirmed)
     }
 
-    /// Handles an event, and returns the actions to execute. Call it with [`Event::Wake`] for the Leases of
-    /// [`Group::take_changed`]. The actions must have been executed before the next step.
+    /// Advances the election for this Lease with an event, and returns the actions to execute
+    /// before the next step. Call it with [`Event::Wake`] for the Leases of
+    /// [`Group::take_changed`].
+    ///
+    /// A step applies the event to the known Lease object, updates this host's tenure (its
+    /// uninterrupted claim to the Lease) or its progress towards a takeover, and sends the API
+    /// request that is due.
     pub fn step(&mut self, now: Now, event: Event, group: &mut Group) -> Vec<Action> {
         group.with_seat(self.lease, |seat, members| {
             seat.duration = self.candidate.timing.lease;
             let mut step = Step { now, seat, members, actions: Vec::new(), wake: Duration::MAX };
-            // The previous step's actions have closed the fence, so the end may be announced now.
+            // The previous step's actions have stopped the kernel from answering, so the other agents
+            // may now be told that the tenure has ended.
             if std::mem::take(&mut self.has_ended) {
                 step.seat.announce_end();
             }
@@ -161,18 +170,18 @@ impl Succession {
 
             let mut permission = Permission::None;
             if self.tenure.is_none() {
-                permission = self.follow(&mut step);
+                permission = self.step_as_follower(&mut step);
             }
-            // `follow` may have begun a tenure.
+            // The follower may just have begun a tenure.
             if let Some(tenure) = &self.tenure {
-                permission = self.permission(tenure);
+                permission = self.write_permission(tenure);
             }
             self.candidate.permit(now, permission);
             self.candidate.send(now, &mut step.actions);
 
             self.claimant = self.claimant(&step);
             // Without the API server, a leaving host relies on the group to hand the Lease over.
-            self.skips_release = !self.candidate.fit
+            self.skips_release = !self.candidate.is_eligible
                 && step.seat.api_failed.is_some()
                 && !matches!(members.rule(now.boot, &step.seat.links), Rule::Strict(_));
             self.wake = if self.has_ended { now.boot } else { step.wake };
@@ -180,7 +189,9 @@ impl Succession {
         })
     }
 
-    /// Passes an event to the candidate, and notes what it shows about the API server and the record.
+    /// Passes an event to the state machine that reads and writes the Lease object (the candidate),
+    /// and applies the outcome: whether the API server answers, who holds the Lease, and whether a
+    /// write of this host was confirmed.
     fn follow_record(&mut self, step: &mut Step<'_>, event: Event) {
         let is_watch_event = matches!(event, Event::Heard(_));
         self.note_api_state(step, &event);
@@ -188,7 +199,7 @@ impl Succession {
         let previous_record = self.record().cloned();
         let mut actions = Vec::new();
         self.candidate.apply(step.now, event, &mut actions);
-        step.seat.is_eligible = self.candidate.fit || self.tenure.is_some();
+        step.seat.is_eligible = self.candidate.is_eligible || self.tenure.is_some();
         // A watch event suggests that the API server is back.
         if is_watch_event && !step.seat.has_api {
             self.candidate.retry_soon(step.now);
@@ -198,20 +209,22 @@ impl Succession {
         }
 
         self.note_release(step, previous_record.as_ref());
+        // A foreign holder, such as Go kube-vip, is not among the agents that exchange messages.
         step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
             !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
         });
 
         for action in actions {
             match action {
-                Action::Offer(term) => self.confirm(step, term),
-                Action::Withdraw => self.revoke(step),
+                Action::Offer(term) => self.on_write_confirmed(step, term),
+                Action::Withdraw => self.on_term_withdrawn(step),
                 Action::Ask(_) => step.actions.push(action),
             }
         }
     }
 
-    /// Ends the rival's claim if the record newly shows a release, in case its own message was lost.
+    /// Marks the other agent's claim as released if the Lease object newly shows a release, in case
+    /// that agent's own message was lost.
     fn note_release(&self, step: &mut Step<'_>, previous_record: Option<&Record>) {
         let Some(record) = self.record() else { return };
         let is_new_release = previous_record != Some(record) && record.is_released_by_holder();
@@ -219,7 +232,8 @@ impl Succession {
             return;
         }
 
-        // A `Kept` claim is exempt, because the record may have used the same epoch for another holder.
+        // An agent with a `Kept` claim cannot write the Lease, which may therefore have used the same
+        // epoch for another holder. So the release need not be that agent's.
         if let Some(rival) = &mut step.seat.rival
             && rival.claim.kind != ClaimKind::Kept
             && !is_newer(rival.claim.epoch, record.transitions)
@@ -228,7 +242,8 @@ impl Succession {
         }
     }
 
-    /// Notes whether an event shows the API server to answer or to fail.
+    /// Tracks since when the API server has been answering or failing, judging by responses and
+    /// watch events.
     fn note_api_state(&mut self, step: &mut Step<'_>, event: &Event) {
         let now = step.now.boot;
         match event {
@@ -254,7 +269,8 @@ impl Succession {
         self.candidate.observed.as_ref().map(|observed| &observed.record)
     }
 
-    /// Whether the record names a holder that came after a claim, or has renewed long after it.
+    /// Whether the Lease object supersedes a claim to `epoch` that was last `heard` at that time:
+    /// its holder has a newer epoch, or has renewed the same epoch after the claim lapsed.
     fn is_outdated(&self, epoch: u32, heard: Duration) -> bool {
         let Some(Observed { record, since, .. }) = &self.candidate.observed else { return false };
         if record.holder.is_empty() {
@@ -265,11 +281,12 @@ impl Succession {
         is_newer(record.transitions, epoch) || has_renewed_since
     }
 
-    /// The strongest claim of another agent, unless the record is more recent.
+    /// The strongest claim of another agent to this Lease, unless the Lease object supersedes it.
     fn rival(&self, step: &Step<'_>) -> Option<Rival> {
         let rival = step.seat.rival.as_ref()?;
 
-        // This host may have recorded an epoch, and lost it to another agent that could not record it.
+        // This host may have written an epoch to the Lease, and then lost it to an agent that took
+        // the same epoch without the API server. That claim counts until its term has expired.
         let may_answer = rival.claim.kind == ClaimKind::Kept
             && self.candidate.holds()
             && self.record().is_some_and(|record| record.transitions == rival.claim.epoch)
@@ -278,8 +295,9 @@ impl Succession {
         is_current.then(|| rival.clone())
     }
 
-    /// The holder according to other agents' claims: `Some(None)` if it has released the Lease, and
-    /// `None` if the record is the better source.
+    /// The holder according to other agents' messages: `Some(Some(node))` if `node` claims the
+    /// Lease, `Some(None)` if it has released it, and `None` if the Lease object is the better
+    /// source.
     fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {
         let Rival { node, claim, .. } = self.rival(step)?;
         if claim.kind.is_active() {
@@ -297,6 +315,6 @@ impl Succession {
     }
 
     fn newest_epoch(&self, step: &Step<'_>) -> Option<u32> {
-        newest([step.seat.highest, self.record().map(|record| record.transitions)])
+        newest([step.seat.highest_epoch, self.record().map(|record| record.transitions)])
     }
 }

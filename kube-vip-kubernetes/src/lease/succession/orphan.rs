@@ -24,9 +24,9 @@ impl OrphanWatch {
         self.returned.is_some()
     }
 
-    /// Watches for a previous owner whose host is up but whose agent is silent, and requests link
-    /// checks while there is one. Returns whether a check shows that it still answers. `takeover`
-    /// is the start of this host's tenure.
+    /// Returns whether the previous owner still answers for the VIPs after this host's `takeover`.
+    /// That happens if its host comes back without its agent: its kernel then answers until its
+    /// term ends. While this is suspected, link probes are requested periodically.
     pub(super) fn poll(&mut self, step: &mut Step<'_>, takeover: Duration) -> bool {
         let now = step.now.boot;
         let may_be_answering =
@@ -41,7 +41,7 @@ impl OrphanWatch {
             return false;
         }
 
-        // A reboot or a new agent closes the fence early, which only the link can tell.
+        // A reboot or a new agent makes that kernel stop early, which only a link probe can show.
         if self.next_check <= now {
             step.seat.wants_check = true;
             self.next_check = now + CHECK_INTERVAL;
@@ -54,8 +54,8 @@ impl OrphanWatch {
     }
 }
 
-/// When the previous owner's fence closes, if its host answers probes but its agent has been silent
-/// since the `takeover`.
+/// When the previous owner's kernel stops answering for the VIPs by itself. `None` unless it runs
+/// without an agent: the host answers probes, but no message has come since the `takeover`.
 fn orphan_expiry(step: &Step<'_>, takeover: Duration) -> Option<Duration> {
     let rival = step.seat.rival.as_ref()?;
     let is_silent_owner = rival.claim.kind.is_active() && rival.heard < takeover;

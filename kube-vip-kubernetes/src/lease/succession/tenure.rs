@@ -30,7 +30,7 @@ pub(super) struct Tenure {
     /// The link was asked before the claim.
     is_checked: bool,
     /// The fence's deadline; `None` while it does not answer.
-    until: Option<Duration>,
+    answers_until: Option<Duration>,
     /// The end of the term that the record backs; `None` before the epoch is recorded.
     confirmed_until: Option<Duration>,
     /// The record that a takeover replaces.
@@ -53,18 +53,20 @@ impl Tenure {
     }
 
     pub(super) fn term(&self) -> Option<Term> {
-        Some(Term { epoch: self.epoch.into(), until: self.until? })
+        Some(Term { epoch: self.epoch.into(), until: self.answers_until? })
     }
 
     pub(super) fn is_confirmed(&self) -> bool {
         self.confirmed_until.is_some() && self.kept_since.is_none()
     }
 
-    /// How this tenure is announced.
+    /// The claim that this host sends to the other agents: `Taking` before it answers for the VIPs,
+    /// `Held` while the Lease object covers its term, and `Kept` while it answers without a
+    /// renewal.
     fn claim(&self) -> Claim {
-        let kind = if self.until.is_none() {
+        let kind = if self.answers_until.is_none() {
             ClaimKind::Taking
-        } else if self.kept_since.is_none() && self.until <= self.confirmed_until {
+        } else if self.kept_since.is_none() && self.answers_until <= self.confirmed_until {
             ClaimKind::Held
         } else {
             ClaimKind::Kept
@@ -72,24 +74,28 @@ impl Tenure {
         Claim { kind, epoch: self.claimed_epoch() }
     }
 
-    /// The announcement of a takeover has the real epoch, so that an owner that can hear it yields.
+    /// The epoch that this host announces. After a takeover during which it may itself have been
+    /// cut off (an unwitnessed one), that is an older epoch, so that a surviving predecessor wins.
+    /// Until it answers, it announces the real epoch, so that an owner that can hear it yields.
     fn claimed_epoch(&self) -> u32 {
         match self.unwitnessed {
-            Some(unwitnessed) if self.until.is_some() => unwitnessed.claimed_epoch,
+            Some(unwitnessed) if self.answers_until.is_some() => unwitnessed.claimed_epoch,
             _ => self.epoch,
         }
     }
 
+    /// Lets the kernel answer for the VIPs until `until`, if that extends the current deadline.
     fn offer(&mut self, step: &mut Step<'_>, until: Duration) {
-        if self.until < Some(until) {
-            self.until = Some(until);
+        if self.answers_until < Some(until) {
+            self.answers_until = Some(until);
             step.actions.push(Action::Offer(Term { epoch: self.epoch.into(), until }));
         }
     }
 
-    /// Notes the last check. Returns whether a node has answered twice without claiming, as Go kube-vip does. An agent
-    /// is heard in between.
-    fn note_challenge(&mut self, step: &Step<'_>, since: Duration) -> bool {
+    /// Returns whether link probes from `since` onwards have repeatedly found a node that answers
+    /// for the VIPs without sending claims, as Go kube-vip does. One probe is not enough, because
+    /// an agent would be heard before the next.
+    fn detect_other_responder(&mut self, step: &Step<'_>, since: Duration) -> bool {
         let challenge = step
             .seat
             .check
@@ -103,31 +109,33 @@ impl Tenure {
         first_challenge + HEARTBEAT / 2 <= check.started
     }
 
-    /// Whether a majority knows of the takeover, where one is needed. A host that has just been cut off still counts
-    /// the others as heard.
+    /// Whether this host may complete a takeover without the API server: either the agents share
+    /// the VIPs' link, or a majority has been heard after the claim reached it. Older messages
+    /// prove nothing, because this host may just have been cut off.
     fn is_acknowledged(&self, step: &Step<'_>) -> bool {
         let now = step.now.boot;
         let members = step.members;
         let links = &step.seat.links;
 
-        // Earlier messages may have crossed the claim.
+        // Messages from before this time may have been sent before the claim arrived.
         let delivered = self.start.saturating_sub(TAKEOVER_DELAY * 3 / 5);
         members.rule(now, links) == Rule::Link || members.keep_from(now, links) >= Some(delivered)
     }
 
-    /// Whether no other agent can have started to answer, or start before it reads this host's claim.
+    /// Whether this host's takeover has no competitor: it has sent its claim and listened for
+    /// others, and every agent that was also taking over has withdrawn, died or run out of time.
     fn is_unopposed(step: &mut Step<'_>) -> bool {
         let seat = &*step.seat;
         let members = step.members;
-        let has_listened = seat.is(ClaimKind::Taking) && seat.contest.is_complete();
+        let has_listened = seat.claims(ClaimKind::Taking) && seat.contest.is_complete();
         if !has_listened && !members.is_empty() {
             return false;
         }
 
-        // A silent contender may have opened its fence.
+        // A contender that has fallen silent may have begun to answer, so wait for its term to end.
         let mut last_expiry = None;
         for (node, heard) in seat.contest.contenders() {
-            let is_dead = members.is_down(node) && members.is_on(node, &seat.links);
+            let is_dead = members.is_down(node) && members.is_heard_on(node, &seat.links);
             if !is_dead {
                 last_expiry = last_expiry.max(Some(heard + HEARTBEAT + seat.duration));
             }
@@ -135,7 +143,9 @@ impl Tenure {
         last_expiry.is_none_or(|expiry| step.reached_or_wake_at(expiry))
     }
 
-    /// Stops answering in favour of a weaker owner. A recorded tenure resumes when that has stopped.
+    /// Stops answering for the VIPs, in favour of an owner that should have yielded but cannot. If
+    /// the Lease object names this host, it keeps its claim and resumes later. Otherwise the error
+    /// tells the caller to release the claim.
     fn concede(&mut self, step: &mut Step<'_>) -> Result<(), ClaimKind> {
         self.withdraw(step);
         self.kept_since = None;
@@ -144,17 +154,23 @@ impl Tenure {
         if self.confirmed_until.is_some() { Ok(()) } else { Err(ClaimKind::Released) }
     }
 
+    /// Stops the kernel from answering for the VIPs, and cancels any extension from the same step.
     fn withdraw(&mut self, step: &mut Step<'_>) {
         step.actions.retain(|action| !matches!(action, Action::Offer(_)));
-        if self.until.take().is_some() {
+        if self.answers_until.take().is_some() {
             step.actions.push(Action::Withdraw);
         }
     }
 }
 
 impl Succession {
-    /// Claims the Lease on the group's evidence.
-    pub(super) fn take(
+    /// Starts a takeover with `epoch`, based on the other agents' messages and a link probe instead
+    /// of an expired Lease. This host announces its claim now, and answers for the VIPs after
+    /// `TAKEOVER_DELAY` at the earliest.
+    ///
+    /// `unwitnessed` is set if it has heard no agent, gateway or API server, and so may itself be
+    /// cut off.
+    pub(super) fn take_over(
         &mut self,
         step: &mut Step<'_>,
         epoch: u32,
@@ -181,9 +197,10 @@ impl Succession {
         self.update_tenure(step);
     }
 
-    /// Handles a write that the API server has accepted: starts a tenure if there is none, and
-    /// extends its term if this host already answers.
-    pub(super) fn confirm(&mut self, step: &mut Step<'_>, term: Term) {
+    /// Handles an acquisition or renewal of the Lease that the API server has accepted. Starts this
+    /// host's tenure (its uninterrupted claim) if there is none. If it already answers for the
+    /// VIPs, extends the kernel's deadline to the end of `term`.
+    pub(super) fn on_write_confirmed(&mut self, step: &mut Step<'_>, term: Term) {
         let epoch = term.epoch as u32;
         let is_checked = self.attempt.has_passed_check();
         let tenure = self.tenure.get_or_insert_with(|| {
@@ -205,34 +222,39 @@ impl Succession {
         tenure.outdated_since = None;
         step.seat.confirmed_until = term.until;
 
-        let Some(current_until) = tenure.until else { return };
+        let Some(current_until) = tenure.answers_until else { return };
         if is_changed {
-            // Clearing `until` forces an offer even if the term is no later, so that the address
+            // Clearing `answers_until` forces an offer even if the term is no later, so that the address
             // registry learns of the new epoch or the confirmation.
-            tenure.until = None;
+            tenure.answers_until = None;
             tenure.offer(step, term.until.max(current_until));
         } else {
             tenure.offer(step, term.until);
         }
     }
 
-    /// Handles an edit that has shortened the recorded term.
-    pub(super) fn revoke(&mut self, step: &mut Step<'_>) {
+    /// Ends this host's ownership if a manual edit has shortened the Lease that it still holds.
+    pub(super) fn on_term_withdrawn(&mut self, step: &mut Step<'_>) {
         if self.candidate.holds() && self.tenure.as_ref().is_some_and(Tenure::is_confirmed) {
-            self.end(step, ClaimKind::Released);
+            self.end_tenure(step, ClaimKind::Released);
         }
     }
 
-    pub(super) fn permission(&self, tenure: &Tenure) -> Permission {
+    /// Which writes to the Lease this host may make while it claims the Lease.
+    pub(super) fn write_permission(&self, tenure: &Tenure) -> Permission {
         match tenure.confirmed_until {
+            // This host may be the one that is cut off, so it leaves the Lease alone.
             None if tenure.unwitnessed.is_some() => Permission::None,
+            // Ordinary renewals.
             Some(_) if self.candidate.holds() => Permission::WhenFree(None),
+            // The Lease does not show this host's claim, so overwrite it.
             _ => Permission::Always(tenure.epoch),
         }
     }
 
-    /// Starts, extends or ends the tenure, if there is one, and notes for the log when this host
-    /// yields or misses a renewal.
+    /// Advances this host's tenure (its uninterrupted claim to the Lease), if it has one, and then
+    /// announces the resulting claim or ends the tenure. Sets a log message when the host yields or
+    /// misses a renewal.
     pub(super) fn update_tenure(&mut self, step: &mut Step<'_>) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let was_confirmed = tenure.is_confirmed();
@@ -241,7 +263,7 @@ impl Succession {
         let rival = step.live_rival();
         if let Some(Rival { node, .. }) = rival
             && ends_with.is_some()
-            && self.candidate.fit
+            && self.candidate.is_eligible
         {
             self.decision = Some(format!("yielding to the claim of {node}"));
         } else if was_confirmed && !tenure.is_confirmed() {
@@ -257,25 +279,30 @@ impl Succession {
         let claim = tenure.claim();
         self.tenure = Some(tenure);
         match ends_with {
-            Some(kind) => self.end(step, kind),
+            Some(kind) => self.end_tenure(step, kind),
             None => step.seat.announce(Some(claim)),
         }
     }
 
-    fn end(&mut self, step: &mut Step<'_>, kind: ClaimKind) {
+    /// Ends this host's claim to the Lease, and stops answering for the VIPs. The next step tells
+    /// the other agents, with a claim of this `kind`.
+    fn end_tenure(&mut self, step: &mut Step<'_>, kind: ClaimKind) {
         let Some(mut tenure) = self.tenure.take() else { return };
         let epoch = tenure.claimed_epoch();
         tenure.withdraw(step);
         step.seat.end(step.now.boot, Claim { kind, epoch });
         self.attempt = Attempt::default();
         self.has_ended = true;
-        self.was_interrupted = !self.candidate.fit;
+        self.was_interrupted = !self.candidate.is_eligible;
     }
 
-    /// Applies the clock, the record and the rival's claim to the tenure, and then starts or
-    /// continues answering. An error ends the tenure, and says how to announce that.
+    /// Decides whether this host's claim to the Lease survives, given its deadline, the Lease
+    /// object and other agents' claims. If so, it starts or continues to answer for the VIPs. An
+    /// error ends the claim, and is the kind of message that announces this.
     fn advance(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
-        if !self.candidate.fit || tenure.until.is_some_and(|until| step.reached_or_wake_at(until)) {
+        if !self.candidate.is_eligible
+            || tenure.answers_until.is_some_and(|until| step.reached_or_wake_at(until))
+        {
             return Err(ClaimKind::Released);
         }
         if self.is_displaced(step, tenure) {
@@ -301,22 +328,25 @@ impl Succession {
             return tenure.concede(step);
         }
 
-        if tenure.until.is_some() {
+        if tenure.answers_until.is_some() {
             self.keep_if_overdue(step, tenure)
         } else {
             self.start_answering(step, tenure, rival.as_ref())
         }
     }
 
-    /// Offers the tenure's first term, once no other host can be answering. Until then it returns
-    /// `Ok` without an offer; an error gives the tenure up.
+    /// Lets the kernel start to answer for the VIPs, once no other host can be answering. Until
+    /// then it returns `Ok` without doing so. An error gives up the claim, because the Lease has
+    /// expired or the takeover has taken too long.
     fn start_answering(
         &self,
         step: &mut Step<'_>,
         tenure: &mut Tenure,
         rival: Option<&Rival>,
     ) -> Result<(), ClaimKind> {
-        if tenure.confirmed_until.is_some_and(|until| step.reached_or_wake_at(until)) {
+        let has_lease_expired =
+            tenure.confirmed_until.is_some_and(|until| step.reached_or_wake_at(until));
+        if has_lease_expired {
             return Err(ClaimKind::Released);
         }
 
@@ -326,9 +356,9 @@ impl Succession {
             return Ok(());
         }
 
-        if tenure.confirmed_until.is_none()
-            && step.reached_or_wake_at(tenure.start + TAKEOVER_TIMEOUT)
-        {
+        let has_takeover_timed_out = tenure.confirmed_until.is_none()
+            && step.reached_or_wake_at(tenure.start + TAKEOVER_TIMEOUT);
+        if has_takeover_timed_out {
             return Err(ClaimKind::Released);
         }
         if !Tenure::is_unopposed(step) {
@@ -342,8 +372,9 @@ impl Succession {
         self.keep_if_overdue(step, tenure)
     }
 
-    /// Returns the end of the tenure's first term, which either the record or a majority must back.
-    /// `None` means that neither does yet.
+    /// Returns until when this host may answer for the VIPs at first. That needs either a confirmed
+    /// write of the Lease or the other agents' acknowledgement of the takeover; `None` if it has
+    /// neither yet.
     fn begin_first_term(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Option<Duration> {
         let now = step.now.boot;
         match tenure.confirmed_until {
@@ -360,11 +391,13 @@ impl Succession {
         }
     }
 
-    /// Whether a deposed owner's fence may be open although its agent has fallen silent.
+    /// Whether the kernel of a previous owner, which kept the VIPs without renewing the Lease, may
+    /// still answer although its agent has fallen silent. If so, schedules a step for the end of
+    /// its term.
     fn may_be_kept(&self, step: &mut Step<'_>) -> bool {
         let Some(rival) = &step.seat.rival else { return false };
-        let is_dead =
-            step.members.is_down(&rival.node) && step.members.is_on(&rival.node, &step.seat.links);
+        let is_dead = step.members.is_down(&rival.node)
+            && step.members.is_heard_on(&rival.node, &step.seat.links);
         if rival.claim.kind != ClaimKind::Kept || is_dead {
             return false;
         }
@@ -373,7 +406,8 @@ impl Succession {
         !step.reached_or_wake_at(expiry)
     }
 
-    /// Whether the record names another holder, other than one that this tenure has replaced.
+    /// Whether the Lease object shows that another host has replaced this one. It does not count if
+    /// the Lease is outdated, or still names the holder that this host is taking over from.
     fn is_displaced(&self, step: &Step<'_>, tenure: &Tenure) -> bool {
         let candidate = &self.candidate;
         let Some(observed) = &candidate.observed else { return false };
@@ -385,7 +419,8 @@ impl Succession {
         let holder = record.holder.as_str();
         let epoch = record.transitions;
         if holder == candidate.name {
-            // Without a namesake, this is a write of this process whose confirmation came too late.
+            // Unless another host uses the same name, this is a write of this process whose
+            // confirmation came too late.
             return candidate.has_namesake();
         }
 
@@ -410,7 +445,9 @@ impl Succession {
         !is_predecessor && !is_weaker
     }
 
-    /// Resolves a conflict with another agent's claim. An error means that this host has lost.
+    /// Decides between this host's claim to the Lease and that of another live agent, the `rival`.
+    /// The newer epoch is stronger, and then the greater node name; it also matters which of them
+    /// already answers for the VIPs. An error means that this host has lost.
     fn resolve_conflict(
         &self,
         step: &mut Step<'_>,
@@ -419,12 +456,14 @@ impl Succession {
     ) -> Result<(), ClaimKind> {
         let is_rival_stronger =
             wins((rival.claim.epoch, &rival.node), (tenure.claimed_epoch(), &self.candidate.name));
-        let self_answers = tenure.until.is_some();
+        let self_answers = tenure.answers_until.is_some();
         let rival_answers = rival.claim.kind != ClaimKind::Taking;
 
         let loses = match (self_answers, rival_answers) {
-            // The suspected holder is alive, or another successor was faster. A weaker one yields to the record.
+            // The holder is alive after all, or another successor was faster. This host persists only
+            // if it has written the Lease and is stronger, since the rival then yields.
             (false, true) => tenure.confirmed_until.is_none() || is_rival_stronger,
+            // An owner yields to a takeover only for a newer epoch.
             (true, false) => is_newer(rival.claim.epoch, tenure.claimed_epoch()),
             (false, false) | (true, true) => is_rival_stronger,
         };
@@ -444,8 +483,9 @@ impl Succession {
         Ok(())
     }
 
-    /// Extends the term without the API server, once a renewal is overdue. An error ends the
-    /// tenure, because another host answers or is better placed to.
+    /// Keeps answering for the VIPs without the API server once a Lease renewal is overdue, by
+    /// extending the kernel's deadline for as long as this host is evidently connected. An error
+    /// ends its ownership, because another host answers or is better placed to.
     fn keep_if_overdue(&self, step: &mut Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         let now = step.now.boot;
         let term = self.full_term();
@@ -460,20 +500,21 @@ impl Succession {
         }
 
         let kept_since = *tenure.kept_since.get_or_insert(now);
-        // Unlike a Go agent, a previous owner stops by itself, and must be replaced then.
-        if !tenure.orphan.is_suspected() && tenure.note_challenge(step, kept_since) {
+        // Yield to a node that answers without claiming, such as Go kube-vip. The exception is a
+        // previous owner without its agent, which stops by itself and must be replaced then.
+        if !tenure.orphan.is_suspected() && tenure.detect_other_responder(step, kept_since) {
             return Err(ClaimKind::Displaced);
         }
 
         self.release_if_outdated(step, tenure)?;
 
         let interval = retry.min(term / 5);
-        // Only agents that were heard after the announcement can be expected to know of it.
+        // Only agents that were heard after the announcement can be expected to know that the Lease is kept.
         if let Some(keep_from) = step.members.keep_from(now, &step.seat.links)
             && keep_from >= kept_since
         {
             let new_until = keep_from + term;
-            let is_worth_extending = tenure.until <= Some(new_until - interval / 2);
+            let is_worth_extending = tenure.answers_until <= Some(new_until - interval / 2);
             if is_worth_extending {
                 tenure.offer(step, new_until);
             }
@@ -483,14 +524,15 @@ impl Succession {
         Ok(())
     }
 
-    /// Tracks how long only other agents have reached the API server. An error ends the tenure,
-    /// because that has lasted too long or one of them is a better owner.
+    /// Gives up the VIPs, by returning an error, if other agents reach the API server while this
+    /// host does not. It does so after one and a half terms, or at once if one of them is a better
+    /// owner.
     fn release_if_outdated(&self, step: &Step<'_>, tenure: &mut Tenure) -> Result<(), ClaimKind> {
         let now = step.now.boot;
         let term = self.full_term();
 
         // This host's view is outdated while only other agents reach the API server.
-        let is_outdated = !step.seat.has_api && step.members.has_api(now, None);
+        let is_outdated = !step.seat.has_api && step.members.any_other_has_api(now, None);
         if !is_outdated {
             tenure.outdated_since = None;
             return Ok(());
@@ -501,7 +543,7 @@ impl Succession {
         let is_unwanted = outdated_since + term * 3 / 2 <= now;
         // This host's own API server is down, and another one has returned.
         let has_better_owner =
-            self.candidate.waits && step.seat.has_better_owner(now, step.members);
+            self.candidate.gives_head_start && step.seat.has_better_owner(now, step.members);
         if is_unwanted || has_better_owner {
             return Err(ClaimKind::Released);
         }

@@ -20,7 +20,9 @@ impl Unwitnessed {
         Self { claimed_epoch: previous_epoch(predecessors_epoch), since: now, first_witness: None }
     }
 
-    /// Whether the network has been back for so long that a live predecessor would have been heard.
+    /// Whether a takeover made in isolation can be trusted now: the network has been back for a
+    /// heartbeat, so a surviving predecessor would have been heard. `last_witness` is when an
+    /// agent, the gateway or the API server was last heard.
     pub(super) fn poll_end(&mut self, step: &mut Step<'_>, last_witness: Option<Duration>) -> bool {
         if self.first_witness.is_none() && last_witness >= Some(self.since) {
             self.first_witness = Some(step.now.boot);

@@ -53,7 +53,7 @@ impl Attempt {
         matches!(self.phase, Phase::Acquiring(_))
     }
 
-    /// Gives the attempt up, because the Lease does not look vacant.
+    /// Resets the takeover attempt, because the Lease does not look vacant.
     fn abandon(&mut self) {
         self.phase = Phase::Idle;
         self.has_heard = false;
@@ -81,15 +81,23 @@ enum Phase {
 }
 
 impl Succession {
-    /// Takes the next step towards a vacant Lease, and returns what the candidate may write.
-    pub(super) fn follow(&mut self, step: &mut Step<'_>) -> Permission {
+    /// Runs one step of a host that does not claim the Lease: decides whether the Lease looks
+    /// vacant, advances the takeover attempt if so, and updates what it tells the other agents.
+    /// Returns whether it may write the Lease, and with which minimum epoch.
+    ///
+    /// The record is the Lease object's content, and the rival is the other agent with the
+    /// strongest claim.
+    pub(super) fn step_as_follower(&mut self, step: &mut Step<'_>) -> Permission {
         let rival = self.rival(step);
         let holder = rival.as_ref().map(|rival| rival.node.as_str());
         let rank = step.members.rank(step.now.boot, self.lease, holder);
         self.update_role(step, rank, rival.is_some());
 
-        let min_epoch =
-            if self.resumes_own_epoch(step) { None } else { step.seat.highest.map(next_epoch) };
+        let min_epoch = if self.resumes_own_epoch(step) {
+            None
+        } else {
+            step.seat.highest_epoch.map(next_epoch)
+        };
         self.note_silence(step, rival.as_ref());
 
         let live_rival = step.live_rival();
@@ -98,7 +106,7 @@ impl Succession {
         // If the record alone proves the Lease free, the candidate may write without a link check.
         let record_suffices =
             live_rival.is_none() && step.seat.has_api && self.needs_no_check(step);
-        let may_attempt = self.candidate.fit && live_rival.is_none() && !record_suffices;
+        let may_attempt = self.candidate.is_eligible && live_rival.is_none() && !record_suffices;
         let is_vacant = may_attempt && self.looks_vacant(step, rival.as_ref(), is_record_free);
 
         if is_vacant {
@@ -120,8 +128,9 @@ impl Succession {
         if may_write { Permission::WhenFree(min_epoch) } else { Permission::None }
     }
 
-    /// Whether the record or the group's evidence shows a vacancy, once the holder's failover delay
-    /// has passed.
+    /// Whether the Lease seems to have no owner, because it has expired or been released
+    /// (`is_record_free`), or judging by the agents' messages. A silent holder is first given the
+    /// failover delay that it has asked for.
     fn looks_vacant(
         &self,
         step: &mut Step<'_>,
@@ -137,10 +146,13 @@ impl Succession {
         can_acquire_record || self.is_vacant_by_claims(step, rival)
     }
 
-    /// Sets what follows from this host's `rank` among the successors.
+    /// Sets this host's duties from its `rank` in the order of takeover: whether it probes the
+    /// holder, replies to other agents' intents to take over, and may acquire a free Lease without
+    /// jitter or a head start for others.
     fn update_role(&mut self, step: &mut Step<'_>, rank: usize, has_rival: bool) {
-        let is_preferred =
-            self.candidate.fit && !self.candidate.waits && step.members.is_delegate();
+        let is_preferred = self.candidate.is_eligible
+            && !self.candidate.gives_head_start
+            && step.members.is_delegate();
         step.seat.is_successor = rank < SUCCESSORS || is_preferred;
         step.seat.answers_intents = rank < SUCCESSORS;
 
@@ -149,7 +161,8 @@ impl Succession {
         self.candidate.set_unopposed(step.now, is_unopposed);
     }
 
-    /// Notes since when the holder's host has been silent.
+    /// Records since when the holder's host has been silent. The time is backdated by how long
+    /// probes take to detect a failure.
     fn note_silence(&mut self, step: &Step<'_>, rival: Option<&Rival>) {
         if rival.is_some_and(|rival| rival.claim.kind.is_active() && rival.is_down(step.members)) {
             self.attempt.silent_since.get_or_insert(step.now.boot.saturating_sub(DETECTION_TIME));
@@ -158,18 +171,21 @@ impl Succession {
         }
     }
 
-    /// This host's intent to take the Lease, or its announcement as a reserve.
+    /// What a host without the Lease tells the other agents: `Intent` while it probes the link
+    /// before a takeover, or `Reserve` if it would be a poor owner and leaves the Lease to others.
     fn follower_claim(&self, step: &Step<'_>, epoch: u32) -> Option<Claim> {
         if matches!(self.attempt.phase, Phase::Checking(_)) {
             return Some(Claim { kind: ClaimKind::Intent, epoch });
         }
 
-        let is_reserve = step.seat.has_lost_link
-            || step.seat.announces_reserve && (self.candidate.waits || !self.candidate.fit);
+        let prefers_others = self.candidate.gives_head_start || !self.candidate.is_eligible;
+        let is_reserve = step.seat.has_lost_link || (step.seat.announces_reserve && prefers_others);
         is_reserve.then_some(Claim { kind: ClaimKind::Reserve, epoch })
     }
 
-    /// The claim that tells quiet agents of a failed holder, if this host leaves the Lease to others.
+    /// The claim that reports a failed holder to the quiet agents of a large cluster, which do not
+    /// probe it themselves. Only the first successors send it, and only if they leave the Lease to
+    /// others.
     fn suspicion(
         &self,
         step: &Step<'_>,
@@ -194,18 +210,20 @@ impl Succession {
         has_holder_failed.then_some(Claim { kind: ClaimKind::Suspicion, ..rival.claim })
     }
 
-    /// Whether the record names this host with the newest epoch, and no rival has claimed that
-    /// epoch too.
+    /// Whether this host can continue with its epoch (`leaseTransitions`) instead of starting a new
+    /// one: the Lease names it with the newest epoch, and no other agent has claimed that epoch
+    /// too.
     fn resumes_own_epoch(&self, step: &Step<'_>) -> bool {
         let is_newest = self.record().map(|record| record.transitions) == self.newest_epoch(step);
         let has_rival_same_epoch =
-            step.seat.rival.as_ref().map(|rival| rival.claim.epoch) == step.seat.highest;
-        self.candidate.holds()
-            && is_newest
-            && (!has_rival_same_epoch || step.seat.highest.is_none())
+            step.seat.rival.as_ref().map(|rival| rival.claim.epoch) == step.seat.highest_epoch;
+        let is_contested = step.seat.highest_epoch.is_some() && has_rival_same_epoch;
+        self.candidate.holds() && is_newest && !is_contested
     }
 
-    /// Whether the record alone proves that no agent answers.
+    /// Whether this host may acquire the Lease without first probing the link for another owner.
+    /// That holds if it is the only agent, or if the Lease is new or released and no agent's
+    /// message suggests an owner.
     fn needs_no_check(&self, step: &mut Step<'_>) -> bool {
         let (Some(observed), Some(first_read)) = (&self.candidate.observed, self.first_read) else {
             return false;
@@ -215,7 +233,8 @@ impl Succession {
         let may_be_kept = self.rival(step).is_some_and(|rival| rival.claim.kind.is_active())
             || step.seat.vetoed.is_some_and(|at| step.now.boot < at + CLAIM_LIFETIME);
 
-        // After an earlier release, an agent may have taken the Lease unrecorded, and been killed with its fence open.
+        // Since a release that this process has not witnessed, an agent may have taken over without
+        // writing the Lease, and been killed while its kernel still answers. So wait a whole term.
         let has_seen_owner = step.seat.rival.is_some() || step.seat.ended.is_some();
         let wait = if has_seen_owner { LISTENING_TIME } else { self.candidate.timing.lease };
         let is_released =
@@ -226,7 +245,10 @@ impl Succession {
         is_only_agent || (has_no_holder && !may_be_kept)
     }
 
-    /// Whether the holder alone has lost the API server, so that it serves outdated endpoints or a dead server.
+    /// Whether this host may take the Lease from a live `holder` that alone has lost the API
+    /// server, and so serves outdated endpoints or a dead server. This host must have had the API
+    /// server for a whole lease duration, and the holder must have gone without renewals for half
+    /// of one.
     fn may_depose(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
         let lease = self.candidate.timing.lease;
         holder.claim.kind == ClaimKind::Kept
@@ -234,7 +256,9 @@ impl Succession {
             && step.reached_or_wake_at(holder.since + lease / 2)
     }
 
-    /// Whether the group's evidence suggests that no host answers.
+    /// Whether this host may attempt a takeover based on the agents' messages alone. They must
+    /// suggest that no host answers for the VIPs, takeovers without the API server must be allowed,
+    /// and no agent with the API server may be better placed.
     fn is_vacant_by_claims(&self, step: &mut Step<'_>, rival: Option<&Rival>) -> bool {
         let now = step.now.boot;
         let Some(time) = self.vacant_at(step, rival) else { return false };
@@ -245,7 +269,7 @@ impl Succession {
         if self.defers_to_agent_with_api(step, rival)
             || matches!(step.members.rule(now, &step.seat.links), Rule::Strict(_))
         {
-            // Either can end through silence, which raises no event.
+            // Either condition can end without an event, when an agent falls silent. So check again.
             step.wake_at(now + HEARTBEAT);
             return false;
         }
@@ -257,7 +281,7 @@ impl Succession {
     fn defers_to_agent_with_api(&self, step: &Step<'_>, rival: Option<&Rival>) -> bool {
         // The last owner does not defer, because it has the Services' connections.
         let is_returning_owner = self.was_interrupted
-            && !self.candidate.waits
+            && !self.candidate.gives_head_start
             && self.candidate.holds()
             && rival.is_none();
         if is_returning_owner || step.seat.has_api {
@@ -266,11 +290,12 @@ impl Succession {
 
         let releasing_node =
             rival.filter(|rival| !rival.claim.kind.is_active()).map(|rival| rival.node.as_str());
-        step.members.has_api(step.now.boot, releasing_node)
+        step.members.any_other_has_api(step.now.boot, releasing_node)
     }
 
-    /// When the Lease counts as vacant, judging by the more recent of the rival's claim and the end
-    /// of this host's own tenure; `None` if the claims give no such time.
+    /// When the Lease counts as vacant according to the agents' messages; `None` if they give no
+    /// such time. The more recent of two things decides: the last claim of another agent (`rival`),
+    /// and the end of this host's own ownership.
     fn vacant_at(&self, step: &Step<'_>, rival: Option<&Rival>) -> Option<Duration> {
         let seat = &*step.seat;
         let own_end = seat.ended.filter(|(claim, at)| !self.is_outdated(claim.epoch, *at));
@@ -286,12 +311,14 @@ impl Succession {
         }
     }
 
-    /// When the Lease counts as vacant if its holder is not heard again.
+    /// When the Lease counts as vacant if its holder is not heard again. A holder on the VIPs' link
+    /// can be replaced early. For any other, its term must run out, and the result is `None` while
+    /// the API server works, since the Lease object then decides.
     fn vacant_after_silence(&self, step: &Step<'_>, holder: &Rival) -> Option<Duration> {
         let members = step.members;
         // A link check can show that the holder has stopped answering, so its term need not run
         // out.
-        if members.is_on(&holder.node, &step.seat.links) && !holder.has_lost_agent(members) {
+        if members.is_heard_on(&holder.node, &step.seat.links) && !holder.has_lost_agent(members) {
             if holder.is_down(members) {
                 return Some(holder.heard);
             }
@@ -303,7 +330,9 @@ impl Succession {
         if_api_failed(step.seat, holder.expiry(self.candidate.timing.lease))
     }
 
-    /// When the Lease counts as vacant after a tenure that `ended` with `claim`.
+    /// When the Lease counts as vacant after an owner stopped at `ended` with the final `claim`.
+    /// After a release, that is at once. If it was displaced by a holder that sends no claims, it
+    /// is a lease duration later, and only while the API server is unreachable.
     fn vacant_after_end(&self, seat: &Seat, claim: Claim, ended: Duration) -> Option<Duration> {
         match claim.kind {
             ClaimKind::Released => Some(ended),
@@ -311,7 +340,9 @@ impl Succession {
         }
     }
 
-    /// When the Lease counts as vacant if no claim to it is known.
+    /// When the Lease counts as vacant if no agent's claim to it is known, judging by the last
+    /// Lease object that was read (the record), or else by the state saved before a restart. `None`
+    /// if no takeover without the API server is possible or needed.
     fn vacant_without_claims(&self, step: &Step<'_>) -> Option<Duration> {
         let seat = &*step.seat;
         // A holder that sends no claims follows the record alone, and so does its successor.
@@ -334,7 +365,10 @@ impl Succession {
         }
     }
 
-    /// Advances the attempt on a Lease that looks vacant. `is_free`: the record says so too.
+    /// Advances the takeover of a Lease that looks vacant. The host waits for its turn by `rank`,
+    /// probes the link for another owner (`Checking`), listens if it heard nothing at all meanwhile
+    /// (`Deaf`), and then takes over or writes the Lease (`Acquiring`). `is_free` means that the
+    /// Lease object has expired or been released.
     fn next_phase(&mut self, step: &mut Step<'_>, rank: usize, is_free: bool) -> Phase {
         let now = step.now.boot;
         let can_acquire_record = is_free && step.seat.has_api;
@@ -361,9 +395,10 @@ impl Succession {
         }
     }
 
-    /// Evaluates the link check that began at `since`, and then acquires the record, takes the
-    /// Lease without it, or tries again later. `can_acquire_record` means that the record is free
-    /// and the API server answers.
+    /// Evaluates the link probe for another owner that began at `since`, and returns the next phase
+    /// of the takeover. If the Lease is free and the API server answers (`can_acquire_record`),
+    /// this host goes on to write the Lease. Otherwise it takes over without it, provided that no
+    /// host has answered. A veto or a timeout leads to a retry.
     fn continue_check(
         &mut self,
         step: &mut Step<'_>,
@@ -395,8 +430,9 @@ impl Succession {
         self.take_if_receiving(step, since)
     }
 
-    /// Takes the Lease without its record, after no host has answered the link check that began at
-    /// `since`.
+    /// Takes over without writing the Lease, after no host has answered the link probe that began
+    /// at `since`. If this host has no proof that it can receive, it listens to the network first.
+    /// Returns the next phase.
     fn take_if_receiving(&mut self, step: &mut Step<'_>, since: Duration) -> Phase {
         // An unanswered check proves nothing if this host itself receives nothing.
         let has_heard_before_check = std::mem::take(&mut self.attempt.has_heard);
@@ -404,6 +440,7 @@ impl Succession {
             has_heard_before_check || (!self.attempt.was_deaf && self.hears_network(step, since));
         if !can_receive {
             if self.needs_witness(step) {
+                // A response of the API server would prove that this host is not cut off.
                 self.candidate.ask_now(step.now);
             }
             return self.continue_listening(step, since);
@@ -411,11 +448,13 @@ impl Succession {
 
         let unwitnessed = self.unwitnessed(step);
         let epoch = self.newest_epoch(step).map_or(0, next_epoch);
-        self.take(step, epoch, unwitnessed);
+        self.take_over(step, epoch, unwitnessed);
         Phase::Idle
     }
 
-    /// Waits to hear the network, which was silent during the check that began at `since`.
+    /// Waits for proof that this host can receive, after it heard nothing during the link probe
+    /// that began at `since`. Schedules another probe once it has that proof or has waited long
+    /// enough. Returns the next phase.
     fn continue_listening(&mut self, step: &mut Step<'_>, since: Duration) -> Phase {
         self.attempt.has_heard = self.hears_network(step, since);
         self.attempt.was_deaf = !self.attempt.has_heard;
@@ -432,8 +471,9 @@ impl Succession {
         }
     }
 
-    /// Notes the start and the end of an [`Outage`]. At its end, returns the holder's failover delay,
-    /// which applies again. The last check began at `since`.
+    /// Tracks a period in which this host hears nothing at all, as when the switch has failed. When
+    /// that ends, the holder may be about to return too, so this returns its failover delay, to be
+    /// waited once more. The last link probe began at `since`.
     fn track_outage(&mut self, step: &mut Step<'_>, since: Duration) -> Option<Duration> {
         let delay = step.seat.rival.as_ref()?.failover_delay();
         if delay.is_zero() || self.attempt.silent_since.is_none() {
@@ -454,7 +494,8 @@ impl Succession {
     }
 
     /// Whether this host has evidence from `since` onwards that it is still connected. A host that
-    /// hears nothing may be the one that has failed.
+    /// hears nothing may be the one that has failed. A witness is another agent, the gateway or the
+    /// API server; other hosts' frames suffice only after the failover delay.
     fn hears_network(&self, step: &mut Step<'_>, since: Duration) -> bool {
         let members = step.members;
         match members.rule(step.now.boot, &step.seat.links) {
@@ -472,7 +513,9 @@ impl Succession {
         self.is_silent_for_less_than(step, step.members.failover_delay)
     }
 
-    /// `None` unless only strangers were heard since the holder was found silent.
+    /// Marks a takeover as unwitnessed if a failover delay is configured, and no agent, gateway or
+    /// API server has been heard since the holder was found silent. This host may then be the one
+    /// that is cut off.
     fn unwitnessed(&self, step: &Step<'_>) -> Option<Unwitnessed> {
         let noticed = self.attempt.silent_since? + DETECTION_TIME;
         let rival = step.seat.rival.as_ref()?;
@@ -485,7 +528,9 @@ impl Succession {
         self.attempt.silent_since.is_some_and(|since| !step.reached_or_wake_at(since + delay))
     }
 
-    /// How long this host leaves a Lease to others that has looked vacant `since`.
+    /// How long this host waits before it tries to take a Lease that has looked vacant `since` that
+    /// time. Hosts take turns in the order of their `rank`, so that they do not all compete at
+    /// once.
     fn time_until_turn(&self, step: &Step<'_>, rank: usize, since: Duration) -> Duration {
         // The last owner goes first, so that a restart moves nothing.
         if self.candidate.holds() || step.seat.was_owner() {
@@ -505,15 +550,18 @@ impl Succession {
         TURN * turns + grace
     }
 
+    /// Schedules another takeover attempt `after` a delay, but at least one turn later.
     fn retry(&mut self, step: &mut Step<'_>, after: Duration) -> Phase {
         self.attempt.not_before = step.now.boot + after.max(TURN);
         step.wake_at(self.attempt.not_before);
         Phase::Waiting(self.attempt.not_before)
     }
 
-    /// Until when an agent may answer although its record has expired.
+    /// Until when another agent may still answer for the VIPs although the Lease has expired;
+    /// `None` if nothing suggests that. `check` is the result of probing the link for them.
     ///
-    /// An answer on the link delays a takeover only that long, because switches and routers answer for absent hosts.
+    /// A reply on the link delays a takeover only for a limited time, because switches and routers
+    /// answer for absent hosts.
     fn kept_until(&self, step: &Step<'_>, check: Check) -> Option<Duration> {
         let lease = self.candidate.timing.lease;
         let links = &step.seat.links;
@@ -522,13 +570,13 @@ impl Succession {
         if let Some(rival) = self.rival(step)
             && rival.claim.kind.is_active()
         {
-            // A `Held` term ends with the record.
+            // An agent that was still renewing stops when the Lease expires.
             if rival.claim.kind == ClaimKind::Held {
                 return None;
             }
             let may_answer = is_answered
                 || rival.has_lost_agent(step.members)
-                || !step.members.is_on(&rival.node, links);
+                || !step.members.is_heard_on(&rival.node, links);
             return may_answer.then(|| rival.expiry(lease));
         }
 
@@ -552,7 +600,8 @@ fn if_api_failed(seat: &Seat, time: Duration) -> Option<Duration> {
     seat.api_failed.is_some().then_some(time)
 }
 
-/// After the first successors, each turn has twice as many hosts as the one before.
+/// The turn in which the host with this `rank` tries to take over. The first `SUCCESSORS` hosts
+/// have a turn each. After them, each turn has twice as many hosts as the one before.
 fn turn(rank: usize) -> u32 {
     match rank {
         ..SUCCESSORS => rank as u32,

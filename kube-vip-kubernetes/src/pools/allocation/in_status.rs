@@ -15,7 +15,9 @@ pub(super) struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    /// Takes the addresses that stay. This comes first, so that no other Service can displace one by asking for it.
+    /// Divides `services` into those that may keep the addresses in their status, and those that
+    /// wait for others. The kept addresses are marked as taken first, so that no other Service can
+    /// displace one by asking for it.
     pub(super) fn keep(mut services: Vec<Entry<'a>>, addresses: &mut Addresses<'a>) -> Self {
         // Of Services that can no longer share an address, the one that was edited last loses it.
         services.sort_by_key(|(_, service)| {
@@ -27,7 +29,7 @@ impl<'a> Pass<'a> {
         let mut waiting = Vec::new();
         for (name, service) in services {
             if addresses.may_keep(&name.namespace, service) {
-                addresses.take_all(&service.ingress_ips, service, /* shares */ false);
+                addresses.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
                 kept.push((name, service));
             } else {
                 waiting.push((name, service));
@@ -36,8 +38,9 @@ impl<'a> Pass<'a> {
         Self { kept, waiting }
     }
 
-    /// Assigns addresses to the waiting Services, and then a second IP family to those that kept
-    /// theirs.
+    /// Assigns addresses to the Services that are waiting for some. Then adds an address of the
+    /// second IP family to dual-stack Services that have kept a single one. The status updates and
+    /// failures go into `allocation`.
     pub(super) fn finish(mut self, addresses: &mut Addresses<'a>, allocation: &mut Allocation) {
         let policy = addresses.policy;
         self.waiting.sort_by_key(|(name, service)| {
@@ -118,6 +121,8 @@ impl Addresses<'_> {
         matches!(self.check(current, namespace, service), Ok(()) | Err(Problem::NamespacePending))
     }
 
+    /// Takes the addresses that the Service requests, or else free ones from the best pool that
+    /// permits it.
     fn assign(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
         let Some(requested) = request(service)? else {
             let pools = candidates(self.policy, namespace, service)?;
@@ -125,7 +130,7 @@ impl Addresses<'_> {
         };
 
         self.check(&requested, namespace, service)?;
-        self.take_all(&requested, service, /* shares */ false);
+        self.take_all(&requested, service, /* shares_by_port */ false);
         Ok(requested)
     }
 
@@ -136,7 +141,7 @@ impl Addresses<'_> {
         let pool = self.policy.pool_of(first)?;
 
         let second = self.find_named(pool, *family, service)?;
-        self.take(second, service, /* shares */ false);
+        self.take(second, service, /* shares_by_port */ false);
         Some(second)
     }
 
@@ -150,7 +155,7 @@ impl Addresses<'_> {
     ) -> Result<(), Problem> {
         let covered = service.families.iter().filter(|family| has_family(addresses, **family));
         let has_surplus = covered.count() < addresses.len();
-        let lacks_family = service.needs_all && addresses.len() < service.families.len();
+        let lacks_family = service.requires_dual_stack && addresses.len() < service.families.len();
         if has_surplus || lacks_family {
             return Err(Problem::Refused(format!(
                 "{} does not match ipFamilies; request one address of each",
@@ -168,8 +173,8 @@ impl Addresses<'_> {
             )));
         };
 
-        if let Some(address) = addresses.iter().find(|address| !self.is_available(address, service))
-        {
+        let unavailable = addresses.iter().find(|address| !self.is_available(address, service));
+        if let Some(address) = unavailable {
             if self.reserved.contains(address) {
                 return Err(Problem::Reserved { key: pool_name.to_owned(), address: *address });
             }

@@ -29,6 +29,7 @@ pub(super) struct Allocation {
 }
 
 impl Allocation {
+    /// Records the outcome for a Service: the fields to write, or why it gets no address.
     fn insert(&mut self, name: &Name, result: Result<AddressFields, Problem>) {
         match result {
             Ok(fields) => {
@@ -41,7 +42,9 @@ impl Allocation {
     }
 }
 
-/// Allocates addresses to managed Services that have none. `reserved` addresses are never allocated.
+/// Computes which Services need which address updates, without any I/O. Only Services that
+/// `is_ours` accepts get addresses, but those of all Services count as taken. `reserved` addresses,
+/// such as the nodes', are not allocated unless a pool explicitly offers ports on them.
 pub(super) fn allocate<'a>(
     services: impl Iterator<Item = (&'a Name, &'a Service)>,
     policy: &'a Policy,
@@ -56,9 +59,10 @@ pub(super) fn allocate<'a>(
     let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, service)| {
         policy.metallb.is_some()
             && is_ours(service)
-            && service.stays
+            && service.is_active_load_balancer
             && service.assignment.addresses.is_none()
     });
+    // Such Services keep even a reserved address, so those are marked as taken only afterwards.
     let in_status = in_status::Pass::keep(in_status, &mut addresses);
     addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
 
@@ -66,6 +70,7 @@ pub(super) fn allocate<'a>(
     let backlog = Backlog::collect(services, &is_ours, &mut addresses, &mut allocation);
     backlog.serve(&mut addresses, &mut allocation);
 
+    // While MetalLB's controller runs, it writes the statuses itself.
     if policy.metallb.as_ref().is_some_and(|metallb| !metallb.has_controller) {
         in_status.finish(&mut addresses, &mut allocation);
     }
@@ -82,8 +87,9 @@ struct Backlog<'a> {
 }
 
 impl<'a> Backlog<'a> {
-    /// Marks the addresses that `services` use as taken, and records the updates that need no new
-    /// address.
+    /// Marks the addresses that `services` already use as taken, and returns the Services that may
+    /// need new ones. Updates that need no new address go straight into `allocation`: adopting a
+    /// requested address, or removing the finalizer of a Service that is no longer a load balancer.
     fn collect(
         services: Vec<(&'a Name, &'a Service)>,
         is_ours: &dyn Fn(&Service) -> bool,
@@ -93,7 +99,7 @@ impl<'a> Backlog<'a> {
         let mut backlog = Self::default();
         for (name, service) in services {
             let is_own_service = is_ours(service);
-            let is_managed = is_own_service && service.stays;
+            let is_managed = is_own_service && service.is_active_load_balancer;
             let with_new_request =
                 if is_managed { service.assignment.with_changed_request() } else { None };
             let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
@@ -113,7 +119,7 @@ impl<'a> Backlog<'a> {
                 if wanted != service.assignment {
                     allocation.wanted.insert(name.clone(), wanted);
                 }
-            } else if !service.stays
+            } else if !service.is_active_load_balancer
                 && let Some(released) = assignment.without_finalizer()
             {
                 allocation.wanted.insert(name.clone(), released);
@@ -122,7 +128,8 @@ impl<'a> Backlog<'a> {
         backlog
     }
 
-    /// Allocates the new addresses, first to the Services that have some already.
+    /// Allocates new addresses: first to Services that must follow a change of pool or IP families,
+    /// and then to those without any, oldest first.
     fn serve(self, addresses: &mut Addresses<'_>, allocation: &mut Allocation) {
         let Self { mut waiting, allocated } = self;
         for (name, service, assignment) in allocated {
@@ -193,15 +200,17 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    /// Marks an address as used by the Service. With `shares`, an address outside the named pools
-    /// is taken only for the Service's ports.
-    fn take(&mut self, address: IpAddr, service: &Service, shares: bool) {
-        // All Services share a node's address. Admission settles conflicts between their ports.
+    /// Marks an address as used by the Service, merging that with its other users. It stays
+    /// available on other ports if the Service has a MetalLB sharing key, or if `shares_by_port`
+    /// (the ConfigMap's `allow-share`) is set and the address is outside the named pools.
+    fn take(&mut self, address: IpAddr, service: &Service, shares_by_port: bool) {
+        // All Services share a node's address. Conflicts between their ports are resolved later, when
+        // the Services are admitted.
         if self.policy.node_ports(address).is_some() {
             return;
         }
 
-        let usage = if shares && self.policy.pool_of(address).is_none() {
+        let usage = if shares_by_port && self.policy.pool_of(address).is_none() {
             Taken::Ports(service.ports.clone())
         } else if let Some(sharing) = &service.sharing {
             Taken::Keyed(sharing.clone())
@@ -224,13 +233,15 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    fn take_all(&mut self, addresses: &[IpAddr], service: &Service, shares: bool) {
+    /// Marks each of `addresses` as used by the Service. See [`Self::take`] for `shares_by_port`.
+    fn take_all(&mut self, addresses: &[IpAddr], service: &Service, shares_by_port: bool) {
         for address in addresses {
-            self.take(*address, service, shares);
+            self.take(*address, service, shares_by_port);
         }
     }
 
-    /// Takes the addresses that a Service already uses.
+    /// Marks the addresses that a Service already uses as taken. `is_ours` is false for a Service
+    /// of another load balancer.
     fn take_held(
         &mut self,
         namespace: &str,
@@ -238,25 +249,26 @@ impl<'a> Addresses<'a> {
         assignment: &AddressFields,
         is_ours: bool,
     ) {
-        let shares = is_ours && self.pools.allows_sharing(namespace);
+        let shares_by_port = is_ours && self.pools.allows_sharing(namespace);
         let specified: Vec<IpAddr> = assignment.specified_addresses().collect();
-        self.take_all(&specified, service, shares);
+        self.take_all(&specified, service, shares_by_port);
 
-        // Leased addresses, and those of other load balancers, are only in the status.
+        // Addresses from DHCP, and those of other load balancers, are only in the status.
         let uses_dhcp = specified.iter().any(IpAddr::is_unspecified);
         if !is_ours || specified.is_empty() || uses_dhcp {
-            self.take_all(&service.ingress_ips, service, shares);
+            self.take_all(&service.ingress_ips, service, shares_by_port);
         }
     }
 
-    /// Gives addresses to a Service that specifies none.
+    /// Chooses addresses for a Service that specifies none, and returns its updated fields. An
+    /// address that another load balancer has given it is kept, even outside all pools.
     fn allocate_to_waiting(
         &mut self,
         namespace: &str,
         service: &Service,
     ) -> Result<AddressFields, Problem> {
         if self.is_inherited(namespace, service) {
-            self.take_all(&service.ingress_ips, service, /* shares */ false);
+            self.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
             // A request in the spec would keep the user from replacing the address later.
             let kept = service.assignment.with_addresses(&service.ingress_ips, None);
             return Ok(AddressFields { address: None, ..kept });
@@ -269,13 +281,14 @@ impl<'a> Addresses<'a> {
             }
             Err(problem) => {
                 // The Service keeps using the addresses in its status.
-                self.take_all(&service.ingress_ips, service, /* shares */ false);
+                self.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
                 Err(problem)
             }
         }
     }
 
-    /// Whether another load balancer has given the Service an address that no pool has. Its clients know that address.
+    /// Whether the Service's status has an address from another load balancer that is in no pool.
+    /// Such an address is kept, because the Service's clients know it.
     fn is_inherited(&self, namespace: &str, service: &Service) -> bool {
         let addresses = &service.ingress_ips;
         let has_reserved = addresses.iter().any(|address| self.reserved.contains(address));
@@ -291,8 +304,11 @@ impl<'a> Addresses<'a> {
         })
     }
 
-    /// Returns `fields` with the allocated `addresses`. Only addresses from the cloud provider's keys
-    /// go into the spec, where MetalLB would take them for a request.
+    /// Returns `fields` with the allocated `addresses`.
+    ///
+    /// `spec.loadBalancerIP` stays unchanged for an address from a named pool, or a Service that
+    /// came from MetalLB, because MetalLB would take it for a request. `interface` does not apply
+    /// to named pools.
     fn updated_fields(
         &self,
         service: &Service,
@@ -310,8 +326,9 @@ impl<'a> Addresses<'a> {
         given
     }
 
-    /// Follows a Service to another pool or IP family, or reports an address that has left its
-    /// pool. Returns the Service's new fields; `None` if they stay.
+    /// Checks a Service that already has allocated addresses. It gets new ones if it now requests
+    /// another pool, and further ones if it has gained an IP family. Returns its new fields, or
+    /// `None` if they stay. An address that is no longer in its pool is an error.
     fn update_allocated(
         &mut self,
         namespace: &str,
@@ -361,7 +378,7 @@ impl<'a> Addresses<'a> {
                 let all = [current, more].concat();
                 Ok(Some(self.updated_fields(service, assignment, &all, None)))
             }
-            Err(problem) if service.needs_all => Err(problem),
+            Err(problem) if service.requires_dual_stack => Err(problem),
             // The Service does not require dual-stack.
             Err(_) => Ok(None),
         }
@@ -430,14 +447,14 @@ impl<'a> Addresses<'a> {
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
         let (key, pool) = self.pools.of(namespace)?;
-        let shares = self.pools.allows_sharing(namespace);
+        let shares_by_port = self.pools.allows_sharing(namespace);
 
         let mut given = Vec::new();
         let mut first_problem = None;
         for &family in &service.families {
-            let found = pool
-                .dhcp(family)
-                .or_else(|| self.find_in_namespace_pool((key, pool), family, service, shares));
+            let found = pool.dhcp(family).or_else(|| {
+                self.find_in_namespace_pool((key, pool), family, service, shares_by_port)
+            });
             if let Some(address) = found {
                 given.push(address);
             } else if first_problem.is_none() {
@@ -448,11 +465,11 @@ impl<'a> Addresses<'a> {
         }
 
         if let Some(problem) = first_problem
-            && (given.is_empty() || service.needs_all)
+            && (given.is_empty() || service.requires_dual_stack)
         {
             return Err(problem);
         }
-        self.take_all(&given, service, shares);
+        self.take_all(&given, service, shares_by_port);
         Ok(given)
     }
 
@@ -463,20 +480,20 @@ impl<'a> Addresses<'a> {
         (key, pool): (&'a str, &'a Pool),
         family: Family,
         service: &Service,
-        shares: bool,
+        shares_by_port: bool,
     ) -> Option<IpAddr> {
         let descends = self.pools.is_descending();
         let fits = |address: &IpAddr| {
             pool.contains(*address)
                 && Family::of(*address) == family
-                && self.has_room(address, service, shares)
+                && self.has_room(address, service, shares_by_port)
         };
 
         if let Some(present) = service.ingress_ips.iter().copied().find(fits) {
             return Some(present);
         }
 
-        if shares || service.sharing.is_some() {
+        if shares_by_port || service.sharing.is_some() {
             let mut shareable = self.taken.keys().copied().filter(fits);
             let shared = if descends { shareable.next_back() } else { shareable.next() };
             if shared.is_some() {
@@ -493,12 +510,15 @@ impl<'a> Addresses<'a> {
         first_untaken(free, &self.taken)
     }
 
-    /// Whether an address of a namespace's pool is free, or the Service may share it.
-    fn has_room(&self, address: &IpAddr, service: &Service, shares: bool) -> bool {
+    /// Whether an address of a namespace's pool is free, or the Service may share it: by MetalLB's
+    /// sharing key, or with `shares_by_port` if it is IPv4 and the ports differ.
+    fn has_room(&self, address: &IpAddr, service: &Service, shares_by_port: bool) -> bool {
         match self.taken.get(address) {
             None => true,
             Some(Taken::Ports(ports)) => {
-                shares && Family::of(*address) == Family::V4 && ports.is_disjoint(&service.ports)
+                shares_by_port
+                    && Family::of(*address) == Family::V4
+                    && ports.is_disjoint(&service.ports)
             }
             Some(Taken::Keyed(sharing)) => sharing.admits(service),
             Some(Taken::Whole) => false,

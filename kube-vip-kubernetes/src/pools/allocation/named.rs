@@ -7,7 +7,8 @@ use super::{Addresses, Family, Problem, Service, Taken, first_untaken};
 
 pub(super) type Named<'a> = (&'a str, &'a NamedPool);
 
-/// Checks that a Service may have a pool's addresses.
+/// Checks that a Service may have addresses from the pool: it requests no other pool, and the pool
+/// allows its labels, ports and namespace.
 pub(super) fn check_permitted(
     policy: &Policy,
     (name, pool): Named<'_>,
@@ -77,9 +78,11 @@ pub(super) fn is_current(pool: &NamedPool, service: &Service) -> bool {
     service.ingress_ips.iter().any(|address| pool.contains(*address))
 }
 
-/// Orders a pool's offer, which has an entry for each IP family of the Service. The lowest is the best.
+/// The sort key of a pool's `offer`, which has an address or `None` for each IP family of the
+/// Service. The lowest key is best: complete if the Service needs that, then keeping a present
+/// address, then covering the earlier families.
 fn rank(offer: &[Option<IpAddr>], service: &Service) -> (bool, bool, Vec<bool>) {
-    let wants_all = service.needs_all || service.ingress_ips.len() > 1;
+    let wants_all = service.requires_dual_stack || service.ingress_ips.len() > 1;
     let is_incomplete = wants_all && offer.contains(&None);
     let keeps_address = offer.iter().flatten().any(|address| service.ingress_ips.contains(address));
     let missing_families = offer.iter().map(Option::is_none).collect();
@@ -87,8 +90,9 @@ fn rank(offer: &[Option<IpAddr>], service: &Service) -> (bool, bool, Vec<bool>) 
 }
 
 impl<'a> Addresses<'a> {
-    /// Takes addresses from the first pool that has all of the Service's IP families. Unless it requires them all,
-    /// falls back to one with its primary family, then to any.
+    /// Takes addresses from the best of `pools`: preferably one that keeps the Service's present
+    /// address and has all of its IP families, and among equals the first. An offer that lacks a
+    /// family is accepted unless the Service requires dual-stack.
     pub(super) fn allocate_from_named_pools(
         &mut self,
         pools: &[Named<'a>],
@@ -99,7 +103,7 @@ impl<'a> Addresses<'a> {
         let given: Vec<IpAddr> = offer.iter().flatten().copied().collect();
 
         let missing = service.families.iter().zip(&offer).find(|(_, address)| address.is_none());
-        let accepts_partial_offer = !given.is_empty() && !service.needs_all;
+        let accepts_partial_offer = !given.is_empty() && !service.requires_dual_stack;
         if let Some((family, _)) = missing
             && !accepts_partial_offer
         {
@@ -108,7 +112,7 @@ impl<'a> Addresses<'a> {
             return Err(Problem::no_address(names.join(" or "), ranges, *family, &self.reserved));
         }
 
-        self.take_all(&given, service, /* shares */ false);
+        self.take_all(&given, service, /* shares_by_port */ false);
         Ok(given)
     }
 
@@ -150,8 +154,10 @@ impl<'a> Addresses<'a> {
 
     /// Whether an address is free, or shared under the Service's key on other ports.
     pub(super) fn is_available(&self, address: &IpAddr, service: &Service) -> bool {
-        self.taken
-            .get(address)
-            .is_none_or(|taken| matches!(taken, Taken::Keyed(all) if all.admits(service)))
+        match self.taken.get(address) {
+            None => true,
+            Some(Taken::Keyed(sharing)) => sharing.admits(service),
+            Some(Taken::Whole | Taken::Ports(_)) => false,
+        }
     }
 }

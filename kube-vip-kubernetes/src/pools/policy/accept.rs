@@ -16,8 +16,9 @@ const MAX_FORMER_POOLS: usize = 64;
 /// The object name of a problem that concerns all objects of a kind.
 const WHOLE_KIND: &str = "";
 
-/// The policy that follows `last`, given the listed objects. `metallb` is MetalLB's namespace, if
-/// its objects are read.
+/// Computes the address pools and announcements in force (the policy) from the listed objects. An
+/// invalid object is reported, and keeps its version from the `last` policy. `metallb` is MetalLB's
+/// namespace, if its objects are read.
 pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) -> Policy {
     let mut builder = Builder { listings, problems: BTreeSet::new() };
     let mut policy = last.clone();
@@ -71,8 +72,9 @@ impl Definitions {
         Self { pools: pools.collect(), former: self.former, ..Self::default() }
     }
 
-    /// Puts the ConfigMap's pools whose ranges have gone since `last` at the front of the former
-    /// pools, and forgets those whose ranges are back.
+    /// Updates the list of former pools: ConfigMap pools that were deleted or given other ranges,
+    /// whose addresses may still be in use. Adds those that have gone since `last` at the front,
+    /// and drops those whose ranges are back.
     fn remember_former(&mut self, last: &Self) {
         let is_gone = |old: &NamedPool| self.pools.values().all(|pool| pool.ranges != old.ranges);
         let gone = last.pools.iter().filter(|(_, old)| !old.is_metallb && is_gone(old));
@@ -131,8 +133,8 @@ impl<'a> Builder<'a> {
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
 
-        // A deleted pool stops assigning addresses by itself, and gives way to a new pool that overlaps
-        // it, as after a rename.
+        // A deleted MetalLB pool is kept for now, but without automatic assignment. It is dropped if
+        // a new pool overlaps it, as after a rename.
         pools.retain(|name, pool| {
             let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
             if !is_deleted {
@@ -227,13 +229,16 @@ impl<'a> Builder<'a> {
         }
     }
 
+    /// Records a problem of the object `name`. `is_refused` means that none of its current version
+    /// applies; otherwise it is only a warning.
     fn report(&mut self, kind: Kind, name: &str, is_refused: bool, text: String) {
         let object = self.listings.get(kind, name);
         let uid = object.map(|object| object.uid.clone()).unwrap_or_default();
         self.problems.insert(ObjectProblem { kind, name: name.to_owned(), uid, is_refused, text });
     }
 
-    /// Reports the kinds that fail in the same way together, under the first of them.
+    /// Reports the kinds of object that cannot be listed, with a remedy. Kinds that fail in the
+    /// same way share one report, under the first of them.
     fn report_unreadable_kinds(&mut self, reads_metallb: bool) {
         let Listings(all) = self.listings;
         for (kind, listing) in all {

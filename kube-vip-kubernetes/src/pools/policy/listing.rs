@@ -72,7 +72,8 @@ impl Kind {
         }
     }
 
-    /// Each is read in its storage version, which needs no conversion webhook.
+    /// The API resource of this kind. MetalLB's kinds are read in their storage version, which
+    /// needs no conversion webhook.
     pub fn resource(self) -> ApiResource {
         let (group, version) = match self {
             Self::BgpPeer => ("metallb.io", "v1beta2"),
@@ -103,6 +104,7 @@ pub(super) enum Listing {
 pub(super) struct Listings(pub(super) BTreeMap<Kind, Listing>);
 
 impl Listings {
+    /// The objects of a kind by name; `None` unless it has been listed successfully.
     fn objects(&self, kind: Kind) -> Option<&BTreeMap<String, Object>> {
         match self.0.get(&kind)? {
             Listing::Objects(all) => Some(all),
@@ -161,12 +163,15 @@ impl Scope {
         }
     }
 
-    /// Keeps this kind's entry up to date. It stays unchanged while the API server does not answer.
+    /// Watches one kind of object for ever, and keeps its entry in `listings` up to date. If the
+    /// API server refuses to list it, the entry becomes the reason. It stays unchanged while the
+    /// server does not answer.
     pub(super) async fn follow(self, server: Access, listings: watch::Sender<Listings>) {
         loop {
             self.watch_until_refused(&server, &listings).await;
             let since = Instant::now();
             while let Some(refusal) = self.refusal(&server).await {
+                // An API server that has just started denies everything, so wait before believing it.
                 if refusal == Listing::NotInstalled || since.elapsed() >= GRACE_PERIOD {
                     listings.send_if_modified(|all| all.replace(self.kind, refusal));
                 }
@@ -254,7 +259,9 @@ impl AnyObject {
         if kind == Kind::Service { name_of(self).to_string() } else { self.name_any() }
     }
 
-    /// Keeps only what a policy reads, so that other changes wake nobody.
+    /// Keeps only the fields that the pool configuration depends on, so that other changes trigger
+    /// no update. `None` for an irrelevant object: a Service of another type, or a Pod that is not
+    /// running.
     pub(super) fn reduce(self, kind: Kind) -> Option<Object> {
         let Self { metadata, mut spec, data, status } = self;
         let content = match kind {
@@ -271,6 +278,7 @@ impl AnyObject {
                 json!({ "node": spec["nodeName"], "ready": ready })
             }
             Kind::AddressPool if spec.is_object() => {
+                // This annotation is read like a field of the `spec`.
                 spec[NODE_PORTS] = json!(metadata.annotations.unwrap_or_default().get(NODE_PORTS));
                 spec
             }

@@ -106,7 +106,8 @@ impl Policy {
         self.pools().find(|(_, pool)| pool.contains(address))
     }
 
-    /// An address that outlives its pool must not be announced more widely than before.
+    /// The deleted or changed pool that `address` came from, if that pool had its own announcement
+    /// settings. An address that outlives its pool must not be announced more widely than before.
     pub fn former_pool_of(&self, address: IpAddr) -> Option<(&str, &NamedPool)> {
         let (name, pool) =
             self.definitions.former.iter().find(|(_, pool)| pool.contains(address))?;
@@ -117,6 +118,8 @@ impl Policy {
         self.definitions.pools.iter().map(|(name, pool)| (name.as_str(), pool))
     }
 
+    /// How a pool's addresses are announced: its own advertisements, followed by those of MetalLB's
+    /// objects that apply to it.
     pub fn advertisements<'a>(
         &'a self,
         (name, pool): (&'a str, &'a NamedPool),
@@ -125,15 +128,16 @@ impl Policy {
         pool.advertisements.iter().chain(bound.map(|binding| &binding.advertisement))
     }
 
-    /// The prefix that one of [`Self::advertisements`] announces for an address. As in MetalLB, there is none if it
-    /// would be larger than the address's range.
+    /// The prefix that one of [`Self::advertisements`] announces for an address: a host route, or
+    /// the configured aggregate. As in MetalLB, there is none if the aggregate is larger than the
+    /// address's range in its pool.
     pub fn prefix(&self, advertisement: &Advertisement, address: IpAddr) -> Option<IpNet> {
         let family = usize::from(address.is_ipv6());
         if !advertisement.aggregates[family] {
             return Some(address.into());
         }
 
-        // The prefix length is in the binding that contains this very advertisement.
+        // The prefix length is stored beside the advertisement, so find that by its address in memory.
         let mut bindings = self.definitions.bgp.values();
         let binding = bindings
             .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))?;
@@ -150,7 +154,8 @@ impl Policy {
         pool.has_node_addresses().then_some(&pool.node_ports)
     }
 
-    /// Whether an object matches; `None` if its labels are needed but not known yet.
+    /// Whether the labels of the object `name` match `selector`; `None` if they are needed but not
+    /// known yet.
     pub fn matches(&self, selector: &Selector, kind: Kind, name: &str) -> Option<bool> {
         if selector.is_empty() {
             return Some(true);
@@ -158,7 +163,8 @@ impl Policy {
         Some(selector.matches(self.labels.get(&kind)?.get(name)?))
     }
 
-    /// Whether a namespace may use a pool; `None` as for [`Self::matches`].
+    /// Whether Services in `namespace` may use a pool. A pool that names and selects no namespaces
+    /// admits all. `None` if the Namespace's labels are needed but not known yet.
     pub fn admits(&self, pool: &NamedPool, namespace: &str) -> Option<bool> {
         if pool.namespaces.contains(namespace) {
             Some(true)
@@ -185,6 +191,8 @@ impl Definitions {
         self.l2.values().chain(self.bgp.values())
     }
 
+    /// All advertisements: those defined within current and former pools, and MetalLB's separate
+    /// objects.
     fn advertisements(&self) -> impl Iterator<Item = &Advertisement> {
         let former = self.former.iter().map(|(_, pool)| pool);
         let inline = self.pools.values().chain(former).flat_map(|pool| &pool.advertisements);

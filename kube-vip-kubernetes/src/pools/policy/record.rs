@@ -24,8 +24,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Objects that refer to each other are applied within this time, and get no event meanwhile.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Reads the recorded definitions, and waits until the API server answers. They are empty if the
-/// record is missing, invalid or forbidden.
+/// Reads the last valid pool definitions, which the allocating host stores in the Lease `name`.
+/// Retries until the API server answers. They are empty if the Lease is missing, invalid or
+/// forbidden.
 pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definitions {
     let Some(name) = name else { return Definitions::default() };
     loop {
@@ -45,7 +46,8 @@ pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definition
     }
 }
 
-/// More accounts may read Leases than Secrets, so peers with a password are left out.
+/// Encodes the definitions as JSON for storage in a Lease; `None` if they are empty. BGP peers with
+/// a password are left out, because more accounts may read Leases than Secrets.
 pub(super) fn encode(definitions: &Definitions) -> Option<String> {
     let mut public = definitions.clone();
     public.peers.retain(|_, peer| peer.password.is_empty());
@@ -56,8 +58,8 @@ pub(super) fn encode(definitions: &Definitions) -> Option<String> {
     serde_json::to_string(&public).ok()
 }
 
-/// Keeps the record of the policy's definitions up to date, and writes an event for each new
-/// problem. Runs until it is dropped.
+/// Stores the valid pool definitions in a Lease whenever they change, for agents that start later,
+/// and writes an event for each new configuration problem. Runs until it is dropped.
 pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: PolicyWatch) {
     let mut store = watch.sources.record.clone().map(|name| Store::new(server.clone(), name));
     let mut last_written = None;
@@ -92,7 +94,7 @@ fn warn_not_recorded(error: &str) {
     warn!("{error}; an agent that starts will not know the last valid pools");
 }
 
-/// Replaces the record with `text`, or removes it.
+/// Sets the Lease annotation with the pool definitions to `text`, or removes it.
 async fn write(store: &mut Store, text: Option<&str>) -> Result<(), String> {
     let update = store.update(|annotations| {
         annotations.remove(KEY);
@@ -130,6 +132,7 @@ async fn report_new(
     }
 }
 
+/// Writes a Warning event about the ConfigMap or MetalLB object that has the `problem`.
 async fn report(
     server: &Access,
     node: &str,

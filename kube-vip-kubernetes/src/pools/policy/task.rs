@@ -55,7 +55,8 @@ pub struct PolicyWatch {
 }
 
 impl PolicyWatch {
-    /// Watches until all clones are dropped.
+    /// Spawns the task that watches `sources` and derives the address pools and announcements from
+    /// them. It runs until all clones of the result are dropped.
     pub fn start(server: Access, sources: Sources) -> Self {
         let part = Part::optional(server.saved(), "pool-policy");
         let (needs_nodes, node_demand) = watch::channel(false);
@@ -108,11 +109,12 @@ impl DeletionTimer {
         self.due.is_some_and(|at| at <= Instant::now())
     }
 
-    /// Keeps the timer running while `policy`, which follows `last`, still has deleted objects.
+    /// Starts or continues the delay before deleted MetalLB objects are forgotten, or clears it if
+    /// `policy` has none. `last` is the previous policy.
     fn update(&mut self, policy: &Policy, last: &Policy, listings: &Listings) {
         let now = Instant::now();
-        // Missing CRDs lengthen the delay, until all pools are back and no deletion is
-        // pending.
+        // After the CRDs were gone, objects are restored one by one. So use the long delay until all
+        // pools are back and no deletion is pending.
         if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
             self.delay = RESTORATION_TIME;
         } else if self.due.is_none() && last.has_all_pools {
@@ -137,8 +139,10 @@ struct Task {
 }
 
 impl Task {
-    /// Publishes a new policy in `part` whenever the listings change, and starts the watches that
-    /// it needs. Deleted objects are forgotten only after a delay.
+    /// Recomputes the address pools and announcements (the policy) whenever a watched object
+    /// changes, and publishes them in `part` once every watch has a result. Starts further watches
+    /// as the policy needs them. Deleted objects are forgotten only after a delay, since they may
+    /// be part of an uninstallation of MetalLB.
     async fn run(mut self, part: &Part<Policy>, mut needs_nodes: watch::Receiver<bool>) {
         let mut changes = self.listings.subscribe();
         if self.sources.config_map.is_some() {
@@ -181,7 +185,8 @@ impl Task {
         }
     }
 
-    /// Starts the watches for the labels and Secrets that something refers to.
+    /// Starts the watches that are needed only on demand: Nodes, Namespaces and Services if their
+    /// labels are used, and Secrets if a BGP peer refers to one.
     fn watch_referenced(
         &mut self,
         policy: &Policy,
@@ -244,11 +249,12 @@ fn refers_to_secrets(listings: &Listings) -> bool {
     listings.of(Kind::BgpPeer).any(|(_, peer)| peer.content["passwordSecret"]["name"].is_string())
 }
 
-/// The kinds with objects to forget. There are none while no pool is left, as after an uninstallation.
+/// The MetalLB kinds of which `definitions` still has a deleted object. Empty if all pools have
+/// vanished, as after an uninstallation, so that the last known objects stay in force.
 fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
-    let is_frozen = listings.of(Kind::AddressPool).next().is_none()
+    let have_all_pools_vanished = listings.of(Kind::AddressPool).next().is_none()
         && definitions.pools.values().any(|pool| pool.is_metallb);
-    if is_frozen {
+    if have_all_pools_vanished {
         return Vec::new();
     }
 

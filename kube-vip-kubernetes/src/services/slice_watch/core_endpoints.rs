@@ -92,6 +92,8 @@ fn is_ipv6(endpoint: &Endpoint) -> bool {
     endpoint.addresses.iter().any(|address| address.contains(':'))
 }
 
+/// An EndpointSlice without endpoints or ports, named as the `index`-th slice converted from the
+/// Service's Endpoints.
 fn empty_slice(service: &Name, index: usize) -> EndpointSlice {
     let metadata = ObjectMeta {
         name: Some(format!("{}{CONVERTED_INFIX}{index}", service.name)),
@@ -110,6 +112,8 @@ pub(super) struct Converter {
 }
 
 impl Converter {
+    /// Translates a watch event for an Endpoints object into the equivalent events for
+    /// EndpointSlices.
     pub(super) fn convert(&mut self, event: Event<Endpoints>) -> Vec<Event<EndpointSlice>> {
         match event {
             Event::Init => {
@@ -120,6 +124,7 @@ impl Converter {
             Event::InitDone => vec![Event::InitDone],
             Event::Apply(object) => self.replace(object, Event::Apply),
             Event::Delete(object) => {
+                // Without subsets, all of its previous slices are deleted.
                 self.replace(Endpoints { subsets: Vec::new(), ..object }, Event::Apply)
             }
         }

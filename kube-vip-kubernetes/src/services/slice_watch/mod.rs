@@ -55,8 +55,10 @@ pub fn follow_slices(
     receiver
 }
 
-/// Applies slice events to the cache, and lists a Service's slices again when the cached ones lack
-/// what it needs.
+/// Watches EndpointSlices and applies them to the cache, until all receivers are dropped.
+///
+/// The cache holds only what the current Services use. So after Services change, and periodically,
+/// this compares the two and lists a Service's slices again if the cached ones lack what it needs.
 async fn run(
     server: Access,
     namespace: Option<String>,
@@ -112,6 +114,7 @@ async fn run(
         let started = Instant::now();
         let incomplete = relists.compare(&mut services, &reflector, comparison);
         let now = Instant::now();
+        // Pause in proportion to the comparison's duration, to bound its CPU use.
         paused_until = now + (now - started) * PAUSE_FACTOR;
         relists.schedule(incomplete, now);
     }
@@ -139,7 +142,9 @@ impl Relists {
         Self { due: BTreeMap::new(), limiter: RateLimiter::new(RATE), compared: None }
     }
 
-    /// Frees unused slices, and returns the Services whose slices are incomplete.
+    /// Compares the cached slices with the Services: frees slices that no Service uses, and returns
+    /// the Services whose slices must be listed again. Where possible, it looks only at what has
+    /// changed since the last comparison.
     fn compare(
         &mut self,
         services: &mut watch::Receiver<Option<Services>>,
@@ -171,6 +176,8 @@ impl Relists {
         incomplete
     }
 
+    /// Schedules a new list of each Service's slices, as early as its rate limit allows, unless one
+    /// is scheduled already.
     fn schedule(&mut self, services: Vec<Name>, now: Instant) {
         for name in services {
             if let Entry::Vacant(entry) = self.due.entry(name) {
@@ -181,7 +188,9 @@ impl Relists {
     }
 }
 
-/// The Services that changed, or whose slices did, since the last comparison. `None` if the change log is too short.
+/// The Services that have changed, or whose slices have, since the last comparison. The first
+/// argument holds the Services and the slices' change counter at that time. `None` if the slices'
+/// change log does not reach back that far.
 fn changed_since(
     (before, changes): &(Services, u64),
     services: &Services,

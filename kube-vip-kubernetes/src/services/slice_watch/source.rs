@@ -68,7 +68,9 @@ impl Source {
         })
     }
 
-    /// The events of Endpoints until slices can be listed; or the `refusal` of slices, if Endpoints are no help.
+    /// Handles a `refusal` to list EndpointSlices. If RBAC allows Endpoints instead, watches those
+    /// and converts them into slice events until slices can be listed. Otherwise the stream yields
+    /// just the refusal.
     async fn fall_back(
         self: Arc<Self>,
         client: Client,
@@ -119,6 +121,7 @@ impl Source {
         }
     }
 
+    /// Records whether Endpoints are read in place of EndpointSlices, and logs a change.
     fn set_reads_endpoints(&self, reads_endpoints: bool) {
         if self.reads_endpoints.swap(reads_endpoints, Ordering::Relaxed) == reads_endpoints {
             return;

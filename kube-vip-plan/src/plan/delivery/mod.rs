@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use kube_vip_config::settings::Datapath;
 
-use self::rules::Route;
+use self::rules::Translation;
 use super::{ForwardingPath, Frontend, nat};
 use crate::config::{LoadBalancer, TransportAddr};
 use crate::view::View;
@@ -29,7 +29,7 @@ pub struct Delivery {
     pub uses_netfilter: bool,
     /// `None` if nothing speaks against the fast path.
     pub reason: Option<String>,
-    is_forwarding_closed: bool,
+    forwards_only_marked: bool,
 }
 
 impl Delivery {
@@ -41,39 +41,47 @@ impl Delivery {
         Self { uses_netfilter: true, reason: Some(reason), ..Self::default() }
     }
 
-    /// Whether new connections need kube-proxy's mark to be forwarded. It gives none to those with policy Local.
+    /// Whether the port's new connections must get kube-proxy's packet mark, because they pass through netfilter and
+    /// the firewall forwards only marked packets.
+    ///
+    /// kube-proxy does not mark the connections of a Service with `externalTrafficPolicy: Local`, which preserves the
+    /// client IP, so this is false for such a port.
     pub fn needs_proxy_mark(&self, service_port: &LoadBalancer) -> bool {
-        self.uses_netfilter && self.is_forwarding_closed && !nat::preserves_client_ip(service_port)
+        self.uses_netfilter && self.forwards_only_marked && !nat::preserves_client_ip(service_port)
     }
 }
 
 /// The datapaths that annotations ask for, by `NAMESPACE/NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Requests(pub(super) Arc<BTreeMap<String, Datapath>>);
+pub(super) struct RequestedDatapaths(pub(super) Arc<BTreeMap<String, Datapath>>);
 
 /// All that the choice depends on, apart from the frontend. The default always chooses the fast path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeliveryPolicy {
     firewall: Arc<Firewall>,
     setting: Datapath,
-    requests: Requests,
+    requested_datapaths: RequestedDatapaths,
     has_kube_proxy: bool,
     own_addresses: Vec<IpAddr>,
 }
 
 impl DeliveryPolicy {
-    /// Collects the settings and firewall rules that decide this host's deliveries.
+    /// Collects the settings and firewall rules that decide whether the eBPF programs or netfilter translate a
+    /// frontend's packets on this host.
     pub fn of(view: &View) -> Self {
-        // Packets for netfilter are labelled by their priority, which has another use on a device without Ethernet.
+        // The eBPF programs hand a packet to netfilter by setting its `skb->priority`. They cannot do so on WireGuard
+        // and other devices without Ethernet, where that field has another meaning.
         let mut uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
-        let can_label = view.config.wireguard.is_none() && uplinks.all(|link| !link.lacks_ethernet);
-        if view.forwards.is_some() || !can_label {
+        let can_hand_to_netfilter =
+            view.config.wireguard.is_none() && uplinks.all(|link| !link.lacks_ethernet);
+        // Without the eBPF programs, or without a way to netfilter, there is nothing to choose.
+        if view.uses_nftables() || !can_hand_to_netfilter {
             return Self::default();
         }
 
         let mut policy = Self {
             setting: view.datapath(),
-            requests: requests(view).cloned().unwrap_or_default(),
+            requested_datapaths: requested_datapaths(view).cloned().unwrap_or_default(),
             ..Self::default()
         };
         if let Some(firewall) = view.firewall() {
@@ -88,13 +96,17 @@ impl DeliveryPolicy {
         policy
     }
 
-    /// For a frontend that is left to the service proxy, this is the delivery to which it would return.
+    /// Chooses whether the eBPF programs (the fast path) or netfilter translate a frontend's packets: as the user has
+    /// requested, or else as the firewall rules need.
+    ///
+    /// It ignores whether the frontend is currently left to the service proxy.
     pub fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
         match self.request(frontend) {
             (Datapath::Fast, setting) => Delivery::fast(format!("{setting} is fast")),
-            // A rule that admits translated connections would open the API server to all clients.
+            // Only Services can be forced through netfilter. For the control plane, a firewall rule that accepts all
+            // translated connections would open the API server to every client.
             (Datapath::Netfilter, setting) if service_name(frontend).is_some() => Delivery {
-                is_forwarding_closed: self.is_forwarding_closed(port),
+                forwards_only_marked: self.forwards_only_marked(port),
                 ..Delivery::through_netfilter(format!("{setting} is netfilter"))
             },
             _ => self.choose_by_firewall(port, frontend),
@@ -119,29 +131,36 @@ impl DeliveryPolicy {
 
     /// Whether a rule of this host may drop some of the frontend's clients on purpose.
     pub fn may_ban_clients(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
-        let routes = self.routes(port, frontend);
-        self.firewall.rules.iter().any(|rule| routes.iter().any(|route| route.is_banned_by(rule)))
+        let translations = self.translations(port, frontend);
+        self.firewall
+            .rules
+            .iter()
+            .any(|rule| translations.iter().any(|translation| translation.rule_bans_clients(rule)))
     }
 
     /// Whether the rule restricts the clients of a backend, but only on the fast path.
     pub fn needs_fast_path(&self, rule: &Rule, port: &TransportAddr, frontend: &Frontend) -> bool {
-        self.routes(port, frontend).iter().any(|route| route.is_guarded_by(rule))
+        self.translations(port, frontend)
+            .iter()
+            .any(|translation| translation.rule_restricts_backend(rule))
     }
 
-    /// Whether some of the frontend's connections meet this host's input chains.
+    /// Whether the frontend has a backend in this host's own network namespace, such as a `hostNetwork` Pod or the API
+    /// server. Connections to it pass the firewall's input chains instead of its forward chains.
     pub fn has_host_network_pod(&self, port: &TransportAddr, frontend: &Frontend) -> bool {
-        self.routes(port, frontend).iter().any(|route| route.ends_at_host)
+        self.translations(port, frontend).iter().any(|translation| translation.is_backend_on_host)
     }
 
-    /// The requested path, and the name of the setting that asks for it.
+    /// The datapath that the user has requested for a frontend, and the name of the setting that requests it: the
+    /// Service's annotation if it has one, or else the global setting.
     fn request(&self, frontend: &Frontend) -> (Datapath, &'static str) {
-        match service_name(frontend).and_then(|name| self.requests.0.get(name)) {
+        match service_name(frontend).and_then(|name| self.requested_datapaths.0.get(name)) {
             Some(datapath) => (*datapath, "kube-vip.io/datapath"),
             None => (self.setting, "vip_datapath"),
         }
     }
 
-    fn is_forwarding_closed(&self, (vip, ..): &TransportAddr) -> bool {
+    fn forwards_only_marked(&self, (vip, ..): &TransportAddr) -> bool {
         self.firewall.rules.iter().any(|rule| rule.has_family_of(*vip) && rule.closes_forwarding())
     }
 
@@ -159,14 +178,15 @@ impl DeliveryPolicy {
             return Delivery::default();
         }
 
-        rules::choose(&self.firewall.rules, &self.routes(port, frontend), is_service)
+        rules::choose(&self.firewall.rules, &self.translations(port, frontend), is_service)
     }
 
-    /// The frontend's translations, one for each local backend. Without any, a remote backend stands in for them.
-    fn routes(&self, port: &TransportAddr, frontend: &Frontend) -> Vec<Route> {
+    /// The destination NATs that firewall rules are checked against: one from the frontend to each local backend. If no
+    /// backend is local, the first remote one serves as an example.
+    fn translations(&self, port: &TransportAddr, frontend: &Frontend) -> Vec<Translation> {
         let (vip, number, protocol) = *port;
         let mut backends = frontend.served_by().into_owned();
-        // A backend at the frontend's own address stands for the service proxy.
+        // A backend at the frontend's own address is only a placeholder for the service proxy, and involves no NAT.
         backends.remove(&(vip, number).into());
 
         let local = backends.iter().filter(|(_, backend)| backend.way == ForwardingPath::Here);
@@ -175,28 +195,31 @@ impl DeliveryPolicy {
             addresses.extend(backends.keys().next());
         }
 
-        let mut routes = Vec::new();
+        // The control plane's backends are API servers, which always run in their host's network namespace.
+        let is_control_plane = service_name(frontend).is_none();
+        let mut translations = Vec::new();
         for address in addresses {
-            routes.push(Route {
+            translations.push(Translation {
                 frontend: *port,
                 backend: (address.ip(), address.port(), protocol),
-                ends_at_host: service_name(frontend).is_none()
-                    || self.own_addresses.contains(&address.ip()),
+                is_backend_on_host: is_control_plane || self.own_addresses.contains(&address.ip()),
             });
         }
-        routes
+        translations
     }
 }
 
-/// The datapath that the user has chosen for the port with this name.
+/// The datapath that the user has chosen for a Service port, which is named `namespace/name:port`. The Service's
+/// annotation overrides the global setting.
 pub(super) fn requested(view: &View, port_name: &str) -> Datapath {
     let service = port_name.split(':').next().unwrap_or_default();
-    let annotated = requests(view).and_then(|Requests(all)| all.get(service));
+    let annotated = requested_datapaths(view).and_then(|RequestedDatapaths(all)| all.get(service));
     annotated.copied().unwrap_or(view.datapath())
 }
 
-pub(super) fn requests(view: &View) -> Option<&Requests> {
-    view.config.features.data.get()
+/// The datapaths that Services ask for with the annotation `kube-vip.io/datapath`; `None` if no Service does.
+pub(super) fn requested_datapaths(view: &View) -> Option<&RequestedDatapaths> {
+    view.config.features.data.get::<RequestedDatapaths>()
 }
 
 /// `NAMESPACE/NAME`; `None` for the control plane.

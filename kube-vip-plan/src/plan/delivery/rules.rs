@@ -8,60 +8,78 @@ use crate::config::TransportAddr;
 use crate::view::firewall::{Action, Rule, Sources, Stage};
 
 /// A packet's destination before and after its translation.
-pub(super) struct Route {
+pub(super) struct Translation {
     pub(super) frontend: TransportAddr,
     pub(super) backend: TransportAddr,
-    /// The backend is in the host's own network.
-    pub(super) ends_at_host: bool,
+    /// The backend is in the host's own network namespace, so its packets pass the input chains.
+    pub(super) is_backend_on_host: bool,
 }
 
-type Test = fn(&Route, &Rule) -> bool;
+type Test = fn(&Translation, &Rule) -> bool;
 
-/// Chooses the delivery under which `rules` keep their effect on `routes`, and names the deciding chain.
-pub(super) fn choose(rules: &[Rule], routes: &[Route], is_service: bool) -> Delivery {
-    let find_reason = |test: Test, effect: &str| describe_first_match(rules, routes, test, effect);
+/// Chooses who performs a frontend's `translations`, so that the firewall `rules` keep their effect. The result names
+/// the chain that decided.
+///
+/// On the fast path, the eBPF programs translate a packet before any rule sees it. With netfilter, the rules before NAT
+/// see the VIP.
+pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: bool) -> Delivery {
+    let find_reason =
+        |test: Test, effect: &str| describe_first_match(rules, translations, test, effect);
 
-    let frontend_rule =
-        find_reason(Route::is_named_by, "has a rule for the frontend's address or port");
-    let nat_rule = find_reason(Route::depends_on_nat, "admits translated connections");
-    let backend_rule = find_reason(Route::is_guarded_by, "restricts the backend's own address");
-    let closing_rule = find_reason(Route::is_closed_by, "forwards only what kube-proxy has marked");
-    let is_forwarding_closed = closing_rule.is_some() && backend_rule.is_none();
+    // Each of these is the description of a rule of that kind, if the firewall has one.
+    let frontend_reason = find_reason(
+        Translation::rule_targets_frontend,
+        "has a rule for the frontend's address or port",
+    );
+    let nat_reason =
+        find_reason(Translation::rule_tests_nat_status, "admits translated connections");
+    let backend_reason =
+        find_reason(Translation::rule_restricts_backend, "restricts the backend's own address");
+    let mark_reason =
+        find_reason(Translation::rule_drops_unmarked, "forwards only what kube-proxy has marked");
+    let forwards_only_marked = mark_reason.is_some() && backend_reason.is_none();
 
-    if let Some(reason) = find_reason(Route::is_untracked_by, "exempts the port from conntrack") {
-        return Delivery::fast(reason);
-    }
-
-    // Go kube-vip does not translate the control plane's VIP, so such a rule has never admitted its clients.
-    if !is_service && let Some(reason) = nat_rule {
-        return Delivery::fast(reason);
-    }
-
-    // A rule for the backend works only on the fast path, but one for the frontend takes precedence.
-    if frontend_rule.is_none()
-        && let Some(reason) = backend_rule
+    // netfilter cannot translate packets that conntrack ignores.
+    if let Some(reason) =
+        find_reason(Translation::rule_disables_conntrack, "exempts the port from conntrack")
     {
         return Delivery::fast(reason);
     }
 
-    let unclear_rule = || find_reason(Route::may_differ_for, "tests the destination before NAT");
-    match frontend_rule.or(nat_rule).or(closing_rule).or_else(unclear_rule) {
-        Some(reason) => Delivery { is_forwarding_closed, ..Delivery::through_netfilter(reason) },
+    // A rule that admits translated connections must not open the control plane to all clients. It never has under
+    // the Go version of kube-vip, which does not translate that VIP.
+    if !is_service && let Some(reason) = nat_reason {
+        return Delivery::fast(reason);
+    }
+
+    // A rule for the backend works only on the fast path, but one for the frontend takes precedence.
+    if frontend_reason.is_none()
+        && let Some(reason) = backend_reason
+    {
+        return Delivery::fast(reason);
+    }
+
+    // Any of the remaining kinds of rule works as intended only if netfilter translates.
+    let netfilter_reason = frontend_reason.or(nat_reason).or(mark_reason).or_else(|| {
+        find_reason(Translation::rule_may_tell_vip_from_backend, "tests the destination before NAT")
+    });
+    match netfilter_reason {
+        Some(reason) => Delivery { forwards_only_marked, ..Delivery::through_netfilter(reason) },
         None => Delivery::default(),
     }
 }
 
-/// Names the chain of the first rule that passes `test` for any route, followed by its `effect`.
+/// Names the chain of the first rule that passes `test` for any translation, followed by its `effect`.
 fn describe_first_match(
     rules: &[Rule],
-    routes: &[Route],
+    translations: &[Translation],
     test: Test,
     effect: &str,
 ) -> Option<String> {
     for rule in rules {
-        for route in routes {
-            let (vip, ..) = route.frontend;
-            if rule.has_family_of(vip) && test(route, rule) {
+        for translation in translations {
+            let (vip, ..) = translation.frontend;
+            if rule.has_family_of(vip) && test(translation, rule) {
                 return Some(format!("chain `{}` {effect}", rule.chain));
             }
         }
@@ -69,71 +87,99 @@ fn describe_first_match(
     None
 }
 
-impl Route {
-    pub(super) fn is_banned_by(&self, rule: &Rule) -> bool {
-        let is_on_path = rule.position.stage == Stage::BeforeNat || self.passes_after_nat(rule);
+impl Translation {
+    /// Whether the firewall rule denies certain clients, and this translation's packets would meet and match it.
+    pub(super) fn rule_bans_clients(&self, rule: &Rule) -> bool {
+        let is_on_path =
+            rule.position.stage == Stage::BeforeNat || self.traverses_hook_after_nat(rule);
         let applies = rule.matches(&self.frontend) || rule.matches(&self.backend);
         rule.selector.bans_clients() && is_on_path && applies
     }
 
-    fn is_named_by(&self, rule: &Rule) -> bool {
+    /// Whether the rule was written for the frontend: it tests the destination before NAT, and matches the frontend's
+    /// address and port but not the backend's. On the fast path it would never match.
+    fn rule_targets_frontend(&self, rule: &Rule) -> bool {
         rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }
 
-    /// Whether a rule that sees the VIP may treat it differently from the backend's address.
-    ///
-    /// A rule for "any local address" covers a backend on the host, but a VIP only on its owner.
-    fn may_differ_for(&self, rule: &Rule) -> bool {
-        let covers_backend = self.ends_at_host && rule.selector.may_mean_host;
-        if rule.selector.is_opaque && !covers_backend {
-            return rule.sees_vip();
+    /// Whether the rule tests the destination before NAT, and may give another result for the VIP than for the
+    /// backend's address, which it would see on the fast path.
+    fn rule_may_tell_vip_from_backend(&self, rule: &Rule) -> bool {
+        if !rule.sees_vip() {
+            return false;
         }
-        rule.sees_vip() && rule.matches(&self.frontend) != rule.matches(&self.backend)
+
+        // A test that could not be parsed is assumed to tell them apart. The exception is one that may mean "any
+        // address of this host", if the backend has such an address: the rule then applies on the fast path too.
+        let is_unparsed = rule.selector.is_opaque;
+        let applies_to_backend = self.is_backend_on_host && rule.selector.may_mean_host;
+        if is_unparsed && !applies_to_backend {
+            return true;
+        }
+        rule.matches(&self.frontend) != rule.matches(&self.backend)
     }
 
-    fn depends_on_nat(&self, rule: &Rule) -> bool {
-        rule.selector.reads_nat_status && self.passes_after_nat(rule)
+    fn rule_tests_nat_status(&self, rule: &Rule) -> bool {
+        rule.selector.reads_nat_status && self.traverses_hook_after_nat(rule)
     }
 
-    fn is_closed_by(&self, rule: &Rule) -> bool {
-        rule.closes_forwarding() && !self.ends_at_host
+    fn rule_drops_unmarked(&self, rule: &Rule) -> bool {
+        rule.closes_forwarding() && !self.is_backend_on_host
     }
 
-    fn is_untracked_by(&self, rule: &Rule) -> bool {
-        rule.selector.action == Action::DisableTracking
-            && rule.position.stage == Stage::BeforeNat
-            && (rule.selector.names_port() || rule.selector.names_address())
-            && !rule.selector.is_negated
-            && rule.matches(&self.frontend)
-    }
-
-    /// Whether the rule selects the backend's clients on the fast path, and would not through netfilter.
-    pub(super) fn is_guarded_by(&self, rule: &Rule) -> bool {
+    /// Whether the firewall rule exempts the frontend's address or port from connection tracking (`notrack`).
+    fn rule_disables_conntrack(&self, rule: &Rule) -> bool {
         let selector = &rule.selector;
-        if !selector.has_verdict() || !rule.matches(&self.backend) {
+        let is_notrack =
+            selector.action == Action::DisableTracking && rule.position.stage == Stage::BeforeNat;
+        let names_destination =
+            (selector.names_port() || selector.names_address()) && !selector.is_negated;
+        is_notrack && names_destination && rule.matches(&self.frontend)
+    }
+
+    /// Whether the rule restricts who may reach the backend's own address, and takes effect only on the fast path,
+    /// where the eBPF programs translate a packet before the firewall sees it.
+    pub(super) fn rule_restricts_backend(&self, rule: &Rule) -> bool {
+        if !rule.selector.has_verdict() || !rule.matches(&self.backend) {
             return false;
         }
 
         if rule.position.stage == Stage::BeforeNat {
-            // A rule for a whole Pod network is meant for direct connections.
-            let is_specific =
-                self.ends_at_host || selector.names_port() || selector.sources == Sources::Listed;
-            return is_specific && selector.names_address() && !rule.matches(&self.frontend);
+            self.rule_restricts_backend_before_nat(rule)
+        } else {
+            self.rule_restricts_backend_after_nat(rule)
         }
-
-        // Translated connections skip the rules behind a shortcut. Only the backend's address shows that such a rule is
-        // meant for them.
-        let is_skipped_after_nat = rule.position.shortcut.is_some() && self.passes_after_nat(rule);
-        let restricts_port = selector.names_port()
-            && (selector.sources != Sources::All || selector.action == Action::Deny);
-        is_skipped_after_nat
-            && selector.names_address()
-            && (selector.bans_clients() || restricts_port)
     }
 
-    fn passes_after_nat(&self, rule: &Rule) -> bool {
-        let last = if self.ends_at_host { Stage::Input } else { Stage::Forward };
-        rule.position.stage == Stage::AfterNat || rule.position.stage == last
+    /// Whether a rule that runs before NAT and matches the backend is meant for that backend's clients. If netfilter
+    /// translated their packets, the rule would see the VIP instead, and miss them.
+    fn rule_restricts_backend_before_nat(&self, rule: &Rule) -> bool {
+        let selector = &rule.selector;
+        // A rule for a whole Pod network is meant for direct connections to Pods, not for a Service's clients.
+        let is_specific =
+            self.is_backend_on_host || selector.names_port() || selector.sources == Sources::Listed;
+        is_specific && selector.names_address() && !rule.matches(&self.frontend)
+    }
+
+    /// Whether a rule that runs after NAT and matches the backend is meant for that backend's clients, but would be
+    /// skipped, because an earlier rule accepts all connections that netfilter has translated.
+    fn rule_restricts_backend_after_nat(&self, rule: &Rule) -> bool {
+        let follows_accept_rule =
+            rule.position.shortcut.is_some() && self.traverses_hook_after_nat(rule);
+
+        // Only a rule that names the backend's address is clearly meant for its clients.
+        let selector = &rule.selector;
+        let restricts_port = selector.names_port()
+            && (selector.sources != Sources::All || selector.action == Action::Deny);
+        let restricts_clients = selector.bans_clients() || restricts_port;
+        follows_accept_rule && selector.names_address() && restricts_clients
+    }
+
+    /// Whether the rule is at a netfilter hook that the packet traverses after destination NAT, on its way to the
+    /// backend.
+    fn traverses_hook_after_nat(&self, rule: &Rule) -> bool {
+        let filter_stage = if self.is_backend_on_host { Stage::Input } else { Stage::Forward };
+        rule.position.stage == Stage::AfterNat || rule.position.stage == filter_stage
     }
 }
 
@@ -163,7 +209,7 @@ mod tests {
     fn uses_netfilter(rules: &[&Rule], is_service: bool) -> bool {
         let [frontend, backend] = [VIP, NODE].map(|address| (address.into(), 6443, Protocol::Tcp));
         let rules: Vec<_> = rules.iter().copied().cloned().collect();
-        choose(&rules, &[Route { frontend, backend, ends_at_host: true }], is_service)
+        choose(&rules, &[Translation { frontend, backend, is_backend_on_host: true }], is_service)
             .uses_netfilter
     }
 

@@ -5,7 +5,8 @@ use kube_vip_types::services::Service;
 
 use crate::config::ServiceCondition;
 
-/// A blank annotation counts as absent.
+/// Parses a Service's annotation `key` with `read`. Returns `Ok(None)` if it is absent or blank. If `read` rejects it,
+/// the error says that `expected` was expected.
 pub fn parse<'a, T>(
     service: &'a Service,
     key: &str,

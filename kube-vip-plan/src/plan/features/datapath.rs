@@ -9,7 +9,7 @@ use kube_vip_types::services::{Name, Service};
 use super::annotation::parse;
 use super::{Feature, Inputs, warn};
 use crate::config::Config;
-use crate::plan::delivery::Requests;
+use crate::plan::delivery::RequestedDatapaths;
 
 const ANNOTATION: &str = "datapath";
 
@@ -20,15 +20,20 @@ impl Feature for Planner {
         service.annotations.get(ANNOTATION).is_some()
     }
 
+    /// Stores in `config` the datapath that each of the `requested` Services asks for in its annotation. An invalid
+    /// value becomes a warning on the Service.
     fn configure(&self, requested: &[(&Name, &Service)], _: Inputs<'_>, config: &mut Config) {
         let mut requests = BTreeMap::new();
         for &(name, service) in requested {
             match parse(service, ANNOTATION, "auto, fast or netfilter", Datapath::parse) {
-                Ok(datapath) => requests.extend(datapath.map(|path| (name.to_string(), path))),
+                Ok(Some(datapath)) => {
+                    requests.insert(name.to_string(), datapath);
+                }
+                Ok(None) => {}
                 Err(warning) => warn(config, name, warning),
             }
         }
 
-        Arc::make_mut(&mut config.features).data.set(Requests(Arc::new(requests)));
+        Arc::make_mut(&mut config.features).data.set(RequestedDatapaths(Arc::new(requests)));
     }
 }

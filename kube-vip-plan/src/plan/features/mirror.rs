@@ -14,6 +14,8 @@ impl Feature for Planner {
     }
 }
 
+/// Looks up the indices of the source and target interfaces of traffic mirroring. Returns `None` if mirroring is off,
+/// or either interface is missing.
 fn find_interfaces(view: &View) -> Option<device::Mirror> {
     let names = view.config.mirror.as_ref()?;
     let source = uplinks::find(view, &names.source)?;

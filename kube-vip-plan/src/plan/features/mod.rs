@@ -95,7 +95,7 @@ pub(super) trait Feature {
     }
 
     /// Whether its plan changes with a Service's endpoints.
-    fn lists_backends(&self, _: &View) -> bool {
+    fn depends_on_endpoints(&self, _: &View) -> bool {
         false
     }
 }
@@ -112,7 +112,9 @@ pub fn placeholders(inputs: Inputs<'_>) -> impl Iterator<Item = (String, Service
     ALL.iter().flat_map(move |feature| feature.placeholders(inputs))
 }
 
-/// `services` includes all that [request](is_requested) a feature.
+/// Lets each optional feature add its settings to `config`, passing it the Services that request it.
+///
+/// `services` must include every Service that [requests](is_requested) a feature.
 pub fn configure(services: &Services, inputs: Inputs<'_>, config: &mut Config) {
     for feature in ALL {
         let mut requested = Vec::new();
@@ -137,6 +139,7 @@ fn warn(config: &mut Config, name: &Name, warning: ServiceCondition) {
     }
 }
 
+/// The keys that were added, removed or given another value.
 fn changed_keys<'a, V: PartialEq>(
     old: &'a BTreeMap<Name, V>,
     new: &'a BTreeMap<Name, V>,

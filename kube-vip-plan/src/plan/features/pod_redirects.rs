@@ -12,10 +12,13 @@ use std::collections::BTreeSet;
 use crate::plan::reply_devices::is_pod_bridge;
 use crate::view::View;
 
-/// Returns the bridges' interface indices.
+/// The interface indices of the Pod bridges on which the kernel's `ICMPv6` redirects must be dropped, because they
+/// would cut a Pod off from its client.
+///
+/// Such a redirect arises only for an IPv6 connection that passes from the eBPF programs to the service proxy.
 pub fn plan(view: &View) -> BTreeSet<u32> {
-    let has_programs = view.forwards.is_none();
-    if !has_programs || !view.has_service_proxy || !view.config.limits.ipv6 {
+    let serves_ipv6 = view.config.limits.ipv6;
+    if !view.uses_ebpf() || !view.has_service_proxy || !serves_ipv6 {
         return BTreeSet::new();
     }
 

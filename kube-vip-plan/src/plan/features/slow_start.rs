@@ -14,7 +14,10 @@ const STEPS: u32 = 6;
 /// The largest weight is scaled to this, to leave room for fractions.
 const FULL_WEIGHT: u32 = 256;
 
-/// Lowers the weights of backends that came up after `started`, and returns when they change next.
+/// Applies slow start: lowers the weight of each backend that has recently become healthy, so that its share of
+/// connections grows in steps. Backends that were already healthy at the time `started` are exempt.
+///
+/// Returns the time at which the next weight changes, if any.
 pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant> {
     let config = Arc::clone(&view.config);
     let mut deadlines = Vec::new();
@@ -25,7 +28,7 @@ pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant>
         // Each backend's current step; `None` leaves it its full share.
         let mut steps = vec![None; balancer.backends.len()];
         for (backend, step) in balancer.backends.iter().zip(&mut steps) {
-            let Some(check) = checks::of(&config, balancer, backend) else { continue };
+            let Some(check) = checks::l4_check(&config, balancer, backend) else { continue };
             let Some(health) = view.health.get(&check) else { continue };
 
             let has_recovered = health.up && health.since > started;
@@ -36,14 +39,15 @@ pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant>
         }
 
         if steps.iter().any(Option::is_some) {
-            scale(&mut Arc::make_mut(&mut view.config).load_balancers[index], &steps);
+            scale_weights(&mut Arc::make_mut(&mut view.config).load_balancers[index], &steps);
         }
     }
 
     deadlines.into_iter().min()
 }
 
-/// A recovered backend's step and the time at which it ends; `None` after the slow start.
+/// The step of slow start that a recovered backend is in, counted from 1, and the time at which that step ends. Returns
+/// `None` once `duration` has passed since it recovered.
 fn current_step(health: &Health, duration: Duration, now: Instant) -> Option<(u32, Instant)> {
     let interval = duration / (STEPS - 1);
     for step in 1..STEPS {
@@ -55,12 +59,17 @@ fn current_step(health: &Health, duration: Duration, now: Instant) -> Option<(u3
     None
 }
 
-fn scale(balancer: &mut LoadBalancer, steps: &[Option<u32>]) {
+/// Multiplies each backend's weight by `step / STEPS`. `steps` has an entry per backend; `None` means that it is not in
+/// slow start, and keeps its full share.
+///
+/// All weights are also multiplied by `FULL_WEIGHT / largest`, so that the fractions survive as integers.
+fn scale_weights(balancer: &mut LoadBalancer, steps: &[Option<u32>]) {
     let largest =
         balancer.backends.iter().map(|backend| u32::from(backend.weight)).fold(1, u32::max);
 
     for (backend, step) in Arc::make_mut(&mut balancer.backends).iter_mut().zip(steps) {
-        let scaled = u32::from(backend.weight) * FULL_WEIGHT * step.unwrap_or(STEPS);
-        backend.weight = scaled.div_ceil(largest * STEPS) as u16;
+        let numerator = u32::from(backend.weight) * FULL_WEIGHT * step.unwrap_or(STEPS);
+        let denominator = largest * STEPS;
+        backend.weight = numerator.div_ceil(denominator) as u16;
     }
 }

@@ -73,6 +73,7 @@ fn plan(view: &View, plan: &mut NetworkPlan) {
     add_stale_links(view, plan);
 }
 
+/// The MAC addresses of this host's uplinks and of its known neighbours.
 fn node_macs(view: &View) -> BTreeSet<Mac> {
     let mut macs: Vec<Mac> = view.uplinks().map(|link| link.mac).collect();
     for hop in view.hops.values() {
@@ -83,7 +84,8 @@ fn node_macs(view: &View) -> BTreeSet<Mac> {
     BTreeSet::from_iter(macs)
 }
 
-/// Marks this agent's unused links for deletion.
+/// Marks for deletion the VLAN and macvlan links that this agent has created and no longer needs. It recognises them by
+/// their link group. A link stays while a DHCP client runs on it, or while it is a VLAN that serves as an uplink.
 fn add_stale_links(view: &View, plan: &mut NetworkPlan) {
     let groups = LinkGroups::of(&view.config.instance);
     for (name, link) in &view.links {
@@ -99,7 +101,8 @@ fn add_stale_links(view: &View, plan: &mut NetworkPlan) {
     }
 }
 
-/// Plans a VLAN link; `None` if the parent is missing, or the link is not this agent's.
+/// Plans the VLAN interface `name`. Returns `None` if its parent is missing, or if an interface of that name exists
+/// that this agent did not create.
 fn vlan_link(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
     let parent = find(view, &vlan.parent)?.index;
     let found = view.links.get(name);
@@ -113,6 +116,7 @@ fn vlan_link(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
     Some(Sublink { parent, kind, found: found.map(|link| (link.index, link.up)) })
 }
 
+/// Whether `subnet` overlaps a subnet of this host's interfaces, the address of any host, or a Pod network.
 fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
     let own = view.links.values().flat_map(|link| &link.addresses).copied().filter(is_network);
     let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().map(IpNet::from);
@@ -122,21 +126,24 @@ fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
     networks.any(|network| network.contains(subnet) || subnet.contains(&network))
 }
 
-/// Whether this host runs a DHCP client: as the owner of its address, or else as the holder of its Lease while no other
-/// host owns the address.
+/// Whether this host must run the DHCP client. The owner of the client's address runs it. While no other host owns that
+/// address, the holder of the client's Kubernetes Lease does.
 fn is_responsible(view: &View, client: &DhcpClient) -> bool {
-    match client.address.and_then(|address| view.standings.get(&address)) {
+    let role = client.address.and_then(|address| view.standings.get(&address));
+    let local_id = &view.config.local_peer.id;
+    match role {
         Some(VipRole::Owner { .. }) => true,
-        Some(VipRole::Follower { owner: Some(owner) })
-            if owner.as_str() != view.config.local_peer.id =>
-        {
+        Some(VipRole::Follower { owner: Some(owner) }) if owner.as_str() != local_id.as_str() => {
             false
         }
         _ => view.held_leases.contains(&client.lease),
     }
 }
 
-/// Finds where a client sends its frames, and adds its macvlan, if any, to `links`. `None` until its links are up.
+/// Finds the interface and MAC address from which a DHCP client sends its frames. If the client needs a macvlan, that
+/// is added to the planned `links`.
+///
+/// Returns `Ok(None)` while the client must wait for an interface to be set up, and an error if it cannot run at all.
 fn attach(
     view: &View,
     client: &DhcpClient,
@@ -161,7 +168,10 @@ fn attach(
     }
 }
 
-/// Adds a macvlan on `parent` to `links`. `None` until it is up, or while an outdated link is in its way.
+/// Adds a DHCP client's macvlan on `parent` to the planned `links`, and returns the interface and MAC address from
+/// which the client sends.
+///
+/// Returns `Ok(None)` until the macvlan is up, and while an outdated link has its name or MAC address.
 fn attach_macvlan(
     view: &View,
     macvlan: &Arc<Macvlan>,
@@ -205,7 +215,8 @@ fn reject_conflicts(view: &View, macvlan: &Macvlan) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether a link is in the macvlan's way: one of its name with other settings, or else one with its MAC address.
+/// Whether an existing link must be removed before the macvlan can be created on `parent`. That is a link of the same
+/// name with other settings or, if the name is free, a link with the same MAC address.
 fn is_outdated(view: &View, macvlan: &Macvlan, parent: &Link) -> bool {
     let mac = Mac(macvlan.mac);
     let Some(link) = view.links.get(&macvlan.name) else {
@@ -226,7 +237,8 @@ pub(in crate::plan) fn is_up(view: &View, macvlan: &Macvlan) -> bool {
     link.up && link.mac == Mac(macvlan.mac) && link.group == group
 }
 
-/// Whether a MAC address is this host's, a peer's or a router's.
+/// Whether a MAC address already belongs to this host, a peer or a router. This agent's own macvlans do not count, nor
+/// does a neighbour entry for a VIP.
 fn is_mac_taken(view: &View, mac: Mac) -> bool {
     let groups = LinkGroups::of(&view.config.instance);
     let own_groups = [groups.macvlan, groups.deleted];
@@ -242,15 +254,18 @@ fn is_mac_taken(view: &View, mac: Mac) -> bool {
     })
 }
 
-/// The macvlan that a killed Go kube-vip has left for this client. It would keep answering.
+/// Finds the macvlan that the Go version of kube-vip has left behind for this DHCP client, as it does when it is
+/// killed. The link must be deleted, or it would keep answering for the address.
 fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
     let Macvlan { name, mac, .. } = client.macvlan.as_deref()?;
     let link = view.links.get(name)?;
     // Go kube-vip's links are in the default group, 0.
-    if link.kind != "macvlan" || link.group != 0 || link.mac != Mac(*mac) || view.is_uplink(name) {
+    let is_go_macvlan = link.kind == "macvlan" && link.group == 0;
+    if !is_go_macvlan || link.mac != Mac(*mac) || view.is_uplink(name) {
         return None;
     }
 
     let has_address = link.addresses.iter().any(|net| Some(net.addr()) == client.address);
-    (has_address || mac.starts_with(&Macvlan::PREFIX)).then_some(link)
+    let has_generated_mac = mac.starts_with(&Macvlan::PREFIX);
+    (has_address || has_generated_mac).then_some(link)
 }

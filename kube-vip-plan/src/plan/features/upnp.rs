@@ -40,10 +40,11 @@ pub struct PortForwards {
 
 impl PortForwards {
     pub fn of(config: &Config) -> &Self {
-        Self::find(&config.features.data)
+        Self::stored_in(&config.features.data)
     }
 
-    fn find(data: &FeatureData) -> &Self {
+    /// The UPnP port forwards that are stored in `data`, or an empty value if there are none.
+    fn stored_in(data: &FeatureData) -> &Self {
         static NONE: PortForwards = PortForwards {
             recorded: BTreeSet::new(),
             retained: BTreeMap::new(),
@@ -60,16 +61,20 @@ impl Feature for Planner {
         service.annotations.is_on("forwardUPNP")
     }
 
+    /// Invents a Service for each former VIP that still has ports open on the gateway. The Service makes the address a
+    /// VIP again for a moment, because a gateway may delete a mapping only at the request of its target.
     fn placeholders(&self, inputs: Inputs<'_>) -> Vec<(String, Service)> {
-        let retained = &PortForwards::find(inputs.published).retained;
+        let retained = &PortForwards::stored_in(inputs.published).retained;
         retained
             .iter()
             .map(|(address, interface)| placeholder(inputs, address, interface.as_deref()))
             .collect()
     }
 
+    /// Adds the UPnP request of each annotated Service to `config`, together with the port forwards that the UPnP
+    /// driver has last reported.
     fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
-        let mut forwards = PortForwards::find(inputs.published).clone();
+        let mut forwards = PortForwards::stored_in(inputs.published).clone();
         for &(name, service) in requested {
             if !inputs.settings.upnp || inputs.settings.announce != Announce::Link {
                 let text =
@@ -83,14 +88,15 @@ impl Feature for Planner {
                 warn(config, name, warning);
             }
 
-            let published = self.external_address(service);
-            let request = config::Upnp { lease, published };
+            let gateway_address = self.external_address(service);
+            let request = config::Upnp { lease, published: gateway_address };
             Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
 
-            // A new owner keeps the ports in the status until it has asked the gateway.
-            if published.is_some()
+            // After a failover, this host has not asked the gateway yet which ports it forwards. Until it has, the
+            // ports in the Service's status are taken to be right.
+            if gateway_address.is_some()
                 && let Some(entry) =
-                    service.ingress.iter().find(|entry| entry.address() == published)
+                    service.ingress.iter().find(|entry| entry.address() == gateway_address)
             {
                 forwards.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
             }
@@ -99,7 +105,10 @@ impl Feature for Planner {
         Arc::make_mut(&mut config.features).data.set(forwards);
     }
 
-    /// Finds the gateway's address in the Service's status. Go kube-vip writes no annotation for it.
+    /// Finds the UPnP gateway's external address among the ingress entries of a Service's status.
+    ///
+    /// An annotation normally says which entry it is. The Go version of kube-vip writes none, so without it the last
+    /// IPv4 address after the VIP is taken, if the Service requests UPnP.
     fn external_address(&self, service: &Service) -> Option<IpAddr> {
         let annotation = service.annotations.get(EXTERNAL_ADDRESS);
         let annotated = annotation.and_then(|text| text.parse::<IpAddr>().ok());
@@ -118,6 +127,8 @@ impl Feature for Planner {
         desired.network.upnp = searches(view, &desired.dataplane.vips);
     }
 
+    /// Adds to a Service's status the external address of its UPnP gateway, and the ports that the gateway forwards.
+    /// Nothing is published while either is missing.
     fn extend_status(&self, view: &View, service: &config::Service, extras: &mut Extras) {
         let Some(upnp) = view.config.network.upnp.get(&service.name) else { return };
         if !service.vips.iter().any(IpAddr::is_ipv4) {
@@ -138,8 +149,9 @@ impl Feature for Planner {
         };
     }
 
+    /// The annotations that publish the UPnP gateway's address and forwarded ports. `None` removes an annotation.
     fn annotations(&self, status: &Status) -> Vec<(&'static str, Option<String>)> {
-        let Some((address, ports)) = status.external() else {
+        let Some((address, ports)) = status.gateway_entry() else {
             return vec![(EXTERNAL_ADDRESS, None), (EXTERNAL_PORTS, None)];
         };
 
@@ -148,6 +160,7 @@ impl Feature for Planner {
         vec![(EXTERNAL_ADDRESS, Some(address.to_string())), (EXTERNAL_PORTS, Some(ports.join(",")))]
     }
 
+    /// The Services whose UPnP request, external address or forwarded ports differ between the two views.
     fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
         let requests = changed_keys(&old.config.network.upnp, &new.config.network.upnp);
         let addresses = changed_keys(&old.external_addresses, &new.external_addresses);
@@ -160,7 +173,8 @@ impl Feature for Planner {
     }
 }
 
-/// The name and definition of a Service that keeps a retained address.
+/// Invents a Service, with its name, whose only purpose is to keep `address` a VIP until the UPnP gateway's port
+/// forwards to it are deleted. Its single port is a dummy.
 fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) -> (String, Service) {
     let address = address.to_string();
     let annotations =
@@ -179,7 +193,8 @@ fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) ->
     (format!("retained.{:08x}", tag(&address)), service)
 }
 
-/// As in Go kube-vip, an invalid duration gives the default.
+/// Reads how long a Service's UPnP port forwards are leased for. An invalid annotation gives the default, as in the Go
+/// version of kube-vip, together with a warning. Zero is exempt from the minimum.
 fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
     let expected = "a duration like 30m, so 1h is used";
     match parse(service, "upnp-lease-duration", expected, words::milliseconds) {
@@ -190,19 +205,23 @@ fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
     }
 }
 
-/// For each VIP with UPnP that this host serves, the interface index and source address of its gateway searches.
+/// For each VIP that this host serves, and that has or should have ports open on a UPnP gateway, the interface index
+/// and source address with which to search for that gateway.
 ///
 /// Searches use the node's own address if it has one there, because `enable_service_security` drops replies to a VIP.
 fn searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     let services =
         view.config.network.upnp.keys().filter_map(|name| view.config.services.get(name));
     let requested = services.flat_map(|service| &service.vips);
-    let recorded = &PortForwards::of(&view.config).recorded;
+    let with_open_ports = &PortForwards::of(&view.config).recorded;
 
     let mut searches = BTreeMap::new();
-    for vip in requested.chain(recorded) {
+    for vip in requested.chain(with_open_ports) {
         let Some(planned) = vips.get(vip) else { continue };
-        let is_served = planned.grant.is_some() && (planned.held || is_unassigned(view, vip));
+        let is_owner = planned.grant.is_some();
+        let is_on_interface = planned.held;
+        // Among very many VIPs, the eBPF programs serve some that are never assigned to an interface.
+        let is_served = is_owner && (is_on_interface || is_unassigned(view, vip));
 
         if is_served && let Some(link) = vips::link(view, vip) {
             let own = link.addresses.iter().find(|net| is_network(net) && net.contains(vip));

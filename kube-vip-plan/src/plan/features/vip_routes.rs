@@ -21,7 +21,11 @@ pub struct Route {
     pub table: u32,
 }
 
-/// The routes in the order of adding them, and errors for those that cannot exist.
+/// Plans the kernel routes that accompany this host's VIPs: those to the VIPs' subnets, and those that the user has
+/// configured.
+///
+/// Returns the routes in the order in which they must be added, and an error for each configured route that cannot
+/// exist.
 pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
     let mut routes = subnet_routes(view, desired);
     let mut errors = Vec::new();
@@ -46,7 +50,8 @@ fn is_held(view: &View, desired: &Desired, address: IpAddr) -> bool {
     desired.addresses.contains(&HeldAddress { interface: interface.into(), address })
 }
 
-/// The routes to the VIPs' subnets that their interfaces do not have already.
+/// Plans an on-link route to the configured subnet of each VIP that is assigned to this host, unless an address of the
+/// VIP's interface covers that subnet already.
 fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
     let configured = &view.config.features.host.subnets;
     let (mut subnets, not_held): (Vec<&IpNet>, _) =

@@ -67,16 +67,20 @@ impl Feature for Planner {
         desired.wireguard = plan(view, &desired.dataplane.vips);
     }
 
+    /// A change of the WireGuard settings can affect every Service, so it returns `None`, which asks for a full plan.
+    /// Otherwise the list of Services to replan is empty.
     fn changed_services<'a>(&self, old: &'a View, new: &'a View) -> Option<Vec<&'a Name>> {
-        if old.config.wireguard == new.config.wireguard { Some(Vec::new()) } else { None }
+        let needs_full_plan = old.config.wireguard != new.config.wireguard;
+        if needs_full_plan { None } else { Some(Vec::new()) }
     }
 
-    fn lists_backends(&self, view: &View) -> bool {
+    fn depends_on_endpoints(&self, view: &View) -> bool {
         view.config.wireguard.is_some()
     }
 }
 
-/// Plans a tunnel for each owned VIP, and the removal of this agent's other devices and of Go kube-vip's.
+/// Plans a WireGuard tunnel for each VIP that this host owns. Two kinds of device are marked as stale, to be removed:
+/// those that this agent no longer needs, and those that the Go version of kube-vip has left behind.
 fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
     let mut plan = WireGuardPlan::default();
     for (address, tunnel) in tunnels(view) {
@@ -108,7 +112,9 @@ fn tunnels(view: &View) -> impl Iterator<Item = (&IpAddr, &Arc<Tunnel>)> {
     all.filter(|(vip, _)| view.config.vips.contains(vip))
 }
 
-/// Go kube-vip leaves an empty device on each node, and a working one if it is killed.
+/// Whether `link` is a WireGuard device that the Go version of kube-vip has left behind for `vip`. That version leaves
+/// a device without addresses on each node, and a working one if it is killed. Its devices are in the default link
+/// group, 0.
 fn is_left_by_go(link: &Link, vip: &IpAddr) -> bool {
     link.kind == "wireguard"
         && link.group == 0
@@ -147,7 +153,10 @@ fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> Ow
     OwnedTunnel { config: Arc::clone(tunnel), epoch, device, has_address, backends, local }
 }
 
-/// The Services with policy Local whose Pods are elsewhere, while another Service keeps their tunnel on this host.
+/// Finds the Services that cannot be served through their WireGuard tunnel, and returns an error message for each.
+///
+/// Such a Service has `externalTrafficPolicy: Local` and Pods only on other nodes, while another Service with the same
+/// VIP keeps the tunnel on this host.
 pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, String> {
     let mut errors = BTreeMap::new();
     for tunnel in plan.owned.values() {
@@ -163,7 +172,7 @@ pub fn stranded_services(view: &View, plan: &WireGuardPlan) -> BTreeMap<Name, St
     errors
 }
 
-/// Whether a port has policy Local, and Pods on other nodes only.
+/// Whether a Service port has `externalTrafficPolicy: Local`, and Pods on other nodes only.
 fn is_stranded(view: &View, balancer: &LoadBalancer) -> bool {
     nat::preserves_client_ip(balancer)
         && !balancer.backends.iter().any(|pod| view.is_local_pod(pod))
@@ -193,7 +202,8 @@ pub(in crate::plan) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
     tunnels(view).filter_map(|(vip, _)| link(view, vip)).map(|(name, _)| name)
 }
 
-/// The path to a backend on another host.
+/// The path to a backend on another host in WireGuard mode: this host's kernel routes the packets, unless
+/// `externalTrafficPolicy: Local` forbids the backend.
 pub(in crate::plan) fn forwarding_path(view: &View, balancer: &LoadBalancer) -> ForwardingPath {
     if nat::preserves_client_ip(balancer) {
         let reason = "it is on another node, and externalTrafficPolicy is Local";

@@ -18,7 +18,8 @@ use crate::plan::delivery::{self, CALICO_EBPF_DEVICE};
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
 use crate::view::{Hop, Probe, Silence, View};
 
-/// Delegates a frontend if it is bypassed, or if the service proxy reaches Pods that this host does not.
+/// Leaves a Service port to the node's service proxy (delegates it) if this host must not balance it, or if the proxy
+/// reaches Pods that this host does not.
 pub(super) fn apply(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -35,11 +36,15 @@ pub(super) fn apply(
         return;
     }
     let Some(reason) = missing_path_reason(topology, balancer, vip, frontend) else { return };
-    let is_kept_from_proxy = bypass_dead_pods(topology, balancer, frontend)
-        || bypass_outdated_pods(view, balancer, vip, frontend);
-    if !is_kept_from_proxy {
-        delegate(view, balancer, vip, frontend, reason);
+
+    // In two cases the proxy would do worse than balancing over the reachable Pods alone.
+    if try_balance_without_dead_nodes(topology, balancer, frontend) {
+        return;
     }
+    if try_balance_without_outdated_nodes(view, balancer, vip, frontend) {
+        return;
+    }
+    delegate(view, balancer, vip, frontend, reason);
 }
 
 /// Makes the service proxy the only backend that gets new connections.
@@ -60,7 +65,8 @@ fn delegate(
     frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
 }
 
-/// A reason to delegate a port even if some of its Pods are on a dead node.
+/// Why the port must be left to the service proxy in any case, even though the proxy would keep sending connections to
+/// Pods on a node that has died. `None` if there is no such reason.
 fn unconditional_reason(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -79,16 +85,18 @@ fn unconditional_reason(
         );
     }
     if topology.view.has_service_proxy && !nat::preserves_client_ip(balancer) {
-        return side_networks::missing_on_peer(topology, vip, frontend)
-            .or_else(|| skipped_forward_rule(topology, balancer, vip));
+        return side_networks::peer_without_vip_network(topology, vip, frontend)
+            .or_else(|| unenforced_forward_rule(topology, balancer, vip));
     }
     None
 }
 
-/// Describes a forward rule of this node that a port's clients would skip without the service proxy.
+/// Describes a rule in this node's forward chains that filters the port's clients only if the service proxy forwards
+/// them.
 ///
-/// A Pod in another node's host network is behind no forward chain there. kube-proxy passes this node's.
-fn skipped_forward_rule(
+/// That concerns a `hostNetwork` Pod on another node. The eBPF programs would send its packets past this node's forward
+/// chains, and at the Pod's node they are local input, which passes no forward chain either.
+fn unenforced_forward_rule(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
@@ -109,7 +117,8 @@ fn skipped_forward_rule(
         let destination = (pod.address, pod.port, balancer.protocol);
         let frontend = (vip, balancer.port, balancer.protocol);
         for rule in firewall.rules.iter().filter(|rule| rule.filters_forwarded_clients()) {
-            if rule.matches(if rule.sees_vip() { &frontend } else { &destination }) {
+            let seen_by_rule = if rule.sees_vip() { &frontend } else { &destination };
+            if rule.matches(seen_by_rule) {
                 return Some(format!(
                     "chain `{}` would not see the clients of {}, which is in the host's network",
                     rule.chain, pod.address
@@ -120,14 +129,18 @@ fn skipped_forward_rule(
     None
 }
 
-/// Calico's egress program takes a forwarded packet, which lacks its mark, for a new connection from this host.
+/// Whether Calico's eBPF mode would break the forwarding of this port to Pods on other nodes.
+///
+/// The packets that kube-vip forwards lack Calico's mark. Calico's egress program therefore mistakes them for new
+/// connections of this host, and translates their destination.
 fn is_broken_by_calico(view: &View, balancer: &LoadBalancer) -> bool {
     view.has_service_proxy
         && view.links.contains_key(CALICO_EBPF_DEVICE)
         && balancer.serving_endpoints().any(|pod| !view.is_local_pod(pod))
 }
 
-/// The rule of this node's firewall for which a port needs the proxy's NAT.
+/// Describes the firewall rule of this node that works only if the service proxy translates the port's packets. Returns
+/// `None` if there is no such rule, or if the proxy could not serve the port here.
 fn firewall_rule<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Option<&'a str> {
     let rule = view.proxy_ports().get(&(vip, balancer.port, balancer.protocol))?;
 
@@ -137,33 +150,37 @@ fn firewall_rule<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Op
     (view.has_service_proxy && can_serve).then_some(rule)
 }
 
-/// Prepares a frontend to be balanced here, if the service proxy would send some of its connections to a dead node.
-/// Returns whether it did; otherwise the frontend is unchanged.
-fn bypass_dead_pods(
+/// Prepares a frontend to be balanced by this host if some of its Pods are on a dead node, to which the service proxy
+/// would keep sending connections. Returns false, and leaves the frontend unchanged, if that is needless or impossible.
+fn try_balance_without_dead_nodes(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     frontend: &mut Frontend,
 ) -> bool {
     let view = topology.view;
+    // "Silent" hosts have stopped answering probes. If all have, the fault is probably this host's own.
     let is_cut_off = view.silent_hosts().len() == view.config.remote_peers.len();
     if is_cut_off || view.silent_hosts().is_empty() {
         return false;
     }
-    // With policy Local the proxy uses no other node, and with session affinity only it knows each client's Pod.
-    if balancer.affinity != Affinity::None || nat::preserves_client_ip(balancer) {
+    // With `externalTrafficPolicy: Local` the proxy uses no other node. With session affinity, only the proxy knows
+    // which Pod each client has.
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    if has_policy_local || balancer.affinity != Affinity::None {
         return false;
     }
 
     let mut backends = frontend.served_by().into_owned();
-    let mut ready = backends.values().filter(|backend| backend.weight > 0);
-    let has_dead_pod = ready.clone().any(|backend| is_on_dead_node(view, backend));
-    let has_usable_pod = ready.clone().any(Backend::is_usable);
-    if !has_dead_pod || !has_usable_pod {
+    let ready_pods = || backends.values().filter(|backend| backend.weight > 0);
+    let has_dead_pod = ready_pods().any(|backend| is_on_dead_node(view, backend));
+    let has_reachable_pod = ready_pods().any(Backend::is_usable);
+    if !has_dead_pod || !has_reachable_pod {
         return false;
     }
 
     // NAT goes around the network plugin, so it is used only if no Pod has a direct path.
-    if ready.any(has_path) {
+    let has_direct_pod = ready_pods().any(has_direct_path);
+    if has_direct_pod {
         for backend in backends.values_mut() {
             if matches!(backend.way, ForwardingPath::Nat(_)) {
                 backend.weight = 0;
@@ -171,15 +188,18 @@ fn bypass_dead_pods(
         }
     }
 
+    // `backends` lists every Pod, so it replaces the compact list in `pods`.
     frontend.backends = backends;
     frontend.pods = None;
     true
 }
 
-/// Prepares a frontend with session affinity to be balanced here, without the nodes that have missed a change of its
-/// Pods. The service proxy would give every client a new Pod. Returns whether it did; otherwise the frontend is
-/// unchanged.
-fn bypass_outdated_pods(
+/// Prepares a frontend with session affinity to be balanced by this host, if its only Pods without a direct path are on
+/// outdated nodes: nodes whose agent is down and has missed a change of this port. Those Pods get weight 0.
+///
+/// Leaving the port to the service proxy instead would move every client to another Pod. Returns false, and leaves the
+/// frontend unchanged, if this does not apply.
+fn try_balance_without_outdated_nodes(
     view: &View,
     balancer: &LoadBalancer,
     vip: IpAddr,
@@ -192,7 +212,7 @@ fn bypass_outdated_pods(
     let port = (vip, balancer.port, balancer.protocol);
     let mut has_reachable_pod = false;
     for backend in frontend.backends.values().filter(|backend| backend.weight > 0) {
-        if has_path(backend) {
+        if has_direct_path(backend) {
             has_reachable_pod = true;
         } else if !is_on_outdated_node(view, &port, backend) {
             return false;
@@ -203,7 +223,7 @@ fn bypass_outdated_pods(
     }
 
     for backend in frontend.backends.values_mut() {
-        if !has_path(backend) {
+        if !has_direct_path(backend) {
             backend.weight = 0;
         }
     }
@@ -220,12 +240,15 @@ fn is_on_dead_node(view: &View, backend: &Backend) -> bool {
     host.is_some_and(|host| matches!(host.silence, Silence::Prolonged | Silence::Dead))
 }
 
-fn has_path(backend: &Backend) -> bool {
+/// Whether the backend can be reached without NAT.
+fn has_direct_path(backend: &Backend) -> bool {
     !matches!(backend.way, ForwardingPath::Nat(_) | ForwardingPath::None(_))
 }
 
-/// See [`DataPlane::stopped`](crate::plan::DataPlane::stopped). A silent peer is not included, because its connections
-/// may outlast a partition.
+/// The names of all paths to the peers whose eBPF programs are gone: each peer's id, which names its default path, and
+/// the names of its alternate paths. Segments of unknown connections must not be offered to such a peer.
+///
+/// A peer that has merely stopped answering is not included, because its connections may outlast a partition.
 pub(in crate::plan) fn stopped(
     view: &View,
     alternate_paths: &BTreeMap<String, AlternatePath>,
@@ -242,6 +265,9 @@ pub(in crate::plan) fn stopped(
     names
 }
 
+/// Whether a peer's eBPF programs are gone, so that it would reset forwarded segments: it has rebooted, or its agent
+/// has announced its shutdown (`Probe::Left`). The latter counts only in a cluster with a service proxy, since it is
+/// the proxy that would get the segments and reset them.
 fn has_lost_programs(view: &View, peer: &Peer) -> bool {
     let has_left =
         peer.addresses.iter().any(|address| view.probes.get(address) == Some(&Probe::Left));
@@ -250,10 +276,11 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
     (has_left && view.has_service_proxy) || silence == Some(Silence::Rebooted)
 }
 
-/// The reason to delegate a port to the service proxy, if any.
+/// Names a ready Pod to which this host has no direct path, as a reason to leave the port to the service proxy. `None`
+/// if the proxy would do no better.
 ///
-/// NAT counts as no path: it goes around the network plugin with the VIP as its source, which NetworkPolicies and
-/// port security reject, and no probe can tell whether they do.
+/// A path by NAT does not count as direct: it goes around the network plugin with the VIP as its source, which
+/// NetworkPolicies and port security reject, and no probe can tell whether they do.
 fn missing_path_reason(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -261,22 +288,24 @@ fn missing_path_reason(
     frontend: &Frontend,
 ) -> Option<String> {
     let backends = frontend.served_by();
+    // A backend whose address is itself a VIP is never used, since that could form a loop.
     let ready = backends
         .iter()
         .filter(|(address, backend)| backend.weight > 0 && !topology.is_virtual(&address.ip()));
 
-    let reaches_any = ready.clone().any(|(_, backend)| has_path(backend));
+    let has_direct_pod = ready.clone().any(|(_, backend)| has_direct_path(backend));
     // With policy Local the proxy would give outside clients only this node's Pods.
-    if reaches_any && nat::preserves_client_ip(balancer) {
+    if has_direct_pod && nat::preserves_client_ip(balancer) {
         return None;
     }
 
     for (address, backend) in ready {
         let address = address.ip();
-        if has_path(backend) || is_on_silent_peer(topology, balancer, address, backend) {
+        if has_direct_path(backend) || is_on_silent_peer(topology, balancer, address, backend) {
             continue;
         }
-        if reaches_any && is_offline(topology.view, address, backend) {
+        // The proxy cannot reach a Pod on an offline node either, so the other Pods are better served from here.
+        if has_direct_pod && is_offline(topology.view, address, backend) {
             continue;
         }
 
@@ -307,14 +336,17 @@ fn missing_path_cause(
     }
 }
 
-/// The proxy cannot reach a silent peer either, and would keep its clients from being reset.
+/// Whether a backend is on a peer that took forwarded packets until it stopped answering. The service proxy could not
+/// reach that peer either.
+///
+/// A peer that has rebooted does not count: its kernel answers again, so the proxy can reach it.
 fn is_on_silent_peer(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     address: IpAddr,
     backend: &Backend,
 ) -> bool {
-    let peer = silent_hosts::former_peer(topology, balancer, backend, address);
+    let peer = silent_hosts::formerly_usable_peer(topology, balancer, backend, address);
     peer.is_some_and(|(_, silence)| silence != Silence::Rebooted)
 }
 

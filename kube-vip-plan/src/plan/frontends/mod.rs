@@ -26,53 +26,56 @@ use crate::view::{Health, View};
 pub(super) type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
 
 /// A subset of the frontends.
-type Part = BTreeMap<TransportAddr, Arc<Frontend>>;
+type FrontendsByPort = BTreeMap<TransportAddr, Arc<Frontend>>;
 
 /// NAT next hops by name.
 type Hops = BTreeMap<String, NextHop>;
 
-/// Plans all frontends and NAT next hops.
+/// Plans the frontends of all Service ports and configured load balancers, and the next hops of their NAT backends. It
+/// reuses what it can of the `last` plan.
 pub(super) fn plan(
     topology: &Topology<'_>,
     last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> (Frontends, Hops) {
     let view = topology.view;
-    let reusable = last.filter(|last| has_valid_paths(last, topology));
-    let planner = PortPlanner { topology, last, reusable };
+    let last_with_valid_paths = last.filter(|last| has_valid_paths(last, topology));
+    let planner = PortPlanner { topology, last, last_with_valid_paths };
 
-    // Like Go kube-vip, WireGuard mode needs no service proxy.
-    let proxy_serves_services = by_nftables(view) && view.config.wireguard.is_none();
+    // With nftables, Services are left to the service proxy. The exception is WireGuard mode, which must work without
+    // one, as it does in Go kube-vip.
+    let proxy_serves_services = view.uses_nftables() && view.config.wireguard.is_none();
 
     // While the paths are unchanged, only the affected ports are planned again.
     if !proxy_serves_services
-        && let Some(last) = reusable
+        && let Some(last) = last_with_valid_paths
         && let Some(changes) = changes
         && let Some(changed) = changes.affected_ports(&last, view)
     {
-        let mut replanned: Part =
+        let mut replanned: FrontendsByPort =
             changed.iter().filter_map(|port| planner.plan(port, view.ports.get(port)?)).collect();
-        replanned.extend(of_config(topology));
+        replanned.extend(configured_frontends(topology));
         return replan(topology, &last, changed, &replanned);
     }
 
     let mut frontends = if proxy_serves_services {
+        // The only ports to take over are those for which the proxy would keep using Pods on an offline node.
         offline_nodes::plan(topology)
     } else {
         // Building the map in bulk from sorted input is faster than inserting.
         view.ports.iter().filter_map(|(port, balancer)| planner.plan(port, balancer)).collect()
     };
-    frontends.extend(of_config(topology));
+    frontends.extend(configured_frontends(topology));
 
     let hops = nat::hops(&frontends, topology);
     (frontends, hops)
 }
 
-/// Whether the last plan's paths to backends still hold.
+/// Whether the forwarding paths to backends that the `last` plan chose are still right, so that they can be reused.
 fn has_valid_paths(last: &PreviousPlan<'_>, topology: &Topology<'_>) -> bool {
     last.view.has_service_proxy == topology.view.has_service_proxy
         && last.has_same_paths(topology)
-        && !last.moves_backend(topology)
+        && !last.has_vip_change_at_backend(topology)
 }
 
 /// Plans the frontends of Service ports. Unchanged ones keep their `Arc`.
@@ -80,11 +83,11 @@ struct PortPlanner<'a, 'view> {
     topology: &'a Topology<'view>,
     last: Option<PreviousPlan<'a>>,
     /// The last plan, if its paths to backends are still valid.
-    reusable: Option<PreviousPlan<'a>>,
+    last_with_valid_paths: Option<PreviousPlan<'a>>,
 }
 
 impl PortPlanner<'_, '_> {
-    /// Returns the port's entry in [`Frontends`], if it needs one.
+    /// Plans a Service port's frontend, and returns it with its key. `None` if the port needs no frontend.
     fn plan(
         &self,
         port: &TransportAddr,
@@ -96,55 +99,74 @@ impl PortPlanner<'_, '_> {
         }
 
         let previous = self.last.and_then(|last| last.frontend(port));
-        let is_unchanged = self.reusable.is_some_and(|last| last.has_same_pods(port, balancer));
+        let has_same_inputs =
+            self.last_with_valid_paths.is_some_and(|last| last.has_same_pods(port, balancer));
         let frontend = match previous {
-            Some(previous) if is_unchanged => Arc::clone(previous),
-            _ => reuse(previous, of_service(self.topology, balancer, vip)),
+            Some(previous) if has_same_inputs => Arc::clone(previous),
+            _ => {
+                // The result may still equal the previous frontend, whose `Arc` is then kept.
+                let replanned = of_service(self.topology, balancer, vip);
+                reuse(previous, replanned)
+            }
         };
 
-        if by_nftables(self.topology.view) && frontend.delegated.is_some() {
+        // With nftables, a port without a frontend reaches the service proxy by itself.
+        let is_left_to_service_proxy = frontend.delegated.is_some();
+        if self.topology.view.uses_nftables() && is_left_to_service_proxy {
             return None;
         }
         Some((*port, frontend))
     }
 }
 
-/// Updates the last plan's frontends: inserts those in `replanned`, and removes the other `changed` ones.
+/// Updates the last plan's frontends and NAT next hops. Each `changed` port gets its frontend from `replanned`, or
+/// loses it if there is none.
 fn replan(
     topology: &Topology<'_>,
     last: &PreviousPlan<'_>,
     mut changed: BTreeSet<TransportAddr>,
-    replanned: &Part,
+    replanned: &FrontendsByPort,
 ) -> (Frontends, Hops) {
     let DataPlane { frontends: old_frontends, hops: old_hops, .. } = &last.desired.dataplane;
     let config = &topology.view.config;
 
     changed.extend(replanned.keys());
-    // A port that the TCP proxy can also serve gains or loses its frontend as paths change, so all ports are checked.
-    if !config.features.host.balancers.is_empty() {
-        changed.extend(old_frontends.keys());
-    }
-    // With `AllDown::Local`, backend health adds and removes frontends.
-    for balancer in &config.load_balancers {
-        if balancer.all_down == AllDown::Local {
-            changed.extend(balancer.on(&config.vips).map(|vip| port_on(balancer, *vip)));
-        }
-    }
+    add_ports_that_may_lose_frontend(config, old_frontends, &mut changed);
 
-    // Only a host with Service ports keeps NAT next hops to all nodes without an agent.
-    let mut has_same_hops = last.view.ports.is_empty() == topology.view.ports.is_empty();
+    // The NAT next hops to nodes without an agent are planned only while there is a Service port.
+    let mut must_replan_hops = last.view.ports.is_empty() != topology.view.ports.is_empty();
     let mut frontends = old_frontends.clone();
     for port in &changed {
         let old = old_frontends.get(port);
         let new = replanned.get(port);
-        if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_hops()) {
-            has_same_hops = false;
+        if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_nat_backend()) {
+            must_replan_hops = true;
         }
         frontends.set(port, new.cloned());
     }
 
-    let hops = if has_same_hops { old_hops.clone() } else { nat::hops(&frontends, topology) };
+    let hops = if must_replan_hops { nat::hops(&frontends, topology) } else { old_hops.clone() };
     (frontends, hops)
+}
+
+/// Adds to `ports` those whose frontend can disappear although their configuration has not changed.
+fn add_ports_that_may_lose_frontend(
+    config: &Config,
+    old_frontends: &Frontends,
+    ports: &mut BTreeSet<TransportAddr>,
+) {
+    // A load balancer with options may have a TCP proxy, which takes its port over when no backend has a path.
+    let has_balancer_options = !config.features.host.balancers.is_empty();
+    if has_balancer_options {
+        ports.extend(old_frontends.keys());
+    }
+
+    // With `AllDown::Local`, a port has no frontend while all its backends are unreachable.
+    for balancer in &config.load_balancers {
+        if balancer.all_down == AllDown::Local {
+            ports.extend(balancer.on(&config.vips).map(|vip| port_on(balancer, *vip)));
+        }
+    }
 }
 
 fn port_on(balancer: &LoadBalancer, address: IpAddr) -> TransportAddr {
@@ -163,7 +185,8 @@ fn is_balanced(balancer: &LoadBalancer) -> bool {
     balancer.forwarding != Forwarding::Bypass
 }
 
-/// The configured ports on owned VIPs that have no local backend on the same port number.
+/// The ports of configured load balancers, on VIPs that this host owns, at which no local process listens: neither the
+/// TCP proxy, nor a local backend with the same port number.
 pub(super) fn without_listener(
     config: &Config,
     frontends: &Frontends,
@@ -176,9 +199,11 @@ pub(super) fn without_listener(
         }
 
         let options = config.options_of(&balancer.name);
-        for vip in balancer.on(&config.vips) {
+        let balancer_vips = balancer.on(&config.vips);
+        for vip in balancer_vips.filter(|vip| is_owned(vips, vip)) {
             let port = port_on(balancer, *vip);
-            if is_owned(vips, vip) && !options.covers(*vip) && !has_listener(frontends, &port) {
+            let tcp_proxy_listens = options.covers(*vip);
+            if !tcp_proxy_listens && !has_local_backend_on_same_port(frontends, &port) {
                 ports.insert(port);
             }
         }
@@ -186,7 +211,7 @@ pub(super) fn without_listener(
     ports
 }
 
-fn has_listener(frontends: &Frontends, port: &TransportAddr) -> bool {
+fn has_local_backend_on_same_port(frontends: &Frontends, port: &TransportAddr) -> bool {
     let Some(frontend) = frontends.get(port) else { return false };
 
     let (_, number, _) = *port;
@@ -197,9 +222,9 @@ fn has_listener(frontends: &Frontends, port: &TransportAddr) -> bool {
 }
 
 /// The frontends of configured load balancers, excluding Services.
-fn of_config(topology: &Topology<'_>) -> Part {
+fn configured_frontends(topology: &Topology<'_>) -> FrontendsByPort {
     let view = topology.view;
-    let mut frontends = Part::new();
+    let mut frontends = FrontendsByPort::new();
     for balancer in &view.config.load_balancers {
         if !is_balanced(balancer) || checks::is_port_left_to_host(balancer, view) {
             continue;
@@ -207,7 +232,7 @@ fn of_config(topology: &Topology<'_>) -> Part {
 
         if balancer.bind_to_vip {
             for vip in balancer.on(&view.config.vips) {
-                let frontend = frontend(topology, balancer, *vip);
+                let frontend = plan_frontend(topology, balancer, *vip);
                 frontends.insert(port_on(balancer, *vip), Arc::new(frontend));
             }
         } else {
@@ -215,17 +240,21 @@ fn of_config(topology: &Topology<'_>) -> Part {
         }
     }
 
-    frontends.retain(|(address, ..), frontend| !is_left_to_proxy(view, *address, frontend));
+    frontends.retain(|(address, ..), frontend| !is_left_to_tcp_proxy(view, *address, frontend));
     frontends
 }
 
 /// Adds the frontends of a load balancer with `bindToVip: false`.
-fn add_host_frontends(topology: &Topology<'_>, balancer: &LoadBalancer, frontends: &mut Part) {
+fn add_host_frontends(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    frontends: &mut FrontendsByPort,
+) {
     let config = &topology.view.config;
 
     // Include the peers' addresses, to deliver the packets that they forward.
     for address in config.peers().flat_map(|peer| &peer.addresses) {
-        let frontend = frontend(topology, balancer, *address);
+        let frontend = plan_frontend(topology, balancer, *address);
         frontends.insert(port_on(balancer, *address), Arc::new(frontend));
     }
 
@@ -237,16 +266,18 @@ fn add_host_frontends(topology: &Topology<'_>, balancer: &LoadBalancer, frontend
     }
 }
 
-/// Plans a frontend on an address that no peer knows, which this host must serve alone.
+/// Plans a frontend on one of this host's addresses that its peers do not know. They would not accept packets forwarded
+/// for it, so only local backends are used.
 fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let config = &topology.view.config;
-    let mut frontend = frontend(topology, balancer, address);
+    let mut frontend = plan_frontend(topology, balancer, address);
     if config.remote_peers.is_empty() {
         return frontend;
     }
 
-    // Without backends, the address is left to the TCP proxy that listens there.
-    if config.options_of(&balancer.name).covers(address) {
+    let tcp_proxy_listens = config.options_of(&balancer.name).covers(address);
+    if tcp_proxy_listens {
+        // Removing the backends makes the caller drop this frontend, which leaves the address to the TCP proxy.
         frontend.backends.clear();
     } else {
         frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
@@ -256,34 +287,36 @@ fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpA
     frontend
 }
 
-/// Whether the TCP proxy must serve an address, because only it can reach the backends, or nobody may.
-fn is_left_to_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
+/// Whether a configured load balancer must have no frontend at `address`, because its TCP proxy decides what happens to
+/// connections there.
+fn is_left_to_tcp_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bool {
     let options = view.config.options_of(&frontend.name);
-    if options.covers(address) {
+    let listens_on_wildcard = options.covers(address);
+    if listens_on_wildcard {
+        // The proxy takes over if the data plane has no path to any backend.
         frontend.backends.values().all(|backend| matches!(backend.way, ForwardingPath::None(_)))
     } else {
+        // If the proxy has a list of addresses, the host's other addresses must not serve the port at all.
         frontend.host_address && !options.listen.is_empty()
     }
 }
 
-/// Whether the nftables data plane is in use. Services are then left to kube-proxy, whose rules are equivalent.
-pub(super) fn by_nftables(view: &View) -> bool {
-    view.forwards.is_some()
-}
-
-/// The Service ports that are never balanced here; see [`DataPlane::service_proxy_ports`].
+/// The Service ports that the data plane must let through to the service proxy.
+///
+/// With eBPF, these are the ports that kube-vip does not balance (`Forwarding::Bypass`). nftables leaves all Services
+/// to the proxy, and needs to know only the ports of guarded VIPs, on which it drops all other traffic.
 pub(super) fn service_proxy_ports(
     view: &View,
     vips: &Vips,
     last: Option<PreviousPlan<'_>>,
 ) -> BTreeSet<TransportAddr> {
-    if by_nftables(view) {
+    if view.uses_nftables() {
         let is_guarded = |address: &IpAddr| vips.get(address).is_some_and(|vip| vip.guarded);
         return view.ports.keys().copied().filter(|(address, ..)| is_guarded(address)).collect();
     }
 
-    // A set that was planned for nftables has other ports, so it cannot be updated.
-    let Some(last) = last.filter(|last| !by_nftables(last.view)) else {
+    // The last plan's set can be updated only if it was also planned for eBPF.
+    let Some(last) = last.filter(|last| !last.view.uses_nftables()) else {
         let bypassed = view.ports.iter().filter(|(_, balancer)| !is_balanced(balancer));
         return bypassed.map(|(port, _)| *port).collect();
     };
@@ -307,20 +340,25 @@ pub(super) fn of_service(
     vip: IpAddr,
 ) -> Frontend {
     let mut frontend = with_pods(topology, balancer, vip);
-    // A port without ready Pods may still have connections on a peer.
-    frontend.silent |= topology.view.cut_off;
+    // A host that is cut off from its peers does not know their connections, which may exist even if the port has no
+    // ready Pods. It must drop packets silently instead of refusing them.
+    if topology.view.cut_off {
+        frontend.silent = true;
+    }
     delegation::apply(topology, balancer, vip, &mut frontend);
     frontend
 }
 
-/// A Service port with this host's own paths to its Pods.
+/// Plans a Service port's frontend with the path from this host to each Pod. Whether the port is left to the service
+/// proxy is decided later.
 fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
     let paths = topology.node_paths(balancer, vip);
-    // The compact form shares the balancer's list of Pods instead of planning each one.
-    let is_compact = uses_node_paths(topology.view, balancer, vip)
+    // If a Pod's path depends only on its node, the frontend holds just the balancer's list of Pods and a path per
+    // node. That saves planning a backend for each Pod.
+    let has_one_path_per_node = uses_node_paths(topology.view, balancer, vip)
         && backends_for(balancer, vip)
             .all(|backend| is_pod_on_known_node(topology, &paths, backend));
-    if is_compact {
+    if has_one_path_per_node {
         let pods = Pods { balancer: Arc::clone(balancer), v4: vip.is_ipv4(), ways: paths };
         let mut frontend =
             Frontend { pods: Some(pods), ..without_backends(topology, balancer, vip) };
@@ -328,7 +366,7 @@ fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr)
         return frontend;
     }
 
-    let mut frontend = frontend(topology, balancer, vip);
+    let mut frontend = plan_frontend(topology, balancer, vip);
     // VIPs as backends could form a forwarding loop.
     for (address, backend) in &mut frontend.backends {
         if topology.is_virtual(&address.ip()) {
@@ -338,19 +376,23 @@ fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr)
     frontend
 }
 
-/// Whether a port reaches the Pods of each node in the same way as other ports.
+/// Whether the port can use the usual path to each node for all Pods there, so that its backends need not be planned
+/// one by one.
 fn uses_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
-    let is_plain = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
+    let has_default_settings = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Bypass)
         && balancer.health_check.is_none()
         && view.config.wireguard.is_none()
-        && !nat::is_from_node(balancer);
+        && !nat::uses_host_address_as_source(balancer);
 
+    // A peer whose agent is down and has missed a change of this port must be avoided, but only by this port.
     let port = port_on(balancer, vip);
-    let has_own_paths = view.outdated_ports().values().any(|ports| ports.contains(&port));
+    let is_outdated_on_peer = view.outdated_ports().values().any(|ports| ports.contains(&port));
 
-    is_plain && !has_own_paths
+    has_default_settings && !is_outdated_on_peer
 }
 
+/// Whether a backend is an ordinary Pod on a node that has an entry in `paths`. A backend at a host's address or at a
+/// VIP is not.
 fn is_pod_on_known_node(
     topology: &Topology<'_>,
     paths: &NodePaths,
@@ -361,7 +403,7 @@ fn is_pod_on_known_node(
 }
 
 /// Plans a load balancer's frontend on one address.
-fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+fn plan_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let view = topology.view;
     let backends = backends_for(balancer, address).map(|backend| {
         let planned = plan_backend(topology, balancer, backend, address);
@@ -382,7 +424,7 @@ fn frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -
     frontend
 }
 
-/// Plans a backend's path and health.
+/// Plans a backend's path, and adds the result of this host's health check and the cluster's verdict on its health.
 fn plan_backend(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -391,12 +433,13 @@ fn plan_backend(
 ) -> Backend {
     let view = topology.view;
     let mut planned = topology.locate(balancer, backend, vip);
-    let Some(check) = checks::of(&view.config, balancer, backend) else { return planned };
+    let Some(check) = checks::l4_check(&view.config, balancer, backend) else { return planned };
 
     planned.health = view.health.get(&check).cloned().map(Box::new);
-    if let Some(unready) = &view.unready {
-        // `is_empty` avoids formatting the key in the common case.
-        planned.agreed = Some(unready.is_empty() || !unready.contains(&check.question()));
+    if let Some(down_for_cluster) = &view.unready {
+        // The set holds the text that identifies each failing check. Usually it is empty, which saves formatting one.
+        let is_up = down_for_cluster.is_empty() || !down_for_cluster.contains(&check.question());
+        planned.agreed = Some(is_up);
     }
     planned
 }
@@ -417,7 +460,7 @@ fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut 
     }
 }
 
-/// Plans a frontend without its backends.
+/// Builds a load balancer's frontend on `address` with all its settings. The caller adds the backends.
 fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
         || topology.view.config.is_also_anycast(&address);
@@ -432,8 +475,10 @@ fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: I
         seed: topology.seed,
         host_address: !balancer.bind_to_vip,
         routed,
-        from_node: replies_may_stray || nat::is_from_node(balancer),
-        // When a partition heals, clients of the other side's owner may reach this host before it finds their backends.
+        from_node: replies_may_stray || nat::uses_host_address_as_source(balancer),
+        // A silent frontend drops the packets that it has no backend for, instead of refusing them. An isolated host
+        // must be silent: when the partition heals, clients of the other side's owner may reach it before it finds
+        // their backends.
         silent: balancer.no_backend == NoBackend::Drop || topology.is_cut_off(address.is_ipv4()),
         rate_limit: balancer.rate_limit,
         sources: source_ranges(balancer, address),
@@ -448,7 +493,10 @@ fn source_ranges(balancer: &LoadBalancer, address: IpAddr) -> Option<BTreeSet<Ip
     Some(same_family.copied().collect())
 }
 
-/// Excludes unhealthy backends, unless all are down and the policy fails open.
+/// Marks a frontend's unhealthy backends as excluded from new connections.
+///
+/// If all usable backends have failed their health checks, none is excluded (the frontend fails open), unless
+/// `all_down` says to refuse. `owns_address` tells whether this host owns the frontend's address.
 fn exclude_unhealthy(frontend: &mut Frontend, all_down: AllDown, owns_address: bool) {
     let mut usable = frontend.backends.values().filter(|backend| backend.is_usable()).peekable();
     let has_usable = usable.peek().is_some();

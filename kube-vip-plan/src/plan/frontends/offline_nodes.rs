@@ -23,6 +23,8 @@ pub(in crate::plan) struct OfflineNodes<'a> {
 }
 
 impl<'a> OfflineNodes<'a> {
+    /// Finds the peers that do not answer ARP or neighbour discovery. They matter only where a service proxy runs, so
+    /// the result is empty elsewhere.
     pub(in crate::plan) fn of(view: &'a View) -> Self {
         if !view.has_service_proxy {
             return Self::default();
@@ -32,34 +34,41 @@ impl<'a> OfflineNodes<'a> {
         Self { ids: offline.map(|peer| peer.id.as_str()).collect() }
     }
 
-    /// Whether the proxy would lose connections that other Pods could serve. With policy Local it uses no other node,
-    /// and with session affinity only it knows each client's Pod.
-    pub(in crate::plan) fn affect(&self, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+    /// Whether nftables must take a port over from the service proxy, because it has ready Pods both on offline nodes
+    /// and on others. The proxy would keep sending connections to the offline ones.
+    pub(in crate::plan) fn require_takeover(&self, balancer: &LoadBalancer, vip: IpAddr) -> bool {
+        // With `externalTrafficPolicy: Local` the proxy uses no other node. With session affinity, only the proxy knows
+        // which Pod each client has.
+        let has_policy_local = nat::preserves_client_ip(balancer);
         let can_take_over = balancer.forwarding != Forwarding::Bypass
             && balancer.affinity == Affinity::None
-            && !nat::preserves_client_ip(balancer);
+            && !has_policy_local;
         if self.ids.is_empty() || !can_take_over {
             return false;
         }
 
         let mut ready = backends_for(balancer, vip).filter(|pod| pod.weight > 0);
-        let has_offline_pod = ready.clone().any(|pod| self.node_of(pod).is_some());
-        has_offline_pod && ready.any(|pod| self.node_of(pod).is_none())
+        let has_offline_pod = ready.clone().any(|pod| self.offline_node_of(pod).is_some());
+        has_offline_pod && ready.any(|pod| self.offline_node_of(pod).is_none())
     }
 
     /// The Pod's node, if it is offline.
-    fn node_of(&self, pod: &config::Backend) -> Option<&str> {
+    fn offline_node_of(&self, pod: &config::Backend) -> Option<&str> {
         self.ids.get(pod.node.as_deref()?).copied()
     }
 }
 
+/// Whether a peer answers ARP or neighbour discovery at none of its addresses. Addresses to which this host has no
+/// route say nothing about the peer, so they are ignored, and at least one other must remain.
 fn is_offline(view: &View, peer: &Peer) -> bool {
     let hops = peer.addresses.iter().filter_map(|address| view.hops.get(address));
     let mut hops = hops.filter(|hop| **hop != Hop::Unreachable).peekable();
-    hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
+    let has_routable_address = hops.peek().is_some();
+    has_routable_address && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
 }
 
-/// Plans frontends for the ports on this host's VIPs that have Pods on an offline node, up to [`MAX_PORTS`].
+/// Plans the frontends with which nftables takes Service ports over from the service proxy, because the proxy would
+/// keep using Pods on an offline node. Only ports on this host's VIPs are taken, and at most [`MAX_PORTS`].
 pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
     let view = topology.view;
     let offline = OfflineNodes::of(view);
@@ -72,8 +81,9 @@ pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
         let (vip, ..) = *port;
         let Some(planned) = topology.vips.get(&vip) else { continue };
 
-        let is_here = planned.held || planned.grant.is_some();
-        if is_here && offline.affect(balancer, vip) {
+        let is_assigned_here = planned.held;
+        let is_owner = planned.grant.is_some();
+        if (is_assigned_here || is_owner) && offline.require_takeover(balancer, vip) {
             frontends.push((*port, Arc::new(frontend(topology, &offline, balancer, vip))));
         }
         if frontends.len() == MAX_PORTS {
@@ -92,7 +102,7 @@ fn frontend(
 ) -> Frontend {
     let view = topology.view;
     let backends = backends_for(balancer, vip).map(|pod| {
-        let path = match offline.node_of(pod) {
+        let path = match offline.offline_node_of(pod) {
             Some(node) => ForwardingPath::None(format!("its node {node} does not answer")),
             // Like the proxy, masquerade for local Pods too, so that NetworkPolicies see the same source.
             None => ForwardingPath::Kernel(view.config.local_peer.id.clone()),

@@ -26,8 +26,12 @@ pub(in crate::plan) fn of(view: &View) -> Vec<(u32, IpNet)> {
     networks
 }
 
-/// Names a node that has ready Pods, but is not on the VIP's network.
-pub(super) fn missing_on_peer(
+/// Describes a node that has ready Pods of the frontend, but no address in the VIP's network to reply from. Returns
+/// `None` if there is no such node.
+///
+/// Only a VIP in a side network is checked: a subnet on a further interface of this node, which the Node object does
+/// not list and other nodes may lack.
+pub(super) fn peer_without_vip_network(
     topology: &Topology<'_>,
     vip: IpAddr,
     frontend: &Frontend,

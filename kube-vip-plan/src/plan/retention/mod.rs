@@ -36,8 +36,8 @@ pub struct Retention {
     is_plain_host: bool,
     /// The frontends of the last result.
     previous: Frontends,
-    removed_ports: RemovedPorts,
-    retired_ports: RetiredPorts,
+    removed_service_ports: RemovedPorts,
+    retired_file_ports: RetiredPorts,
     replaced_pods: ReplacedPods,
 }
 
@@ -62,13 +62,16 @@ pub struct Retained {
 }
 
 impl Retention {
-    /// Records the Service ports that have been removed. This takes effect with the next [`extend`](Self::extend).
+    /// Compares `service_ports` with those of the last call, and remembers the frontends of the ports that are gone.
+    /// The next [`extend`](Self::extend) keeps them for their open connections.
+    ///
+    /// `is_plain_host` is true outside Kubernetes.
     pub fn observe(&mut self, service_ports: &ServicePorts, is_plain_host: bool, now: Instant) {
         for change in self.service_ports.changes(service_ports) {
             if change.new.is_none()
                 && let Some(frontend) = self.previous.get(change.key)
             {
-                self.removed_ports.insert(*change.key, frontend, now);
+                self.removed_service_ports.insert(*change.key, frontend, now);
             }
         }
 
@@ -76,7 +79,8 @@ impl Retention {
         self.is_plain_host = is_plain_host;
     }
 
-    /// Returns `desired` with the ports that are kept at `now`.
+    /// Returns `desired` with the ports added back that have left the plan but are still kept at `now`, for the sake of
+    /// their open connections.
     pub fn extend<'a>(
         &mut self,
         desired: &'a DataPlane,
@@ -85,38 +89,43 @@ impl Retention {
     ) -> (Cow<'a, DataPlane>, Retained) {
         let mut plan = Cow::Borrowed(desired);
 
-        // Deleted Service ports are kept only while they cannot take the room of others.
-        if maps.is_crowded || !maps.is_synced {
-            self.removed_ports.clear();
+        // Ports of deleted Services are given up as soon as the maps might lack room: if they are crowded, or if the
+        // last update failed.
+        let may_lack_room = maps.is_crowded || !maps.is_synced;
+        if may_lack_room {
+            self.removed_service_ports.clear();
         }
-        self.removed_ports.add_to(&mut plan, now);
+        self.removed_service_ports.add_to(&mut plan, now);
 
-        // The ports that a plain host has dropped are kept unless an update may have failed for lack of room.
+        // Outside Kubernetes, ports that the configuration file has dropped are kept too. These are given up only if
+        // the maps probably do lack room: they are crowded, and the last update failed.
         if self.is_plain_host {
-            self.retired_ports.follow(&plan, now);
+            self.retired_file_ports.track_changes(&plan, now);
         }
-        if maps.is_crowded && !maps.is_synced {
-            self.retired_ports.clear();
+        let has_run_out_of_room = maps.is_crowded && !maps.is_synced;
+        if has_run_out_of_room {
+            self.retired_file_ports.clear();
         }
-        self.retired_ports.add_to(&mut plan);
+        self.retired_file_ports.add_to(&mut plan);
 
         let expired = self.replaced_pods.expire(now);
-        self.replaced_pods.follow(&self.previous, &plan, &self.service_ports, now);
+        self.replaced_pods.track_changes(&self.previous, &plan, &self.service_ports, now);
         self.previous = plan.frontends.clone();
 
         let retained = Retained {
-            retired_ports: self.retired_ports.ports(),
+            retired_ports: self.retired_file_ports.ports(),
             replaced_pods: self.replaced_pods.by_port(),
             expired,
         };
         (plan, retained)
     }
 
-    /// When the result changes although the plan does not.
+    /// The next time at which a retained port or Pod expires, so that [`extend`](Self::extend) must be called again
+    /// even if the plan is unchanged.
     pub fn next_deadline(&self) -> Option<Instant> {
         let deadlines = [
-            self.removed_ports.next_deadline(),
-            self.retired_ports.next_deadline(),
+            self.removed_service_ports.next_deadline(),
+            self.retired_file_ports.next_deadline(),
             self.replaced_pods.next_deadline(),
         ];
         deadlines.into_iter().flatten().min()

@@ -32,6 +32,7 @@ struct RemovedPort {
 }
 
 impl RemovedPorts {
+    /// Starts to keep the frontend of a Service port that has just been removed, unless [`MAX_PORTS`] are kept already.
     pub(super) fn insert(&mut self, port: TransportAddr, frontend: &Arc<Frontend>, now: Instant) {
         if self.removed.len() >= MAX_PORTS {
             return;
@@ -42,9 +43,10 @@ impl RemovedPorts {
         self.removed.insert(port, RemovedPort { frontend, is_draining: false, deadline });
     }
 
-    /// Also forgets the ports that have returned or expired.
+    /// Puts the frontends of the removed ports back into `plan`, after forgetting the ports that have returned or
+    /// expired.
     pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>, now: Instant) {
-        self.removed.retain(|port, removed| removed.advance(port, plan, now));
+        self.removed.retain(|port, removed| removed.advance_and_keep(port, plan, now));
 
         for (port, removed) in &self.removed {
             plan.to_mut().frontends.insert(*port, Arc::clone(&removed.frontend));
@@ -61,8 +63,16 @@ impl RemovedPorts {
 }
 
 impl RemovedPort {
-    /// Moves the port from serving to draining once its deadline has passed. Returns whether it stays in the maps.
-    fn advance(&mut self, port: &TransportAddr, desired: &DataPlane, now: Instant) -> bool {
+    /// Advances a removed port through its two phases, and returns whether it must stay in the eBPF maps.
+    ///
+    /// At first it serves as before. Then it drains: it keeps its open connections, but has no backends for new ones. A
+    /// port that is back in `desired` is no longer kept.
+    fn advance_and_keep(
+        &mut self,
+        port: &TransportAddr,
+        desired: &DataPlane,
+        now: Instant,
+    ) -> bool {
         if desired.frontends.contains_key(port) {
             return false;
         }
@@ -77,9 +87,11 @@ impl RemovedPort {
             let frontend = Arc::make_mut(&mut self.frontend);
             frontend.backends.clear();
             frontend.pods = None;
+            // A guarded VIP drops traffic to closed ports instead of refusing it.
             frontend.silent = vip.guarded;
 
             self.is_draining = true;
+            // Both times count from the port's removal.
             self.deadline += DRAINING_TIME - SERVING_TIME;
         }
         now < self.deadline

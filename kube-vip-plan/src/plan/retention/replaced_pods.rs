@@ -26,7 +26,7 @@ struct Replaced {
 
 impl ReplacedPods {
     /// Records the replaced local Pods of each UDP Service port whose frontend has changed.
-    pub(super) fn follow(
+    pub(super) fn track_changes(
         &mut self,
         previous: &Frontends,
         plan: &DataPlane,
@@ -41,13 +41,17 @@ impl ReplacedPods {
 
             let port = change.key;
             if matches!(port, (_, _, Protocol::Udp)) && service_ports.contains_key(port) {
-                self.follow_port(*port, old, new, local_id, now);
+                self.record_replaced_pods(*port, old, new, local_id, now);
             }
         }
     }
 
-    /// Starts to keep a port's local Pods if all backends are now on other hosts, and one of those hosts is new.
-    fn follow_port(
+    /// Records the local Pods that a UDP port has just lost, if its backends are now all on other hosts, and one of
+    /// those had none before.
+    ///
+    /// Until that host has the new table too, it still forwards new flows here. The old Pods are kept for a moment to
+    /// serve those.
+    fn record_replaced_pods(
         &mut self,
         port: TransportAddr,
         old: &Frontend,
@@ -58,7 +62,8 @@ impl ReplacedPods {
         let new_hosts = hosts(new);
         let is_elsewhere = !new_hosts.is_empty() && !new_hosts.contains(local_id);
 
-        // An existing entry keeps its deadline, but loses its Pods once the port is local again or has no backends.
+        // A port that is already recorded never gets a later deadline. Its old Pods are no longer needed once it has a
+        // local backend again, or no backend at all.
         if let Some(replaced) = self.ports.get_mut(&port) {
             if !is_elsewhere {
                 replaced.pods.clear();

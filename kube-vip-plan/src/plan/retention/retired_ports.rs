@@ -27,8 +27,9 @@ struct RetiredPort {
 }
 
 impl RetiredPorts {
-    /// Adds the ports that have left the plan, and drops those that have returned, expired or lost their VIP.
-    pub(super) fn follow(&mut self, desired: &DataPlane, now: Instant) {
+    /// Compares `desired` with the last plan. Starts to keep the ports that have left it, and stops keeping those that
+    /// have returned, expired or lost their VIP.
+    pub(super) fn track_changes(&mut self, desired: &DataPlane, now: Instant) {
         self.retire_missing(desired, now);
 
         self.ports.retain(|port, retired| {
@@ -39,12 +40,11 @@ impl RetiredPorts {
             has_address && !is_expired && !desired.frontends.contains_key(port)
         });
 
-        // Retired ports keep the old NAT port range, without which the programs ignore replies to the host's address.
-        let old_nat_ports = self.last_plan.nat_ports;
-        self.last_plan = desired.clone();
-        if desired.nat_ports.is_empty() && !self.ports.is_empty() {
-            self.last_plan.nat_ports = old_nat_ports;
-        }
+        // The eBPF programs reverse NAT only for replies to a port in `nat_ports`. If the new plan has no such range,
+        // the connections of the retired ports still need the old one.
+        let needs_old_range = desired.nat_ports.is_empty() && !self.ports.is_empty();
+        let nat_ports = if needs_old_range { self.last_plan.nat_ports } else { desired.nat_ports };
+        self.last_plan = DataPlane { nat_ports, ..desired.clone() };
     }
 
     /// Adds the TCP ports that the last plan had, and `desired` lacks.
@@ -77,14 +77,21 @@ impl RetiredPorts {
         extended.nat_ports = self.last_plan.nat_ports;
         for (port, retired) in &self.ports {
             let (address, number, _) = *port;
-            if let Some(vip) = &retired.host_address
+            // `vips` also has entries for the hosts' own addresses, which leave the plan with their last port.
+            if let Some(entry) = &retired.host_address
                 && !extended.vips.contains_key(&address)
             {
-                extended.vips.insert(address, vip.clone());
+                extended.vips.insert(address, entry.clone());
             }
 
-            let frontend = if is_entry(extended, address) {
-                left_to_kernel(&retired.frontend, SocketAddr::new(address, number), &local_id)
+            // The host that clients send to ends the balancing of new connections. Other hosts serve what is still
+            // forwarded to them.
+            let frontend = if receives_clients(extended, address) {
+                passing_new_connections(
+                    &retired.frontend,
+                    SocketAddr::new(address, number),
+                    &local_id,
+                )
             } else {
                 with_local_backends(&retired.frontend)
             };
@@ -107,15 +114,18 @@ impl RetiredPorts {
 }
 
 /// Whether the clients of an address send to this host.
-fn is_entry(plan: &DataPlane, address: IpAddr) -> bool {
+fn receives_clients(plan: &DataPlane, address: IpAddr) -> bool {
     plan.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some())
 }
 
-/// Gives new connections to the kernel unchanged, as for a service proxy. It refuses them unless something listens.
-fn left_to_kernel(old: &Frontend, address: SocketAddr, local_id: &str) -> Frontend {
-    let kernel = Backend::new(Some(local_id.into()), 1, ForwardingPath::Here);
+/// A copy of the frontend that no longer balances new connections, but passes them unchanged to the host's TCP stack.
+/// That refuses them unless a process listens on the port.
+fn passing_new_connections(old: &Frontend, address: SocketAddr, local_id: &str) -> Frontend {
+    // A local backend at the frontend's own address needs no translation, so its packets simply go up the stack.
+    let tcp_stack = Backend::new(Some(local_id.into()), 1, ForwardingPath::Here);
     Frontend {
-        backends: BTreeMap::from([(address, kernel)]),
+        backends: BTreeMap::from([(address, tcp_stack)]),
+        // For users, "the kernel" is the eBPF data plane, as opposed to the TCP proxy.
         delegated: Some("the kernel no longer balances this port".into()),
         affinity: Affinity::None,
         rate_limit: None,
@@ -125,7 +135,8 @@ fn left_to_kernel(old: &Frontend, address: SocketAddr, local_id: &str) -> Fronte
     }
 }
 
-/// The owner may still have the old file, and forward new connections.
+/// A copy of the frontend with only this host's own backends. The VIP's owner may not have the new configuration yet,
+/// so connections that it still forwards here must be served.
 fn with_local_backends(old: &Frontend) -> Frontend {
     let mut frontend = old.clone();
     frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);

@@ -27,6 +27,7 @@ pub(crate) fn access(manager: &Manager) -> Access {
     })
 }
 
+/// Describes the agent's use of the API server for the status: request counts, the state of each watch, and any outage.
 pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesStatus {
     let mut requests = Vec::new();
     for (kind, count) in server.requests().counts() {
@@ -57,6 +58,8 @@ pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesSt
     }
 }
 
+/// Describes, for the status, how long the API server has been unreachable, and by which rule VIPs keep an owner
+/// meanwhile.
 fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
     let mut status = match cluster {
         Some(Cluster { group: Some(group), .. }) => group_outage(group),
@@ -70,33 +73,44 @@ fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
     status
 }
 
-/// `None` while any watch works. One that fails among working ones lacks a permission.
+/// For how many seconds the longest-failing API watch has failed, provided that all of them fail.
+///
+/// Returns `None` while any watch works. The API server is reachable then, and the other watches presumably lack an
+/// RBAC permission.
 fn seconds_without_watches(server: &Access) -> Option<u64> {
     let mut longest = None;
-    for stale in server.freshness().resources().into_values() {
-        longest = longest.max(Some(stale?.duration.as_secs()));
+    for staleness in server.freshness().resources().into_values() {
+        // A working watch has no staleness, which ends the search with `None`.
+        let seconds = staleness?.duration.as_secs();
+        longest = longest.max(Some(seconds));
     }
     longest
 }
 
-/// The rule by which the group decides ownership during an API outage, and why no better rule applies.
+/// Describes, for the status, how the agents decide who owns an address while the API server is down. If the operator
+/// could improve on that, `reason` says what stands in the way.
 fn group_outage(group: &AgentGroup) -> OutageStatus {
     let report = group.report();
     let (rule, reason) = match report.rule {
+        // There is no other agent, so this one keeps its addresses.
         Rule::Alone => (OutageRule::Alone, None),
+        // The agents hear each other on the addresses' link, and take over from an owner that is silent there.
         Rule::Link => {
             let reason = report.unprobed.map(|node| {
                 format!("{node} does not answer pings; allow ICMP echo between the nodes")
             });
             (OutageRule::Link, reason)
         }
+        // No agent has been heard on that link, so the fallback is the majority rule below.
         Rule::UnverifiedLink if !report.has_dead_link => {
             let reason = "no other agent's frames arrive on the addresses' link; if other nodes \
                           are on it, disable port isolation between the nodes, and allow \
                           broadcasts of EtherType 0x88b5";
             (OutageRule::Majority, Some(reason.to_owned()))
         }
+        // Ownership ends when the Lease expires.
         Rule::Strict(reason) => (OutageRule::Strict, Some(reason)),
+        // An owner keeps its addresses while it hears a majority of the agents.
         _ => (OutageRule::Majority, None),
     };
 

@@ -35,7 +35,10 @@ pub(super) async fn candidacy(
     }))
 }
 
-/// The backend for the main Lease; `None` if no Lease is used. With Raft, this fetches the quorum's secret instead.
+/// Connects to the store that holds the main election: a Kubernetes Lease or etcd.
+///
+/// Returns `None` if there is nothing to elect, or if VRRP or Raft is used. For Raft, it first fetches the shared
+/// secret.
 async fn election_store(
     manager: &Manager,
     server: &Access,
@@ -69,11 +72,18 @@ async fn election_store(
     }
 }
 
+/// Creates the API client for a Lease election. If there are no credentials yet, returns a placeholder client that
+/// fails every request.
 pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Result<Client> {
-    let config = match server.look().await {
+    let loaded_config = server.look().await;
+    let config = match loaded_config {
         Ok(config) => config,
-        // kubeadm may write the kubeconfig later. The election retries the lookup.
-        Err(error @ ConnectError::NoWay(_)) => return Ok(server.nobody(&error)),
+        // There is neither a kubeconfig nor a service account. kubeadm may write the kubeconfig later, and the election
+        // looks for it again.
+        Err(no_credentials @ ConnectError::NoWay(_)) => {
+            let placeholder = server.nobody(&no_credentials);
+            return Ok(placeholder);
+        }
         Err(error) => return Err(error.into()),
     };
 
@@ -102,6 +112,8 @@ pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Shards
     Ok(Some(leases))
 }
 
+/// Builds the settings for campaigning for `lease` under this node's name. Fails if the Lease's name or timing is
+/// invalid.
 pub(super) fn settings(
     manager: &Manager,
     lease: &Lease,

@@ -44,7 +44,10 @@ pub(crate) struct Cluster {
     pools: Option<PoolInputs>,
 }
 
-/// Starts the watches and the writers.
+/// Connects the agent to its Kubernetes cluster, and returns what it needs to start.
+///
+/// This prepares the Lease election, starts the API watches from which the configuration is derived, and starts the
+/// tasks that write to the API: the address allocator and the status reporter.
 ///
 /// # Errors
 /// The API client configuration is invalid, or the settings do not fit this host.
@@ -81,7 +84,8 @@ pub(crate) async fn join(
         .clone()
         .map(|services| PoolInputs { policy: pool_watches.policy.policy.clone(), services });
 
-    // What writes to the API must not act on saved state.
+    // After a restart, the watches may begin with state restored from disk. Tasks that write to the API get only what
+    // the API server has confirmed.
     let confirmed_nodes = watches.nodes.clone().map(|nodes| server.saved().confirmed(nodes));
     let confirmed_services = watches.services.map(|services| server.saved().confirmed(services));
     let inputs = pools::Inputs {
@@ -128,6 +132,7 @@ fn annotate_main_lease(
     Some(settings.lease.to_string())
 }
 
+/// Warns if the control plane's health check is configured, but has no effect because the API servers are balanced.
 fn warn_of_unused_check(manager: &Manager) {
     let Some(plane) = &manager.control_plane else { return };
 
@@ -174,6 +179,7 @@ fn control_plane_annotation(manager: &Manager, config: &Config) -> Option<(Strin
     Some(lease::control_plane_annotation(&vips))
 }
 
+/// The settings with which agents find each other through annotations on their Nodes. `None` if Nodes are not watched.
 fn discovery(manager: &Manager, server: &Access, watches: &Watches) -> Option<Discovery> {
     Some(Discovery {
         nodes: watches.nodes.clone()?,
@@ -197,13 +203,16 @@ impl Cluster {
         }
     }
 
-    /// Joins the agents that share Leases with this one, unless ownership is to end with the Lease.
+    /// Starts exchanging messages with the other agents, so that VIPs keep an owner while the API server is down.
+    /// Returns `None` with `vip_strictlease`, under which a host owns a VIP only while it renews the Lease.
+    ///
+    /// `contested_vips` is sent the VIPs of this host for which another agent has answered too.
     pub(in crate::agent) fn start_group(
         &mut self,
         config: &Config,
-        main: &lease::Settings,
+        main_lease: &lease::Settings,
         sources: &mut Sources,
-        contested: mpsc::Sender<Vec<IpAddr>>,
+        contested_vips: mpsc::Sender<Vec<IpAddr>>,
     ) -> anyhow::Result<Option<GroupTasks>> {
         if self.manager.strict_lease {
             return Ok(None);
@@ -214,14 +223,15 @@ impl Cluster {
             has_services: self.manager.services.is_some(),
             nodes: self.nodes.clone(),
         };
-        let connections = sources.connect_group(membership.port, contested);
-        let tasks = GroupTasks::start(config, main, membership, connections)?;
+        let connections = sources.open_group_channels(membership.port, contested_vips);
+        let tasks = GroupTasks::start(config, main_lease, membership, connections)?;
 
         self.group = Some(tasks.handle.clone());
         Ok(Some(tasks))
     }
 
-    /// Sends the last reports, and leaves the pools to another node.
+    /// At shutdown, sends the last reports to the API server, and stops the address allocator so that another node can
+    /// take it over.
     pub(crate) async fn leave(self) {
         let allocator = async {
             if let Some(allocator) = self.allocator {

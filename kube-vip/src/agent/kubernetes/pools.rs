@@ -23,28 +23,31 @@ pub(super) struct Inputs {
     pub(super) watches: PoolWatches,
 }
 
-/// Starts the allocator; `None` if pools are disabled.
+/// Starts the allocator, which gives Services their addresses from the pools on whichever node wins its own Lease.
+/// Returns `None` if pools are disabled.
 pub(super) async fn allocator(
     manager: &Manager,
     server: &Access,
     inputs: Inputs,
 ) -> anyhow::Result<Option<Allocator>> {
-    let Inputs { nodes: Some(nodes), services: Some(judged), reserved, watches } = inputs else {
+    let Inputs { nodes: Some(nodes), services: Some(watched_services), reserved, watches } = inputs
+    else {
         return Ok(None);
     };
-    let Some(services) = &manager.services else { return Ok(None) };
-    let Some(config_map) = services.pools.clone() else { return Ok(None) };
+    let Some(service_settings) = &manager.services else { return Ok(None) };
+    let Some(config_map) = service_settings.pools.clone() else { return Ok(None) };
 
-    let mut election = candidacy::settings(manager, &services.lease, server.clone())?;
+    let mut election = candidacy::settings(manager, &service_settings.lease, server.clone())?;
     election.lease =
         LeaseName { namespace: "kube-system".to_owned(), name: CLOUD_PROVIDER_LEASE.to_owned() };
     // There may be two instances on a node.
     election.name = format!("{}_{}", manager.node, manager.instance);
-    // The allocator sends no write that could arrive after its leadership term.
+    // A `fenced` leader need not step down before its term ends. That is safe here, because the allocator sends no
+    // write that could arrive after the term.
     election.fenced = true;
 
     let client = candidacy::client(server, &election).await?;
-    let class = services.class.clone();
+    let class = service_settings.class.clone();
     let settings = Settings {
         election,
         node: manager.node.clone(),
@@ -55,25 +58,36 @@ pub(super) async fn allocator(
         clock: || Duration::from_nanos(boot_time()),
     };
 
-    let lease = follow_lease(server.installation().clone(), judged.clone(), watches.taken_leases);
-    let scope = Scope { services: judged, namespace: services.namespace.clone(), lease };
+    // The scope lets the allocator run beside other load balancers: it tells which Services are theirs, and which Lease
+    // to campaign for.
+    let lease = watch_lease_name(
+        server.installation().clone(),
+        watched_services.clone(),
+        watches.taken_leases,
+    );
+    let scope =
+        Scope { services: watched_services, namespace: service_settings.namespace.clone(), lease };
     Ok(Some(Allocator::within(client, settings, watches.policy, Some(scope))))
 }
 
-/// Watches the name of the allocator's Lease, which is `None` until `judged` has its first list of Services.
-fn follow_lease(
+/// Returns a channel with the name of the Lease that the allocator must campaign for. It holds `None` until the
+/// Services have been listed.
+fn watch_lease_name(
     installation: Installation,
-    mut judged: watch::Receiver<Option<Services>>,
-    mut taken: watch::Receiver<TakenLeases>,
+    mut watched_services: watch::Receiver<Option<Services>>,
+    mut leases_of_other_balancers: watch::Receiver<TakenLeases>,
 ) -> watch::Receiver<Option<String>> {
     let (sender, receiver) = watch::channel(None);
     tokio::spawn(async move {
-        let _ = judged.wait_for(Option::is_some).await;
-        drop(judged);
+        let _ = watched_services.wait_for(Option::is_some).await;
+        drop(watched_services);
 
-        taken.mark_changed();
-        while taken.changed().await.is_ok() {
-            let needs_own_lease = installation.name().is_some() || taken.borrow().allocator;
+        leases_of_other_balancers.mark_changed();
+        while leases_of_other_balancers.changed().await.is_ok() {
+            // The cloud provider's Lease is the default. A named installation has its own, and so has one that runs
+            // beside another load balancer whose allocator needs the default.
+            let needs_own_lease =
+                installation.name().is_some() || leases_of_other_balancers.borrow().allocator;
             let lease = if needs_own_lease {
                 installation.allocator_lease()
             } else {

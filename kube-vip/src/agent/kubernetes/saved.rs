@@ -27,14 +27,15 @@ pub(in crate::agent) async fn enable(server: Access, manager: &Manager) -> Acces
     }
 
     let instance = instance::file_name(&manager.instance);
-    server.with_storage(Files { dir, instance, scope: scope(manager).await })
+    server.with_storage(Files { dir, instance, scope: scope_digest(manager).await })
 }
 
-/// Saves the last changes if the data plane stays, and otherwise removes all state files of the instance.
+/// At shutdown, saves the last changes of the cached cluster state if the data plane stays for the next agent.
+/// Otherwise removes all state files of the instance.
 pub(in crate::agent) async fn close(state: &SavedState, instance: &str, mode: ShutdownMode) {
-    let keeps = matches!(mode, ShutdownMode::Keep);
-    state.close(keeps).await;
-    if keeps {
+    let keeps_data_plane = matches!(mode, ShutdownMode::Keep);
+    state.close(keeps_data_plane).await;
+    if keeps_data_plane {
         return;
     }
 
@@ -45,9 +46,10 @@ pub(in crate::agent) async fn close(state: &SavedState, instance: &str, mode: Sh
     }
 }
 
-/// A digest of the cluster's identity and of the settings that select what is watched.
-async fn scope(manager: &Manager) -> String {
-    // Without the control plane's options, the server does not depend on DNS, which may share the outage.
+/// A hash of the cluster's identity and of the settings that select what is watched. It labels the saved cluster state,
+/// so that state is not restored for another cluster or other settings.
+async fn scope_digest(manager: &Manager) -> String {
+    // The control plane's options are left out, so that finding the API server needs no DNS, which may be down too.
     let options = ClientOptions {
         kubeconfig: Some(manager.kubernetes.config.clone()),
         address: manager.kubernetes.address.clone(),

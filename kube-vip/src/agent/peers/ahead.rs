@@ -27,11 +27,15 @@ pub(super) struct PeersAhead {
     /// By peer, with the time at which it began.
     mismatches: BTreeMap<String, (Mismatch, Instant)>,
     /// By peer, until when it counts as ahead.
-    deadlines: BTreeMap<String, Instant>,
+    ahead_until: BTreeMap<String, Instant>,
 }
 
 impl PeersAhead {
-    /// A peer is ahead once its mismatch has lasted for `lag`. Returns whether the peers have changed.
+    /// Updates the set of peers that are ahead of this host, meaning that they know of Pods which it has missed.
+    /// Returns whether that set has changed.
+    ///
+    /// `mismatches` has the peers whose digest of their own endpoints differs from this host's digest of them. Such a
+    /// peer is ahead once the same mismatch has lasted for `lag`, and stays so for [`HOLD_TIME`] after the last one.
     pub(super) fn update(
         &mut self,
         mismatches: BTreeMap<String, Mismatch>,
@@ -39,7 +43,7 @@ impl PeersAhead {
         now: Instant,
     ) -> bool {
         let before = self.peers();
-        self.deadlines.retain(|_, deadline| now < *deadline);
+        self.ahead_until.retain(|_, deadline| now < *deadline);
 
         let previous = std::mem::take(&mut self.mismatches);
         for (peer, mismatch) in mismatches {
@@ -48,11 +52,11 @@ impl PeersAhead {
                 _ => now,
             };
 
-            // A slot's history has room for only `DEPTH` peers.
-            let has_room = self.deadlines.len() < DEPTH;
-            let is_ahead_already = self.deadlines.contains_key(&peer);
+            // These peers are added to each hash slot's list of fallback hosts, which has only `DEPTH` entries.
+            let has_room = self.ahead_until.len() < DEPTH;
+            let is_ahead_already = self.ahead_until.contains_key(&peer);
             if is_ahead_already || (has_room && now >= since + lag) {
-                self.deadlines.insert(peer.clone(), now + HOLD_TIME);
+                self.ahead_until.insert(peer.clone(), now + HOLD_TIME);
             }
             self.mismatches.insert(peer, (mismatch, since));
         }
@@ -60,7 +64,7 @@ impl PeersAhead {
     }
 
     pub(super) fn peers(&self) -> BTreeSet<String> {
-        self.deadlines.keys().cloned().collect()
+        self.ahead_until.keys().cloned().collect()
     }
 }
 

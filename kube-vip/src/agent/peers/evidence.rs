@@ -17,7 +17,7 @@ pub(super) type Pings = BTreeMap<IpAddr, Ping>;
 pub(super) struct Observations<'a> {
     pub(super) config: &'a Config,
     /// The view of the last plan.
-    pub(super) previous: &'a View,
+    pub(super) previous_view: &'a View,
     pub(super) hops: &'a Hops,
     pub(super) probes: &'a Probes,
     pub(super) pings: &'a Pings,
@@ -26,11 +26,11 @@ pub(super) struct Observations<'a> {
     /// Whether a node's agent has stopped sending messages.
     pub(super) lacks_agent: &'a dyn Fn(&str) -> bool,
     /// Whether a node's agent is absent while the API server is, too.
-    pub(super) is_unconfirmed: &'a dyn Fn(&str) -> bool,
+    pub(super) is_absent_in_api_outage: &'a dyn Fn(&str) -> bool,
     /// The configured backends are API servers.
     pub(super) is_kubernetes: bool,
     /// How many times longer than usual the probe interval is.
-    pub(super) probe_factor: u32,
+    pub(super) probe_interval_factor: u32,
 }
 
 pub(super) struct Evidence<'a> {
@@ -41,8 +41,10 @@ pub(super) struct Evidence<'a> {
 }
 
 impl<'a> Evidence<'a> {
-    /// A node that reboots has lost its Pods, which only the API server could tell. So one that `was_down` stays
-    /// down, although its kernel answers again, until that is confirmed.
+    /// Collects the observations of `peer`, and decides whether it is down.
+    ///
+    /// A peer that `was_down` stays down while both its agent and the API server are unreachable, even if its kernel
+    /// answers again. It may have rebooted and lost its Pods, and nothing could report that.
     pub(super) fn new(
         peer: &'a Peer,
         seen: &'a Observations<'a>,
@@ -50,16 +52,19 @@ impl<'a> Evidence<'a> {
         now: Instant,
     ) -> Self {
         let mut evidence = Self { peer, is_down: false, seen };
-        let stays_down = was_down && (seen.is_unconfirmed)(&peer.id);
+        let stays_down = was_down && (seen.is_absent_in_api_outage)(&peer.id);
         evidence.is_down = stays_down || evidence.has_just_failed(now);
         evidence
     }
 
+    /// Whether the peer has recently stopped answering ping, and has answered no probe of its data plane since.
     fn has_just_failed(&self, now: Instant) -> bool {
-        let Some(since) = self.ignores_ping_since() else { return false };
+        let Some(since) = self.stopped_answering_ping_at() else { return false };
 
-        // By then the slower sources agree, unless the host has merely begun to filter the probes.
-        let is_recent = now < since + RESET_AFTER * self.seen.probe_factor;
+        // Ping is only trusted until the data plane probes and the neighbour table, which are slower, have had time to
+        // notice a real failure. After that, the host may merely have begun to filter ping.
+        let trusts_ping_for = RESET_AFTER * self.seen.probe_interval_factor;
+        let is_recent = now < since + trusts_ping_for;
         is_recent && !self.has_answered_since(since)
     }
 
@@ -68,15 +73,21 @@ impl<'a> Evidence<'a> {
     }
 
     pub(super) fn has_become_unreachable(&self) -> bool {
-        self.is_unreachable() && has_next_hop(&self.seen.previous.hops, self.peer)
+        self.is_unreachable() && has_next_hop(&self.seen.previous_view.hops, self.peer)
     }
 
+    /// Whether the peer's kernel seems to run: the MAC address of its next hop is resolved, which on the same link
+    /// takes an answer to ARP or ND, and it has not stopped answering ping.
     pub(super) fn is_kernel_up(&self) -> bool {
-        has_next_hop(self.seen.hops, self.peer) && self.ignores_ping_since().is_none()
+        let has_stopped_answering_ping = self.stopped_answering_ping_at().is_some();
+        has_next_hop(self.seen.hops, self.peer) && !has_stopped_answering_ping
     }
 
-    /// A firewall stops probes too, but not an agent's broadcasts.
-    pub(super) fn has_lost_programs(&self) -> bool {
+    /// Whether the peer's kernel answers ping, while both its eBPF programs and its agent are gone.
+    ///
+    /// The programs answer the probes, but a firewall could drop those too. So the agent's own messages, which are
+    /// broadcast past any firewall, must have stopped as well.
+    pub(super) fn is_up_without_kube_vip(&self) -> bool {
         ignores_probes(self.seen.probes, self.peer)
             && answers_ping(self.seen.pings, self.peer)
             && (self.seen.lacks_agent)(&self.peer.id)
@@ -87,8 +98,9 @@ impl<'a> Evidence<'a> {
         self.probes().any(|probe| matches!(probe, Probe::Answered(reply) if reply.at > time))
     }
 
-    /// Whether its data plane has yet to answer at some address.
-    pub(super) fn lacks_answer_since(&self, time: Instant) -> bool {
+    /// Whether the probes to some address of the peer have timed out, or were last answered no later than `time`. An
+    /// address without any result yet does not count, nor does one whose agent has announced its shutdown.
+    pub(super) fn has_address_unanswered_since(&self, time: Instant) -> bool {
         self.probes().any(|probe| match probe {
             Probe::Silent => true,
             Probe::Answered(reply) => reply.at <= time,
@@ -96,12 +108,16 @@ impl<'a> Evidence<'a> {
         })
     }
 
-    /// How the last plan has reached it.
-    pub(super) fn last_known_host(&self) -> SilentHost {
-        let further = self.seen.config.link_addresses.get(&self.peer.id).into_iter().flatten();
-        SilentHost::new(self.seen.previous, self.peer.addresses.iter().chain(further))
+    /// The next hops and probe results that the previous plan had for all addresses of the peer. The plan goes on using
+    /// them while the peer is silent.
+    pub(super) fn last_known_paths(&self) -> SilentHost {
+        let on_other_links =
+            self.seen.config.link_addresses.get(&self.peer.id).into_iter().flatten();
+        SilentHost::new(self.seen.previous_view, self.peer.addresses.iter().chain(on_other_links))
     }
 
+    /// Whether the peer runs a Kubernetes API server that this host balances to. In Kubernetes, the configured load
+    /// balancers are those of the control plane.
     pub(super) fn has_api_server(&self) -> bool {
         let balancers = self.seen.config.load_balancers.iter();
         let mut backends = balancers.flat_map(|balancer| &*balancer.backends);
@@ -110,14 +126,14 @@ impl<'a> Evidence<'a> {
     }
 
     pub(super) fn has_services(&self) -> bool {
-        !self.seen.previous.ports.is_empty()
+        !self.seen.previous_view.ports.is_empty()
     }
 
-    pub(super) fn probe_factor(&self) -> u32 {
-        self.seen.probe_factor.max(1)
+    pub(super) fn probe_interval_factor(&self) -> u32 {
+        self.seen.probe_interval_factor.max(1)
     }
 
-    fn ignores_ping_since(&self) -> Option<Instant> {
+    fn stopped_answering_ping_at(&self) -> Option<Instant> {
         self.peer.addresses.iter().find_map(|address| self.seen.down.get(address).copied())
     }
 

@@ -13,17 +13,24 @@ const HINT_PREFIX: &str = "down://";
 /// The list must fit into one message.
 const MAX_HINTS: usize = 256;
 
-/// Requests heartbeats for the nodes in this host's tables.
+/// Tells the failure detector which nodes to send heartbeats to, and how often.
 pub(in crate::agent) fn monitor(view: &View, sources: &Sources) {
+    // A large cluster gets a slower pace, which means less frequent checks.
     sources.set_pace(Pace::of(view));
-    let suspects = parse_hints(sources.owner_readiness.borrow().reported());
-    sources.monitor(targets(view), plan::is_entry(view), &suspects);
+
+    // An owner names the nodes that it has found dead in its report of the unhealthy backends.
+    let reported_dead = parse_hints(sources.owner_readiness.borrow().reported());
+    let receives_client_traffic = plan::is_entry(view);
+    sources.set_heartbeat_targets(targets(view), receives_client_traffic, &reported_dead);
 }
 
-/// The nodes in this host's tables. With eBPF, a non-owner's tables must agree with the owner's.
+/// One address of each node that this host may forward connections to.
 fn targets(view: &View) -> BTreeSet<IpAddr> {
-    let has_tables = view.forwards.is_none() || plan::is_entry(view);
-    if !has_tables {
+    // With eBPF, every host has load balancing tables, which must agree with the owner's. With the nftables fallback,
+    // only a host that clients send to forwards anything.
+    let uses_ebpf = view.forwards.is_none();
+    let may_forward = uses_ebpf || plan::is_entry(view);
+    if !may_forward {
         return BTreeSet::new();
     }
 

@@ -26,8 +26,11 @@ pub(super) struct Hosts {
 }
 
 impl Hosts {
+    /// Starts with the addresses of the peers that the previous agent on this host knew to be `down`. That knowledge
+    /// expires after [`RESET_AFTER`].
     pub(super) fn inherit(down: BTreeSet<IpAddr>, now: Instant) -> Self {
-        Self { inherited: Some((down, now + RESET_AFTER)), ..Self::default() }
+        let expires_at = now + RESET_AFTER;
+        Self { inherited: Some((down, expires_at)), ..Self::default() }
     }
 
     /// What the next agent must [inherit](Self::inherit).
@@ -38,14 +41,18 @@ impl Hosts {
 
     /// Advances each peer's liveness from the observations. Returns whether the view must be rebuilt.
     pub(super) fn update(&mut self, seen: &Observations<'_>, now: Instant) -> bool {
-        self.inherited.take_if(|(_, deadline)| *deadline <= now);
+        // What the previous agent on this host knew of the peers counts only for a while.
+        if self.inherited.as_ref().is_some_and(|(_, expires_at)| *expires_at <= now) {
+            self.inherited = None;
+        }
 
         let mut states = BTreeMap::new();
         let mut down = BTreeSet::new();
         for peer in &seen.config.remote_peers {
             let was_down = peer.addresses.iter().any(|address| self.down.contains(address));
-            let is_inherited = self.is_inherited(peer, seen.probes);
-            let evidence = Evidence::new(peer, seen, was_down || is_inherited, now);
+            let was_down_before_restart = self.was_down_before_restart(peer, seen.probes);
+            let is_known_as_down = was_down || was_down_before_restart;
+            let evidence = Evidence::new(peer, seen, is_known_as_down, now);
 
             if evidence.is_down {
                 down.extend(&peer.addresses);
@@ -67,8 +74,9 @@ impl Hosts {
         has_changed
     }
 
-    /// A data plane that answers shows that its host has not rebooted.
-    fn is_inherited(&self, peer: &Peer, probes: &Probes) -> bool {
+    /// Whether the previous agent on this host knew `peer` to be down, and no answer to a probe has disproved that
+    /// since.
+    fn was_down_before_restart(&self, peer: &Peer, probes: &Probes) -> bool {
         let Some((addresses, _)) = &self.inherited else { return false };
         let has_answered = |address| matches!(probes.get(address), Some(Probe::Answered(_)));
 
@@ -80,19 +88,21 @@ impl Hosts {
         &self.down
     }
 
-    /// Changes the probes and next hops of the hosts that are down to what they will become.
-    pub(super) fn mark_down(&self, view: &mut View) {
+    /// For each host that has stopped answering ping, marks its probes as silent and its next hops as unresolved in
+    /// `view`. The plan then need not wait for those slower sources to time out.
+    pub(super) fn mark_down_hosts_unreachable(&self, view: &mut View) {
         for address in &self.down {
             mark_unreachable(view, address);
         }
     }
 
-    /// Writes the silent hosts into the view.
+    /// Writes the peers that have stopped answering into the view, each with the next hops that it had before.
     pub(super) fn add_outages(&self, view: &mut View) {
         let mut hosts = SilentHosts::new();
         for (name, outage) in self.outages() {
-            // A returning host stays unreachable until it answers a probe. Otherwise it would count as a host without
-            // an agent for a moment, and its ports be delegated.
+            // A host whose kernel is back stays unreachable until its data plane answers a probe. Otherwise the plan
+            // would briefly take it for a live host without an agent, and leave the Service ports with Pods there to
+            // the service proxy.
             if outage.awaits_probe {
                 for address in outage.host.hops.keys() {
                     mark_unreachable(view, address);
@@ -103,17 +113,21 @@ impl Hosts {
         view.set_silent_hosts(hosts);
     }
 
-    /// Marks the probes of the peers whose programs are gone as [`Probe::Left`]. The service proxy of such a peer would
-    /// reset the segments that visit it on their way to another host.
+    /// Marks the probes of the peers that run without kube-vip's eBPF programs as [`Probe::Left`], as if their agents
+    /// had announced a shutdown.
+    ///
+    /// The data plane passes TCP segments of unknown connections on to peers that may know them. Such a peer must be
+    /// skipped, because its service proxy would answer them with a reset.
     pub(super) fn mark_left(&self, view: &mut View) {
-        if !view.has_service_proxy || view.forwards.is_some() {
+        let uses_ebpf = view.forwards.is_none();
+        if !view.has_service_proxy || !uses_ebpf {
             return;
         }
 
         let mut addresses = Vec::new();
         for peer in view.config.probed_peers() {
             let has_left = self.states.get(&peer.id) == Some(&Liveness::Left);
-            // The view of an exiting agent keeps its old probes.
+            // While this agent shuts down, its view keeps older probe results, so these must show the silence too.
             if has_left && ignores_probes(&view.probes, peer) {
                 addresses.extend_from_slice(&peer.addresses);
             }
@@ -126,25 +140,29 @@ impl Hosts {
         }
     }
 
-    /// The hosts that get no new connections until their data plane has answered again.
+    /// The addresses of the hosts that are back after an outage, but get no new connections until their data plane has
+    /// answered a probe. Each comes with the time at which the outage was noticed.
     pub(super) fn returned(&self) -> Returned {
         let mut returned = Returned::new();
         for (_, outage) in self.outages().filter(|(_, outage)| outage.awaits_probe) {
-            returned.extend(outage.host.probes.keys().map(|address| (*address, outage.noticed)));
+            returned.extend(outage.host.probes.keys().map(|address| (*address, outage.noticed_at)));
         }
         returned
     }
 
-    /// Whether this host may be the silent one. When it returns, it gets segments of connections that began elsewhere.
-    pub(super) fn are_all_silent(&self, config: &Config) -> bool {
+    /// Whether all peers have stopped answering, and at least one of them is still presumed to have its connections.
+    ///
+    /// It may then be this host that is cut off. Once it is back, it may get segments of connections that began
+    /// elsewhere meanwhile, and must not reset them.
+    pub(super) fn are_all_peers_silent(&self, config: &Config) -> bool {
         let is_silent =
             |peer: &Peer| self.states.get(&peer.id).and_then(Liveness::outage).is_some();
         config.probed_peers().all(is_silent)
             && self.outages().any(|(_, outage)| outage.host.keeps_connections())
     }
 
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        self.outages().filter_map(|(_, outage)| outage.changes_in(now)).min()
+    pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
+        self.outages().filter_map(|(_, outage)| outage.time_to_next_update(now)).min()
     }
 
     fn outages(&self) -> impl Iterator<Item = (&String, &Outage)> {
@@ -152,6 +170,7 @@ impl Hosts {
     }
 }
 
+/// Overrides what `view` says of `address`: its probe counts as unanswered, and its next hop as unresolved.
 fn mark_unreachable(view: &mut View, address: &IpAddr) {
     if let Some(probe @ Probe::Answered(_)) = view.probes.get_mut(address) {
         *probe = Probe::Silent;

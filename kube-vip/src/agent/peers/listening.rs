@@ -19,7 +19,12 @@ pub(super) enum Listening {
 }
 
 impl Listening {
-    /// Advances the state, and returns whether a peer may have connections that this host has not been told of.
+    /// Advances a new agent's startup phase, and returns whether a peer may have connections that this host has not
+    /// been told of.
+    ///
+    /// Peers report their connections to a new agent, but a silent peer cannot. The agent first listens for
+    /// [`LISTENING_TIME`]. If a peer is still silent then, it waits until [`RESET_AFTER`] after its start, when that
+    /// peer's connections would be reset anyway.
     pub(super) fn update(&mut self, view: &View, pings: &Pings, now: Instant) -> bool {
         match *self {
             Self::New => *self = Self::Until(now + LISTENING_TIME),
@@ -42,7 +47,7 @@ impl Listening {
         }
     }
 
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
         match self {
             Self::Until(time) | Self::AwaitingReportsUntil(time) => {
                 Some(time.saturating_duration_since(now))
@@ -54,8 +59,10 @@ impl Listening {
 
 /// Whether this host balances Services with eBPF, and some peer answers neither probes nor ping.
 fn has_silent_peer(view: &View, pings: &Pings) -> bool {
-    // The clients of a dead API server must not wait as long as those of Services.
-    let balances_services = !view.ports.is_empty() && view.forwards.is_none();
+    // A silent peer makes this host drop unknown segments instead of resetting them. That is only done for Services: on
+    // a host that balances just the API servers, it would delay the clients of a dead one.
+    let uses_ebpf = view.forwards.is_none();
+    let balances_services = !view.ports.is_empty() && uses_ebpf;
     if !balances_services {
         return false;
     }

@@ -30,36 +30,49 @@ pub(super) enum Liveness {
 }
 
 impl Liveness {
-    /// Returns the peer's next state: makes the transition that the evidence calls for, and then judges any outage.
+    /// Returns the peer's next state, given the latest evidence.
     pub(super) fn advance(self, evidence: &Evidence<'_>, now: Instant) -> Self {
-        let mut next = match self {
+        // An outage begins when the peer becomes unreachable.
+        let current = match self {
             Self::Live | Self::Left if evidence.has_become_unreachable() => {
-                return Self::Silent(Outage::begin(evidence, now)).advance(evidence, now);
+                Self::Silent(Outage::begin(evidence, now))
             }
-            Self::Live | Self::Left => Self::without_outage(evidence),
-            Self::Silent(outage) if outage.host.had_data_plane() && outage.is_back(evidence) => {
-                Self::Returning(outage, now + PROBE_TIMEOUT * evidence.probe_factor())
+            Self::Live | Self::Left => return Self::live_or_left(evidence),
+            in_outage => in_outage,
+        };
+
+        // During an outage, the peer is `Returning` while it answers at all, and `Silent` while it does not.
+        let mut next = match current {
+            Self::Silent(outage)
+                if outage.host.had_data_plane() && outage.answers_again(evidence) =>
+            {
+                Self::Returning(outage, now + PROBE_TIMEOUT * evidence.probe_interval_factor())
             }
-            Self::Returning(outage, _) if !outage.is_back(evidence) => {
-                Self::Silent(outage.resume(now))
+            Self::Returning(outage, _) if !outage.answers_again(evidence) => {
+                Self::Silent(outage.with_restarted_timer(now))
             }
             unchanged => unchanged,
         };
 
+        // Decide whether the peer keeps its connections.
         match &mut next {
             Self::Live | Self::Left => {}
-            Self::Silent(outage) => outage.judge(evidence, None, now),
-            Self::Returning(outage, deadline) => outage.judge(evidence, Some(*deadline), now),
+            Self::Silent(outage) => outage.update_verdict(evidence, None, now),
+            Self::Returning(outage, deadline) => {
+                outage.update_verdict(evidence, Some(*deadline), now);
+            }
         }
 
+        // The outage is over only when the peer's data plane, if it had one, answers too.
         if next.outage().is_some_and(|outage| outage.has_ended(evidence)) {
-            return Self::without_outage(evidence);
+            return Self::live_or_left(evidence);
         }
         next
     }
 
-    fn without_outage(evidence: &Evidence<'_>) -> Self {
-        if evidence.has_lost_programs() { Self::Left } else { Self::Live }
+    /// The state of a peer that is in no outage: `Left` if its host runs on without kube-vip, and otherwise `Live`.
+    fn live_or_left(evidence: &Evidence<'_>) -> Self {
+        if evidence.is_up_without_kube_vip() { Self::Left } else { Self::Live }
     }
 
     pub(super) fn outage(&self) -> Option<&Outage> {

@@ -42,12 +42,15 @@ pub(super) struct PeerVerdicts {
     /// Hands the dead hosts to the next agent.
     file: StateFile,
     saved: BTreeSet<IpAddr>,
-    stale: StalePeers,
-    ahead: PeersAhead,
+    /// The peers that have missed changes of Services, because their agents were not running.
+    peers_behind: StalePeers,
+    /// The peers that know of Pods which this host has missed.
+    peers_ahead: PeersAhead,
     listening: Listening,
 }
 
 impl PeerVerdicts {
+    /// Starts with the hosts that the previous agent of this instance had saved as dead.
     pub(super) fn new(instance: &str) -> Self {
         let file = StateFile::new(&run_dir(), instance, "dead-hosts", "");
         let (saved, _age): (BTreeSet<_>, _) = file.read().unwrap_or_default();
@@ -55,13 +58,14 @@ impl PeerVerdicts {
             hosts: Hosts::inherit(saved.clone(), Instant::now()),
             file,
             saved,
-            stale: StalePeers::default(),
-            ahead: PeersAhead::default(),
+            peers_behind: StalePeers::default(),
+            peers_ahead: PeersAhead::default(),
             listening: Listening::default(),
         }
     }
 
-    /// Returns whether a peer has become stale or dead, or has recovered.
+    /// Updates each peer's liveness, and whether its Service endpoints are up to date. Returns whether either has
+    /// changed.
     pub(super) fn tick(&mut self, state: &State, sources: &Sources) -> bool {
         let hops = sources.hops.borrow().clone();
         let has_changed = self.find_silent_hosts(state, sources, &hops);
@@ -76,14 +80,16 @@ impl PeerVerdicts {
         let probes = sources.probes.borrow();
         let now = Instant::now().into_std();
 
-        let has_stale_changed = self.stale.update(view, &probes, &reported, now);
+        let has_behind_changed = self.peers_behind.update(view, &probes, &reported, now);
 
-        // After a partition, unknown segments are dropped for a few seconds only.
-        let lag =
+        // A differing digest is normally tolerated for a moment, and longer in a large cluster, whose peers are probed
+        // less often. A host that was cut off cannot wait: within seconds it starts to reset the connections that it
+        // does not know, so it must learn at once which peers may have them.
+        let tolerated_lag =
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
-        let mismatches = self.stale.mismatches(view, &probes, &reported);
-        let has_ahead_changed = self.ahead.update(mismatches, lag, now);
-        has_ahead_changed || has_stale_changed
+        let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
+        let has_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
+        has_ahead_changed || has_behind_changed
     }
 
     /// Updates the liveness of all peers. Returns whether the set of silent hosts, or the state of one, has changed.
@@ -93,7 +99,8 @@ impl PeerVerdicts {
         sources: &Sources,
         hops: &Hops,
     ) -> bool {
-        // A copy, because the group's task reads these while it holds the group's locks.
+        // The ping results are copied instead of borrowed, to avoid a deadlock: the closures below take the Lease
+        // election's locks, and that election's task reads these results while it holds them.
         let pings = sources.liveness.borrow().clone();
         let down = sources.down.borrow();
         let probes = sources.probes.borrow();
@@ -101,15 +108,17 @@ impl PeerVerdicts {
 
         let observations = Observations {
             config: &state.config,
-            previous: &state.view,
+            previous_view: &state.view,
             hops,
             probes: &probes,
             pings: &pings,
             down: &down,
             lacks_agent: &|node| group.is_some_and(|group| group.has_lost(node)),
-            is_unconfirmed: &|node| group.is_some_and(|group| group.is_absent_in_outage(node)),
+            is_absent_in_api_outage: &|node| {
+                group.is_some_and(|group| group.is_absent_in_outage(node))
+            },
             is_kubernetes: state.cluster.is_some(),
-            probe_factor: sources.pace().usual_factor(),
+            probe_interval_factor: sources.pace().usual_factor(),
         };
         let now = Instant::now();
         let has_changed = self.hosts.update(&observations, now);
@@ -119,16 +128,19 @@ impl PeerVerdicts {
             self.save_dead_hosts();
         }
 
-        // A peer that returns without its agent is judged before it gets any slot.
-        let may_return = !state.view.silent_hosts().is_empty();
-        if !may_return {
+        // A silent peer may come back without its agent, and so with outdated tables. Its outdated ports must be known
+        // before the plan sends it connections again.
+        let has_silent_peers = !state.view.silent_hosts().is_empty();
+        if !has_silent_peers {
             return has_changed;
         }
 
         let reported = sources.detector.digests.peers.borrow().clone();
-        self.stale.update(&state.view, &probes, &reported, now.into_std()) || has_changed
+        self.peers_behind.update(&state.view, &probes, &reported, now.into_std()) || has_changed
     }
 
+    /// Saves the addresses of the dead hosts if they have changed, so that a restarted agent avoids them from the
+    /// start.
     fn save_dead_hosts(&mut self) {
         let addresses = self.hosts.to_hand_over();
         if addresses == self.saved {
@@ -141,36 +153,52 @@ impl PeerVerdicts {
         }
     }
 
-    /// Changes the probes and next hops of dead hosts to what they will become.
+    /// Marks the hosts that have stopped answering ping as unreachable in `view`, before their probes and neighbour
+    /// entries time out.
     pub(super) fn mark_dead_hosts(&self, view: &mut View) {
-        self.hosts.mark_down(view);
+        self.hosts.mark_down_hosts_unreachable(view);
     }
 
+    /// Writes into `view` what is known of the peers: their failed links, their outages, and which of them have older
+    /// or newer Service endpoints than this host.
     pub(super) fn add_to(&mut self, view: &mut View, sources: &mut Sources) {
         view.set_dead_links(sources.dead_links.borrow_and_update().clone());
         self.hosts.add_outages(view);
 
-        if self.judges_each_change() {
-            self.stale.record_changes(&view.ports, Instant::now().into_std());
+        // While a peer's agent is away or restarting, even the first plan with a changed port must avoid that peer. So
+        // the endpoints are compared now, and not only at the next tick.
+        if self.needs_full_plan_for_each_change() {
+            self.peers_behind.record_changes(&view.ports, Instant::now().into_std());
             self.compare_endpoints(view, sources);
         }
-        self.stale.add_to(view);
-        view.set_peers_ahead(self.ahead.peers());
+        self.peers_behind.add_to(view);
+        view.set_peers_ahead(self.peers_ahead.peers());
     }
 
-    /// See [`StalePeers::judges_each_change`].
-    pub(super) fn judges_each_change(&self) -> bool {
-        self.stale.judges_each_change()
+    /// See [`StalePeers::needs_full_plan_for_each_change`].
+    pub(super) fn needs_full_plan_for_each_change(&self) -> bool {
+        self.peers_behind.needs_full_plan_for_each_change()
     }
 
-    /// Decides whether peers may have connections that this host has not been told of.
-    pub(super) fn judge_unheard(&mut self, view: &mut View, state: &State, sources: &Sources) {
-        view.cut_off |= self.hosts.are_all_silent(&view.config);
+    /// Sets `view.cut_off` if peers may have connections that this host has not been told of. The data plane then drops
+    /// the segments of unknown connections instead of resetting them.
+    ///
+    /// In Kubernetes, also marks the peers that run without kube-vip.
+    pub(super) fn mark_unknown_connections(
+        &mut self,
+        view: &mut View,
+        state: &State,
+        sources: &Sources,
+    ) {
+        view.cut_off |= self.hosts.are_all_peers_silent(&view.config);
         if state.cluster.is_none() {
             return;
         }
 
+        // A new agent lacks the connection reports of any peer that has been silent since its start.
         view.cut_off |= self.listening.update(view, &sources.liveness.borrow(), Instant::now());
+
+        // Only after that startup phase does it conclude that an unheard agent is gone.
         if self.listening == Listening::Done {
             self.hosts.mark_left(view);
         }
@@ -178,8 +206,8 @@ impl PeerVerdicts {
 
     /// Tracks the applied endpoints, and returns the digest of this host's.
     pub(super) fn record_endpoints(&mut self, state: &State) -> Option<u64> {
-        self.stale.record_changes(&state.view.ports, Instant::now().into_std());
-        self.stale.digest(&state.config.local_peer.id)
+        self.peers_behind.record_changes(&state.view.ports, Instant::now().into_std());
+        self.peers_behind.digest(&state.config.local_peer.id)
     }
 
     /// See [`heartbeats::hints`].
@@ -187,9 +215,12 @@ impl PeerVerdicts {
         heartbeats::hints(self.hosts.down())
     }
 
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
-        let confirmation = self.stale.awaits_confirmation().then_some(CONFIRMATION_INTERVAL);
-        let times = [self.hosts.changes_in(now), self.listening.changes_in(now), confirmation];
-        times.into_iter().flatten().min()
+    /// The time until a verdict on a peer may change without a new observation. `None` if no timer is running.
+    pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
+        let outage_timer = self.hosts.time_to_next_update(now);
+        let startup_timer = self.listening.time_to_next_update(now);
+        let restart_poll =
+            self.peers_behind.has_unconfirmed_restart().then_some(CONFIRMATION_INTERVAL);
+        [outage_timer, startup_timer, restart_poll].into_iter().flatten().min()
     }
 }

@@ -25,64 +25,82 @@ pub(super) struct Outage {
     pub(super) host: SilentHost,
     /// The host gets no new connections until its data plane has answered.
     pub(super) awaits_probe: bool,
-    pub(super) noticed: Instant,
-    since: Instant,
-    has_api_server: bool,
+    /// When this host noticed the outage. Only later answers show that the peer is back.
+    pub(super) noticed_at: Instant,
+    /// The estimated start of the current silence, from which the timeouts count.
+    silent_since: Instant,
+    ran_api_server: bool,
 }
 
 impl Outage {
+    /// Starts timing the outage of a peer that has just become unreachable.
     pub(super) fn begin(evidence: &Evidence<'_>, now: Instant) -> Self {
+        // Heartbeats (`is_down`) notice a failure almost at once. Otherwise the kernel's neighbour table has noticed
+        // it, so the peer has been silent for at least that table's timeout.
+        let silent_since = if evidence.is_down { now } else { now - NEIGHBOUR_TIMEOUT };
+
         Self {
-            host: evidence.last_known_host(),
+            host: evidence.last_known_paths(),
             awaits_probe: false,
-            noticed: now,
-            since: if evidence.is_down { now } else { now - NEIGHBOUR_TIMEOUT },
-            has_api_server: evidence.has_api_server(),
+            noticed_at: now,
+            silent_since,
+            ran_api_server: evidence.has_api_server(),
         }
     }
 
-    /// A host that falls silent again is given the full time, unless its connections were reset already.
-    pub(super) fn resume(mut self, now: Instant) -> Self {
+    /// Restarts the timeout after which the host's connections are reset, for a host that answered briefly and has
+    /// fallen silent again. Changes nothing if they were reset already.
+    pub(super) fn with_restarted_timer(mut self, now: Instant) -> Self {
         if self.host.keeps_connections() {
-            self.since = now;
+            self.silent_since = now;
         }
         self
     }
 
-    pub(super) fn is_back(&self, evidence: &Evidence<'_>) -> bool {
-        evidence.is_kernel_up() || evidence.has_answered_since(self.noticed)
+    pub(super) fn answers_again(&self, evidence: &Evidence<'_>) -> bool {
+        evidence.is_kernel_up() || evidence.has_answered_since(self.noticed_at)
     }
 
+    /// Whether the outage is over: the host is reachable, and its data plane has answered a probe since the outage was
+    /// noticed. A host that had no data plane before cannot answer probes, so it only has to be reachable.
     pub(super) fn has_ended(&self, evidence: &Evidence<'_>) -> bool {
         if evidence.is_unreachable() || self.awaits_probe {
             return false;
         }
-        evidence.has_answered_since(self.noticed) || !self.host.had_data_plane()
+        evidence.has_answered_since(self.noticed_at) || !self.host.had_data_plane()
     }
 
-    /// Updates what the plan is told of the silent host. `probe_deadline` is set for a returning host, whose data plane
-    /// must answer by then.
-    pub(super) fn judge(
+    /// Decides from the length of the silence whether the host keeps its connections, and stores the result in
+    /// `self.host` for the plan.
+    ///
+    /// `probe_deadline` is set for a host that answers again. It counts as rebooted unless its data plane answers a
+    /// probe by then.
+    pub(super) fn update_verdict(
         &mut self,
         evidence: &Evidence<'_>,
         probe_deadline: Option<Instant>,
         now: Instant,
     ) {
-        let silent_for = now - self.since;
-        let is_back = self.is_back(evidence);
+        let silent_for = now - self.silent_since;
+        let answers_again = self.answers_again(evidence);
         let is_probe_pending = probe_deadline.is_some_and(|deadline| now < deadline);
 
-        self.awaits_probe = is_probe_pending && evidence.lacks_answer_since(self.noticed);
+        // A returning host gets new connections only once all its addresses have answered, or the deadline has passed.
+        // An answer at any one address shows that it has not rebooted.
+        self.awaits_probe =
+            is_probe_pending && evidence.has_address_unanswered_since(self.noticed_at);
         self.host.may_have_rebooted =
-            probe_deadline.is_some() && !evidence.has_answered_since(self.noticed);
+            probe_deadline.is_some() && !evidence.has_answered_since(self.noticed_at);
+
+        // If the host ran an API server, the clients of that server are reset sooner than those of Services.
         self.host.has_lost_api_server =
-            self.has_api_server && !is_back && silent_for >= RESET_API_SERVER_AFTER;
+            self.ran_api_server && !answers_again && silent_for >= RESET_API_SERVER_AFTER;
 
         let is_reset_due = silent_for >= RESET_AFTER
             || (self.host.has_lost_api_server && !evidence.has_services());
         let silence = if self.host.may_have_rebooted && !is_probe_pending {
             Silence::Rebooted
-        } else if !is_back && is_reset_due {
+        } else if !answers_again && is_reset_due {
             Silence::Dead
         } else if silent_for >= LAST_BACKEND_TIME {
             Silence::Prolonged
@@ -90,19 +108,19 @@ impl Outage {
             Silence::Brief
         };
 
-        let kept_connections = self.host.keeps_connections();
+        let kept_connections_before = self.host.keeps_connections();
         self.host.silence = silence;
-        if kept_connections && !self.host.keeps_connections() && self.host.had_data_plane() {
+        if kept_connections_before && !self.host.keeps_connections() && self.host.had_data_plane() {
             warn!(node = %evidence.peer.id, "the node is dead or has rebooted; resetting its connections");
         }
     }
 
     /// The time after which the verdict may change without new evidence.
-    pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
+    pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
         let limits = [RESET_API_SERVER_AFTER, LAST_BACKEND_TIME, RESET_AFTER];
         limits
             .into_iter()
-            .filter_map(|limit| (self.since + limit).checked_duration_since(now))
+            .filter_map(|limit| (self.silent_since + limit).checked_duration_since(now))
             .min()
     }
 }

@@ -46,15 +46,15 @@ pub(super) struct StalePeers {
     /// By node, the XOR of the hashes of its ready endpoints.
     digests: BTreeMap<Symbol, u64>,
     /// By peer, the changes that its agent is not yet known to have applied.
-    changes: BTreeMap<Symbol, BTreeMap<TransportAddr, PortChange>>,
+    unconfirmed_changes: BTreeMap<Symbol, BTreeMap<TransportAddr, PortChange>>,
     /// When each port last gained a host.
-    joined: BTreeMap<TransportAddr, Instant>,
+    host_added_at: BTreeMap<TransportAddr, Instant>,
     /// When each peer was last silent.
-    silences: BTreeMap<String, Instant>,
+    last_silent_at: BTreeMap<String, Instant>,
     /// By peer, the last reported digest that this host has had too.
-    agreed: BTreeMap<String, u64>,
+    last_shared_digests: BTreeMap<String, u64>,
     /// When the agents returned that have yet to confirm their first plan.
-    starts: BTreeMap<String, Instant>,
+    unconfirmed_restarts: BTreeMap<String, Instant>,
     /// Some peer still gets connections, although its agent is gone.
     has_absent_agent: bool,
     outdated: OutdatedPorts,
@@ -72,7 +72,10 @@ struct PortChange {
 }
 
 impl PortChange {
-    /// Whether the port must avoid a node that has missed this change.
+    /// Whether a node that has missed this change must get no more connections of `port`.
+    ///
+    /// That is so unless the port has session affinity and has only gained Pods there. The node's old Pods then still
+    /// work, and avoiding it would take their clients away from them.
     fn outdates(&self, port: &TransportAddr, view: &View) -> bool {
         let balancer = view.ports.get(port);
         let has_affinity = balancer.is_some_and(|balancer| balancer.affinity == Affinity::ClientIp);
@@ -81,7 +84,10 @@ impl PortChange {
 }
 
 impl StalePeers {
-    /// Finds the outdated ports of each peer, and returns whether they have changed.
+    /// Finds, for each peer, the Service ports that are outdated there: its agent was not running when they changed, so
+    /// its data plane still has their old Pods. Returns whether the result has changed.
+    ///
+    /// `reported` has the hash that each peer's agent has last sent of the endpoints that it has applied.
     pub(super) fn update(
         &mut self,
         view: &View,
@@ -95,14 +101,15 @@ impl StalePeers {
             *digest != 0 || **node == config.local_peer.id || config.remote_peer(node).is_some()
         });
 
-        self.forget_confirmed(view, reported);
+        self.forget_confirmed_changes(view, reported);
         self.has_absent_agent = config.probed_peers().any(|peer| has_lost_agent(peer, probes));
 
         let mut outdated = self.missed_changes(view, probes);
-        self.add_missed_hosts(&mut outdated, view, probes, now);
+        self.add_ports_with_new_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
         self.add_starting_agents(&mut outdated, view, probes, reported, now);
 
+        // Existing UDP sessions keep going to an outdated peer, unless all of their port's Pods there are new to it.
         let lost_sessions = self.lost_sessions(&outdated, view, probes);
         let has_changed = outdated != self.outdated || lost_sessions != self.lost_sessions;
         self.outdated = outdated;
@@ -110,59 +117,80 @@ impl StalePeers {
         has_changed
     }
 
-    /// Whether a change must be judged before it is planned. A data plane that lacks a port must never get into its
-    /// slots' histories, because the service proxy there would reset the segments that visit it.
-    pub(super) fn judges_each_change(&self) -> bool {
-        self.has_absent_agent || self.awaits_confirmation()
+    /// Whether some peer's agent is away, or has restarted and not caught up yet. Each change of a Service must then be
+    /// compared with that peer's state before it is applied, which takes a full plan.
+    ///
+    /// Otherwise the peer could be sent segments for a port that its data plane lacks, and its service proxy would
+    /// reset them.
+    pub(super) fn needs_full_plan_for_each_change(&self) -> bool {
+        self.has_absent_agent || self.has_unconfirmed_restart()
     }
 
-    pub(super) fn awaits_confirmation(&self) -> bool {
-        !self.starts.is_empty()
+    /// Whether some peer's agent has restarted, and has yet to report that it has applied the current endpoints.
+    pub(super) fn has_unconfirmed_restart(&self) -> bool {
+        !self.unconfirmed_restarts.is_empty()
     }
 
-    /// Compares `ports` with those of the last call. Updates each node's digest, and notes when a port has changed on
-    /// a node or gained a host. The first call only sets the digests.
+    /// Compares `ports` with those of the last call. Updates each node's digest, and notes when a port has changed on a
+    /// node or gained a host. The first call only sets the digests.
     pub(super) fn record_changes(&mut self, ports: &ServicePorts, now: Instant) {
-        let previous = self.ports.replace(ports.clone());
-        let is_first = previous.is_none();
-        let previous = previous.unwrap_or_default();
+        let old_ports = self.ports.replace(ports.clone());
+        let is_first = old_ports.is_none();
+        let old_ports = old_ports.unwrap_or_default();
 
-        let mut changed = BTreeMap::new();
-        for Change { key: port, old, new } in previous.changes(ports) {
-            let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
-            let after = new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
-            if after.is_empty() {
-                self.joined.remove(port);
-            } else if !is_first && !hosts(&after).is_subset(&hosts(&before)) {
-                self.joined.insert(*port, now);
+        // Has an entry for each node and port whose endpoints differ, which says whether they were only added to.
+        let mut only_added = BTreeMap::new();
+        for Change { key: port, old, new } in old_ports.changes(ports) {
+            let old_endpoints =
+                old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
+            let new_endpoints =
+                new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
+            if new_endpoints.is_empty() {
+                self.host_added_at.remove(port);
+            } else if !is_first && !hosts(&new_endpoints).is_subset(&hosts(&old_endpoints)) {
+                self.host_added_at.insert(*port, now);
             }
 
-            for (node, hash) in before.symmetric_difference(&after) {
+            for (node, hash) in old_endpoints.symmetric_difference(&new_endpoints) {
                 // XOR adds the hash of a new endpoint, and cancels that of a removed one.
                 *self.digests.entry(*node).or_default() ^= hash;
                 if !is_first {
-                    changed
+                    only_added
                         .entry((*node, *port))
-                        .or_insert_with(|| keeps_endpoints(node, &before, &after));
+                        .or_insert_with(|| keeps_endpoints(node, &old_endpoints, &new_endpoints));
                 }
             }
         }
 
-        for ((node, port), has_kept_endpoints) in changed {
-            let changes = self.changes.entry(node).or_default();
-            let earlier = changes.remove(&port);
-            let only_adds_pods =
-                has_kept_endpoints && earlier.as_ref().is_none_or(|change| change.only_adds_pods);
-
-            let mut new_pods = earlier.map(|change| change.new_pods).unwrap_or_default();
-            let before = udp_pods(&previous, &port, &node);
-            let after = udp_pods(ports, &port, &node);
-            new_pods.retain(|pod, _| after.contains(pod));
-            new_pods.extend(after.difference(&before).map(|pod| (*pod, now)));
-
-            let digest = self.digests[&node];
-            changes.insert(port, PortChange { at: now, digest, new_pods, only_adds_pods });
+        for ((node, port), has_only_added) in only_added {
+            let old_pods = udp_pods(&old_ports, &port, &node);
+            let pods = udp_pods(ports, &port, &node);
+            self.add_unconfirmed_change(node, port, has_only_added, &old_pods, &pods, now);
         }
+    }
+
+    /// Notes that `port` has changed on `node`, merged with any earlier change that the node has not confirmed.
+    /// `old_pods` and `pods` are the port's UDP Pods on that node before and after this change.
+    fn add_unconfirmed_change(
+        &mut self,
+        node: Symbol,
+        port: TransportAddr,
+        has_only_added: bool,
+        old_pods: &BTreeSet<IpAddr>,
+        pods: &BTreeSet<IpAddr>,
+        now: Instant,
+    ) {
+        let changes = self.unconfirmed_changes.entry(node).or_default();
+        let earlier = changes.remove(&port);
+        let only_adds_pods =
+            has_only_added && earlier.as_ref().is_none_or(|change| change.only_adds_pods);
+
+        let mut new_pods = earlier.map(|change| change.new_pods).unwrap_or_default();
+        new_pods.retain(|pod, _| pods.contains(pod));
+        new_pods.extend(pods.difference(old_pods).map(|pod| (*pod, now)));
+
+        let digest = self.digests[&node];
+        changes.insert(port, PortChange { at: now, digest, new_pods, only_adds_pods });
     }
 
     /// `None` for a node that has never had an endpoint.
@@ -170,28 +198,33 @@ impl StalePeers {
         self.digests.get(&Symbol::from(node)).copied()
     }
 
-    /// Forgets each peer's changes up to the last one that has the digest which it has `reported`.
-    fn forget_confirmed(&mut self, view: &View, reported: &ReportedDigests) {
-        self.agreed.retain(|node, _| view.config.remote_peer(node).is_some());
+    /// Forgets the changes that the peers have confirmed. Each change records the digest that it leads to, so a peer
+    /// that has `reported` this digest has applied that change and all earlier ones.
+    ///
+    /// Also remembers each reported digest that this host has or has had itself, for [`Self::mismatches`].
+    fn forget_confirmed_changes(&mut self, view: &View, reported: &ReportedDigests) {
+        self.last_shared_digests.retain(|node, _| view.config.remote_peer(node).is_some());
 
         for peer in view.config.probed_peers() {
             let Some(digest) = reported_digest(peer, reported) else { continue };
-            let mut is_known = self.digest(&peer.id) == Some(digest);
+            let mut is_shared_digest = self.digest(&peer.id) == Some(digest);
 
-            if let Some(changes) = self.changes.get_mut(&Symbol::from(peer.id.as_str())) {
+            if let Some(changes) = self.unconfirmed_changes.get_mut(&Symbol::from(peer.id.as_str()))
+            {
                 let confirmed = changes.values().filter(|change| change.digest == digest);
                 if let Some(latest) = confirmed.map(|change| change.at).max() {
                     changes.retain(|_, change| change.at > latest);
-                    is_known = true;
+                    is_shared_digest = true;
                 }
             }
-            if is_known {
-                self.agreed.insert(peer.id.clone(), digest);
+            if is_shared_digest {
+                self.last_shared_digests.insert(peer.id.clone(), digest);
             }
         }
     }
 
-    /// The running agents that report endpoints which this host has not seen. One that is merely behind is left out.
+    /// The peers whose running agents report a digest of their endpoints that this host has never computed for them.
+    /// They may know of Pods that this host has missed.
     pub(super) fn mismatches(
         &self,
         view: &View,
@@ -207,72 +240,75 @@ impl StalePeers {
             let Some(reported) = reported_digest(peer, reported) else { continue };
             let known = self.digest(&peer.id).unwrap_or(0);
 
-            let is_seen = reported == known || self.agreed.get(&peer.id) == Some(&reported);
-            let is_running = has_agent(peer, probes) && !self.starts.contains_key(&peer.id);
-            if is_running && !is_seen {
+            // A peer that still reports an earlier digest of this host's is merely behind.
+            let is_behind = self.last_shared_digests.get(&peer.id) == Some(&reported);
+            let is_running =
+                has_agent(peer, probes) && !self.unconfirmed_restarts.contains_key(&peer.id);
+            if is_running && reported != known && !is_behind {
                 mismatches.insert(peer.id.clone(), Mismatch { reported, known });
             }
         }
         mismatches
     }
 
-    /// The ports that have changed on each peer since its agent stopped. Also forgets the changes that a peer's agent
-    /// has outlived.
+    /// Returns the ports that have changed on each peer since its agent stopped. Also forgets the changes after which a
+    /// peer's agent was still running, because it has presumably applied them.
     fn missed_changes(&mut self, view: &View, probes: &Probes) -> OutdatedPorts {
         let mut outdated = OutdatedPorts::new();
-        for (node, mut changes) in std::mem::take(&mut self.changes) {
+        for (node, mut changes) in std::mem::take(&mut self.unconfirmed_changes) {
             let Some(peer) = view.config.remote_peer(&node) else { continue };
-            let Some((answered, age)) = last_answer(peer, probes) else {
+            let Some(answer) = last_answer(peer, probes) else {
                 // A silent peer may return without its agent.
                 if view.silent_hosts().contains_key(&peer.id) {
                     changes.retain(|port, _| view.ports.contains_key(port));
-                    self.changes.insert(node, changes);
+                    self.unconfirmed_changes.insert(node, changes);
                 }
                 continue;
             };
 
-            // Ages are whole seconds, so a change that has counted once is not compared again.
-            if age < AGENT_TIMEOUT || !self.outdated.contains_key(&peer.id) {
-                // The agent last ran at `answered - age`. Keep the changes that it may have missed.
-                changes.retain(|_, change| answered <= change.at + age + MARGIN);
+            // The time at which an agent stopped is known only to a second, and varies between answers. So the changes
+            // of a peer that is outdated already are kept as they are, until its agent runs again.
+            if answer.is_agent_running() || !self.outdated.contains_key(&peer.id) {
+                changes.retain(|_, change| answer.agent_may_have_missed(change.at));
             }
             if changes.is_empty() {
                 continue;
             }
 
-            if age >= AGENT_TIMEOUT {
+            if !answer.is_agent_running() {
                 let missed = changes.iter().filter(|(port, change)| change.outdates(port, view));
                 outdated.insert(peer.id.clone(), missed.map(|(port, _)| *port).collect());
             }
-            self.changes.insert(node, changes);
+            self.unconfirmed_changes.insert(node, changes);
         }
         outdated
     }
 
-    /// Adds the ports that have gained a host, for the peers that were silent without an agent.
-    fn add_missed_hosts(
+    /// Handles the peers that were unreachable for a while and have come back without their agent. Adds to `outdated`
+    /// the ports that have gained another host since that agent stopped.
+    ///
+    /// Such a peer would get connections that began on the new host meanwhile, and could not pass them on to it.
+    fn add_ports_with_new_hosts(
         &mut self,
         outdated: &mut OutdatedPorts,
         view: &View,
         probes: &Probes,
         now: Instant,
     ) {
-        self.silences.retain(|node, _| view.config.remote_peer(node).is_some());
+        self.last_silent_at.retain(|node, _| view.config.remote_peer(node).is_some());
         for node in view.silent_hosts().keys() {
-            self.silences.insert(node.clone(), now);
+            self.last_silent_at.insert(node.clone(), now);
         }
 
-        for (node, silence) in &self.silences {
+        for (node, silent_at) in &self.last_silent_at {
             let answer = view.config.remote_peer(node).and_then(|peer| last_answer(peer, probes));
-            let Some((answered, age)) = answer else { continue };
-            // The agent last ran at `answered - age`.
-            let was_absent_at = |time: Instant| answered <= time + age + MARGIN;
-            if age < AGENT_TIMEOUT || !was_absent_at(*silence) {
+            let Some(answer) = answer else { continue };
+            if answer.is_agent_running() || !answer.agent_may_have_missed(*silent_at) {
                 continue;
             }
 
-            for (port, joined) in &self.joined {
-                if was_absent_at(*joined) && has_other_host(view, port, node) {
+            for (port, added_at) in &self.host_added_at {
+                if answer.agent_may_have_missed(*added_at) && has_other_host(view, port, node) {
                     outdated.entry(node.clone()).or_default().insert(*port);
                 }
             }
@@ -290,13 +326,14 @@ impl StalePeers {
     ) {
         let first_update = *self.first_update.get_or_insert(now);
         for peer in view.config.probed_peers() {
-            let Some((answered, age)) = last_answer(peer, probes) else { continue };
-            if age < LONG_ABSENCE || view.ports.is_empty() {
+            let Some(answer) = last_answer(peer, probes) else { continue };
+            if answer.agent_absence < LONG_ABSENCE || view.ports.is_empty() {
                 continue;
             }
 
-            let left_after_first_update = first_update + age <= answered;
-            if left_after_first_update {
+            if answer.has_agent_run_since(first_update) {
+                // This host has seen every change that the peer has missed. Even an empty entry matters: it lets the
+                // plan go on using the peer for all other ports, although its agent is gone.
                 outdated.entry(peer.id.clone()).or_default();
             } else {
                 outdated.insert(peer.id.clone(), view.ports.keys().copied().collect());
@@ -304,8 +341,10 @@ impl StalePeers {
         }
     }
 
-    /// Keeps the ports outdated of a peer whose agent has returned, until it reports this host's digest. An agent
-    /// sets the clock before it has applied its first plan.
+    /// Handles the outdated peers whose agent has restarted. Their ports stay in `outdated` until the agent reports the
+    /// same digest as this host has, or for at most [`START_TIME`].
+    ///
+    /// The probes show a new agent as running before it has applied its first plan.
     fn add_starting_agents(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -314,8 +353,9 @@ impl StalePeers {
         reported: &ReportedDigests,
         now: Instant,
     ) {
-        let starts = std::mem::take(&mut self.starts);
-        for (node, ports) in &self.outdated {
+        let earlier_restarts = std::mem::take(&mut self.unconfirmed_restarts);
+        let previously_outdated = &self.outdated;
+        for (node, ports) in previously_outdated {
             let Some(peer) = view.config.remote_peer(node) else { continue };
             let known = self.digest(node).unwrap_or(0);
             let has_confirmed = reported_digest(peer, reported).unwrap_or(0) == known;
@@ -323,16 +363,16 @@ impl StalePeers {
                 continue;
             }
 
-            let start = starts.get(node).copied().unwrap_or(now);
-            if now < start + START_TIME {
+            let restarted_at = earlier_restarts.get(node).copied().unwrap_or(now);
+            if now < restarted_at + START_TIME {
                 outdated.entry(node.clone()).or_default().extend(ports);
-                self.starts.insert(node.clone(), start);
+                self.unconfirmed_restarts.insert(node.clone(), restarted_at);
             }
         }
     }
 
-    /// The outdated peers on which all Pods of a UDP port have started after the agent has stopped. Their data planes
-    /// would lead the port's sessions to Pods that are gone.
+    /// For each UDP port, the outdated peers that know none of its current Pods there, because all of these were added
+    /// while their agent was gone. Such a peer would lead the port's sessions to Pods that no longer exist.
     fn lost_sessions(
         &self,
         outdated: &OutdatedPorts,
@@ -340,20 +380,17 @@ impl StalePeers {
         probes: &Probes,
     ) -> LostSessions {
         let mut lost = LostSessions::new();
-        for (node, changes) in &self.changes {
+        for (node, changes) in &self.unconfirmed_changes {
             let Some(peer) = view.config.remote_peer(node) else { continue };
-            let Some((answered, age)) = last_answer(peer, probes) else { continue };
-            if !outdated.contains_key(&peer.id) || age < AGENT_TIMEOUT {
+            let Some(answer) = last_answer(peer, probes) else { continue };
+            if !outdated.contains_key(&peer.id) || answer.is_agent_running() {
                 continue;
             }
 
             for (port, change) in changes {
-                // The agent last set the clock at `answered - age`.
                 let is_missed = |pod: &IpAddr| {
-                    change
-                        .new_pods
-                        .get(pod)
-                        .is_some_and(|added| answered + LAST_TICK < *added + age)
+                    let added_at = change.new_pods.get(pod);
+                    added_at.is_some_and(|added_at| answer.agent_has_surely_missed(*added_at))
                 };
                 let pods = udp_pods(&view.ports, port, node);
                 if !pods.is_empty() && pods.iter().all(is_missed) {
@@ -370,25 +407,63 @@ impl StalePeers {
     }
 }
 
-/// When the peer's data plane last answered, and for how long its agent had not set the clock then.
-fn last_answer(peer: &Peer, probes: &Probes) -> Option<(Instant, Duration)> {
+/// An answer of a peer's eBPF programs to a probe. They answer even without an agent.
+///
+/// A running agent writes the time into an eBPF map every second, and the answer says how old that value is. The agent
+/// thus last ran at `received_at - agent_absence`.
+struct ProbeAnswer {
+    received_at: Instant,
+    /// In whole seconds.
+    agent_absence: Duration,
+}
+
+impl ProbeAnswer {
+    fn is_agent_running(&self) -> bool {
+        self.agent_absence < AGENT_TIMEOUT
+    }
+
+    /// Whether the peer's agent last ran at `time` or later.
+    fn has_agent_run_since(&self, time: Instant) -> bool {
+        time + self.agent_absence <= self.received_at
+    }
+
+    /// Whether the peer's agent may have missed an event at `time`, because it last ran before that or at most
+    /// [`MARGIN`] later.
+    fn agent_may_have_missed(&self, time: Instant) -> bool {
+        self.received_at <= time + self.agent_absence + MARGIN
+    }
+
+    /// Whether the peer's agent has surely missed an event at `time`, because it last ran more than [`LAST_TICK`]
+    /// before that.
+    fn agent_has_surely_missed(&self, time: Instant) -> bool {
+        self.received_at + LAST_TICK < time + self.agent_absence
+    }
+}
+
+/// The last answer of the peer's data plane to a probe. `None` if it does not answer at any address.
+fn last_answer(peer: &Peer, probes: &Probes) -> Option<ProbeAnswer> {
     peer.addresses.iter().find_map(|address| match probes.get(address)? {
-        Probe::Answered(reply) => {
-            Some((reply.at.into_std(), Duration::from_secs(reply.age.into())))
-        }
+        Probe::Answered(reply) => Some(ProbeAnswer {
+            received_at: reply.at.into_std(),
+            agent_absence: Duration::from_secs(reply.age.into()),
+        }),
         _ => None,
     })
 }
 
 fn has_agent(peer: &Peer, probes: &Probes) -> bool {
-    last_answer(peer, probes).is_some_and(|(_, age)| age < AGENT_TIMEOUT)
+    last_answer(peer, probes).is_some_and(|answer| answer.is_agent_running())
 }
 
-/// Whether the peer's agent is gone, but not for so long that the plan has given the peer up.
+/// Whether the peer's eBPF programs answer that their agent has stopped, but so recently that the plan still uses the
+/// peer.
 fn has_lost_agent(peer: &Peer, probes: &Probes) -> bool {
     peer.addresses.iter().any(|address| match probes.get(address) {
         Some(Probe::Answered(reply)) => {
-            reply.has_agent() && Duration::from_secs(reply.age.into()) >= AGENT_TIMEOUT
+            // `has_agent` stays true for a grace period, which is much longer than `AGENT_TIMEOUT`.
+            let is_within_grace_period = reply.has_agent();
+            let agent_absence = Duration::from_secs(reply.age.into());
+            is_within_grace_period && agent_absence >= AGENT_TIMEOUT
         }
         _ => false,
     })
@@ -431,12 +506,16 @@ fn hosts(endpoints: &BTreeSet<(Symbol, u64)>) -> BTreeSet<Symbol> {
     endpoints.iter().map(|(node, _)| *node).collect()
 }
 
-/// The node and hash of each ready endpoint. A terminating Pod is left out, so that traffic has left before it stops.
+/// The node and a fingerprint of each ready endpoint of `port`. The fingerprint hashes everything that the node's data
+/// plane must know to serve the endpoint, so it changes whenever the node needs an update.
+///
+/// A terminating Pod is left out, so that traffic has left before it stops.
 fn ready_endpoints(port: &TransportAddr, balancer: &LoadBalancer) -> BTreeSet<(Symbol, u64)> {
     let (vip, number, protocol) = *port;
+    // `hash::of_client` serves here as a hash of any IP address.
     let frontend = hash::of_client(0, vip).mix(number.into()).mix(protocol as u64);
 
-    // A Pod's node enforces the source ranges.
+    // The allowed source ranges are part of every fingerprint, because it is the Pod's node that enforces them.
     let mut seed = frontend.mix(balancer.source_ranges.is_some().into()).value();
     for range in balancer.source_ranges.iter().flatten() {
         seed = hash::of_client(seed, range.addr()).mix(range.prefix_len().into()).value();

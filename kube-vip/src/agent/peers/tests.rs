@@ -52,15 +52,15 @@ fn check(is_kubernetes: bool, steps: &[(u64, Answers, Option<Silence>)]) {
         let mut current = view(answers, now);
         let seen = Observations {
             config: &current.config,
-            previous: &previous,
+            previous_view: &previous,
             hops: &current.hops,
             probes: &current.probes,
             down: &BTreeMap::new(),
             pings: &BTreeMap::new(),
             lacks_agent: &|_| false,
-            is_unconfirmed: &|_| false,
+            is_absent_in_api_outage: &|_| false,
             is_kubernetes,
-            probe_factor: 1,
+            probe_interval_factor: 1,
         };
         hosts.update(&seen, now);
         hosts.add_outages(&mut current);
@@ -129,15 +129,15 @@ fn a_peer_has_left_if_only_its_kernel_answers_and_its_agent_is_gone() {
 
         let seen = Observations {
             config: &current.config,
-            previous: &current,
+            previous_view: &current,
             hops: &current.hops,
             probes: &current.probes,
             pings: &[(address, kube_vip_kubernetes::lease::Liveness::Up)].into(),
             down: &BTreeMap::new(),
             lacks_agent: &|_| lacks_agent,
-            is_unconfirmed: &|_| false,
+            is_absent_in_api_outage: &|_| false,
             is_kubernetes: true,
-            probe_factor: 1,
+            probe_interval_factor: 1,
         };
         let mut hosts = Hosts::default();
         assert_eq!(hosts.update(&seen, now), lacks_agent);

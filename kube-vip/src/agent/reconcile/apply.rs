@@ -8,7 +8,8 @@ use crate::plan::{self, Desired, PreviousPlan};
 use crate::view::View;
 
 impl Agent {
-    /// Has the drivers take the host from the last plan to `desired`: build the new parts, switch, and retire the old.
+    /// Changes the host from the last plan to `desired` in three steps: build what is new, switch traffic to it, and
+    /// remove what is old. Failures are collected in `outcome`.
     pub(super) async fn apply(
         &mut self,
         state: &mut State,
@@ -17,6 +18,7 @@ impl Agent {
         outcome: &mut Outcome,
     ) {
         state.connections.set_inputs(self.planner.probe_inputs());
+        // A large change holds the state's lock for long, so status requests get a copy to answer from meanwhile.
         if is_large_change(&state.desired.dataplane, &desired.dataplane) {
             self.snapshot.save(state);
         }
@@ -38,7 +40,8 @@ impl Agent {
         state.drivers.build(&transition, outcome).await;
         self.record_heartbeat();
 
-        // The switch installs the fence, on which eligibility depends.
+        // The switch installs the fence, which stops this host from answering for a VIP whose ownership has expired.
+        // The election must learn of that, because eligibility depends on it.
         state.drivers.switch(&transition, outcome);
         self.set_priority(state, view);
         self.set_eligibility(state, view);
@@ -57,16 +60,20 @@ impl Agent {
 
     /// Whether the drivers must compare the whole plan with the kernel's state, instead of applying only changes.
     fn needs_audit(&self, state: &State, view: &View) -> bool {
-        let is_cheap = view.config.services.is_empty();
+        let is_audit_cheap = view.config.services.is_empty();
         let last = PreviousPlan { view: &state.view, desired: &state.desired };
+        let is_starting_or_leaving = self.phase != Phase::Serving;
+        let has_last_plan_failed = !state.failures.is_empty();
 
         self.is_audit_due
-            || is_cheap
-            || self.phase != Phase::Serving
-            || !state.failures.is_empty()
+            || is_audit_cheap
+            || is_starting_or_leaving
+            || has_last_plan_failed
             || plan::has_foreign_addresses(&last, view)
     }
 
+    /// After a new plan, updates which peers get heartbeats and probes, and tells flow replication which ones are
+    /// silent.
     fn update_peer_probes(&self, state: &State, view: &View, desired: &Desired) {
         if state.cluster.is_some() {
             peers::monitor(view, &self.sources);

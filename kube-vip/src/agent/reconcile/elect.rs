@@ -20,12 +20,13 @@ pub(super) struct Elected {
 }
 
 impl Agent {
-    /// Advances the election and duplicate address detection.
+    /// Advances the election and duplicate address detection. Returns this host's role for each VIP, with the other
+    /// election results that the plan needs.
     pub(super) fn elect(&mut self, state: &mut State) -> Elected {
         let config = &self.configs.active;
         state.quorum = self.election.member().map(|member| member.standing());
         if let Some(groups) = self.election.vrrp() {
-            state.admin.steer(groups);
+            state.admin.send_to_vrrp(groups);
             state.vrrp = groups.status(config);
         }
 
@@ -42,7 +43,8 @@ impl Agent {
             self.election.set_unverified(&detector.unverified());
         }
 
-        // Without a quorum's verdict on the backends, the owner's counts.
+        // All hosts must exclude the same unhealthy backends. The quorum decides which; without one, the VIPs' owner
+        // does.
         let mut unready = self.election.member().and_then(|member| member.unready());
         if unready.is_none() {
             unready = self.sources.owner_readiness.borrow().clone().counts(&roles);
@@ -52,8 +54,10 @@ impl Agent {
         Elected { roles, unready, seed: summary.seed, leads: summary.leads }
     }
 
-    /// Lowers this host's election priority while it is degraded, unhealthy or catching up. Also updates the inputs for
-    /// placing Service Leases.
+    /// Tells the election how suitable an owner this host is. Its priority is lower while it has no eBPF programs,
+    /// fails health checks, or has yet to receive the current owner's flows.
+    ///
+    /// Also updates the inputs from which Service Leases are assigned to nodes.
     pub(in crate::agent) fn set_priority(&mut self, state: &State, view: &View) {
         let balances = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
         let priority = Priority {
@@ -66,6 +70,7 @@ impl Agent {
         self.election.set_priority(&self.configs.active, priority);
         self.election.set_silent_peers(view.silent_hosts().keys().cloned().collect());
 
+        // Service Leases go only to peers that are connected and can forward.
         let verdicts = state.connections.verdicts();
         let mut peers = state.reached_peers();
         peers.retain(|name| !verdicts.faulty_nodes.contains_key(name));
@@ -77,7 +82,7 @@ impl Agent {
         });
     }
 
-    /// Whether an owner has yet to send its flows to this host.
+    /// Whether this host still waits for the current owner of some VIP to replicate its connections here.
     fn is_catching_up(&self, state: &State) -> bool {
         let Some(peers) = &state.drivers.peers else { return false };
 
@@ -89,13 +94,15 @@ impl Agent {
         peers.awaits(owners)
     }
 
+    /// Tells the election which Leases cannot move to another node without ending connections, so that their failover
+    /// is delayed. Does nothing outside Kubernetes.
     pub(in crate::agent) fn set_move_costs(&mut self, state: &State) {
         let Some(cluster) = &state.cluster else { return };
         if !self.planner.has_planned() {
             return;
         }
 
-        let local_ports = self.local_connections.ports(&state.desired.dataplane);
+        let local_ports = self.local_connections.refresh_ports(&state.desired.dataplane);
         let costs = plan::move_costs(&state.view, &state.desired.dataplane, &local_ports);
         self.election.set_move_costs(costs, cluster.options.failover_delay);
     }
@@ -122,17 +129,20 @@ impl Agent {
     }
 }
 
-/// The links, with `carrier` saying whether each is fit for VIPs.
+/// The host's interfaces as the election should see them: `carrier` is overridden to say whether each is fit to carry
+/// VIPs.
 fn effective_links<'a>(state: &State, view: &'a View) -> Cow<'a, Links> {
     let mut links = Cow::Borrowed(&view.links);
 
+    // A link that was found to be dead counts as down, even if it has a carrier.
     for index in &view.dead_links().own {
         if let Some(link) = links.to_mut().values_mut().find(|link| link.index == *index) {
             link.carrier = false;
         }
     }
 
-    // A first installation may reset the links of all hosts at once, and none should give up its VIPs for that.
+    // Attaching a program may reset the link. On a first installation that happens on all hosts at once, and none
+    // should give up its VIPs for it.
     for (name, attachment) in state.drivers.dataplane.attachments() {
         if attachment.reset_remaining().is_some()
             && let Some(link) = links.to_mut().get_mut(name)

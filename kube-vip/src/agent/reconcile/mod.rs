@@ -13,7 +13,8 @@ use super::state::Agent;
 use crate::drivers::Outcome;
 
 impl Agent {
-    /// Runs one reconciliation. Returns `false` if it must be retried.
+    /// Runs one reconciliation: gathers the inputs, advances the election, computes a plan, applies it to the host and
+    /// reports the result. Returns `false` if it must be retried.
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         let mut outcome = Outcome::default();

@@ -34,11 +34,12 @@ impl Agent {
         let is_loading = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
         outcome.fail_with(self.ipv6_upgrade.refused.clone());
 
-        // Only an attempt shows whether the kernel may forward.
+        // The sysctls are set before planning, because only the attempt shows whether IP forwarding can be enabled.
         self.set_arp_sysctls(state, outcome);
         let forwarding = self.enable_forwarding(state);
 
-        // One copy, or the plan could lose a next hop whose silence is not timed.
+        // The liveness check and the plan share one copy of the next hops. Otherwise the plan could see a next hop
+        // vanish before an outage timer runs for its host.
         self.sources.mark_seen();
         let hops = self.sources.hops.borrow().clone();
         self.peers.find_silent_hosts(state, &self.sources, &hops);
@@ -55,13 +56,15 @@ impl Agent {
         for vip in config.vips.records().filter(|vip| vip.macvlan.is_some()) {
             macvlan_parents.extend(config.interface_for(vip));
         }
-        outcome.fail_with(self.sysctls.set_arp_announce(&uplinks, !macvlan_parents.is_empty()));
+        let has_macvlans = !macvlan_parents.is_empty();
+        outcome.fail_with(self.sysctls.set_arp_announce(&uplinks, has_macvlans));
 
+        // ARP flux: other interfaces of this host on an uplink's segment answer for the VIPs too.
         if config.vips.records().any(|vip| !vip.is_routed()) {
             self.sources.look_for_arp_flux(&uplinks);
         }
-        let answering = self.sources.arp_flux.borrow_and_update().clone();
-        outcome.fail_with(self.sysctls.set_arp_ignore(&answering));
+        let answering_interfaces = self.sources.arp_flux.borrow_and_update().clone();
+        outcome.fail_with(self.sysctls.set_arp_ignore(&answering_interfaces));
 
         if config.features.rules.iter().any(|(vip, rule)| vip.is_ipv4() && rule.is_confined) {
             outcome.fail_with(self.sysctls.confine_arp(&self.sources.links.borrow()));
@@ -71,6 +74,8 @@ impl Agent {
         }
     }
 
+    /// Enables IP forwarding in the kernel if the nftables data plane is in use, and returns the result. Returns `None`
+    /// with eBPF, which does not need it.
     fn enable_forwarding(&mut self, state: &State) -> Option<IpForwarding> {
         if !state.drivers.dataplane.has_rules() {
             return None;
@@ -80,7 +85,8 @@ impl Agent {
         Some(self.sysctls.enable_forwarding(plan::forwarded(&state.config), &uplinks))
     }
 
-    /// Combines the sources, the election's results and the verdicts on peers into the planner's input.
+    /// Builds the view, which is the planner's whole input, from the latest observations, the election's results and
+    /// what is known of the peers.
     pub(super) fn build_view(
         &mut self,
         state: &State,
@@ -107,7 +113,7 @@ impl Agent {
         view.converged = self.update_convergence(state, &view, observed.is_loading);
         view.cut_off =
             self.convergence.update_isolation(plan::has_lost_all_peers(&view), Instant::now());
-        self.peers.judge_unheard(&mut view, state, &self.sources);
+        self.peers.mark_unknown_connections(&mut view, state, &self.sources);
         view
     }
 
@@ -146,6 +152,10 @@ impl Agent {
         view
     }
 
+    /// Adds to `view` the VIPs that stay assigned until the election names their owner, such as those left by a killed
+    /// agent.
+    ///
+    /// That is safe only while the fence keeps this host from answering ARP and neighbour discovery for them.
     fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {
         let now = Instant::now();
         self.inheritance.add_granted(&state.view, now);
@@ -158,11 +168,12 @@ impl Agent {
         self.inheritance.update(view, now);
     }
 
-    /// Returns whether routed VIPs may be announced.
+    /// Returns whether this host knows enough to announce routes for its VIPs. `is_loading` means that eBPF programs
+    /// are still being loaded.
     fn update_convergence(&mut self, state: &State, view: &View, is_loading: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
 
-        // Without programs no connection is forwarded to a peer.
+        // Only the eBPF data plane forwards connections to peers. `forwards` is set only for the nftables one.
         let needs_peers = view.forwards.is_none();
         let awaits_peers = needs_peers && (routing.awaits_hosts || has_unprobed_peer(state, view));
 
@@ -180,6 +191,8 @@ pub(super) fn has_unprobed_peer(state: &State, view: &View) -> bool {
     peers.keys().any(|address| matches!(view.probes.get(address), None | Some(Probe::Pending)))
 }
 
+/// Whether this host's routes must be withdrawn: it was drained by its configuration or by a command, or it cannot
+/// forward to Pods.
 fn should_withdraw_routes(state: &State) -> bool {
     let Some(routing) = &state.config.routing else { return false };
 

@@ -28,6 +28,10 @@ impl Planner {
         Arc::clone(&self.probe_inputs)
     }
 
+    /// Computes the desired state of the host for `view`, reusing the unchanged parts of the last plan.
+    ///
+    /// The baseline assumes that all backends work, and says what the connection monitor must probe. The monitor's
+    /// `verdicts` then take the failing backends and paths out of it.
     pub(super) fn plan(&mut self, view: &View, last_view: &View, verdicts: &Verdicts) -> Desired {
         let last = self.baseline.as_ref().map(|desired| PreviousPlan { view: last_view, desired });
         let baseline = plan::replan(view, last);
@@ -40,8 +44,8 @@ impl Planner {
         desired
     }
 
-    /// Puts changed endpoints into the last view and plan. Returns `false`, and changes nothing, if that takes a full
-    /// plan.
+    /// The fast path for changes of Service endpoints: updates only the `changed` ports in the last `view` and
+    /// `desired` plan. Returns `false`, and changes nothing, if a full plan is needed.
     pub(in crate::agent) fn update_endpoints(
         &mut self,
         changed: &[(TransportAddr, Arc<LoadBalancer>)],
@@ -51,6 +55,7 @@ impl Planner {
     ) -> bool {
         let Some(baseline) = &mut self.baseline else { return false };
 
+        // An old or new backend without a known next hop needs a full plan.
         for (port, new) in changed {
             if let Some(old) = view.ports.get(port)
                 && !plan::have_next_hops(view, &old.backends)

@@ -9,7 +9,7 @@ use tracing::{error, info, warn};
 use super::observe::has_unprobed_peer;
 use crate::agent::conflict_detection::ConflictDetector;
 use crate::agent::state::{Agent, Phase, State};
-use crate::agent::status::{all_down_cause, missing_list};
+use crate::agent::status::{all_down_cause, services_not_listed};
 use crate::drivers::Outcome;
 use crate::plan::{self, Desired, HeldAddress};
 use crate::view::{View, VipRole};
@@ -33,20 +33,23 @@ impl Agent {
         }
         log_all_down(&state.desired, &desired);
 
-        let is_starting = !state.has_started
-            || state.view.standings.is_empty()
-            || state.view.has_service_proxy != view.has_service_proxy;
+        let had_no_roles = state.view.standings.is_empty();
+        let has_service_proxy_changed = state.view.has_service_proxy != view.has_service_proxy;
+        let is_starting = !state.has_started || had_no_roles || has_service_proxy_changed;
         self.record(state, view, desired, outcome);
-        self.confirm_endpoints(state);
+        self.publish_endpoint_digest(state);
 
-        // A restarted owner already has connections, so its failover delay cannot wait for the next tick.
+        // A restarted owner already has connections that a failover would end. The election must learn that now, and
+        // not only at the next tick.
         if is_starting {
             self.set_move_costs(state);
         }
     }
 
+    /// After a successful reconciliation, logs "ready" and tells the peers that this agent has started. Each happens
+    /// only once.
     pub(super) async fn report_started(&mut self, state: &mut State) {
-        if !state.has_logged_ready && missing_list(state).is_none() {
+        if !state.has_logged_ready && services_not_listed(state).is_none() {
             state.has_logged_ready = true;
             info!(instance = state.config.instance, "ready");
         }
@@ -57,7 +60,7 @@ impl Agent {
         }
     }
 
-    /// Passes the Events and the Services' status to the reporter, in Kubernetes.
+    /// In Kubernetes, passes the new Events and the Services' status to the task that writes them to the API.
     fn report_to_cluster(
         &mut self,
         state: &mut State,
@@ -65,7 +68,8 @@ impl Agent {
         desired: &Desired,
         outcome: &mut Outcome,
     ) {
-        // A peer may still be loading its programs with IPv6, and would lose the first clients.
+        // IPv6 counts as untested until this host has loaded its IPv6 programs and has probed all peers. A peer may
+        // still be loading its own, and would lose the first clients.
         if self.awaits_ipv6(state) {
             self.has_untested_ipv6 = true;
         } else if self.has_untested_ipv6 {
@@ -105,7 +109,8 @@ impl Agent {
         state.desired = desired;
     }
 
-    /// Sends this host's health check results to its peers.
+    /// Shares this host's backend health check results, so that all hosts exclude the same backends. In a Raft quorum
+    /// every member reports; otherwise only an owner of VIPs does.
     pub(super) fn share_health(&mut self, state: &State, view: &View) {
         if let Some(member) = self.election.member() {
             member.report_health(&plan::check_results(&self.configs.active, &view.health));
@@ -121,14 +126,17 @@ impl Agent {
         }
 
         let mut excluded = plan::unready(&view.config, &view.health);
+        // In a large cluster, the report also names the nodes that this host has found dead.
         if !self.sources.pace().is_small() {
             excluded.extend(self.peers.hints());
         }
         peers.report_excluded(Some(excluded));
     }
 
-    /// Notes an applied plan, and tells the peers which endpoints the data plane would serve without this agent.
-    pub(in crate::agent) fn confirm_endpoints(&mut self, state: &State) {
+    /// Call this after a plan has been applied. Publishes a hash of the Service endpoints that this host's data plane
+    /// serves, from which peers tell whether it is up to date. Nothing is published if the plan was only partly
+    /// applied.
+    pub(in crate::agent) fn publish_endpoint_digest(&mut self, state: &State) {
         self.local_connections.record(&state.desired.dataplane);
         let digest = self.peers.record_endpoints(state);
 

@@ -10,6 +10,7 @@ use crate::sources::preflight::{
 };
 use crate::{election, features};
 
+/// Fails if `config` cannot run on this host, because of its interfaces, its ports, an optional feature or the secret.
 pub(super) fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     check_host(config, links)?;
     check_host_ports(config)?;
@@ -22,6 +23,7 @@ pub(super) fn check(config: &Config, links: &Links) -> anyhow::Result<()> {
     check_secret(config)
 }
 
+/// Fails if the election's shared secret is configured but cannot be loaded.
 fn check_secret(config: &Config) -> anyhow::Result<()> {
     if let Some(secret) = config.election.secret() {
         election::protection(secret)?;
@@ -45,8 +47,10 @@ pub(crate) async fn check_file(mut config: Config) -> anyhow::Result<Vec<String>
     Ok(warnings)
 }
 
-/// Removes from `links` the VIPs that keepalived seems to hold, and returns a warning for each. A file is checked
-/// before keepalived stops. Unlike the agent, keepalived assigns a VIP with its subnet's prefix.
+/// Removes from `links` the VIPs that keepalived seems to hold, and returns a warning for each. This lets users check a
+/// file before they stop keepalived.
+///
+/// Unlike the agent, keepalived assigns a VIP with its subnet's prefix length, which is how they are recognised.
 fn remove_keepaliveds_vips(config: &Config, links: &mut Links) -> Vec<String> {
     let mut warnings = Vec::new();
     for vip in config.election.vrrp_groups().iter().flat_map(|group| &group.vips) {

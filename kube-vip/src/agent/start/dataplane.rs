@@ -33,8 +33,11 @@ pub(super) struct FencedHost {
 }
 
 impl FencedHost {
-    /// Opens the data plane, with eBPF if possible, and silences the elected VIPs. With `needs_programs`, programs that
-    /// fail to load are an error, since those of the previous agent do work.
+    /// Opens the data plane, with eBPF if possible and otherwise with nftables. Then fences the elected VIPs: the host
+    /// does not answer ARP or neighbour discovery for them until it owns them.
+    ///
+    /// `has_lease` means that a Kubernetes Lease elects the owner. `needs_programs` is set in an upgrade from an agent
+    /// with eBPF programs, and makes a failure to load them an error.
     pub(super) async fn open(
         config: &Config,
         links: &Links,
@@ -80,7 +83,8 @@ impl FencedHost {
         Ok(Self { sysctls, conflict_detector, clock_writer, dataplane, addresses, is_inherited })
     }
 
-    /// Lets long changes count as progress of the main loop.
+    /// Makes the drivers update the main loop's `heartbeat` during long changes, so that the agent does not seem to
+    /// hang.
     pub(super) fn report_progress_to(&mut self, heartbeat: watch::Sender<Instant>) {
         self.addresses.set_progress(heartbeat.clone());
         self.dataplane.set_progress(move || {
@@ -89,7 +93,8 @@ impl FencedHost {
     }
 }
 
-/// Opens the instance's sysctls, and restores them unless the data plane has nftables rules.
+/// Opens the record of the sysctls that this instance has changed. They are restored at once, unless the nftables data
+/// plane is in use.
 fn open_sysctls(dir: &Path, config: &Config, dataplane: &Driver) -> Sysctls {
     let mut sysctls = Sysctls::new(dir, &config.instance);
     if !dataplane.has_rules() {
@@ -111,7 +116,8 @@ async fn ebpf_obstacle(config: &Config, uplinks: &Uplinks) -> Option<String> {
     uplinks.iter().find_map(|(name, index)| egress_attach_error(name, *index))
 }
 
-/// Removes the addresses of a killed agent that the new fence will not cover, while its own fence still does.
+/// Removes the addresses that a killed agent has left, unless the new fence will cover them. The fence keeps the kernel
+/// from answering ARP for VIPs that this host does not own, so this must run while the old one is still in place.
 async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
     if config.is_only_routed() || !config.election.fails_over() {
         return;
@@ -122,6 +128,8 @@ async fn remove_unfenced(addresses: &mut Addresses, config: &Config) {
     }
 }
 
+/// Whether the new agent will control the ARP and neighbour discovery answers for this address: it is still a VIP, and
+/// is on an uplink or on a device of its own.
 fn will_be_fenced(config: &Config, HeldAddress { interface, address }: &HeldAddress) -> bool {
     let has_own_device = config.vips.macvlan(address).is_some() || config.tunnel(address).is_some();
     let is_on_uplink = config.interfaces().any(|name| name == interface.as_str());

@@ -34,7 +34,8 @@ pub(super) struct ElectionSetup<'a> {
 }
 
 impl ElectionSetup<'_> {
-    /// Returns the running election, and the flow replication to the other candidates, if there is any.
+    /// Starts the election of VIP owners. Returns it with the task that replicates flows to the other candidates, if
+    /// there is one.
     pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
         let group = self.start_group()?;
         let identity = group.as_ref().map(|group| Identity {
@@ -43,6 +44,8 @@ impl ElectionSetup<'_> {
         });
         let mut election = self.start_election(group).await?;
 
+        // The peers are those of the VRRP groups, which need a shared secret for replication, or the members of the
+        // quorum, or are discovered through Kubernetes.
         let peers = if self.config.election.secret().is_some()
             && let Some(groups) = election.vrrp()
         {
@@ -59,6 +62,8 @@ impl ElectionSetup<'_> {
         Ok((election, peers.map(Arc::new)))
     }
 
+    /// Starts the direct messages between agents that keep VIPs owned while the API server is down. Returns `None`
+    /// unless a Kubernetes Lease elects the owner.
     fn start_group(&mut self) -> anyhow::Result<Option<GroupTasks>> {
         let Some(cluster) = &mut self.cluster else { return Ok(None) };
         let Some(Candidacy { by: ElectionStore::Lease { settings, .. }, .. }) = &self.candidacy
@@ -69,6 +74,7 @@ impl ElectionSetup<'_> {
         cluster.start_group(self.config, settings, self.sources, self.contested.clone())
     }
 
+    /// Starts the kind of election that the configuration asks for.
     async fn start_election(
         &mut self,
         group: Option<GroupTasks>,
@@ -84,6 +90,7 @@ impl ElectionSetup<'_> {
             config::Election::Quorum(quorum) => {
                 Box::new(Member::start(config, quorum, fence, on_link_down, heartbeat).await?)
             }
+            // In an upgrade, the previous agent still speaks VRRP, and hands its state over later.
             config::Election::Vrrp(_) if self.is_successor => {
                 Box::new(Groups::prepare(config, fence, heartbeat)?)
             }
@@ -104,23 +111,30 @@ impl ElectionSetup<'_> {
         })
     }
 
+    /// Takes the Lease election's settings, and fills in whether this host is fenced: whether its kernel stops
+    /// answering for a VIP when ownership expires, even if the agent hangs.
     fn take_candidacy(&mut self) -> anyhow::Result<Candidacy> {
         let mut candidacy =
             self.candidacy.take().context("no Lease is configured for leader election")?;
 
         if let ElectionStore::Lease { settings, .. } = &mut candidacy.by {
-            settings.fenced = self.dataplane.unavailable.is_none()
-                || self.dataplane.strength(&self.config.interface).keeps_deadlines();
+            let has_ebpf = self.dataplane.unavailable.is_none();
+            settings.fenced =
+                has_ebpf || self.dataplane.strength(&self.config.interface).keeps_deadlines();
         }
         Ok(candidacy)
     }
 
+    /// Starts replicating flows over the quorum's own connections. Returns `None` without eBPF, which has the flow
+    /// maps.
     fn replicate_in_quorum(&mut self, member: &mut Member) -> Option<Peers> {
         let peers = Peers::start(member.post(), self.dataplane.travels()?);
         member.set_receiver(peers.receiver());
         Some(peers)
     }
 
+    /// Starts connecting to the agents that are found through Kubernetes, and replicating flows to them. Returns `None`
+    /// if there is no discovery, or no use for it.
     fn discover_peers(&mut self, identity: Option<Identity>) -> Option<Peers> {
         let replication_maps = self.dataplane.travels();
         let discovery = self.discovery.take()?;

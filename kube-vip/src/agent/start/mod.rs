@@ -73,27 +73,29 @@ pub(crate) struct Setup {
 }
 
 /// How this process takes part in upgrades.
-pub(super) enum Lineage {
+pub(super) enum UpgradeRole {
     /// A Pod, or another program's library, cannot be replaced.
-    Embedded,
+    NotUpgradable,
     First,
     Successor(Link),
 }
 
-impl Lineage {
+impl UpgradeRole {
     /// The link to the agent that this one replaces, in an upgrade.
     fn predecessor(&self) -> Option<&Link> {
         match self {
             Self::Successor(link) => Some(link),
-            Self::Embedded | Self::First => None,
+            Self::NotUpgradable | Self::First => None,
         }
     }
 }
 
-/// Runs an agent until shutdown or an upgrade. A startup error leaves the host unchanged.
+/// Starts all parts of an agent, runs its main loop, and shuts it down. A startup error leaves the host unchanged.
+///
+/// Returns `Some` if an upgrade has ended the agent: the part that must still hand over to the new process.
 pub(super) async fn run(
     setup: Setup,
-    lineage: Lineage,
+    upgrade_role: UpgradeRole,
     preload: &mut Preload,
     signals: &mut Signals,
 ) -> anyhow::Result<Option<Predecessor>> {
@@ -104,7 +106,7 @@ pub(super) async fn run(
     let CheckedHost { links, dir, mut configs } = check_host(config, preload).await?;
     let config = Arc::clone(&configs.active);
 
-    let predecessor = lineage.predecessor();
+    let predecessor = upgrade_role.predecessor();
     // In an upgrade, the predecessor must release the locks first. If it had eBPF programs, this agent needs them too.
     let needs_programs = match predecessor {
         Some(link) => link.await_release()?,
@@ -120,6 +122,7 @@ pub(super) async fn run(
         warn!("{warning}");
     }
 
+    // Open the data plane. It answers for no elected VIP until this host wins it.
     let has_lease = matches!(candidacy, Some(Candidacy { by: ElectionStore::Lease { .. }, .. }));
     let mut host =
         FencedHost::open(&config, &links, &dir, preload, has_lease, needs_programs).await?;
@@ -130,7 +133,8 @@ pub(super) async fn run(
     let view = View::beginning(Arc::clone(&config), ports, links);
     let mut sources = start_sources(&view, cluster.as_ref(), &host).await?;
 
-    // The backlog is not validated yet, and a changed instance name will be refused.
+    // Start the optional features from the newest configuration. It is not validated yet, so keep the instance name,
+    // whose change will be refused.
     let (backlog, mut changes) = collector.finish().await?;
     let features = features::start(Startup {
         config: &Config { instance: config.instance.clone(), ..backlog.config.clone() },
@@ -139,7 +143,8 @@ pub(super) async fn run(
         wake: &sources.features,
     })?;
 
-    let (contested_sender, contested) = mpsc::channel(EVENT_QUEUE_LEN);
+    // Start the election.
+    let (contested_sender, contested_vips) = mpsc::channel(EVENT_QUEUE_LEN);
     let election_setup = ElectionSetup {
         config: &config,
         candidacy,
@@ -172,6 +177,7 @@ pub(super) async fn run(
     let instance = config.instance.clone();
     drop(config);
 
+    // Assemble the agent.
     let (connections, monitoring) = Monitor::new(
         &view,
         sources.links.clone(),
@@ -180,7 +186,7 @@ pub(super) async fn run(
     );
     let needs_prebuild = view.ports.len() > PREBUILD_THRESHOLD;
     let state = State::new(&name, view, sources.probes.clone(), connections, drivers, cluster, api);
-    let drain_changed = Arc::clone(&state.drain_changed);
+    let plan_requested = Arc::clone(&state.plan_requested);
 
     let (query_sender, queries) = mpsc::channel(QUERY_QUEUE_LEN);
     let mut agent = Agent {
@@ -208,10 +214,12 @@ pub(super) async fn run(
         state: Arc::new(Mutex::new(state)),
     };
 
+    // Start the background tasks.
     let (claim_sender, claims) = mpsc::channel(EVENT_QUEUE_LEN);
     let mut tasks = agent.spawn_tasks(claim_sender).await;
     let (upgrade_sender, upgrades) = mpsc::channel(1);
-    let upgrade_sender = (!matches!(lineage, Lineage::Embedded)).then_some(upgrade_sender);
+    let is_upgradable = !matches!(upgrade_role, UpgradeRole::NotUpgradable);
+    let upgrade_sender = is_upgradable.then_some(upgrade_sender);
     let requests = agent.serve_requests(socket, queries, dump, upgrade_sender);
     tasks.set.spawn(monitoring);
 
@@ -219,12 +227,13 @@ pub(super) async fn run(
     let clock_writer = Arc::new(Mutex::new(host.clock_writer));
     let clock_stalled = agent.spawn_clock(&clock_writer);
 
-    // Clients wait meanwhile, so that they never see an agent without the VIPs.
+    // In an upgrade, status requests are served only after the takeover, so that they never see an agent without VIPs.
     if let Some(link) = predecessor {
         agent.succeed(link).await;
     }
     tasks.set.spawn(requests);
 
+    // Catch up with the configuration changes that arrived during the start.
     for update in backlog.into_updates() {
         agent.apply_change(update).await;
     }
@@ -232,7 +241,8 @@ pub(super) async fn run(
         agent.prebuild_tables().await;
     }
 
-    let mut events = Events { changes, claims, contested, clock_stalled, drain_changed, upgrades };
+    let mut events =
+        Events { changes, claims, contested_vips, clock_stalled, plan_requested, upgrades };
     let exit = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
 
@@ -267,7 +277,8 @@ async fn check_host(config: Config, preload: &mut Preload) -> anyhow::Result<Che
     Ok(CheckedHost { links, dir, configs })
 }
 
-/// Starts the sources that this agent needs. If it may forward at once, waits for the first results on its peers.
+/// Starts the background tasks that observe the network for this agent. If traffic may arrive at once, also waits
+/// briefly for the first probes of the peers.
 async fn start_sources(
     view: &View,
     cluster: Option<&Cluster>,
@@ -277,10 +288,11 @@ async fn start_sources(
     sources.expects_services =
         cluster.is_some_and(|cluster| preload::balances_services(&cluster.manager));
 
-    // A plain host keeps the fast path, for which its rules were written.
+    // Firewall rules affect the plan only in Kubernetes. A plain host keeps the fast path, for which its rules were
+    // written.
     sources.watch_firewall(cluster.is_some_and(has_load_balancers)).await;
 
-    // A service proxy learns a Service's address from its status.
+    // A service proxy, such as kube-proxy, learns a Service's address from the status that this agent writes.
     if let Some(cluster) = cluster
         && cluster.manager.services.as_ref().is_some_and(|services| services.writes)
     {
@@ -324,15 +336,16 @@ impl Agent {
         stalled
     }
 
-    /// Takes over from the predecessor at `link`, applies the first plan, and follows the predecessor's draining.
+    /// Completes an upgrade: takes over from the old agent at `link`, and applies the first plan. The old agent is then
+    /// told to stop accepting, and is followed until its last connection has ended.
     async fn succeed(&mut self, link: &Link) {
         self.take_over(link).await;
         self.reconcile().await;
         self.state.lock().await.draining.follow(link.clone());
     }
 
-    /// Builds the tables before any VIP is acquired; otherwise the kernel would answer for the VIP and refuse
-    /// clients. An inherited data plane already has tables.
+    /// Builds the load balancing tables before this host acquires any VIP. Otherwise the kernel would answer for the
+    /// VIP, and refuse clients, until they are ready. A data plane inherited from a previous agent already has them.
     async fn prebuild_tables(&mut self) {
         self.sources.await_next_hops(&self.configs.active).await;
 

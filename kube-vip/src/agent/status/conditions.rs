@@ -12,10 +12,11 @@ use crate::status::{Code, Condition, ServiceStatus, Status};
 
 const SAMPLE_SIZE: usize = 50;
 
-/// Adds the known conditions to those that probes have found, if any.
+/// Adds the problems and notices that the agent already knows to `found`, which holds the findings of active probes, if
+/// any. Conditions that say less than another one in the list are left out.
 pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Snapshot) {
     // A probe knows better why a peer is unreachable.
-    let mut known = diagnose(&suspects(snapshot));
+    let mut known = diagnose(&status_of_suspects(snapshot));
     for probed in found.iter().filter(|condition| condition.code == Code::PeerUnreachable) {
         known.retain(|condition| {
             condition.code != probed.code || condition.subject != probed.subject
@@ -53,8 +54,9 @@ fn details_of(code: Code) -> &'static [Code] {
     }
 }
 
-/// A status with the entries that may have a problem.
-fn suspects(snapshot: &Snapshot) -> Status {
+/// Builds a reduced status for diagnosis, with only the VIPs, Services and frontends that may have a problem. Most
+/// kinds are limited to [`SAMPLE_SIZE`] entries.
+fn status_of_suspects(snapshot: &Snapshot) -> Status {
     let planned = &snapshot.desired.dataplane;
     let contested =
         planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));
@@ -68,10 +70,11 @@ fn suspects(snapshot: &Snapshot) -> Status {
         vips: vips(snapshot, contested.chain(unowned.take(SAMPLE_SIZE))),
         services: [troubled_services(snapshot), failing_services(snapshot)].concat(),
         frontends: frontends(snapshot, first.chain(degraded.take(SAMPLE_SIZE))),
-        ..snapshot.head()
+        ..snapshot.base_status()
     }
 }
 
+/// Whether any backend of `frontend` is down, excluded or unreachable.
 fn is_degraded(frontend: &Frontend) -> bool {
     let mut backends = frontend.backends.values();
     frontend.all_down
@@ -79,7 +82,8 @@ fn is_degraded(frontend: &Frontend) -> bool {
             .any(|backend| backend.excluded || matches!(backend.way, ForwardingPath::None(_)))
 }
 
-/// The Services for which the source reports problems, up to [`SAMPLE_SIZE`] for each combination of reasons.
+/// The status of the Services for which the configuration source has reported problems. At most [`SAMPLE_SIZE`] are
+/// returned for each combination of reasons.
 fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut counts = BTreeMap::new();
     let mut sample = Vec::new();
@@ -96,7 +100,8 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     services(snapshot, sample.into_iter())
 }
 
-/// A sample of the Services whose problems show only in their status, and not in the source's.
+/// The status of up to [`SAMPLE_SIZE`] Services that may fail on this node, although the configuration source reports
+/// no problem for them.
 fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut failing = Vec::new();
     for service in snapshot.config.services.values() {
@@ -123,11 +128,14 @@ fn is_suspect(snapshot: &Snapshot, service: &Service) -> bool {
     }
 
     let planned = &snapshot.desired.dataplane;
-    service.vips.iter().any(|vip| is_proxied_here(planned, *vip) || awaits_node(snapshot, *vip))
+    service
+        .vips
+        .iter()
+        .any(|vip| is_proxied_here(planned, *vip) || has_port_on_silent_nodes(snapshot, *vip))
 }
 
-/// Whether a port of an address has Pods only on silent nodes.
-fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
+/// Whether some Service port of `vip` has all of its ready Pods on nodes that have stopped answering.
+fn has_port_on_silent_nodes(snapshot: &Snapshot, vip: IpAddr) -> bool {
     let silent = snapshot.view.silent_hosts();
     if silent.is_empty() {
         return false;
@@ -148,10 +156,12 @@ fn awaits_node(snapshot: &Snapshot, vip: IpAddr) -> bool {
 
 /// Whether this host owns `vip`, and leaves some or all of its ports to the service proxy.
 fn is_proxied_here(planned: &DataPlane, vip: IpAddr) -> bool {
-    if planned.vips.get(&vip).is_none_or(|vip| vip.grant.is_none()) {
+    let is_owner = planned.vips.get(&vip).is_some_and(|vip| vip.grant.is_some());
+    if !is_owner {
         return false;
     }
 
+    // Walk the frontends of this VIP, from its lowest key. Without any, the service proxy has all of its ports.
     let ports = planned.frontends.starting_at(&(vip, 0, Protocol::Tcp));
     let mut ports = ports.take_while(|((address, ..), _)| *address == vip).peekable();
     ports.peek().is_none() || ports.any(|(_, frontend)| frontend.delegated.is_some())

@@ -17,6 +17,8 @@ use crate::status::{
 };
 use crate::view::Health;
 
+/// Builds the status of each `planned` frontend, which is a balanced address and port, with its traffic counters and
+/// backends.
 pub(super) fn frontends<'a>(
     snapshot: &Snapshot,
     planned: impl Iterator<Item = (&'a TransportAddr, &'a Arc<Frontend>)>,
@@ -39,7 +41,8 @@ pub(super) fn frontends<'a>(
     all
 }
 
-/// Describes a frontend whose backends all fail their checks.
+/// Returns a warning if all backends of the frontend fail their health checks. "Failing open" means that they still get
+/// connections.
 pub(super) fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
     let backends = &frontend.backends;
     let effect = if frontend.all_down {
@@ -68,13 +71,15 @@ fn has_failed(backend: &plan::Backend) -> bool {
     is_checked && backend.excluded
 }
 
+/// Whether the hosts' shared verdict says that the backend is down, although this host's own check passes.
 fn is_down_only_elsewhere(backend: &plan::Backend) -> bool {
     let health = backend.health.as_deref();
     backend.agreed == Some(false)
         && health.is_some_and(|health| health.up && health.error.is_none())
 }
 
-/// Describes a proxy whose backends all fail their checks.
+/// Returns a warning if a user-space proxy has no healthy backend. "Failing open" means that the unhealthy ones are
+/// still used.
 pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let name = &proxy.name;
     if proxy.all_down {
@@ -99,6 +104,7 @@ pub(super) fn proxies(state: &State) -> Vec<ProxyStatus> {
         .collect()
 }
 
+/// Builds the status of the user-space proxy that listens on `address`.
 fn proxy_status(state: &State, address: &SocketAddr, proxy: &Proxy) -> ProxyStatus {
     let traffic = state.drivers.proxies.traffic(address);
     let listening = traffic.is_some();
@@ -129,13 +135,15 @@ fn standby(config: &Config, balancer: &str, backend: &SocketAddr, weight: u16) -
     (is_backup && weight == 0).then(|| "backup, not in use".to_owned())
 }
 
-fn failure(health: &Health) -> Option<String> {
+/// Why a health check does not pass: its last error, or that it has not run yet.
+fn check_failure(health: &Health) -> Option<String> {
     if health.error.is_none() && health.is_pending() {
         return Some("not checked yet".to_owned());
     }
     health.error.clone()
 }
 
+/// Builds the status of one backend of a user-space proxy. `total_weight` is the sum over all of that proxy's backends.
 fn upstream_status(
     state: &State,
     proxy: &Proxy,
@@ -164,7 +172,7 @@ fn exclusion_reason(upstream: &Upstream) -> Option<String> {
     }
 
     match &upstream.health {
-        Some(health) if !health.up => failure(health),
+        Some(health) if !health.up => check_failure(health),
         _ => Some("this address leads back to the proxy itself".to_owned()),
     }
 }
@@ -177,6 +185,8 @@ fn health(health: &Health) -> HealthStatus {
     }
 }
 
+/// Builds the status of each backend of the frontend at `key`: its readiness, its share of the connections and its
+/// traffic.
 fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
     let backends = frontend.served_by();
     let total_weight: u32 = backends.values().map(effective_weight).sum();
@@ -212,6 +222,7 @@ fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Ve
     all
 }
 
+/// The backend's weight for new connections, which is 0 if this host has no path to it.
 fn effective_weight(backend: &plan::Backend) -> u32 {
     match backend.way {
         ForwardingPath::None(_) => 0,
@@ -232,7 +243,8 @@ fn backend_path(path: &ForwardingPath) -> BackendPath {
 /// Why the plan gives a backend no new connections.
 type Fault = (Code, String);
 
-/// A fault that all backends of the frontend share.
+/// A reason why no backend of the frontend gets new connections: nothing balances on this host, or the Service has no
+/// serving Pod of the VIP's IP family.
 fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Option<Fault> {
     if let Balancer::Nobody(reason) = &snapshot.balancer {
         return Some((Code::BackendUnreachable, reason.clone()));
@@ -244,7 +256,7 @@ fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend)
         return None;
     }
 
-    // The backend of a delegated Service stands for the service proxy.
+    // A Service that is left to the service proxy, such as kube-proxy, has a placeholder backend instead of Pods.
     let inputs = snapshot.connections.inputs();
     let service = Port::of(key).and_then(|port| inputs.service(port));
     if service.is_some_and(|service| is_delegated(service)) {
@@ -275,7 +287,7 @@ fn backend_fault(
     let is_down_here = health.is_some_and(|health| !health.up);
     let is_reported_down = backend.agreed == Some(false);
     let reason = if is_down_here || !is_reported_down {
-        failure(health?)?
+        check_failure(health?)?
     } else if snapshot.summary.quorum.is_some() {
         "reported down by a majority of hosts".to_owned()
     } else {
@@ -288,8 +300,9 @@ fn backend_fault(
     Some((Code::BackendUnhealthy, reason))
 }
 
-/// The state of a backend's connections, and why the backend is not ready. A failed probe says more than the plan's
-/// `fault`, and replaces it.
+/// Returns what the connection monitor knows of `backend`, and why the backend is not ready, if it is not.
+///
+/// `fault` is the reason that the plan has. A failed probe is more specific, and replaces it.
 fn connection_status(
     snapshot: &Snapshot,
     key: &TransportAddr,

@@ -1,6 +1,6 @@
 //! The conditions of the host as a whole. They decide its readiness, and are the status's warnings and notices.
 
-use super::{frontends, missing_list, peers, quorum};
+use super::{frontends, peers, quorum, services_not_listed};
 use crate::agent::kubernetes::api;
 use crate::agent::state::State;
 use crate::config::NoticeKind;
@@ -38,7 +38,7 @@ impl HostConditions {
         if !state.has_started {
             all.add(Code::Starting, ["the agent is starting"]);
         }
-        all.0.extend(missing_list(state));
+        all.0.extend(services_not_listed(state));
         all.add_data_plane(state);
         all.add_announcements(state);
         all.add_backends(state);
@@ -58,6 +58,8 @@ impl HostConditions {
         self.blocking().next().is_none()
     }
 
+    /// The result for the health endpoints: why the agent is broken, and why it is not ready. Each is `None` if there
+    /// is no such reason.
     pub(in crate::agent) fn health(&self) -> AgentHealth {
         let broken = self
             .blocking()
@@ -80,6 +82,7 @@ impl HostConditions {
         }
     }
 
+    /// Adds the configuration's notices, and the HTTP endpoints that could not be bound.
     fn add_configuration(&mut self, state: &State) {
         for notice in &state.config.notices {
             let code = match state.config.kind_of_notice(notice) {
@@ -93,6 +96,7 @@ impl HostConditions {
         self.add(Code::EndpointNotServed, &state.bind_errors);
     }
 
+    /// Adds the problems of whichever election is in use: a Raft quorum, a Lease or VRRP.
     fn add_election(&mut self, state: &State) {
         if let Some(node) = &state.quorum {
             self.add(Code::NoQuorum, quorum::error(node));
@@ -113,6 +117,8 @@ impl HostConditions {
         self.add(Code::ElectionNotice, &state.election_notice);
     }
 
+    /// Adds the problems of the host's own networking: forwarding, interfaces, firewall rules, addresses and reverse
+    /// path filtering.
     fn add_host(&mut self, state: &State) {
         let State { config, view, .. } = state;
         self.0.extend(state.connections.node_fault());
@@ -125,6 +131,8 @@ impl HostConditions {
         self.add(Code::StrictReversePath, reverse_path::notices(config.interfaces()));
     }
 
+    /// Adds the problems of the data plane: eBPF is unavailable, the driver reports an error, or nothing balances at
+    /// all.
     fn add_data_plane(&mut self, state: &State) {
         let driver = &state.drivers.dataplane;
         if let Some(reason) = &driver.unavailable {
@@ -137,7 +145,8 @@ impl HostConditions {
 
         let Balancer::Nobody(reason) = driver.balancer() else { return };
 
-        // The service proxy has the Services. Nothing stands in for the other load balancers.
+        // Services still work through the service proxy, such as kube-proxy, but the other load balancers have no
+        // fallback.
         if driver.has_rules() && !state.desired.dataplane.frontends.is_empty() {
             self.add(Code::NothingBalances, [format!("nothing balances: {reason}")]);
         }
@@ -149,6 +158,7 @@ impl HostConditions {
         }
     }
 
+    /// Adds the reasons why VIPs cannot be announced, as the optional features and the announcers report them.
     fn add_announcements(&mut self, state: &State) {
         let applied = state.applied();
         for feature in &state.drivers.features {
@@ -160,6 +170,7 @@ impl HostConditions {
         }
     }
 
+    /// Adds the conditions about backends: nodes without an agent, and load balancers whose backends are all down.
     fn add_backends(&mut self, state: &State) {
         self.add(Code::NodesWithoutAgent, peers::agentless_notice(state));
         self.add(Code::NodesDown, peers::agentless_warning(state));
@@ -187,14 +198,15 @@ impl HostConditions {
     }
 }
 
-/// An outage of all backends is also a notice, where scripts look for it.
+/// Whether `condition` is listed among the status's warnings. An outage of all backends is, and also stays among the
+/// notices, where scripts look for it.
 fn is_warning(condition: &Condition) -> bool {
     let is_outage =
         condition.code == Code::AllBackendsDown && condition.severity == Severity::Error;
     is_outage || WARNINGS.contains(&condition.code)
 }
 
-/// The message, with the remedy where a code always has its own.
+/// The text to show for a condition: its message, followed by the remedy for those codes that always come with one.
 fn text(condition: &Condition) -> String {
     match condition.code {
         Code::NotForwarding | Code::FirewallDropsAllPods | Code::NoServiceProxy => {
@@ -204,9 +216,12 @@ fn text(condition: &Condition) -> String {
     }
 }
 
+/// Warns if nothing may forward to Services: this node uses nftables, which leaves them to kube-proxy, but no
+/// kube-proxy was detected.
 fn no_service_proxy(state: &State) -> Option<Condition> {
     let view = &state.view;
-    if view.forwards.is_none() || view.has_service_proxy || view.ports.is_empty() {
+    let uses_ebpf = view.forwards.is_none();
+    if uses_ebpf || view.has_service_proxy || view.ports.is_empty() {
         return None;
     }
 

@@ -8,8 +8,9 @@ use crate::status::{Code, Condition, HOST};
 const OK: u16 = 200;
 const FORBIDDEN: u16 = 403;
 
-/// Why an agent for Services is not ready to serve them.
-pub(in crate::agent) fn missing_list(state: &State) -> Option<Condition> {
+/// Returns a condition that keeps the agent unready until it has listed the Services and their endpoints. Returns
+/// `None` once it has, if it serves no Services, or if it must not wait for the API server.
+pub(in crate::agent) fn services_not_listed(state: &State) -> Option<Condition> {
     let cluster = state.cluster.as_ref().filter(|cluster| cluster.manager.services.is_some())?;
     let server = &cluster.server;
 
@@ -28,7 +29,8 @@ pub(in crate::agent) fn missing_list(state: &State) -> Option<Condition> {
         }
     }
 
-    // During the bootstrap, the API server waits for this agent.
+    // Do not wait for an API server that has never answered: while a cluster is created, it waits for this agent. State
+    // restored from disk will do, too.
     if server.saved().is_in_use() || !server.requests().has_succeeded() {
         return None;
     }

@@ -20,7 +20,7 @@ pub(super) use self::conditions::add_conditions;
 pub(super) use self::frontends::all_down_cause;
 use self::frontends::{frontends, proxies};
 pub(super) use self::host_conditions::HostConditions;
-pub(super) use self::lists::missing_list;
+pub(super) use self::lists::services_not_listed;
 pub(super) use self::overview::overview;
 pub(super) use self::parts::{in_parts, of_balancer, of_service};
 pub(super) use self::peers::blocked_replies;
@@ -51,11 +51,12 @@ pub(super) fn of(snapshot: &Snapshot) -> Status {
         vips: vips(snapshot, planned.vips.iter()),
         services: services::services(snapshot, snapshot.config.services.values()),
         frontends: frontends(snapshot, planned.frontends.iter()),
-        ..snapshot.head()
+        ..snapshot.base_status()
     }
 }
 
-/// Builds the status without the lists that grow with the number of Services. Features report on the selected ones.
+/// Builds the status without the lists that grow with the number of Services. If `selection` names some Services, the
+/// optional features report only on those.
 fn summary(
     state: &State,
     conditions: &HostConditions,
@@ -69,6 +70,8 @@ fn summary(
     status
 }
 
+/// The host's warnings, and those of the optional features. If `selection` names some Services, the features report
+/// only on those.
 fn warnings(
     state: &State,
     conditions: &HostConditions,
@@ -82,6 +85,8 @@ fn warnings(
     warnings
 }
 
+/// Builds the core of the status. It lacks the optional features' reports, and the lists of VIPs, Services and
+/// frontends.
 fn without_features(state: &State, conditions: &HostConditions) -> Status {
     let config = &state.config;
     Status {
@@ -140,6 +145,7 @@ fn fence(state: &State) -> FenceStatus {
     FenceStatus { strength, reason: state.drivers.dataplane.nftables_error().map(str::to_owned) }
 }
 
+/// The status of each interface on which the applied plan receives VIP traffic.
 fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
 
@@ -147,11 +153,12 @@ fn uplinks(state: &State) -> Vec<UplinkStatus> {
     let names = state.view.config.interfaces();
     names
         .filter(|name| state.desired.dataplane.uplinks.contains_key(*name))
-        .map(|name| hooks(state, name, attached.get(name).copied()))
+        .map(|name| hook_status(state, name, attached.get(name).copied()))
         .collect()
 }
 
-fn hooks(state: &State, name: &str, attachment: Option<&Attachment>) -> UplinkStatus {
+/// Reports how the eBPF programs are attached to the interface `name`, on ingress and on egress, or why they are not.
+fn hook_status(state: &State, name: &str, attachment: Option<&Attachment>) -> UplinkStatus {
     let name = name.to_owned();
     let Some(Attachment { ingress, egress, reason, .. }) = attachment else {
         let reason = state.drivers.dataplane.unavailable.clone();
@@ -167,13 +174,14 @@ fn hooks(state: &State, name: &str, attachment: Option<&Attachment>) -> UplinkSt
     UplinkStatus { name, xdp, egress: egress_mode(*egress), reason: reason.clone() }
 }
 
+/// The status of the egress hook on each device, other than the uplinks, through which replies may leave.
 fn reply_devices(state: &State) -> Vec<ReplyDeviceStatus> {
     let attached: BTreeMap<_, _> = state.drivers.dataplane.attachments().collect();
 
     let mut devices = Vec::new();
     for name in state.desired.dataplane.reply_devices.keys() {
         let UplinkStatus { name, egress, reason, .. } =
-            hooks(state, name, attached.get(name).copied());
+            hook_status(state, name, attached.get(name).copied());
         devices.push(ReplyDeviceStatus { name, egress, reason });
     }
     devices
@@ -187,6 +195,8 @@ fn egress_mode(egress: Egress) -> EgressMode {
     }
 }
 
+/// Reports how connections from this host's own processes reach a VIP: led to a backend by eBPF socket hooks on a
+/// cgroup, or else through the VIP's owner.
 fn clients(state: &State) -> ClientsStatus {
     let dataplane = &state.drivers.dataplane;
     let sockets = dataplane.sockets();
@@ -204,9 +214,11 @@ fn clients(state: &State) -> ClientsStatus {
     }
 }
 
+/// Builds the status of flow replication, with the progress towards each peer.
 fn replication(state: &State, mut report: Report) -> ReplicationStatus {
     if !plan::Pace::of(&state.view).is_attentive() {
-        // Without keepalives, the state of an idle connection is unknown.
+        // In a large cluster this host has no keepalives, so the state of an idle connection is unknown. List only the
+        // peers that lag.
         report.sent.retain(|_, progress| progress.behind > 0);
     }
 

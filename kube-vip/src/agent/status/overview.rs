@@ -9,7 +9,8 @@ use crate::status::{Condition, Overview, Status};
 
 const MAX_ROWS: usize = 50;
 
-/// The first VIPs and frontends whose name or address contains `search`.
+/// Builds the data of the web status page, with up to [`MAX_ROWS`] VIPs and frontends whose name or address contains
+/// `search`.
 pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview {
     let planned = &snapshot.desired.dataplane;
     let search = search.trim().to_lowercase();
@@ -30,7 +31,7 @@ pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
         status: Status {
             vips: vips(snapshot, addresses.take(MAX_ROWS)),
             frontends,
-            ..snapshot.head()
+            ..snapshot.base_status()
         },
         findings: Condition::rank(conditions.clone()),
         conditions,

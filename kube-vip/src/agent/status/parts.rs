@@ -78,7 +78,7 @@ pub(in crate::agent) fn of_service(snapshot: &Snapshot, query: &str) -> anyhow::
         vips: vips(snapshot, used_vips),
         frontends: frontends(snapshot, used_frontends),
         services: services(snapshot, found.into_iter()),
-        ..snapshot.head()
+        ..snapshot.base_status()
     })
 }
 
@@ -97,10 +97,11 @@ pub(in crate::agent) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<S
 
     let mut proxies = snapshot.summary.proxies.clone();
     proxies.retain(|proxy| *proxy.name == **name);
-    Some(Status { vips: vips(snapshot, used), frontends, proxies, ..snapshot.head() })
+    Some(Status { vips: vips(snapshot, used), frontends, proxies, ..snapshot.base_status() })
 }
 
-/// Returns a chunked status, or `None` if the lists are short. Counters are read as each chunk is sent.
+/// Returns the status as streams of chunks, or `None` if it is small enough to send at once. Counters are read as each
+/// chunk is sent.
 pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus> {
     let planned = &snapshot.desired.dataplane;
     if snapshot.config.services.len() <= CHUNK_SIZE && planned.frontends.len() <= CHUNK_SIZE {
@@ -108,7 +109,7 @@ pub(in crate::agent) fn in_parts(snapshot: &Arc<Snapshot>) -> Option<LongStatus>
     }
 
     Some(LongStatus {
-        head: snapshot.head(),
+        head: snapshot.base_status(),
         vips: parts(snapshot, &planned.vips, |snapshot, chunk| {
             vips(snapshot, chunk.iter().copied())
         }),
@@ -143,7 +144,7 @@ where
         let chunk: Vec<_> = all.iter().skip(start).take(CHUNK_SIZE).collect();
         let part = convert(&snapshot, &chunk);
 
-        // The elections share this thread.
+        // Yield, so that the elections on this thread are not held up.
         yield_now().map(|()| part)
     });
     parts.boxed()

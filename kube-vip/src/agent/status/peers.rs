@@ -10,8 +10,9 @@ use crate::status::{Code, Condition, PeerPath, PeerStatus};
 use crate::text::words::abridge;
 use crate::view::{Hop, PathState, Probe, Probes};
 
+/// The status of each address of each peer.
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
-    // The plan knows of a dead host before its probes time out.
+    // Start from the latest probe results. The plan may know sooner that a host is dead, so its verdict overrides them.
     let mut probes = state.probes.borrow().clone();
     for (address, probe) in &state.view.probes {
         if *probe == Probe::Silent {
@@ -25,6 +26,8 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         .collect()
 }
 
+/// Builds the status of the peer `id` at one of its addresses: how packets are forwarded to it, or why they cannot be.
+/// `obstacle` is the problem that the probes have found, if any.
 fn peer_status(
     state: &State,
     probes: &Probes,
@@ -39,8 +42,8 @@ fn peer_status(
         _ => None,
     };
 
-    // Paths are those of the last plan, so that they agree with `way`.
-    let planned = &state.view.probes;
+    // `verified` uses the probe results that the last plan was based on, so that it agrees with `way`.
+    let planned_probes = &state.view.probes;
     let peer = state.config.remote_peer(id);
 
     PeerStatus {
@@ -52,7 +55,7 @@ fn peer_status(
             Some(HopKind::Nat) | None => PeerPath::None,
         },
         mtu: hop.map(|hop| hop.mtu),
-        verified: planned.get(&address).is_some_and(has_verified_path),
+        verified: planned_probes.get(&address).is_some_and(has_verified_path),
         degraded: peer
             .and_then(|peer| plan::path_degradation(&state.view, peer, address.is_ipv4())),
         reason: unusable_reason(state, probes, id, address, obstacle),
@@ -65,6 +68,8 @@ fn format_version([major, minor, patch]: [u8; 3]) -> String {
     format!("{major}.{minor}.{patch}")
 }
 
+/// Whether probes have shown that forwarded packets reach the peer, directly or through a tunnel, and that its replies
+/// from a VIP are not dropped.
 fn has_verified_path(probe: &Probe) -> bool {
     let Probe::Answered(answer) = probe else { return false };
 
@@ -85,8 +90,8 @@ fn unusable_reason(
     let is_down = matches!(state.view.hops.get(&address), Some(Hop::Unresolved { .. }));
 
     // Only eBPF programs answer probes, and only they need an answer.
-    let probe_matters =
-        (has_answered || state.has_programs()) && !is_unused(state, probes, id, address);
+    let probe_matters = (has_answered || state.has_programs())
+        && !is_unused_ipv6_address(state, probes, id, address);
     if probe_matters && let Some(obstacle) = obstacle {
         if is_down && !has_answered {
             return Some(format!("{id} is down or unreachable: {obstacle}"));
@@ -102,7 +107,7 @@ fn unusable_reason(
 
 /// Whether `address` is an IPv6 address of the peer that no VIP needs. An agent that starts without an IPv6 VIP loads
 /// no IPv6 programs, so only its IPv4 address answers.
-fn is_unused(state: &State, probes: &Probes, id: &str, address: IpAddr) -> bool {
+fn is_unused_ipv6_address(state: &State, probes: &Probes, id: &str, address: IpAddr) -> bool {
     // IPv6 addresses sort last.
     let has_ipv6_vip = state.desired.dataplane.vips.keys().next_back().is_some_and(IpAddr::is_ipv6);
     if address.is_ipv4() || has_ipv6_vip {
@@ -119,7 +124,8 @@ pub(super) fn agentless_notice(state: &State) -> Option<String> {
     (count > 0).then(|| format!("nodes without an agent, which are not listed as peers: {count}"))
 }
 
-/// Names the nodes without an agent whose next hops are all unresolved. Only hosts with backends have a next hop.
+/// Warns of nodes that have Pods but no agent, and seem to be down because none of their next hops resolves. Next hops
+/// are tracked only for hosts with backends.
 pub(super) fn agentless_warning(state: &State) -> Option<String> {
     const MAX_NAMES: usize = 5;
 
@@ -143,11 +149,13 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
     ))
 }
 
-/// The addresses whose owner cannot send from a VIP. No other path helps their clients.
+/// Returns a condition for each VIP whose owner cannot reply to clients, because the network drops its packets that
+/// have a VIP as their source. No other forwarding path can work around that.
 pub(in crate::agent) fn blocked_replies(
     snapshot: &Snapshot,
 ) -> impl Iterator<Item = (IpAddr, Condition)> {
-    // Security groups may keep the probes from the peers while replies reach the clients. The paths have a warning.
+    // Cloud security groups may drop the probes between peers while replies do reach the clients. Report nothing then;
+    // those paths have a warning of their own.
     let may_have_security_groups = !snapshot.view.stateful_paths().is_empty();
     let blocked = if may_have_security_groups { BTreeSet::new() } else { blocked_hosts(snapshot) };
 

@@ -11,6 +11,7 @@ use crate::status::{
     QuorumStatus, Status, version,
 };
 
+/// Builds the status of a witness: a host that votes in the Raft quorum, but has no VIPs and no data plane.
 pub(in crate::agent) fn of_witness(
     config: &Config,
     file: &ConfigStatus,
@@ -56,6 +57,7 @@ pub(super) fn error(status: &node::NodeStatus) -> Option<&str> {
     status.trouble.as_deref()
 }
 
+/// Converts the Raft node's state for the status. A host that reaches no majority shows no leader.
 pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
     let mut quorum = QuorumStatus {
         role: role(status.role),
@@ -74,6 +76,7 @@ pub(super) fn status(status: &node::NodeStatus) -> QuorumStatus {
     quorum
 }
 
+/// Removes all mention of a leader from `quorum`, for a host that is cut off and cannot know who leads now.
 fn forget_leader(quorum: &mut QuorumStatus) {
     quorum.leader = None;
 

@@ -20,7 +20,8 @@ pub(super) fn routing(state: &State) -> Option<RoutingStatus> {
     })
 }
 
-/// A VIP's route status; `None` unless it is routed.
+/// Reports whether the route of the VIP `address` is announced, and if not, why. Returns `None` if the VIP has no
+/// route.
 pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus> {
     let config = &snapshot.view.config;
     let vip = config.vips.get(address)?;

@@ -15,6 +15,8 @@ use crate::status::host::{ServerMode, ServerReport, ServerState, ServerStatus};
 /// By load balancer, server and protocol.
 type Rows = BTreeMap<(String, SocketAddr, &'static str), ServerStatus>;
 
+/// Builds the report of a plain host's backend servers, with the state and the open connections of each. It is empty in
+/// Kubernetes.
 pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
     let state = reader.state.lock().await;
     if state.cluster.is_some() {
@@ -28,6 +30,7 @@ pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
     let counter = state.drivers.dataplane.connection_counter().filter(|_| !ports.is_empty());
     drop(state);
 
+    // Counting scans the flow tables, so it runs without the lock. If it fails, all counts are unknown.
     if let Some(counter) = counter {
         match spawn_blocking(move || counter.count()).await {
             Ok(Ok(counts)) => add_counts(&mut rows, &ports, counts),
@@ -87,6 +90,8 @@ fn add_balanced(rows: &mut Rows, state: &State) -> Ports {
     ports
 }
 
+/// Adds the data plane's connection counts to the servers' rows. `counts` is keyed by frontend address, IP protocol
+/// number and server. A row whose count is unknown stays so.
 fn add_counts(rows: &mut Rows, ports: &Ports, counts: BTreeMap<(SocketAddr, u8, SocketAddr), u64>) {
     for ((port, protocol, server), count) in counts {
         if let Some((name, protocol)) = ports.get(&(port, protocol))
@@ -97,8 +102,8 @@ fn add_counts(rows: &mut Rows, ports: &Ports, counts: BTreeMap<(SocketAddr, u8, 
     }
 }
 
-/// Returns a server's row, adding it if necessary. A new row says "removed", which remains true for a server that only
-/// its connections tell of.
+/// Returns a server's row, adding it if necessary. A new row has the state `Removed`. Callers overwrite that for
+/// configured servers, so it remains only for one that has left the file but still has connections.
 fn row<'a>(
     rows: &'a mut Rows,
     balancer: &str,
@@ -115,6 +120,7 @@ fn row<'a>(
     })
 }
 
+/// The state to show for a server. A mode set by a command takes precedence over its health and its weight.
 fn server_state(
     state: &State,
     balancer: &str,
@@ -133,12 +139,14 @@ fn server_state(
     }
 }
 
-/// A load balancer that fails open excludes nobody, but its servers are down all the same.
+/// Whether a backend is excluded, unhealthy or unreachable. Health is checked separately, because a load balancer whose
+/// backends are all unhealthy excludes none of them.
 fn is_down(backend: &plan::Backend) -> bool {
     let is_up_here = backend.health.as_ref().is_none_or(|health| health.up);
-    backend.excluded
-        || !backend.agreed.unwrap_or(is_up_here)
-        || matches!(backend.way, ForwardingPath::None(_))
+    // The hosts' shared verdict takes precedence over this host's own check.
+    let is_healthy = backend.agreed.unwrap_or(is_up_here);
+    let is_unreachable = matches!(backend.way, ForwardingPath::None(_));
+    backend.excluded || !is_healthy || is_unreachable
 }
 
 fn is_forwarded(backend: &plan::Backend) -> bool {

@@ -25,6 +25,7 @@ pub(super) fn services<'a>(
     services.map(|service| service_status(snapshot, service)).collect()
 }
 
+/// Builds a Service's status as this node sees it: owner, Pods, traffic, routes and problems.
 fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStatus {
     let planned = &snapshot.desired.dataplane;
     let mut status = summarise(
@@ -45,7 +46,7 @@ fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStat
     status
 }
 
-/// Adds the problems that only this node can see.
+/// Adds the Service's problems that only this node can see to those that the configuration source has reported.
 fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &config::Service) {
     let inputs = snapshot.connections.inputs();
     status.troubles.extend(delegations(snapshot, &inputs.frontends, service));
@@ -58,6 +59,7 @@ fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &confi
         status.troubles.push(ServiceProblem { reason: reason.to_owned(), text });
     }
 
+    // If the Service has no address yet, the pool allocator may know why.
     let no_address =
         status.troubles.iter_mut().find(|problem| problem.reason == Code::NoAddress.name());
     if let Some(problem) = no_address
@@ -77,8 +79,8 @@ pub(super) fn is_delegated(service: &config::Service) -> bool {
     service.troubles.iter().any(|condition| condition.reason == ServiceCondition::DELEGATED)
 }
 
-/// Reports a Service without Pods that the service proxy serves. Its ports have no frontend here that would report
-/// their lack of backends.
+/// Reports a Service that has no ready Pod, and whose ports are left to the service proxy, such as kube-proxy. Those
+/// ports have no frontend here that would report their lack of backends.
 fn no_proxy_endpoints(
     snapshot: &Snapshot,
     service: &config::Service,
@@ -125,8 +127,8 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
     })
 }
 
-/// Reports a Service with policy Local that this node owns without having a Pod, if the service proxy or a tunnel
-/// therefore drops its traffic.
+/// Reports a Service with `externalTrafficPolicy: Local` that this node owns without having one of its Pods. That is a
+/// problem only if its traffic goes through the service proxy or a tunnel, which drop it.
 fn no_local_pod(
     snapshot: &Snapshot,
     configured: &config::Service,
@@ -162,7 +164,8 @@ fn no_local_pod(
     Some(ServiceProblem { reason: Code::NoLocalEndpoints.name().to_owned(), text })
 }
 
-/// The ports that this node leaves to the service proxy, grouped by cause.
+/// Reports the Service's ports that this node leaves to the service proxy, such as kube-proxy. There is one problem for
+/// each cause.
 fn delegations(
     snapshot: &Snapshot,
     frontends: &Frontends,
@@ -192,7 +195,8 @@ fn delegations(
     problems
 }
 
-/// `None` if the port bypasses the balancer for a cause that the source reports.
+/// For a port that bypasses load balancing, returns the announce-only setting as the cause. Returns `None` if there is
+/// another cause, which the configuration source reports itself.
 fn announce_only_cause(service: &config::Service, balancer: &LoadBalancer) -> Option<&'static str> {
     if balancer.lacks_frontend() || is_delegated(service) {
         return None;
@@ -204,6 +208,8 @@ fn port_name(port: &IngressPort) -> String {
     format!("{}/{}", port.port, port.protocol.to_lowercase())
 }
 
+/// Builds the part of a Service's status that follows from its configuration. `owner` looks up the host that owns a
+/// VIP, and `packets` the packet count of a port.
 fn summarise(
     service: &config::Service,
     balancers: &ServicePorts,

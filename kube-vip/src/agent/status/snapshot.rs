@@ -63,7 +63,8 @@ pub(in crate::agent) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Copies what reports need from `state`. With `service`, features report only on the Services that it selects.
+    /// Copies from `state` what status reports need, so that they can be built without holding its lock. If `service`
+    /// is given, the optional features report only on the Services that match it.
     pub(in crate::agent) fn of(state: &State, service: Option<&str>) -> Self {
         let dataplane = &state.drivers.dataplane;
         let cluster = state.cluster.as_ref();
@@ -105,8 +106,8 @@ impl Snapshot {
         }
     }
 
-    /// The summary, with its age if it is not current.
-    pub(super) fn head(&self) -> Status {
+    /// The status without its lists of VIPs, Services and frontends. Its warnings say so if this snapshot is outdated.
+    pub(super) fn base_status(&self) -> Status {
         let mut status = self.summary.clone();
         status.warnings = self.warnings().into_iter().map(|warning| warning.message).collect();
         status
@@ -118,6 +119,7 @@ impl Snapshot {
         warnings
     }
 
+    /// Says how old this snapshot is, if it was saved before a long change. Returns `None` for a current one.
     pub(super) fn outdated(&self) -> Option<Condition> {
         let seconds = self.saved_at?.elapsed().as_secs_f64();
         let message =
@@ -131,12 +133,13 @@ impl Snapshot {
 pub(in crate::agent) struct SavedSnapshot(watch::Sender<Option<Arc<Snapshot>>>);
 
 impl SavedSnapshot {
-    /// Call this before a change that may take long. Changes in quick succession share a snapshot.
+    /// Saves a snapshot of `state`, from which status requests are answered while a long change holds the lock. Does
+    /// nothing if there are few Services, or if the last snapshot is still recent.
     pub(in crate::agent) fn save(&self, state: &State) {
         let service_count = state.config.services.len().max(state.view.config.services.len());
         let last_saved = self.0.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
-        if service_count < MIN_SERVICES || last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT)
-        {
+        let has_recent_snapshot = last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT);
+        if service_count < MIN_SERVICES || has_recent_snapshot {
             return;
         }
 
@@ -153,7 +156,8 @@ impl SavedSnapshot {
     }
 }
 
-/// Whether a change is worth a snapshot, which takes longer than a small one. A node's change may rebuild all tables.
+/// Whether applying a change may take so long that status requests need a saved snapshot meanwhile. Saving one takes
+/// longer than a small change does. Any change of the nodes counts, because it may rebuild all tables.
 pub(in crate::agent) fn is_large_change(from: &DataPlane, to: &DataPlane) -> bool {
     from.frontends.changes(&to.frontends).nth(MAX_QUICK_CHANGES).is_some()
         || from.vips.changes(&to.vips).nth(MAX_QUICK_CHANGES).is_some()

@@ -21,6 +21,8 @@ pub(super) fn vips<'a>(
         .collect()
 }
 
+/// Builds the status of one VIP: its owner, this host's lease on it, its route, its failovers and any address
+/// conflicts.
 fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStatus {
     let lease = lease_status(snapshot, address, vip);
     let route = routing::route(snapshot, address);
@@ -33,7 +35,8 @@ fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStat
 
     VipStatus {
         address: *address,
-        // Without a fence, the kernel holds no lease.
+        // Where the kernel enforces ownership (`is_fenced`), the election's grant counts only while the kernel has a
+        // lease.
         owned: vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced),
         owner: owner.map(|owner| owner.to_string()),
         held: vip.held,
@@ -48,15 +51,18 @@ fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStat
     }
 }
 
+/// This host's lease on a VIP, with the time left before the kernel stops answering for it. `None` if it holds none.
 fn lease_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> Option<LeaseStatus> {
     let epoch = vip.grant?.epoch;
     let remaining_ms = match snapshot.fence.remaining(address)? {
+        // The lease never expires.
         u64::MAX => None,
         nanoseconds => Some(nanoseconds / 1_000_000),
     };
     Some(LeaseStatus { epoch, remaining_ms })
 }
 
+/// The name of the Kubernetes Lease through which the owner of `address` is elected: its own, or else the main one.
 fn lease_name(snapshot: &Snapshot, address: &IpAddr) -> Option<String> {
     match snapshot.config.vips.lease(address) {
         Some(lease) => Some(lease.to_string()),
@@ -64,6 +70,7 @@ fn lease_name(snapshot: &Snapshot, address: &IpAddr) -> Option<String> {
     }
 }
 
+/// The recent address conflicts of each VIP, one for each claim by another host.
 pub(super) fn conflicts(state: &State) -> BTreeMap<IpAddr, Vec<ConflictStatus>> {
     let now = Instant::now();
 

@@ -21,12 +21,14 @@ struct Exchange {
 }
 
 impl Link {
-    /// Waits until the predecessor has released the locks and the data plane. Returns whether it had eBPF programs.
+    /// In an upgrade, tells the old agent that this one is ready, and waits until it has released the locks and the
+    /// data plane. Returns whether it had eBPF programs.
     pub(in crate::agent) fn await_release(&self) -> Result<bool> {
         let ready = Message::Ready { pid: std::process::id(), version: version::FULL.to_owned() };
         let answer = self.send(&ready).and_then(|()| self.receive(Some(STEP_TIMEOUT)));
 
-        match answer.context("the running agent does not hand over")?.0 {
+        let (message, _) = answer.context("the running agent does not hand over")?;
+        match message {
             Message::Proceed { has_programs } => Ok(has_programs),
             _ => Err(link::unexpected()),
         }
@@ -34,7 +36,8 @@ impl Link {
 }
 
 impl Agent {
-    /// Continues with the predecessor's VRRP state and listeners. Without them, this is an ordinary start.
+    /// In an upgrade, asks the old agent for its VRRP state and listening sockets, and continues with them. If it hands
+    /// nothing over, this is an ordinary start.
     pub(in crate::agent) async fn take_over(&mut self, link: &Link) {
         let answer = link.send(&Message::TakeOver).and_then(|()| link.receive(Some(STEP_TIMEOUT)));
 
@@ -57,7 +60,8 @@ impl Agent {
 }
 
 impl Draining {
-    /// Tells the predecessor to stop accepting, and answers its reports until it exits.
+    /// Tells the old agent to stop accepting connections. Until it exits, a thread receives its counts of open
+    /// connections, and answers each report with this agent's health verdicts.
     pub(in crate::agent) fn follow(&self, link: Link) {
         let draining = self.clone();
         let answer_reports = move || {
@@ -71,7 +75,7 @@ impl Draining {
             info!("the previous agent has exited");
         };
 
-        // A thread, because this agent may be replaced in turn.
+        // A thread instead of a task, because the runtime is shut down if this agent is upgraded in turn.
         if let Err(error) = std::thread::Builder::new().name("upgrade".into()).spawn(answer_reports)
         {
             warn!(%error, "failed to follow the previous agent, whose connections end now");
@@ -83,7 +87,8 @@ impl Draining {
         self.lock().is_some()
     }
 
-    /// The loads of this agent's proxies, with those of all previous agents.
+    /// The open and queued connections of this agent's proxies, plus those that older agents still serve after an
+    /// upgrade.
     pub(in crate::agent) fn loads_with(&self, proxies: &Proxies) -> Loads {
         let mut total = proxies.loads();
         if let Some(exchange) = &*self.lock() {
@@ -100,6 +105,7 @@ impl Draining {
         }
     }
 
+    /// Stores the old agent's connection counts, and returns the health verdicts to send back.
     fn exchange(&self, loads: Loads) -> Verdicts {
         let mut exchange = self.lock();
         let exchange = exchange.get_or_insert_default();

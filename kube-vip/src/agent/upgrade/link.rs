@@ -59,13 +59,15 @@ impl Link {
         Self(Arc::new(stream))
     }
 
-    /// `None` unless another agent has started this process.
+    /// If an upgrade has started this process, returns the socket to the old agent. It is passed as standard input,
+    /// which is then replaced by `/dev/null`. Returns `None` for an ordinary start.
     pub(crate) fn to_predecessor() -> Result<Option<Self>> {
         if std::env::var_os(VARIABLE).is_none() {
             return Ok(None);
         }
 
-        // A predecessor starts its own program as /proc/self/exe, which would be this process's name.
+        // The old agent may have started its own program again through /proc/self/exe, which would name this process
+        // "exe".
         let _ = nix::sys::prctl::set_name(c"kube-vip");
 
         let socket = io::stdin().as_fd().try_clone_to_owned().context(VARIABLE)?;
@@ -81,6 +83,10 @@ impl Link {
         self.send_with(message, &[])
     }
 
+    /// Sends `message` and passes `descriptors` to the other process.
+    ///
+    /// The format is the JSON's length and the number of descriptors, each a big-endian `u32`, and then the JSON. The
+    /// descriptors follow in batches, each attached to one filler byte.
     pub(super) fn send_with(&self, message: &Message, descriptors: &[OwnedFd]) -> Result<()> {
         let json = serde_json::to_vec(message)?;
         let mut bytes = Vec::new();
@@ -89,7 +95,7 @@ impl Link {
         bytes.extend(json);
 
         self.0.set_write_timeout(Some(STEP_TIMEOUT))?;
-        (&*self.0).write_all(&bytes).map_err(explain)?;
+        (&*self.0).write_all(&bytes).map_err(describe_io_error)?;
 
         for batch in descriptors.chunks(DESCRIPTORS_PER_BATCH) {
             let numbers: Vec<RawFd> = batch.iter().map(OwnedFd::as_raw_fd).collect();
@@ -109,7 +115,7 @@ impl Link {
         ensure!(length <= MAX_MESSAGE_BYTES, "it has sent no message of kube-vip");
 
         let mut json = vec![0; length];
-        (&*self.0).read_exact(&mut json).map_err(explain)?;
+        (&*self.0).read_exact(&mut json).map_err(describe_io_error)?;
 
         let mut descriptors = Vec::new();
         while descriptors.len() < descriptor_count {
@@ -131,7 +137,7 @@ impl Link {
 
     fn read_number(&self) -> Result<usize> {
         let mut bytes = [0; 4];
-        (&*self.0).read_exact(&mut bytes).map_err(explain)?;
+        (&*self.0).read_exact(&mut bytes).map_err(describe_io_error)?;
         Ok(u32::from_be_bytes(bytes) as usize)
     }
 
@@ -159,7 +165,8 @@ pub(super) fn unexpected() -> anyhow::Error {
     anyhow!("it has sent an unexpected message")
 }
 
-fn explain(error: io::Error) -> anyhow::Error {
+/// Rewords an I/O error on the upgrade socket as what it says about the other process.
+fn describe_io_error(error: io::Error) -> anyhow::Error {
     use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof, WouldBlock};
 
     match error.kind() {

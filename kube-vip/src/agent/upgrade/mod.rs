@@ -39,7 +39,8 @@ pub(super) struct Upgrade {
     responder: Responder,
 }
 
-/// Starts the installed program, and passes it to the main loop once it is ready.
+/// Handles `kube-vip upgrade`: starts the installed program as the successor, and passes it to the main loop through
+/// `upgrades` once it is ready. `upgrades` is `None` if this agent cannot be upgraded.
 pub(super) async fn begin(upgrades: Option<mpsc::Sender<Upgrade>>, responder: Responder) {
     let Some(upgrades) = upgrades else {
         return responder.refuse("only `kube-vip start` on a plain host can hand over").await;
@@ -62,7 +63,7 @@ pub(super) async fn begin(upgrades: Option<mpsc::Sender<Upgrade>>, responder: Re
     }
 }
 
-/// Why this process's exit would end its successor too.
+/// Why an upgrade in place is impossible, if it is: the new agent would be killed when this process exits.
 fn obstacle() -> Option<&'static str> {
     if std::process::id() == 1 {
         return Some("the agent is the first process of a container");

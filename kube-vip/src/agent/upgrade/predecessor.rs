@@ -57,7 +57,8 @@ struct Upkeep {
 }
 
 impl Agent {
-    /// Stops everything but VRRP and the proxy.
+    /// Begins an upgrade in the old agent: releases the data plane, and stops everything but VRRP and the user-space
+    /// proxies. Returns what must keep running until the new agent has taken over.
     pub(in crate::agent) async fn retire(
         mut self,
         upgrade: Upgrade,
@@ -84,6 +85,8 @@ impl Agent {
         let dataplane = std::mem::replace(&mut state.drivers.dataplane, Driver::idle());
         let fence = dataplane.fence();
 
+        // Pinned eBPF programs keep running, so their clock and the addresses must be refreshed until the new agent
+        // does it.
         let mut upkeep = None;
         if dataplane.is_pinned() {
             let idle = Addresses::new(&state.config.instance);
@@ -103,7 +106,10 @@ impl Agent {
 }
 
 impl Predecessor {
-    /// Hands over, and returns after the last connection. Blocks its thread, so it must not run as a task.
+    /// Finishes an upgrade in the old agent: hands over to the new process, and returns once the last proxied
+    /// connection has ended. If the new version fails, the old version is started again in its place.
+    ///
+    /// This blocks its thread, so it must not run as a task.
     pub(crate) async fn run(self) -> Result<()> {
         let Self { upgrade: Upgrade { successor, responder }, mut services, heartbeat, upkeep } =
             self;
@@ -111,7 +117,7 @@ impl Predecessor {
         let mut tasks = JoinSet::new();
         tasks.spawn(exit_on_signal(Signals::listen()?));
         let upkeep = upkeep.map(|upkeep| tokio::spawn(upkeep.run(heartbeat.subscribe())));
-        tasks.spawn(beat(heartbeat));
+        tasks.spawn(send_heartbeats(heartbeat));
 
         let (successor, response) = match services.hand_over(&successor, upkeep.as_ref()).await {
             Ok(()) => {
@@ -133,7 +139,7 @@ impl Predecessor {
         services.proxies.stop_accepting();
         responder.send(&response).await;
 
-        // Notify commands may still be running.
+        // VRRP's notify commands may still be running, so the election stops in the background while connections drain.
         let election = services.election.take().map(|election| tokio::spawn(election.stop()));
         services.drain(&successor).await;
         if let Some(election) = election {
@@ -144,7 +150,9 @@ impl Predecessor {
 }
 
 impl Services {
-    /// Lets the successor start, passes it the listeners and the VRRP state, and waits until it serves.
+    /// Lets the new agent start, passes it the listening sockets and the VRRP state, and waits until it serves.
+    ///
+    /// `upkeep` is the task that keeps the data plane alive meanwhile. It is stopped once the new agent takes over.
     async fn hand_over(
         &mut self,
         successor: &Successor,
@@ -174,7 +182,8 @@ impl Services {
         }
     }
 
-    /// Replaces a failed successor with this process's own program.
+    /// Recovers from a failed upgrade: ends the `failed` process, starts this process's own, older program in its
+    /// place, and hands over to that. If this fails too, the election is stopped and the error returned.
     async fn fall_back(
         &mut self,
         failed: Successor,
@@ -182,7 +191,7 @@ impl Services {
     ) -> Result<Successor> {
         self.take_back(failed);
 
-        // A slower data plane is better than no agent.
+        // Let the replacement start even without eBPF: a slower data plane is better than no agent.
         self.has_programs = false;
         let error = match Successor::start(Path::new(OWN_PROGRAM)) {
             Ok(successor) => {
@@ -201,18 +210,22 @@ impl Services {
         Err(error.context("the old version failed to start again too"))
     }
 
+    /// Ends a new agent that has failed to take over, and resumes speaking VRRP in its place.
     fn take_back(&mut self, failed: Successor) {
         failed.end();
 
         if let Some(groups) = self.election.as_mut().and_then(|election| election.vrrp()) {
-            // The failed agent may have given the leases to other VIPs, or resigned.
+            // The failed agent may have resigned, or reused the kernel's lease slots for other VIPs, so no lease can be
+            // trusted.
             stop_answering(&self.fence);
             groups.end_suspension();
         }
     }
 
-    /// Exchanges loads and verdicts with the successor until the last connection has ended. Also returns if the
-    /// successor exits: stopping the agent ends all its connections.
+    /// Keeps serving this process's proxied connections until the last one has ended. Meanwhile it reports their number
+    /// to the new agent, and adopts that agent's health verdicts.
+    ///
+    /// Also returns if the new agent exits: stopping the agent ends all its connections.
     async fn drain(&self, successor: &Successor) {
         info!(
             pid = successor.pid,
@@ -233,6 +246,8 @@ impl Services {
 }
 
 impl Upkeep {
+    /// Keeps the pinned data plane alive during an upgrade, by advancing the eBPF programs' clock and renewing the
+    /// lifetimes of the assigned VIPs. Never returns.
     async fn run(mut self, heartbeat: watch::Receiver<Instant>) {
         let refresh = async {
             loop {
@@ -246,14 +261,15 @@ impl Upkeep {
     }
 }
 
+/// Ends all VIP leases in the kernel, so that it stops answering ARP and neighbour discovery for them.
 fn stop_answering(fence: &Fence) {
     if let Err(error) = fence.give_up_all() {
         warn!(%error, "failed to end the VIP leases");
     }
 }
 
-/// VRRP resigns without a heartbeat.
-async fn beat(heartbeat: watch::Sender<Instant>) {
+/// Stands in for the heartbeat of the main loop, which has ended. Without it, VRRP would resign. Never returns.
+async fn send_heartbeats(heartbeat: watch::Sender<Instant>) {
     loop {
         heartbeat.send_replace(Instant::now());
         sleep(HEARTBEAT_INTERVAL).await;

@@ -25,7 +25,8 @@ pub(super) struct Successor {
 }
 
 impl Successor {
-    /// Runs `program` with this process's arguments, and waits until it is ready.
+    /// Starts the new agent of an upgrade: runs `program` with this process's arguments, and waits until it reports
+    /// that it is ready.
     pub(super) fn start(program: &Path) -> Result<Self> {
         info!(program = %program.display(), "starting a successor");
         let (own_end, other_end) = UnixStream::pair()?;
@@ -39,12 +40,14 @@ impl Successor {
         }
     }
 
-    /// Returns once the process has ended, and so has released the locks.
+    /// Waits for a failed new agent to exit, and kills it after [`EXIT_TIMEOUT`]. It must be gone before another can
+    /// take its locks.
     pub(super) fn end(self) {
         if self.link.wait_until_closed(EXIT_TIMEOUT) {
             return;
         }
 
+        // Zero would signal the whole process group.
         if let Ok(pid @ 1..) = i32::try_from(self.pid) {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }

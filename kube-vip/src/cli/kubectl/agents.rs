@@ -97,6 +97,7 @@ impl Cluster {
         self.collect(agents, &|agent| self.exec(agent, words))
     }
 
+    /// Runs `kube-vip` with the arguments `words` in the Pod of each agent, and parses its JSON output.
     pub(super) fn query_json<T: DeserializeOwned + Send>(
         &self,
         agents: &[Agent],
@@ -106,11 +107,12 @@ impl Cluster {
         self.collect(agents, &|agent| Ok(serde_json::from_str(&self.exec(agent, &words)?)?))
     }
 
-    /// The statuses with all VIPs, but few Services: thousands of those take tens of megabytes per agent.
+    /// Fetches each agent's status in the brief form, which has all VIPs but few Services. Thousands of Services would
+    /// take tens of megabytes per agent.
     pub(super) fn brief_statuses(&self, agents: &[Agent]) -> Answers<Status> {
         self.collect(agents, &|agent| {
             let json = match self.exec(agent, &["status", "--output=json", "--brief"]) {
-                // An older agent.
+                // An older agent does not know `--brief`.
                 Err(error) if error.to_string().contains("--brief") => {
                     self.exec(agent, &["status", "--output=json"])
                 }
@@ -120,7 +122,9 @@ impl Cluster {
         })
     }
 
-    /// Asks the agents in parallel. An error becomes a finding, but Pods of Go kube-vip only if there are no others.
+    /// Calls `ask` for all agents in parallel, and collects the answers. Each error becomes a finding.
+    ///
+    /// Pods that run Go kube-vip are skipped silently, unless there are no others.
     fn collect<T: Send>(
         &self,
         agents: &[Agent],
@@ -128,7 +132,8 @@ impl Cluster {
     ) -> Answers<T> {
         let (sender, results) = mpsc::channel();
         thread::scope(|scope| {
-            for share in agents.chunks(agents.len().div_ceil(PARALLELISM).max(1)) {
+            let agents_per_thread = agents.len().div_ceil(PARALLELISM).max(1);
+            for share in agents.chunks(agents_per_thread) {
                 let sender = &sender;
                 scope.spawn(move || {
                     for agent in share {
@@ -174,6 +179,8 @@ impl Cluster {
         )
     }
 
+    /// Runs `kube-vip` with the arguments `words` in the agent's container, through `kubectl exec`, and returns its
+    /// output.
     fn exec(&self, agent: &Agent, words: &[&str]) -> Result<String> {
         let mut line =
             [&["exec", &agent.pod, "--container", &agent.container, "--", "/kube-vip"], words]
@@ -184,7 +191,8 @@ impl Cluster {
         self.kubectl(&line)
     }
 
-    /// Runs kubectl and returns its output. `doctor` has answered even if it exits with an error.
+    /// Runs `kubectl` with the arguments `words`, and returns its standard output. Fails with [`IsGo`] if the command
+    /// has reached Go kube-vip.
     fn kubectl(&self, words: &[&str]) -> Result<String> {
         let mut command = Command::new("kubectl");
         command.arg(format!("--namespace={}", self.namespace()));
@@ -208,6 +216,7 @@ impl Cluster {
             bail!(IsGo);
         }
 
+        // `doctor` exits with an error when it finds problems, but its output is still the answer.
         let has_answer =
             output.status.success() || (words.contains(&"doctor") && !output.stdout.is_empty());
         ensure!(
@@ -219,7 +228,7 @@ impl Cluster {
     }
 }
 
-/// Kills the child after [`TIMEOUT`].
+/// Waits for the child's output. Kills it and fails if that takes longer than [`TIMEOUT`].
 fn wait_with_timeout(child: Child) -> Result<Output> {
     let pid = Pid::from_raw(child.id().cast_signed());
     let (sender, finished) = mpsc::channel();

@@ -31,6 +31,7 @@ fn owner_claims(statuses: &Statuses) -> BTreeMap<IpAddr, BTreeMap<&str, Vec<&str
     claims
 }
 
+/// A finding for each VIP about whose owner the agents disagree.
 pub(super) fn disagreements(statuses: &Statuses) -> Vec<Condition> {
     let mut found = Vec::new();
     for (vip, owners) in owner_claims(statuses).into_iter().filter(|(_, owners)| owners.len() > 1) {
@@ -52,7 +53,7 @@ pub(super) fn unready(statuses: &Statuses) -> impl Iterator<Item = Condition> {
     unready.map(|(agent, _)| Code::AgentNotReady.about(agent, format!("{agent} is not ready")))
 }
 
-/// Lists a problem that several agents have once.
+/// Merges the findings of all agents. One that several agents report is listed once, with their names.
 pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item = Condition> {
     let mut reporters: BTreeMap<Condition, Vec<String>> = BTreeMap::new();
     for (agent, report) in reports {
@@ -67,7 +68,8 @@ pub(super) fn findings(reports: BTreeMap<String, Report>) -> impl Iterator<Item 
     })
 }
 
-/// For each Service, the datapaths that its nodes use.
+/// For each Service, the distinct ways in which its nodes forward it. They are read from the labels of the metric
+/// `kube_vip_service_datapath`, as computed from each status.
 fn datapaths(statuses: &Statuses) -> BTreeMap<String, Vec<String>> {
     let mut gauges = features::ALL.iter().flat_map(|feature| (feature.gauges)());
     let Some(gauge) = gauges.find(|gauge| gauge.name == "kube_vip_service_datapath") else {
@@ -92,22 +94,25 @@ pub(super) fn tables(statuses: &Statuses, style: Style) -> String {
     text
 }
 
+/// A table with one row for each agent.
 fn agent_table(statuses: &Statuses) -> Table {
     let mut agents = Table::new(&["NODE/POD", "VERSION", "STATE", "DATA PLANE", "OWNED VIPS"]);
     for (agent, status) in statuses {
         let active = status.data_plane.as_ref().map(|plane| plane.kind);
         let plane = DataPlaneKind::ALL.into_iter().find(|(_, kind)| Some(*kind) == active);
+        let owned_vips = status.vips.iter().filter(|vip| vip.owned).count();
         agents.row([
             Cell::plain(agent),
             Cell::plain(&status.version),
             if status.ready { ready("ready") } else { not_ready("not ready") },
             Cell::plain(plane.map_or("-", |(name, _)| name)),
-            Cell::right(&status.vips.iter().filter(|vip| vip.owned).count()),
+            Cell::right(&owned_vips),
         ]);
     }
     agents
 }
 
+/// A table with one row for each VIP. If the agents disagree about its owner, all candidates are listed.
 fn vip_table(statuses: &Statuses) -> Table {
     let mut services = BTreeMap::new();
     for service in statuses.values().flat_map(|status| &status.services) {

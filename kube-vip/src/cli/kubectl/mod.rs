@@ -87,6 +87,7 @@ impl Plugin {
         }
     }
 
+    /// Prints the combined status of all agents, and fails if any disagrees, is not ready or does not answer.
     fn status(&self, agents: &[Agent]) -> Result<()> {
         let Answers { values, mut failures } = match self.output {
             Format::Json => self.cluster.query_json(agents, &["status"]),
@@ -98,17 +99,22 @@ impl Plugin {
         self.print(&merge::tables(&values, output::style()), &json!(values), failures)
     }
 
+    /// Runs `doctor` for a Service on all agents, and prints the report with the most severe finding.
     fn diagnose_service(&self, agents: &[Agent], service: &str) -> Result<()> {
-        // Any agent that serves the Service has its peers probe too. Only a Pod's node knows its counts.
+        // One report is enough, because an agent includes the probes of its peers. All agents are asked because only
+        // the node of a Pod has counted that Pod's failed connections.
         let Answers { values, failures } =
             self.cluster.query_json::<Report>(agents, &["doctor", service]);
 
+        // Errors sort before warnings and notes, and reports without findings sort last.
         let worst = values.into_values().min_by_key(|report| {
-            (report.findings.is_empty(), report.findings.first().map(|finding| finding.severity))
+            let top_severity = report.findings.first().map(|finding| finding.severity);
+            (top_severity.is_none(), top_severity)
         });
         worst.unwrap_or(Report { steps: Vec::new(), findings: failures }).print(self.output)
     }
 
+    /// Runs `doctor` on all agents, and prints their merged findings with any disagreement about VIP owners.
     fn diagnose_nodes(&self, agents: &[Agent]) -> Result<()> {
         let Answers { values, mut failures } = self.cluster.query_json(agents, &["doctor"]);
         failures.extend(merge::findings(values));
@@ -117,6 +123,7 @@ impl Plugin {
         Report { steps: Vec::new(), findings: Condition::rank(failures) }.print(self.output)
     }
 
+    /// Runs `explain` with the arguments `words` on all agents, and prints each one's answer.
     fn explain(&self, agents: &[Agent], words: &[&str]) -> Result<()> {
         if matches!(self.output, Format::Json) {
             let Answers { values, failures } = self.cluster.query_json::<Value>(agents, words);

@@ -195,6 +195,7 @@ impl Manifest {
             Action::Rbac(args) => {
                 let settings = valid(load(&args.common.flags))?;
                 let RbacArgs { role, rolebinding: role_binding, features, common } = *args;
+                // A manifest without BPF is meant for Go kube-vip, which needs other permissions.
                 let of_old = common.no_bpf;
                 manifest::rbac(&settings, &Rbac { role, role_binding, features, of_old })
             }
@@ -209,19 +210,20 @@ impl Install {
         self.resolve_with(settings::load)
     }
 
-    /// Like [`Self::resolve`]. `load` resolves flags to effective settings.
+    /// Returns the agents' effective settings, and the objects that install them. `load` turns flags into settings.
     fn resolve_with(
         self,
         load: impl Fn(&Flags) -> Settings,
     ) -> anyhow::Result<(Settings, Vec<serde_json::Value>)> {
         let pools = self.pools()?;
-        let given = load(&self.common.flags);
+        let user_settings = load(&self.common.flags);
         ensure!(
-            !given.is_on("cp_enable"),
+            !user_settings.is_on("cp_enable"),
             "--controlplane: these agents run on all nodes; use `manifest pod` or `manifest daemonset --taint` for the control plane"
         );
 
-        let mut flags = self.flags_with_defaults(&given);
+        // The agents run with the user's flags plus this command's defaults.
+        let mut flags = self.flags_with_defaults(&user_settings);
         let settings = load(&flags);
         settings.manager().map_err(|problems| output::report_problems(&problems))?;
         warn_of_input(&settings);
@@ -230,9 +232,11 @@ impl Install {
         let mut documents = if self.narrow_roles {
             manifest::install_narrow(&settings, &options, &pools)?
         } else {
-            // Node rules need the permissions for per-Service Leases.
+            // The roles allow more than the settings need: a pool that is later limited to some nodes makes the agents
+            // use per-Service Leases.
             flags.0.push(("perServiceElectionOnDemand".to_owned(), "true".to_owned()));
-            manifest::install((&settings, &load(&flags)), &options, &pools)?
+            let settings_for_rbac = load(&flags);
+            manifest::install((&settings, &settings_for_rbac), &options, &pools)?
         };
 
         for document in &mut documents {
@@ -241,11 +245,12 @@ impl Install {
         Ok((settings, documents))
     }
 
-    /// The arguments of `--pool`, by name.
+    /// Parses the arguments of `--pool`, each `[NAME=]DEFINITION`, into a map by name. A pool without a name is called
+    /// `default`.
     fn pools(&self) -> anyhow::Result<BTreeMap<String, String>> {
         let mut pools = BTreeMap::new();
         for argument in &self.pool {
-            // After a colon, the `=` belongs to a definition in YAML.
+            // A `=` that comes after a colon is part of a definition in YAML, and does not end a name.
             let named = argument.split_once('=').filter(|(name, _)| !name.contains(':'));
             let (name, text) = named.unwrap_or(("default", argument));
             let is_new = pools.insert(name.to_owned(), text.to_owned()).is_none();
@@ -257,7 +262,8 @@ impl Install {
         Ok(pools)
     }
 
-    /// Adds this command's defaults for the settings that are not `given`.
+    /// Returns the user's flags plus the defaults of `manifest install`, for those settings that the user has not
+    /// `given`.
     fn flags_with_defaults(&self, given: &Settings) -> Flags {
         let mut defaults =
             vec![("svc_enable", true), ("pools_enable", true), ("svc_takeover", false)];
@@ -284,6 +290,7 @@ impl Kubeadm {
         output::print(self.yaml(settings::load)?)
     }
 
+    /// Renders the static Pod for `kubeadm init` or `kubeadm join`. `load` resolves flags to effective settings.
     fn yaml(self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<String> {
         let common = match self.when {
             KubeadmPhase::Init(mut common) => {
@@ -310,7 +317,8 @@ impl Common {
         Ok(pod)
     }
 
-    /// The paths of `--mount`, and the hidden files that this host's kubeconfig refers to.
+    /// The host paths to mount in the Pod: those of `--mount`, and the files that this host's kubeconfig refers to and
+    /// that the Pod would not see otherwise.
     fn host_paths(&self, settings: &Settings) -> Vec<String> {
         let mut paths = self.mount.clone();
         if self.in_cluster {
@@ -336,6 +344,7 @@ impl Common {
         Options { image: image.to_owned(), in_cluster: self.in_cluster, bpf: !self.no_bpf }
     }
 
+    /// Loads the settings with `load`, rejects invalid ones, and prints warnings about the rest.
     fn settings(&self, load: impl Fn(&Flags) -> Settings) -> anyhow::Result<Settings> {
         let settings = valid(load(&self.flags))?;
         ensure!(has_address(&settings) || !settings.is_on("cp_enable"), NO_ADDRESS);
@@ -351,6 +360,7 @@ fn has_address(settings: &Settings) -> bool {
     ["address", "vip_address"].iter().any(|name| !settings.text(name).is_empty())
 }
 
+/// Returns `settings`, or an error that reports all their problems.
 fn valid(settings: Settings) -> anyhow::Result<Settings> {
     if settings.problems.is_empty() {
         return Ok(settings);
@@ -358,7 +368,7 @@ fn valid(settings: Settings) -> anyhow::Result<Settings> {
     Err(output::report_problems(&settings.problems))
 }
 
-/// Names what was given but is left out of the manifest, or should be.
+/// Warns of settings that the manifest ignores, and of a secret that it would expose.
 fn warn_of_input(settings: &Settings) {
     for notice in &settings.notices {
         output::warning(notice);
@@ -387,6 +397,7 @@ fn warn_of_problems(settings: &Settings) {
     }
 }
 
+/// Validates an argument of `--mount`. It must be an absolute path, and must not expose the cluster's CA keys.
 fn host_path(text: &str) -> anyhow::Result<String> {
     let has_parent = text.split('/').any(|part| part == "..");
     ensure!(text.starts_with('/') && !has_parent, "expected an absolute path without `..`");

@@ -37,7 +37,7 @@ struct Shared {
     verdicts: watch::Sender<Arc<Verdicts>>,
     /// Notified when the verdicts call for another plan.
     changed: Notify,
-    refused: Arc<Notify>,
+    refusal_withheld: Arc<Notify>,
     counts: Mutex<Counts>,
 }
 
@@ -67,7 +67,7 @@ impl Monitor {
             inputs: watch::Sender::new(Arc::new(inputs)),
             verdicts: watch::Sender::default(),
             changed: Notify::new(),
-            refused: Arc::default(),
+            refusal_withheld: Arc::default(),
             counts: Mutex::default(),
         });
 
@@ -80,16 +80,21 @@ impl Monitor {
         self.shared.inputs.send_replace(inputs);
     }
 
-    /// To be called once the task has ended. The peers are about to forget this host's verdicts, and a table that
-    /// outlives the agent must agree with theirs.
+    /// Lets all backends that probes have excluded get new connections again. Call it once the task has ended.
+    ///
+    /// The peers are about to forget this host's probe results. The balancing tables stay in the kernel after the agent
+    /// exits, and must agree with the peers' tables.
     pub(crate) fn end_exclusions(&self) {
         let verdicts = Verdicts::clone(&self.latest_verdicts()).without_exclusions();
         self.shared.verdicts.send_replace(Arc::new(verdicts));
     }
 
-    /// To be notified when the programs have withheld a refusal.
+    /// The signal that makes the task probe refusing backends at once.
+    ///
+    /// Notify it when a backend has refused a connection, and the eBPF programs have dropped the reset so that the
+    /// client retries.
     pub(crate) fn refusal_signal(&self) -> Arc<Notify> {
-        Arc::clone(&self.shared.refused)
+        Arc::clone(&self.shared.refusal_withheld)
     }
 
     pub(crate) fn inputs(&self) -> Arc<Inputs> {
@@ -109,11 +114,13 @@ impl Monitor {
         self.verdicts = self.latest_verdicts();
     }
 
-    /// A handle with the latest verdicts that agree with the plan. A report must not name an exclusion that the tables
-    /// do not have yet.
+    /// Returns a copy of this handle for status reports, with the newest probe verdicts that are safe to show.
+    ///
+    /// The background task's verdicts may be ahead of those that the data plane follows (`self.verdicts`). They are
+    /// used only if both have the same effects, so that a report never shows a backend as excluded before it really is.
     pub(crate) fn for_report(&self) -> Self {
         let latest = self.latest_verdicts();
-        if latest.effects() == self.verdicts.effects() {
+        if latest.effects_on_plan() == self.verdicts.effects_on_plan() {
             Self { verdicts: latest, ..self.clone() }
         } else {
             self.clone()
@@ -147,17 +154,17 @@ impl Monitor {
         }
 
         let traffic = self.shared.counts().traffic(&port.backend_address(backend))?;
-        let stands_out = false;
-        traffic_finding(inputs.name(port), backend, traffic, stands_out)
+        let another_does_better = false;
+        traffic_finding(inputs.name(port), backend, traffic, another_does_better)
     }
 
-    /// The frontends with a local backend whose answers no client has acknowledged lately.
+    /// Returns the frontends with a local backend that sends SYN-ACKs, but has had no handshake completed lately.
     ///
-    /// Each comes with whether its clients retry, which rules out a scan.
+    /// The flag is true if the clients retransmit their SYNs. That suggests lost replies and rules out a port scan.
     pub(crate) fn incomplete_ports(&self) -> Vec<(Port, bool)> {
         let inputs = self.inputs();
         let counts = self.shared.counts();
-        if !counts.has_streaks() {
+        if !counts.has_failure_streaks() {
             return Vec::new();
         }
 
@@ -190,7 +197,7 @@ impl Monitor {
     /// The local backends whose handshakes fail.
     fn failing_targets(&self, inputs: &Inputs) -> Vec<(Port, SocketAddr)> {
         let counts = self.shared.counts();
-        if !counts.has_streaks() {
+        if !counts.has_failure_streaks() {
             return Vec::new();
         }
         inputs.targets(|backend| {
@@ -198,7 +205,9 @@ impl Monitor {
         })
     }
 
-    /// Has this host and `peers` probe their backends of these frontends. That alone changes no table.
+    /// Asks this host and its `peers` to probe their backends of `ports` now, and waits for the merged verdicts.
+    ///
+    /// This is for diagnosis: the request alone does not get a failing backend excluded.
     pub(crate) async fn examine(&self, ports: Vec<Port>, peers: BTreeSet<String>) -> Arc<Verdicts> {
         let (reply, verdicts) = oneshot::channel();
         // Without the task, the agent is shutting down.

@@ -16,7 +16,7 @@ use tracing::debug;
 
 use super::{MAX_REQUESTS, Request, Shared};
 use crate::config::TransportAddr;
-use crate::connections::counts::{INTERVAL, Sign};
+use crate::connections::counts::{Behaviour, INTERVAL};
 use crate::connections::path::Tracer;
 use crate::connections::refusals::Refusals;
 use crate::connections::report::{Evidence, Report, Target, Traffic};
@@ -44,7 +44,7 @@ const MAX_TRACED_BACKENDS: usize = 128;
 const TRACE_PAUSE: Duration = Duration::from_millis(250);
 
 /// The working backends that a host probes for an alarm, and the Pods that stand for its forwarding.
-const WITNESSES: usize = 2;
+const COMPARISON_BACKENDS: usize = 2;
 const FORWARDING_SAMPLES: usize = 8;
 
 /// The entries of removed backends are deleted after at most this many readings.
@@ -57,7 +57,7 @@ pub(super) struct Task {
     shared: Arc<Shared>,
     links: watch::Receiver<Links>,
     counters: Option<Arc<HandshakeCounters>>,
-    bulletin: Option<Bulletin>,
+    peer_channel: Option<Bulletin>,
     schedule: Schedule,
     refusals: Refusals,
     unrouted: UnroutedClients,
@@ -74,14 +74,15 @@ pub(super) struct Task {
     own_requests: BTreeMap<u32, Request>,
     /// When each run of `doctor` became known here.
     request_times: BTreeMap<u32, Instant>,
-    /// The last results of [`Self::check_forwarding`].
+    /// Why this node forwards to no Pod, as [`Self::check_forwarding`] has last found.
     node_fault: Option<Fault>,
-    is_known_to_forward: bool,
-    /// The last step had nothing to do.
-    was_quiet: bool,
-    /// The sum of all opened connections, and since when it is unchanged.
-    opened: u64,
-    opened_since: Instant,
+    /// This node tells its peers that it forwards, in answer to a peer that does not.
+    reports_forwarding: bool,
+    /// The last call of [`Self::reconcile`] had nothing to do.
+    had_no_work: bool,
+    /// The sum of all opened connections, and when it last changed.
+    total_opened: u64,
+    last_opened_time: Instant,
 }
 
 impl Task {
@@ -89,13 +90,13 @@ impl Task {
         shared: Arc<Shared>,
         links: watch::Receiver<Links>,
         counters: Option<Arc<HandshakeCounters>>,
-        bulletin: Option<Bulletin>,
+        peer_channel: Option<Bulletin>,
     ) -> Self {
         Self {
             shared,
             links,
             counters,
-            bulletin,
+            peer_channel,
             schedule: Schedule::default(),
             refusals: Refusals::default(),
             unrouted: UnroutedClients::default(),
@@ -109,110 +110,124 @@ impl Task {
             own_requests: BTreeMap::new(),
             request_times: BTreeMap::new(),
             node_fault: None,
-            is_known_to_forward: false,
-            was_quiet: false,
-            opened: 0,
-            opened_since: Instant::now(),
+            reports_forwarding: false,
+            had_no_work: false,
+            total_opened: 0,
+            last_opened_time: Instant::now(),
         }
     }
 
-    /// Reads the counters at each tick, and runs a [step](Self::step) shortly after any other event.
+    /// Runs the task. Periodic work happens in [`Self::tick`]. Any other event brings new information, which
+    /// [`Self::reconcile`] handles shortly afterwards, together with whatever else has arrived by then.
     pub(super) async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut next_tick = Instant::now();
         let mut ticks = 0;
-        let mut next_step = None;
+        let mut next_reconcile = None;
 
         loop {
-            let bulletin = OptionFuture::from(self.bulletin.as_mut().map(Bulletin::receive));
-            tokio::select! {
+            let peer_report = OptionFuture::from(self.peer_channel.as_mut().map(Bulletin::receive));
+            let has_news = tokio::select! {
+                // The tick is aligned with the agent's other periodic work, to save wakeups.
                 () = sleep_until(beat::nearest(next_tick)) => {
                     ticks = (ticks + 1) % AUDIT_INTERVALS;
                     self.tick(ticks);
                     next_tick = self.next_tick(next_tick);
-                    continue;
+                    false
                 }
-                Some(()) = OptionFuture::from(next_step.map(sleep_until)) => {
-                    next_step = None;
-                    self.step();
-                    continue;
+                Some(()) = OptionFuture::from(next_reconcile.map(sleep_until)) => {
+                    next_reconcile = None;
+                    self.reconcile();
+                    false
                 }
-                () = self.shared.refused.notified() => {
-                    if let Some(reading) = self.reading() {
+                () = self.shared.refusal_withheld.notified() => {
+                    if let Some(reading) = self.read_counters() {
                         self.probe_refusing_backends(&reading);
                     }
+                    true
                 }
                 Some(Ok((target, result))) = self.listeners.join_next() => {
                     let has_recovered = self.schedule.finish_listener(target, result, Instant::now());
                     if has_recovered {
-                        self.end_streak(target);
+                        self.end_failure_streak(target);
                     }
+                    true
                 }
-                Some(Ok(results)) = self.traces.join_next() => self.finish_traces(results),
-                Some(Some((host, body))) = bulletin => {
-                    let has_changed = self.receive(host, &body);
-                    if !has_changed {
-                        continue;
-                    }
+                Some(Ok(results)) = self.traces.join_next() => {
+                    self.finish_traces(results);
+                    true
                 }
+                Some(Some((host, body))) = peer_report => self.receive_report(host, &body),
                 Some(request) = requests.recv(), if self.own_requests.len() < MAX_REQUESTS => {
                     let random_id = RandomState::new().hash_one(0) as u32;
                     self.own_requests.insert(random_id, request);
+                    true
                 }
-            }
+            };
 
-            next_step.get_or_insert(Instant::now() + BATCH_WINDOW);
-            next_tick = next_tick.min(Instant::now() + INTERVAL);
+            if has_news {
+                next_reconcile.get_or_insert(Instant::now() + BATCH_WINDOW);
+                next_tick = next_tick.min(Instant::now() + INTERVAL);
+            }
         }
     }
 
     /// Does the periodic work. `ticks` counts the ticks since the last audit, which deletes stale map entries.
     fn tick(&mut self, ticks: u32) {
         let is_audit = ticks == 0;
-        self.read_counters(is_audit);
+        self.process_counters(is_audit);
         self.read_unrouted_clients(is_audit);
 
+        // Forwarding is checked at every other tick, or at each one while ticks are rare.
         if ticks.is_multiple_of(2) || self.is_idle() {
             self.check_forwarding();
         }
-        // One more step after the last activity withdraws the verdicts and the report.
-        if !self.is_quiet() || !self.was_quiet {
-            self.step();
+        // Reconcile once more after the work has ended, so that the last verdicts and the last report are cleared.
+        let stays_without_work = self.has_no_work() && self.had_no_work;
+        if !stays_without_work {
+            self.reconcile();
         }
     }
 
+    /// Records the results of a batch of packet traces, and delays the next batch. A backend that has recovered has its
+    /// earlier failed handshakes forgotten.
     fn finish_traces(&mut self, results: Vec<(Target, Evidence)>) {
         self.next_trace = Instant::now() + TRACE_PAUSE;
         for (target, evidence) in results {
             let has_recovered = self.schedule.finish_trace(target, evidence, Instant::now());
             if has_recovered {
-                self.end_streak(target);
+                self.end_failure_streak(target);
             }
         }
     }
 
-    fn end_streak(&self, (port, backend): Target) {
-        self.shared.counts().end_streak(&port.backend_address(backend));
+    /// Forgets the failed handshakes of a backend that passes its probe again.
+    fn end_failure_streak(&self, (port, backend): Target) {
+        self.shared.counts().end_failure_streak(&port.backend_address(backend));
     }
 
+    /// When the tick after the one that was due at `last` is due. An idle task ticks only once a second.
     fn next_tick(&self, last: Instant) -> Instant {
         if self.is_idle() {
             return beat::after(Instant::now(), ROUND);
         }
 
-        // Ticks that a pause has missed are skipped.
-        last.max(Instant::now() - INTERVAL / 2) + INTERVAL
+        // After a pause of the process, skip the missed ticks instead of catching up.
+        let on_schedule = last + INTERVAL;
+        let earliest = Instant::now() + INTERVAL / 2;
+        on_schedule.max(earliest)
     }
 
+    /// Whether the task has no work, and no connection has been opened for a while.
     fn is_idle(&self) -> bool {
-        self.is_quiet() && self.opened_since.elapsed() >= IDLE_AFTER
+        self.has_no_work() && self.last_opened_time.elapsed() >= IDLE_AFTER
     }
 
     fn inputs(&self) -> Arc<Inputs> {
         Arc::clone(&self.shared.inputs.borrow())
     }
 
-    /// Returns whether the peer's report has changed.
-    fn receive(&mut self, host: String, body: &[u8]) -> bool {
+    /// Stores a peer's report, and returns whether it differs from that peer's previous one.
+    fn receive_report(&mut self, host: String, body: &[u8]) -> bool {
         let report: Report = serde_json::from_slice(body)
             .inspect_err(|error| debug!(host, %error, "failed to decode a peer's probe results"))
             .unwrap_or_default();
@@ -222,91 +237,107 @@ impl Task {
         has_changed
     }
 
-    fn reading(&self) -> Option<Vec<(u32, Handshakes)>> {
+    fn read_counters(&self) -> Option<Vec<(u32, Handshakes)>> {
         let result = self.counters.as_ref()?.read();
         result.inspect_err(|error| debug!(%error, "failed to read the handshake counters")).ok()
     }
 
-    /// Probes the backends whose refusals the programs have withheld. Their clients return in a second.
+    /// Requests urgent probes of the backends that have refused a connection whose reset the eBPF programs then
+    /// dropped.
+    ///
+    /// Such a client retransmits its SYN after a second, and the backend should be excluded by then.
     fn probe_refusing_backends(&mut self, reading: &[(u32, Handshakes)]) {
         let Some(counters) = &self.counters else { return };
         let ids = self.refusals.update_counts(reading);
         let backends = ids.into_iter().filter_map(|id| counters.backend(id));
-        self.request_probes(&backends.map(|backend| (backend, Sign::Withheld)).collect());
+        let behaviours = backends.map(|backend| (backend, Behaviour::RefusalWithheld)).collect();
+        self.request_probes(&behaviours);
     }
 
-    /// Reads the handshake counters, clears the failures of backends that answer, and has the suspects probed.
-    fn read_counters(&mut self, is_audit: bool) {
-        let Some(reading) = self.reading() else { return };
+    /// Reads the handshake counters. Clears the failures of backends that answer their clients, and requests probes of
+    /// those that refuse or ignore them.
+    ///
+    /// If `is_audit`, the counters of all removed backends are deleted too.
+    fn process_counters(&mut self, is_audit: bool) {
+        let Some(reading) = self.read_counters() else { return };
         self.probe_refusing_backends(&reading);
 
         let Some(counters) = &self.counters else { return };
         let now = Instant::now();
-        let opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
-        if opened != self.opened {
-            self.opened = opened;
-            self.opened_since = now;
+        // Note when the last connection was opened, to tell when the task is idle.
+        let total_opened = reading.iter().map(|(_, counts)| u64::from(counts.opened)).sum();
+        if total_opened != self.total_opened {
+            self.total_opened = total_opened;
+            self.last_opened_time = now;
         }
 
-        let mut signs = self.shared.counts().update(
+        let mut behaviours = self.shared.counts().update(
             reading,
             |id| resolve_or_remove(counters, id),
             is_audit,
             now,
         );
         self.schedule.clear_failures(
-            |(port, backend)| signs.get(&port.backend_address(backend)) == Some(&Sign::Answers),
+            |(port, backend)| {
+                behaviours.get(&port.backend_address(backend)) == Some(&Behaviour::Answers)
+            },
             now,
         );
-        signs.retain(|_, sign| *sign != Sign::Answers);
-        self.request_probes(&signs);
+        behaviours.retain(|_, behaviour| *behaviour != Behaviour::Answers);
+        self.request_probes(&behaviours);
     }
 
-    /// Schedules probes of this host's backends that have a sign, in each frontend that uses them.
-    fn request_probes(&mut self, signs: &BTreeMap<TransportAddr, Sign>) {
-        if signs.is_empty() {
+    /// Schedules probes of the backends whose handshake counters show suspicious `behaviours`, in each frontend that
+    /// uses them. Backends that another host has to probe are skipped.
+    fn request_probes(&mut self, behaviours: &BTreeMap<TransportAddr, Behaviour>) {
+        if behaviours.is_empty() {
             return;
         }
 
         let now = Instant::now();
         let inputs = self.inputs();
-        let targets = inputs.targets(|backend| signs.contains_key(backend));
+        let targets = inputs.targets(|backend| behaviours.contains_key(backend));
         let ports: BTreeSet<Port> = targets.into_iter().map(|(port, _)| port).collect();
         for port in ports {
             for backend in inputs.own_backends(port) {
-                if let Some(sign) = signs.get(&port.backend_address(backend.address)) {
-                    self.schedule.request_probes(port, backend, Reason::Counts(*sign), now);
+                if let Some(behaviour) = behaviours.get(&port.backend_address(backend.address)) {
+                    self.schedule.request_probes(port, backend, Reason::Counts(*behaviour), now);
                 }
             }
         }
     }
 
-    /// Finds out whether this node forwards at all, if there is a reason to doubt it or a peer does not.
+    /// Checks whether this node can forward connections to its Pods at all. Sets `node_fault` to the cause if it
+    /// cannot, and `reports_forwarding` if it should tell a faulty peer that it can.
+    ///
+    /// The forwarding sysctls are always checked. Sample Pods are probed only if a firewall here stops clients, or if a
+    /// peer reports that it cannot forward and so needs to know whether this node can.
     fn check_forwarding(&mut self) {
         let inputs = self.inputs();
         if let Some(sysctl) = forwarding::disabled_for_all(&inputs) {
             let has_pods = forwarding::pods(&inputs).next().is_some();
             self.node_fault = has_pods.then_some(sysctl);
-            self.is_known_to_forward = false;
+            self.reports_forwarding = false;
             return;
         }
 
-        let has_firewall_alarm = self
+        let firewall_stops_clients = self
             .schedule
             .entries()
             .any(|(_, entry)| entry.is_alarm() && firewall_fault(entry).is_some());
         let has_faulty_peer = self.reports.values().any(|(report, _)| report.fault.is_some());
-        if !has_firewall_alarm && !has_faulty_peer {
+        if !firewall_stops_clients && !has_faulty_peer {
             self.node_fault = None;
-            self.is_known_to_forward = false;
+            self.reports_forwarding = false;
             return;
         }
 
         let mut has_all_results = true;
         let mut faults = Vec::new();
         for (port, pod) in forwarding_samples(&inputs) {
-            has_all_results &=
+            let has_result =
                 self.schedule.request_probes(port, pod, Reason::Forwarding, Instant::now());
+            has_all_results &= has_result;
             faults.push(self.schedule.get(port, &pod).and_then(firewall_fault));
         }
         if !has_all_results {
@@ -315,46 +346,52 @@ impl Task {
 
         let are_all_blocked = faults.iter().all(Option::is_some);
         let node_fault = if are_all_blocked { faults.pop().flatten() } else { None };
-        self.is_known_to_forward = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
-        self.node_fault = if has_firewall_alarm { node_fault } else { None };
+        // A faulty peer gives up its addresses only if another node reports that it works.
+        self.reports_forwarding = has_faulty_peer && node_fault.is_none() && !inputs.is_drained;
+        // Blocked probes count as this node's fault only if its clients fail too.
+        self.node_fault = if firewall_stops_clients { node_fault } else { None };
     }
 
-    /// Whether there is nothing to probe or report.
-    fn is_quiet(&self) -> bool {
+    /// Whether there is nothing to probe, and nothing to tell the peers: neither a fault, nor that this node forwards.
+    fn has_no_work(&self) -> bool {
         self.schedule.entries().next().is_none()
             && self.reports.is_empty()
             && self.unrouted.is_empty()
             && self.own_requests.is_empty()
             && self.node_fault.is_none()
-            && !self.is_known_to_forward
+            && !self.reports_forwarding
     }
 
-    /// Updates the schedule, publishes the merged verdicts of all hosts, reports to the peers, and starts due probes.
-    fn step(&mut self) {
-        self.was_quiet = self.is_quiet();
+    /// Brings the probe schedule, the verdicts and the report to the peers up to date, and starts the probes that are
+    /// due.
+    fn reconcile(&mut self) {
+        self.had_no_work = self.has_no_work();
         let inputs = self.inputs();
         let now = Instant::now();
 
+        // Update the schedule with the requests of `doctor` and with how real clients have fared.
         self.reports.retain(|_, (_, arrived)| now < *arrived + REPORT_LIFETIME);
-        let (requested, finished) = self.serve_requests(&inputs, now);
+        let (requested, finished) = self.schedule_doctor_probes(&inputs, now);
         self.schedule.set_traffic(|(port, backend)| {
             self.shared.counts().traffic(&port.backend_address(backend))
         });
         self.schedule.ignore_banned_clients(&inputs);
 
+        // Repeat the probes of failing backends, and drop those that no longer matter.
         let previous = Arc::clone(&self.shared.verdicts.borrow());
         self.schedule.end_alarms(|target| previous.has_effect(target), now);
         self.schedule.retry_and_prune(&inputs, now);
 
+        // Merge the results of all hosts into new verdicts.
         let report = self.own_report(finished);
         let verdicts = self.publish_verdicts(&inputs, &report, &previous);
         self.retry_newly_failing(&inputs, &verdicts, &previous, now);
 
-        self.answer_requests(&report, &verdicts, now);
-        self.update_no_retry(&verdicts, now);
-
-        self.probe_witnesses(&inputs, &verdicts, now);
-        self.send_needed(report, requested, &verdicts, now);
+        // Act on the new verdicts.
+        self.reply_to_doctor(&report, &verdicts, now);
+        self.update_no_retry_map(&verdicts, now);
+        self.probe_for_comparison(&inputs, &verdicts, now);
+        self.send_report_to_peers(report, requested, &verdicts, now);
         self.start_probes(&inputs, now);
     }
 
@@ -367,10 +404,10 @@ impl Task {
     ) -> Arc<Verdicts> {
         let peers = self.reports.iter().map(|(host, (report, _))| (host.as_str(), report));
         let verdicts = Verdicts::merge(inputs, peers.chain([(inputs.host(), report)]));
-        let verdicts = Arc::new(verdicts.following(inputs, previous));
+        let verdicts = Arc::new(verdicts.keep_refusing_frontends(inputs, previous));
 
         self.shared.verdicts.send_replace(Arc::clone(&verdicts));
-        if previous.effects() != verdicts.effects() {
+        if previous.effects_on_plan() != verdicts.effects_on_plan() {
             self.shared.changed.notify_one();
         }
         verdicts
@@ -393,9 +430,9 @@ impl Task {
         }
     }
 
-    /// Sends `report` with only the verdicts that the peers need: those of the frontends that `doctor` has `requested`,
-    /// or that have an alarm.
-    fn send_needed(
+    /// Sends `report` with only the probe results that the peers need: those of the frontends that `kube-vip doctor`
+    /// has `requested`, and those with an alarm, where both real clients and a probe fail.
+    fn send_report_to_peers(
         &mut self,
         mut report: Report,
         requested: BTreeSet<Port>,
@@ -410,16 +447,19 @@ impl Task {
         self.send(report, now);
     }
 
+    /// Builds this host's report to its peers: its probe results, its routing and forwarding state, and the progress of
+    /// `kube-vip doctor` runs. `finished` has the ids of the runs whose probes this host has completed.
     fn own_report(&self, finished: Vec<u32>) -> Report {
-        let alarms = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
-        let alarms: BTreeSet<_> = alarms.map(|(port, _)| port).collect();
+        // An alarm means that both a backend's probe and real clients fail.
+        let failing = self.schedule.entries().filter(|(_, entry)| entry.is_alarm());
+        let alarms: BTreeSet<_> = failing.map(|(port, _)| port).collect();
         let requests = self.own_requests.iter().map(|(id, request)| (*id, request.ports.clone()));
 
         Report {
             verdicts: self.schedule.verdicts(),
             alarms: alarms.into_iter().collect(),
             fault: self.node_fault.clone(),
-            forwards: self.is_known_to_forward,
+            forwards: self.reports_forwarding,
             unrouted_clients: self.unrouted.list(),
             routed_clients: self.routed_clients(),
             requests: requests.collect(),
@@ -427,20 +467,25 @@ impl Task {
         }
     }
 
-    /// Probes working backends of the frontends with an alarm, for comparison.
-    fn probe_witnesses(&mut self, inputs: &Inputs, verdicts: &Verdicts, now: Instant) {
-        for (port, traces) in verdicts.alarms() {
+    /// For each frontend with a failing backend, probes a few of this host's other backends in the same way.
+    ///
+    /// A backend is excluded only if another one passes the probe that it fails.
+    fn probe_for_comparison(&mut self, inputs: &Inputs, verdicts: &Verdicts, now: Instant) {
+        for (port, needs_trace) in verdicts.alarms() {
             let working = inputs
                 .own_backends(port)
                 .filter(|backend| !self.schedule.get(port, backend).is_some_and(Entry::is_alarm));
-            let witnesses: Vec<_> = working.take(WITNESSES).collect();
-            for backend in witnesses {
-                self.schedule.request_probes(port, backend, Reason::Alarm { traces }, now);
+            let samples: Vec<_> = working.take(COMPARISON_BACKENDS).collect();
+            for backend in samples {
+                self.schedule.request_probes(port, backend, Reason::Alarm { needs_trace }, now);
             }
         }
     }
 
-    /// Takes over the clients to which the programs have found no route, and forgets those that no longer matter.
+    /// Collects the clients that the eBPF programs have sent back to the VIP's owner, because this host has no route to
+    /// them. Forgets a client once it has a route or its frontend is gone.
+    ///
+    /// If `is_audit`, the eBPF map's entries for removed frontends are deleted too.
     fn read_unrouted_clients(&mut self, is_audit: bool) {
         let inputs = self.inputs();
         let Some(counters) = &self.counters else { return };
@@ -449,7 +494,8 @@ impl Task {
         }
 
         let is_gone = |key: &TransportAddr| !inputs.frontends.contains_key(key);
-        let clients = counters.take_unrouted_clients(|key| is_audit && is_gone(key));
+        let should_delete_entry = |key: &TransportAddr| is_audit && is_gone(key);
+        let clients = counters.take_unrouted_clients(should_delete_entry);
         let clients =
             clients.inspect_err(|error| debug!(%error, "failed to read unrouted clients"));
 
@@ -463,18 +509,22 @@ impl Task {
             .prune(|port, client| is_gone(&port.key()) || forwarding::has_route(client), now);
     }
 
-    /// See [`Report::routed_clients`].
+    /// Of the clients to which some peer has no route, those to which this host has one.
     fn routed_clients(&self) -> Vec<IpAddr> {
-        let unrouted = self.reports.values().flat_map(|(report, _)| &report.unrouted_clients);
-        let clients: BTreeSet<_> = unrouted.map(|(_, client)| *client).collect();
+        let unrouted_at_peers =
+            self.reports.values().flat_map(|(report, _)| &report.unrouted_clients);
+        let clients: BTreeSet<_> = unrouted_at_peers.map(|(_, client)| *client).collect();
         clients.into_iter().filter(|client| forwarding::has_route(*client)).collect()
     }
 
-    /// Tells the programs for which frontends they should pass refusals on, because a client's retry would fail too.
-    fn update_no_retry(&mut self, verdicts: &Verdicts, now: Instant) {
+    /// Updates the eBPF map `NO_RETRY`, which lists the frontends whose clients get a backend's refusal at once.
+    ///
+    /// Normally the programs drop the reset, so that the client retries and reaches another backend. That only delays
+    /// the client if the refusing backend does not get excluded.
+    fn update_no_retry_map(&mut self, verdicts: &Verdicts, now: Instant) {
         let Some(counters) = &self.counters else { return };
-        let unresolved = self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
-        let ports = self.refusals.update_unresolved(unresolved, now);
+        let still_in_use = self.schedule.refusing().filter(|target| !verdicts.is_excluded(*target));
+        let ports = self.refusals.update_refusing(still_in_use, now);
         if self.no_retry.as_ref() == Some(&ports) {
             return;
         }
@@ -488,8 +538,14 @@ impl Task {
         };
     }
 
-    /// Schedules the probes for all runs of `doctor`. Returns their frontends, and the runs that are finished.
-    fn serve_requests(&mut self, inputs: &Inputs, now: Instant) -> (BTreeSet<Port>, Vec<u32>) {
+    /// Schedules the probes that runs of `kube-vip doctor`, on this host or on a peer, have requested.
+    ///
+    /// Returns the requested frontends, and the ids of the requests for which this host has all its results.
+    fn schedule_doctor_probes(
+        &mut self,
+        inputs: &Inputs,
+        now: Instant,
+    ) -> (BTreeSet<Port>, Vec<u32>) {
         let own_requests = self.own_requests.iter().map(|(id, request)| (id, &request.ports));
         let peer_requests = self
             .reports
@@ -501,6 +557,7 @@ impl Task {
         let mut requested = BTreeSet::new();
         let mut finished = Vec::new();
         for (id, ports) in own_requests.chain(peer_requests) {
+            // A request accepts only results from after it was first seen here.
             let since = known_since.get(id).copied().unwrap_or(now);
             self.request_times.insert(*id, since);
 
@@ -523,7 +580,7 @@ impl Task {
     }
 
     /// Replies to this host's runs of `doctor` that all hosts have finished, or that have timed out.
-    fn answer_requests(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
+    fn reply_to_doctor(&mut self, own: &Report, verdicts: &Arc<Verdicts>, now: Instant) {
         let ended = self.own_requests.extract_if(.., |id, request| {
             let has_finished = |peer| {
                 self.reports.get(peer).is_some_and(|(report, _)| report.finished.contains(id))
@@ -540,22 +597,25 @@ impl Task {
         }
     }
 
+    /// Sends `report` to the peers if it has changed. A report with content is also repeated periodically, because the
+    /// peers let it expire.
     fn send(&mut self, report: Report, now: Instant) {
-        let Some(bulletin) = &mut self.bulletin else { return };
+        let Some(peer_channel) = &mut self.peer_channel else { return };
 
         let needs_repeat =
             report != Report::default() && self.last_report_time + REPEAT_INTERVAL <= now;
         if report != self.last_report || needs_repeat {
-            bulletin.send(report.clone().encode());
+            peer_channel.send(report.clone().encode());
             self.last_report = report;
             self.last_report_time = now;
         }
     }
 
-    /// Spawns the listener probes that are due, and one batch of traces unless another is running or has just ended.
+    /// Spawns the probes that are due: listener probes, which connect to a backend, and netfilter traces of a client's
+    /// packet. Traces run in one batch at a time, with a pause between batches.
     fn start_probes(&mut self, inputs: &Arc<Inputs>, now: Instant) {
-        let room = MAX_LISTENER_PROBES - self.listeners.len();
-        for (port, backend, is_suspect) in self.schedule.start_listeners(room) {
+        let free_slots = MAX_LISTENER_PROBES - self.listeners.len();
+        for (port, backend, is_suspect) in self.schedule.start_listeners(free_slots) {
             let inputs = Arc::clone(inputs);
             self.listeners.spawn(async move {
                 let result = listener::probe(&inputs, port, backend, is_suspect).await;
@@ -598,12 +658,16 @@ fn firewall_fault(entry: &Entry) -> Option<Fault> {
     }
 }
 
-/// Local Pods with different ports. One port that the firewall does not know must not stand for the node.
+/// Picks the local Pods whose probes decide whether this node forwards at all.
+///
+/// It takes one Pod for each Service, protocol and target port. A firewall that blocks a single port must not make the
+/// whole node look faulty.
 fn forwarding_samples(inputs: &Inputs) -> impl Iterator<Item = (Port, Backend)> {
     let mut seen = BTreeSet::new();
-    let samples = forwarding::pods(inputs).filter(move |(port, pod)| {
+    let samples = forwarding::pods(inputs).filter(move |(frontend, pod)| {
+        let target_port = pod.address.port();
         pod.route == Route::Local
-            && seen.insert((inputs.name(*port), port.is_udp(), pod.address.port()))
+            && seen.insert((inputs.name(*frontend), frontend.is_udp(), target_port))
     });
     samples.take(FORWARDING_SAMPLES)
 }
@@ -639,7 +703,11 @@ async fn trace(
     targets.into_iter().zip(join_all(checks).await).collect()
 }
 
-/// Adds what a trace cannot see: a dead gateway, a UDP Pod that ignores clients, and the way to other nodes' Pods.
+/// Completes the `verdict` of a packet trace with three checks that a trace cannot make:
+///
+/// * whether the gateway to the clients is dead,
+/// * whether a UDP Pod answers this host but ignores its clients,
+/// * whether the service proxy can reach the Pods on other nodes.
 async fn complete_evidence(
     shared: &Shared,
     inputs: &Inputs,
@@ -649,6 +717,7 @@ async fn complete_evidence(
     verdict: Verdict,
 ) -> Evidence {
     let traffic = shared.counts().traffic(&port.backend_address(backend.address));
+    // Without a default route, only the test client on the link was traced, and it has passed.
     let has_trace_passed =
         matches!(verdict, Verdict::Works | Verdict::OnLinkOnly(Fault::NoDefaultRoute));
     let fails_real_clients =
@@ -656,7 +725,7 @@ async fn complete_evidence(
     if has_trace_passed
         && fails_real_clients
         && let Some(counters) = counters
-        && replies_meet_dead_gateway(Arc::clone(counters), port, backend).await
+        && has_dead_gateway_to_clients(Arc::clone(counters), port, backend).await
     {
         return Verdict::Fails(Fault::NoDefaultRoute).into();
     }
@@ -668,22 +737,24 @@ async fn complete_evidence(
         && is_silent();
 
     if may_ignore_clients && udp_requests::answers(port, backend.address).await {
-        // The clients' own replies may have been on their way.
+        // The Pod answers this host. Wait before blaming it, since its replies to clients may only be slow.
         sleep(udp_requests::TIMEOUT).await;
         if is_silent() {
             return Evidence::ignored_clients(verdict);
         }
     }
-    listener::behind_proxy(inputs, port, backend, verdict).await
+    listener::probe_behind_proxy(inputs, port, backend, verdict).await
 }
 
-/// Replies that wait for ARP or ND never reach the egress program, and a trace ends before that.
-async fn replies_meet_dead_gateway(
+/// Whether the gateway to some client with an unfinished handshake does not answer ARP or neighbour discovery.
+///
+/// A packet trace cannot show this, because it ends before the kernel resolves the next hop.
+async fn has_dead_gateway_to_clients(
     counters: Arc<HandshakeCounters>,
     port: Port,
     backend: Backend,
 ) -> bool {
-    // Where netfilter translates, the record of the replies has the frontend's address.
+    // Half-open flows are recorded under the backend's address, or under the frontend's if netfilter translates them.
     let servers = [backend.address, port.address()];
     let clients = spawn_blocking(move || counters.waiting_clients(servers)).await;
 

@@ -12,25 +12,32 @@ use crate::linux::netlink::Requests;
 use crate::plan::HeldAddress;
 
 impl Addresses {
-    /// Incremental [`build`](Self::build): assumes that the addresses in `from` are already configured.
+    /// Adds the addresses that are in `to` but not in `from`, which is assumed to be configured already.
+    ///
+    /// Unlike [`build`](Self::build), this normally avoids listing all of the kernel's addresses.
     pub async fn build_from(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,
     ) -> Report {
         let mut added = Vec::new();
-        if self.add_new(from, to, &mut added).await.is_none() {
+        let is_complete = self.add_new(from, to, &mut added).await.is_some();
+        if !is_complete {
+            // Fall back to comparing with a full dump of the kernel's addresses.
             let mut report = self.build(to).await;
             report.added.extend(added);
             return report;
         }
 
+        // Keep reporting the desired addresses that another program had configured before.
         self.foreign.retain(|address| to.contains(address));
         Report { added, foreign: self.foreign.iter().cloned().collect(), ..Report::default() }
     }
 
-    /// Incremental [`retire`](Self::retire): assumes that `from` and `to` cover all our addresses, and that no other
-    /// program has left a VIP behind.
+    /// Removes the addresses that are in `from` but not in `to`.
+    ///
+    /// Unlike [`retire`](Self::retire), this lists all of the kernel's addresses only if something unexpected happens.
+    /// So it assumes that the two sets cover all our addresses, and that no other program has left a VIP behind.
     pub async fn retire_from(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -45,20 +52,24 @@ impl Addresses {
         report
     }
 
-    /// Adds the addresses that only `to` has, and appends them to `added`. `None` if a full dump must finish the job.
+    /// Adds the addresses that only `to` has, and appends them to `added`.
+    ///
+    /// Returns `None` if there are too many, or anything unexpected happens. A full dump must then finish the job.
     async fn add_new(
         &mut self,
         from: &CowSet<HeldAddress>,
         to: &CowSet<HeldAddress>,
         added: &mut Vec<HeldAddress>,
     ) -> Option<()> {
-        for wanted in single_batch(to.difference(from))? {
-            // Whether this kernel keeps our marks is known only after an address has been read back.
-            let keeps_marks = *self.added.values().next()?;
+        for wanted in collect_if_few(to.difference(from))? {
+            // Our addresses are marked with a metric and a protocol number, which old kernels discard. Assume that the
+            // kernel treats this address like an earlier one. For the first address, only a dump can tell.
+            let kernel_keeps_marks = *self.marks_kept_by_address.values().next()?;
+
             let index = if_nametoindex(wanted.interface.as_str()).ok()?;
             let flags = NLM_F_CREATE | NLM_F_EXCL;
             self.add(&Requests::open().ok()?, wanted, index, flags).await.ok()?;
-            self.added.insert((index, wanted.address), keeps_marks);
+            self.marks_kept_by_address.insert((index, wanted.address), kernel_keeps_marks);
             added.push(wanted.clone());
         }
         Some(())
@@ -72,24 +83,26 @@ impl Addresses {
         to: &CowSet<HeldAddress>,
         removed: &mut Vec<HeldAddress>,
     ) -> Option<()> {
-        for held in single_batch(from.difference(to))? {
+        for held in collect_if_few(from.difference(to))? {
             let index = if_nametoindex(held.interface.as_str()).ok()?;
             // An address that this process did not add may belong to another program.
-            if !self.added.contains_key(&(index, held.address)) {
+            if !self.marks_kept_by_address.contains_key(&(index, held.address)) {
                 return None;
             }
 
-            let message = entry::message(index, held.address, self.tag, u32::MAX);
+            let unlimited_lifetime = u32::MAX;
+            let message = entry::message(index, held.address, self.tag, unlimited_lifetime);
             let message = RouteNetlinkMessage::DelAddress(message);
             Requests::open().ok()?.change("remove an address", message, 0).await.ok()?;
-            self.added.remove(&(index, held.address));
+            self.marks_kept_by_address.remove(&(index, held.address));
             removed.push(held.clone());
         }
         Some(())
     }
 }
 
-fn single_batch<'a>(all: impl Iterator<Item = &'a HeldAddress>) -> Option<Vec<&'a HeldAddress>> {
+/// Collects the addresses if they fit into one batch of netlink requests.
+fn collect_if_few<'a>(all: impl Iterator<Item = &'a HeldAddress>) -> Option<Vec<&'a HeldAddress>> {
     let batch: Vec<_> = all.take(BATCH_SIZE + 1).collect();
     (batch.len() <= BATCH_SIZE).then_some(batch)
 }

@@ -12,8 +12,11 @@ use crate::linux::netlink::{LOOPBACK, local_address};
 /// Our `IFA_PROTO` value (Linux 5.18), which identifies an address's creator. The kernel uses 0 to 3.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
 
-/// Builds the message for a VIP that expires after `valid` seconds (`u32::MAX`: never). The tag is stored as the
-/// prefix route's metric (`IFA_RT_PRIORITY`, Linux 4.18), which is harmless because VIPs have no prefix route.
+/// Builds the netlink message that describes a VIP as a /32 or /128 on the interface `index`. The address expires after
+/// `valid` seconds (`u32::MAX`: never).
+///
+/// `tag` identifies this agent instance as the address's creator. It is stored as the prefix route's metric
+/// (`IFA_RT_PRIORITY`, Linux 4.18), which is harmless because VIPs have no prefix route.
 pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
@@ -103,13 +106,13 @@ impl Entry {
     }
 
     /// Whether this is a /32 or /128.
-    pub(super) fn is_host(&self) -> bool {
+    pub(super) fn is_host_prefix(&self) -> bool {
         self.message.header.prefix_len == if self.address.is_ipv4() { 32 } else { 128 }
     }
 
     /// Whether this is a /32 or /128 without a metric or protocol.
     pub(super) fn is_unmarked_host(&self) -> bool {
-        self.is_host() && !self.has_marks()
+        self.is_host_prefix() && !self.has_marks()
     }
 
     pub(super) fn has_marks(&self) -> bool {
@@ -121,8 +124,11 @@ impl Entry {
         self.valid
     }
 
-    /// Whether the address is still deprecated, and not blocked by duplicate address detection.
-    pub(super) fn is_usable(&self) -> bool {
+    /// Whether the address has the flags that a VIP needs.
+    ///
+    /// A VIP is added as deprecated on purpose, so that the kernel accepts traffic for it but does not pick it as a
+    /// source address. It must also not be blocked by duplicate address detection.
+    pub(super) fn has_intended_flags(&self) -> bool {
         let bad = AddressFlags::Tentative | AddressFlags::Dadfailed;
         self.flags.contains(AddressFlags::Deprecated) && !self.flags.intersects(bad)
     }

@@ -73,14 +73,14 @@ const BATCH_SIZE: usize = 64;
 pub struct Addresses {
     tag: u32,
     /// Addresses expire unless `build` refreshes them.
-    limited: bool,
+    expires: bool,
     /// No lifetime needs to be extended before then.
-    fresh_until: Instant,
+    next_refresh: Instant,
     /// Addresses on `lo` get global scope.
     global_scope: bool,
     /// The addresses that this process added, by ifindex and address. The value is whether the kernel kept our marks:
     /// old kernels do not, and a change by another program strips them.
-    added: BTreeMap<(u32, IpAddr), bool>,
+    marks_kept_by_address: BTreeMap<(u32, IpAddr), bool>,
     /// Desired addresses that another program configured, remembered to warn only once.
     foreign: BTreeSet<HeldAddress>,
     /// Updated after each batch, because thousands of addresses take seconds.
@@ -95,15 +95,18 @@ pub struct Addresses {
 pub type FloatingVipFilter = Box<dyn Fn(&str, &IpAddr) -> bool + Send + Sync>;
 
 impl Addresses {
-    /// `instance` distinguishes agents on one host, and must stay the same across restarts.
+    /// Creates the manager of this host's VIP addresses.
+    ///
+    /// The addresses are tagged with a number derived from `instance`, which tells several agents on one host apart. So
+    /// it must stay the same across restarts.
     pub fn new(instance: &str) -> Self {
         let (_, shutdown) = watch::channel(None);
         Self {
             tag: tag(instance),
-            limited: false,
-            fresh_until: Instant::now(),
+            expires: false,
+            next_refresh: Instant::now(),
             global_scope: false,
-            added: BTreeMap::new(),
+            marks_kept_by_address: BTreeMap::new(),
             foreign: BTreeSet::new(),
             progress: watch::Sender::new(Instant::now()),
             shutdown,
@@ -121,7 +124,9 @@ impl Addresses {
         self.shutdown = shutdown;
     }
 
-    /// Sets the predicate for floating VIPs. One that another program left on this host is adopted.
+    /// Makes later calls take over the VIPs that another program has left on this host, by adopting or removing them.
+    ///
+    /// `is_floating` tells which addresses are VIPs that move between hosts. Only those are taken over.
     pub fn take_over(&mut self, is_floating: FloatingVipFilter) {
         self.is_floating = is_floating;
     }
@@ -130,8 +135,8 @@ impl Addresses {
     /// VIP configured, and replies from local backends never reach the next owner, which uses the VIP as its NAT
     /// source.
     pub fn limit(&mut self, limited: bool) {
-        self.limited = limited;
-        self.fresh_until = Instant::now();
+        self.expires = limited;
+        self.next_refresh = Instant::now();
     }
 
     /// Sets whether addresses on `lo` get global scope, which routing daemons need to redistribute them.
@@ -141,7 +146,7 @@ impl Addresses {
 
     /// Whether addresses expire and so need periodic refreshing.
     pub fn are_limited(&self) -> bool {
-        self.limited
+        self.expires
     }
 
     /// Adds missing addresses, and repairs ours if their attributes have changed.
@@ -153,18 +158,19 @@ impl Addresses {
         report
     }
 
-    /// Like [`Self::build`], but only if the lifetime of an address may have to be extended.
+    /// Extends the lifetimes of expiring addresses, if one of them is about to run low. Returns the errors.
     pub(crate) async fn refresh(&mut self, desired: &CowSet<HeldAddress>) -> Vec<AddressError> {
         let start = Instant::now();
-        if !self.limited || desired.is_empty() || start < self.fresh_until {
+        if !self.expires || desired.is_empty() || start < self.next_refresh {
             return Vec::new();
         }
 
         let mut report = Report::default();
         match self.try_build(desired, &mut report).await {
-            Ok(lifetime) if report.errors.is_empty() => {
-                let spare = Duration::from_secs(lifetime.saturating_sub(REFRESH_THRESHOLD).into());
-                self.fresh_until = beat::floor(start) + spare;
+            Ok(shortest_lifetime) if report.errors.is_empty() => {
+                let spare_seconds = shortest_lifetime.saturating_sub(REFRESH_THRESHOLD);
+                // Rounding down to the agent's shared timer grid keeps the refresh from just missing a tick.
+                self.next_refresh = beat::floor(start) + Duration::from_secs(spare_seconds.into());
             }
             Ok(_) => {}
             Err(error) => report.errors.push(error.into()),
@@ -194,8 +200,10 @@ impl Addresses {
         self.retire(&CowSet::new()).await
     }
 
-    /// Adds or repairs the desired addresses, and checks the result. Returns the shortest remaining lifetime, up to
-    /// [`LIFETIME`].
+    /// Adds or repairs the `desired` addresses, and reads them back from the kernel. The outcome for each goes into
+    /// `report`.
+    ///
+    /// Returns the shortest remaining lifetime of our unchanged addresses in seconds, at most [`LIFETIME`].
     async fn try_build(
         &mut self,
         desired: &CowSet<HeldAddress>,
@@ -205,18 +213,22 @@ impl Addresses {
         let entries = list(&requests).await?;
         let present = index_entries(&entries);
         let vip_first = self.interfaces_with_vip_first(&entries);
-        let (additions, lifetime) = self.find_additions(desired, &present, &vip_first, report);
+        let (additions, shortest_lifetime) =
+            self.find_additions(desired, &present, &vip_first, report);
 
         let changed = self.add_all(&requests, &additions, report).await;
         self.foreign.retain(|address| desired.contains(address));
         if !changed.is_empty() {
             self.verify(&list(&requests).await?, changed, report);
         }
-        Ok(lifetime)
+        Ok(shortest_lifetime)
     }
 
-    /// Returns the addresses to add or replace, and the shortest remaining lifetime of our other ones. `vip_first`
-    /// holds the interfaces on which a VIP precedes the node's own address.
+    /// Compares the `desired` addresses with those that are `present` in the kernel. Returns the addresses to add or
+    /// replace, and the shortest remaining lifetime, in seconds, of ours that need no change.
+    ///
+    /// `vip_first` holds the interfaces on which a VIP is listed before the node's own address. Their IPv4 VIPs must be
+    /// deleted and added again, because the kubelet takes the first address for the node's.
     fn find_additions<'a>(
         &mut self,
         desired: &'a CowSet<HeldAddress>,
@@ -225,7 +237,7 @@ impl Addresses {
         report: &mut Report,
     ) -> (Vec<Addition<'a>>, u32) {
         let mut additions = Vec::new();
-        let mut lifetime = LIFETIME;
+        let mut shortest_lifetime = LIFETIME;
         let mut index_cache = BTreeMap::new();
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
@@ -245,12 +257,13 @@ impl Addresses {
                     info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
                     NLM_F_CREATE | NLM_F_REPLACE
                 }
+                // Any other address that another program has configured is left as it is.
                 Some(entry) if !self.owns(entry) => {
                     self.record_foreign(wanted, report);
                     continue;
                 }
                 Some(entry) if self.is_up_to_date(entry) && !vip_first.contains(&index) => {
-                    lifetime = lifetime.min(entry.valid_lifetime());
+                    shortest_lifetime = shortest_lifetime.min(entry.valid_lifetime());
                     continue;
                 }
                 Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
@@ -261,7 +274,7 @@ impl Addresses {
             let misplaced = if is_misplaced { found } else { None };
             additions.push(Addition { wanted, index, flags, misplaced });
         }
-        (additions, lifetime)
+        (additions, shortest_lifetime)
     }
 
     /// Adds the addresses in batches, until a shutdown signal arrives. Returns the added addresses, each with its
@@ -291,7 +304,7 @@ impl Addresses {
             for (&Addition { wanted, index, .. }, result) in batch.iter().zip(results) {
                 match result {
                     Ok(()) => changed.push((wanted, index)),
-                    // Another process added it first; the next call checks its marks.
+                    // Another process added it first. The next reconciliation finds out whose address it is.
                     Err(error) if error.errno() == Some(libc::EEXIST) => {}
                     Err(cause) => {
                         report.errors.push(AddressError::Add { wanted: wanted.clone(), cause });
@@ -303,7 +316,9 @@ impl Addresses {
         changed
     }
 
-    /// Checks that the added addresses appear in a fresh dump, and records whether the kernel kept their marks.
+    /// Checks that the `changed` addresses, each given with its ifindex, appear in the fresh dump `entries`.
+    ///
+    /// Also records whether the kernel has kept the marks (a metric and a protocol number) that identify each as ours.
     fn verify(
         &mut self,
         entries: &[Entry],
@@ -311,21 +326,21 @@ impl Addresses {
         report: &mut Report,
     ) {
         let present = index_entries(entries);
-        let is_bulk_change = 2 * changed.len() > self.added.len();
+        let is_bulk_change = 2 * changed.len() > self.marks_kept_by_address.len();
 
         for (wanted, index) in changed {
             let Some(entry) = present.get(&(index, wanted.address)) else {
                 report.errors.push(AddressError::Lost { wanted: wanted.clone() });
                 continue;
             };
-            self.added.insert((index, wanted.address), entry.is_marked(self.tag));
+            self.marks_kept_by_address.insert((index, wanted.address), entry.is_marked(self.tag));
             self.foreign.remove(wanted);
             report.added.push(wanted.clone());
         }
 
-        // Inserting many keys in order leaves the nodes of a B-tree half empty.
+        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
         if is_bulk_change {
-            pack(&mut self.added);
+            pack(&mut self.marks_kept_by_address);
         }
     }
 
@@ -338,7 +353,7 @@ impl Addresses {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
         let present = index_entries(&entries);
-        self.added.retain(|place, _| present.contains_key(place));
+        self.marks_kept_by_address.retain(|place, _| present.contains_key(place));
 
         // Interface names are cached, because each lookup takes three system calls.
         let mut names = BTreeMap::new();
@@ -386,7 +401,7 @@ impl Addresses {
                 let held = held.clone();
                 match result {
                     Ok(()) => {
-                        self.added.remove(&(entry.index(), held.address));
+                        self.marks_kept_by_address.remove(&(entry.index(), held.address));
                         report.removed.push(held);
                     }
                     Err(error) if is_gone(&error) => {}
@@ -397,13 +412,18 @@ impl Addresses {
         }
     }
 
-    /// Whether the address has our marks, or has none and was added by this process.
+    /// Whether kube-vip has added this address, and so may change or remove it.
+    ///
+    /// Our addresses are marked with a metric and a protocol number. Old kernels discard those marks, so an unmarked
+    /// address also counts if this process remembers adding it.
     fn owns(&self, entry: &Entry) -> bool {
         let place = (entry.index(), entry.address());
-        entry.is_marked(self.tag) || (!entry.has_marks() && self.added.contains_key(&place))
+        entry.is_marked(self.tag)
+            || (!entry.has_marks() && self.marks_kept_by_address.contains_key(&place))
     }
 
-    /// Whether the address is a floating VIP that another program left behind.
+    /// Whether another program has left the address behind: it is a /32 or /128 without a creator's marks, and one of
+    /// the VIPs that move between hosts.
     fn is_orphaned_vip(&self, interface: &str, entry: &Entry) -> bool {
         entry.is_unmarked_host()
             && !self.owns(entry)
@@ -413,28 +433,37 @@ impl Addresses {
     /// The interfaces on which one of our VIPs precedes the node's own IPv4 address. The kubelet and CNI plugins
     /// treat the first address as the node's.
     fn interfaces_with_vip_first(&self, entries: &[Entry]) -> BTreeSet<u32> {
-        let mut is_first_ours = BTreeMap::new();
+        let mut starts_with_vip_by_interface = BTreeMap::new();
         let mut interfaces = BTreeSet::new();
-        for entry in entries.iter().filter(|entry| entry.address().is_ipv4()) {
+        for listed in entries.iter().filter(|listed| listed.address().is_ipv4()) {
+            // The dump lists each interface's addresses in order, so the first one seen decides.
+            let interface = listed.index();
             let starts_with_vip =
-                *is_first_ours.entry(entry.index()).or_insert_with(|| self.owns(entry));
-            if starts_with_vip && !entry.is_host() {
-                interfaces.insert(entry.index());
+                *starts_with_vip_by_interface.entry(interface).or_insert_with(|| self.owns(listed));
+            // VIPs are /32, whereas the node's own address has its subnet's prefix length.
+            let is_node_address = !listed.is_host_prefix();
+            if starts_with_vip && is_node_address {
+                interfaces.insert(interface);
             }
         }
         interfaces
     }
 
-    /// Whether one of our addresses needs no rewrite: its flags, lifetime and marks are as intended.
+    /// Whether one of our addresses needs no rewrite: its flags and lifetime are as intended, and it still has the
+    /// marks (a metric and a protocol number) that identify it as ours.
     fn is_up_to_date(&self, entry: &Entry) -> bool {
-        let marks_kept = self.added.get(&(entry.index(), entry.address())) == Some(&true);
+        // An old kernel never stores the marks, so they count as lost only if they were there after the add.
+        let had_marks =
+            self.marks_kept_by_address.get(&(entry.index(), entry.address())) == Some(&true);
+        let has_lost_marks = had_marks && !entry.is_marked(self.tag);
         let has_right_lifetime = match entry.valid_lifetime() {
-            u32::MAX => !self.limited,
-            left => self.limited && left > REFRESH_THRESHOLD,
+            u32::MAX => !self.expires,
+            left => self.expires && left > REFRESH_THRESHOLD,
         };
-        entry.is_usable() && has_right_lifetime && (entry.is_marked(self.tag) || !marks_kept)
+        entry.has_intended_flags() && has_right_lifetime && !has_lost_marks
     }
 
+    /// Asks the kernel to add a VIP to the interface `index`. `flags` are the `NLM_F_*` flags of the netlink request.
     async fn add(
         &self,
         requests: &Requests,
@@ -442,8 +471,8 @@ impl Addresses {
         index: u32,
         flags: u16,
     ) -> Result<(), NetlinkError> {
-        let valid = if self.limited { LIFETIME } else { u32::MAX };
-        let mut message = entry::message(index, wanted.address, self.tag, valid);
+        let lifetime = if self.expires { LIFETIME } else { u32::MAX };
+        let mut message = entry::message(index, wanted.address, self.tag, lifetime);
         if !self.global_scope {
             entry::set_host_scope_on_loopback(&mut message);
         }
@@ -451,6 +480,7 @@ impl Addresses {
         requests.change(&action, RouteNetlinkMessage::NewAddress(message), flags).await
     }
 
+    /// Reports that another program has already configured a desired address, and warns about it the first time.
     fn record_foreign(&mut self, wanted: &HeldAddress, report: &mut Report) {
         report.foreign.push(wanted.clone());
         if self.foreign.insert(wanted.clone()) {
@@ -478,6 +508,7 @@ fn index_entries(entries: &[Entry]) -> AddressIndex<'_> {
     entries.iter().rev().map(|entry| ((entry.index(), entry.address()), entry)).collect()
 }
 
+/// Lists the IP addresses of all interfaces.
 async fn list(requests: &Requests) -> Result<Vec<Entry>, NetlinkError> {
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let answers = requests.dump("list the addresses", query).await?;

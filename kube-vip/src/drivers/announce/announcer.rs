@@ -42,8 +42,12 @@ pub trait Announcer: Send + Sync {
 }
 
 impl dyn Announcer + '_ {
+    /// The status condition for the announcer's current error; `None` if it has none.
     pub(crate) fn condition(&self) -> Option<Condition> {
-        let code = if self.is_heard() { Code::AnnouncementFailed } else { Code::NotAnnouncing };
-        Some(code.about(HOST, self.trouble()?))
+        // `AnnouncementFailed` is the milder of the two: despite the error, announcements can still reach the network.
+        let reaches_network = self.is_heard();
+        let code = if reaches_network { Code::AnnouncementFailed } else { Code::NotAnnouncing };
+        let error = self.trouble()?;
+        Some(code.about(HOST, error))
     }
 }

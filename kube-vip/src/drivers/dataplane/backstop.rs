@@ -12,19 +12,24 @@ use crate::plan::DataPlane;
 
 const WARNING: &str = "without bpffs or nftables, a killed agent's host answers for its VIPs for 15 s; mount /sys/fs/bpf";
 
-pub(super) struct Backstop {
+pub(super) struct BackupFence {
     rules: NftFence,
     has_warned: bool,
 }
 
-impl Backstop {
+impl BackupFence {
+    /// Opens nftables rules as a backup for `fence`, which keeps this host from answering for VIPs that it does not
+    /// own. The rules outlast a killed agent, whereas unpinned eBPF programs do not. Warns and returns `None` on
+    /// failure.
     pub(super) fn open(instance: &str, fence: &Fence) -> Option<Self> {
         let rules =
             NftFence::open(instance).inspect_err(|error| warn!(%error, "{WARNING}")).ok()?;
-        fence.set_backstop(rules.clone());
+        fence.set_backup_fence(rules.clone());
         Some(Self { rules, has_warned: false })
     }
 
+    /// Updates the backup nftables rules to cover the current uplinks and the VIPs that are granted to this host. Only
+    /// the first failure is logged.
     pub(super) fn apply(&mut self, desired: &DataPlane, fence: &Fence) {
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
         let spec = FenceSpec {
@@ -44,7 +49,7 @@ impl Backstop {
 
     /// Restarts the rules' lifetime.
     pub(super) fn refresh(&self) {
-        self.rules.flush();
+        self.rules.write_now();
     }
 
     /// Leaves the rules to the next agent.

@@ -10,7 +10,7 @@ use kube_vip_common::clock::EXPIRY;
 use kube_vip_common::stats::{BackendTraffic, Reason, Traffic};
 use tracing::{debug, info, warn};
 
-use super::backstop::Backstop;
+use super::backstop::BackupFence;
 use super::ebpf::affinity::Sessions;
 use super::ebpf::attach::{Attachment, Egress, Ingress, Role, Target, chain};
 use super::ebpf::cgroup::Sockets;
@@ -25,8 +25,10 @@ use super::ebpf::pins::Pins;
 use super::ebpf::preload::PreloadedPrograms;
 use super::ebpf::records::{Records, ReplicationMaps};
 use super::ebpf::snapshot::MapSnapshot;
-use super::ebpf::sync::{COMPACTION_THRESHOLD, Changes, MapSync, Options, Placed, SyncError};
-use super::ebpf::vacated::is_vacated;
+use super::ebpf::sync::{
+    COMPACTION_THRESHOLD, Changes, LeaseAssignment, MapSync, Options, SyncError,
+};
+use super::ebpf::vacated::attracts_traffic;
 use super::ebpf::{counters, hidden_pins, remedy};
 use super::fence::{Fence, FenceError};
 use super::fence_kind::FenceMechanism;
@@ -53,12 +55,12 @@ pub struct Driver {
     /// The fallback when eBPF is unavailable.
     nft: Option<NftDataPlane>,
     /// The instance name, until a previous agent's nftables rules have been removed.
-    leftover: Option<String>,
+    instance_to_clean_up: Option<String>,
     fence: Fence,
-    backstop: Option<Backstop>,
+    backup_fence: Option<BackupFence>,
     interfaces: Interfaces,
     sockets: Sockets,
-    own_clients: LocalClientRules,
+    local_client_rules: LocalClientRules,
     /// `None` until the host's firewall needs them.
     resets: Option<ResetRules>,
     rules_refreshed: Option<Instant>,
@@ -95,12 +97,12 @@ impl Driver {
             kernel: None,
             unavailable: None,
             nft: None,
-            leftover: None,
-            backstop: None,
+            instance_to_clean_up: None,
+            backup_fence: None,
             fence: Fence::none(),
             interfaces: Interfaces::default(),
             sockets: Sockets::default(),
-            own_clients: LocalClientRules::of(""),
+            local_client_rules: LocalClientRules::of(""),
             resets: None,
             rules_refreshed: None,
             nat_ports: None,
@@ -113,7 +115,8 @@ impl Driver {
         Self::open_for(Hook::Tc, instance, limits, preloaded)
     }
 
-    /// As [`open`](Self::open), for the hook that the uplinks are expected to use.
+    /// Creates a driver that uses eBPF, or nftables if that fails. `hook` (XDP or TC) is where the uplinks are expected
+    /// to run the balancer.
     pub fn open_for(
         hook: Hook,
         instance: &str,
@@ -145,9 +148,9 @@ impl Driver {
         }
         Ok(Self {
             kernel: Some(kernel),
-            leftover: Some(instance.to_owned()),
+            instance_to_clean_up: Some(instance.to_owned()),
             fence,
-            own_clients: LocalClientRules::of(instance),
+            local_client_rules: LocalClientRules::of(instance),
             ..Self::idle()
         })
     }
@@ -161,7 +164,7 @@ impl Driver {
         }
 
         let nft = NftDataPlane::open(instance);
-        let instead = match nft.unbalanced() {
+        let instead = match nft.balancer_error() {
             None => "nftables balances with NAT".to_owned(),
             Some(reason) => format!("load balancing is disabled ({reason})"),
         };
@@ -171,8 +174,14 @@ impl Driver {
         }
 
         let fence = nft.fence();
-        let own_clients = LocalClientRules::of(instance);
-        Self { unavailable: Some(reason), nft: Some(nft), fence, own_clients, ..Self::idle() }
+        let local_client_rules = LocalClientRules::of(instance);
+        Self {
+            unavailable: Some(reason),
+            nft: Some(nft),
+            fence,
+            local_client_rules,
+            ..Self::idle()
+        }
     }
 
     /// Fences the VIPs immediately in nftables mode, because a killed agent may have left their addresses configured.
@@ -192,11 +201,12 @@ impl Driver {
         Ok(())
     }
 
-    /// Makes nftables rules expire after the agent's death, once its addresses have.
+    /// Gives the nftables rules a limited lifetime, so that they stop applying if the agent dies. The VIP addresses on
+    /// the interfaces have a shorter lifetime, and so are gone by then.
     pub(crate) fn expire_rules(&mut self) {
-        self.own_clients.lifetime = Some(Duration::from_secs(EXPIRY.into()));
+        self.local_client_rules.lifetime = Some(Duration::from_secs(EXPIRY.into()));
         if let Some(nft) = &mut self.nft {
-            nft.lifetime = self.own_clients.lifetime;
+            nft.lifetime = self.local_client_rules.lifetime;
         }
     }
 
@@ -207,9 +217,9 @@ impl Driver {
         }
 
         self.rules_refreshed = Some(Instant::now());
-        self.own_clients.refresh();
-        if let Some(backstop) = &self.backstop {
-            backstop.refresh();
+        self.local_client_rules.refresh();
+        if let Some(backup_fence) = &self.backup_fence {
+            backup_fence.refresh();
         }
         if let Some(nft) = &self.nft {
             nft.refresh();
@@ -226,6 +236,7 @@ impl Driver {
         }
     }
 
+    /// Returns a status condition if the nftables rules that pass packets to this node's Pods could not be written.
     pub(crate) fn delivery_condition(&self) -> Option<Condition> {
         let error = self.kernel.as_ref()?.map_sync.delivery_error()?;
         let message = format!(
@@ -235,7 +246,8 @@ impl Driver {
         Some(Code::DeliveryRulesFailed.about(HOST, message))
     }
 
-    /// Makes the programs keep all new flows where any release finds them.
+    /// Pauses the flow cache permanently, so that the programs record new flows in the ordinary flow tables. Call this
+    /// before exiting: the next agent may be an older version of kube-vip, which does not know the cache.
     pub(crate) fn stop_caching(&self) {
         if let Some(kernel) = &self.kernel
             && let Err(error) = kernel.object.maps.flow_tables.cache.stop()
@@ -244,10 +256,13 @@ impl Driver {
         }
     }
 
-    /// Lets a successor on this host take the VIPs at once, unless the fence is still needed. The agent must have
-    /// withdrawn its routes, and apply nothing afterwards.
+    /// Tells the data plane that this agent has left for good, so that another load balancer on this host can take the
+    /// VIPs at once. The agent must have withdrawn its routes, and must apply nothing afterwards.
+    ///
+    /// Does nothing while this host still attracts traffic for a VIP, because the programs or rules must then go on
+    /// blocking its announcements.
     pub(crate) fn vacate(&mut self, desired: &DataPlane, links: &BTreeMap<String, Link>) {
-        if !is_vacated(desired, links) {
+        if attracts_traffic(desired, links) {
             return;
         }
 
@@ -294,7 +309,8 @@ impl Driver {
         ipv6 && self.lacks_ipv6()
     }
 
-    /// Starts reloading the programs in the background, with the same maps. The attached programs keep running.
+    /// Starts reloading the programs in the background with the same maps, adding IPv6 support if `ipv6` is true. The
+    /// attached programs keep running. Returns `None` without eBPF, or if the maps are not pinned.
     pub fn reload(&self, ipv6: bool) -> Option<Loading> {
         let kernel = self.kernel.as_ref()?;
         let limits = Limits { ipv6: ipv6 || kernel.limits.ipv6, ..kernel.limits.clone() };
@@ -303,7 +319,8 @@ impl Driver {
         Some(Loading::begin(hook, limits, kernel.pins.as_ref()?, Arc::clone(flow_tables)))
     }
 
-    /// Adopts reloaded programs. The next [`apply`](Self::apply) attaches them.
+    /// Replaces the loaded programs with ones that were reloaded over the same maps. The old programs stay attached
+    /// until the next [`apply`](Self::apply) attaches the new ones.
     pub fn take_up(&mut self, Loaded { mut object, limits }: Loaded) {
         let Some(kernel) = &mut self.kernel else { return };
         if let Some(pins) = &kernel.pins {
@@ -311,11 +328,13 @@ impl Driver {
             object.pin_programs(&limits, pins.maps());
         }
 
-        // Readers keep the map handles and ring buffer mappings that they already have.
+        // Other tasks share these handles, so the new programs must use the same ones.
         let maps = &mut object.maps;
         maps.flow_tables = Arc::clone(&kernel.object.maps.flow_tables);
         maps.traffic = Arc::clone(&kernel.object.maps.traffic);
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
+
+        // These handles are given out only once. Their users keep the old ones, so the duplicates are dropped.
         maps.events = None;
         maps.travels = None;
         maps.clock = None;
@@ -323,7 +342,7 @@ impl Driver {
 
         kernel.object = *object;
         kernel.limits = limits;
-        self.interfaces.renew();
+        self.interfaces.forget_attachments();
         info!("reloaded the eBPF programs with IPv6");
     }
 
@@ -344,20 +363,24 @@ impl Driver {
 
     /// Takes the flow maps, for tracking the next hops of clients; `None` if they were already taken.
     pub fn records(&mut self) -> Option<Records> {
-        self.kernel.as_mut()?.object.maps.records[0].take()
+        let [for_next_hops, _] = &mut self.kernel.as_mut()?.object.maps.records;
+        for_next_hops.take()
     }
 
-    /// The session affinity state.
+    /// Returns a shared handle to the session affinity state; `None` without eBPF. The first call also gives that state
+    /// its handle to the flow maps, from which it learns the sessions.
     pub fn sessions(&mut self) -> Option<Sessions> {
         let kernel = self.kernel.as_mut()?;
         let sessions = kernel.map_sync.sessions();
-        if let Some(records) = kernel.object.maps.records[1].take() {
-            sessions.read_from(records);
+        let [_, for_affinity] = &mut kernel.object.maps.records;
+        if let Some(flow_maps) = for_affinity.take() {
+            sessions.set_flow_maps(flow_maps);
         }
         Some(sessions)
     }
 
-    /// Takes the handles for flow replication; `None` if they were already taken.
+    /// Takes the map handles with which flows are replicated, and so "travel" to other hosts. Returns `None` without
+    /// eBPF, or if they were already taken.
     pub fn travels(&mut self) -> Option<ReplicationMaps> {
         let kernel = self.kernel.as_mut()?;
         let mut replication_maps = kernel.object.maps.travels.take()?;
@@ -385,7 +408,8 @@ impl Driver {
         result
     }
 
-    /// Makes the next [`apply`](Self::apply) check the attachments and clear stale filter bits.
+    /// Makes the next [`apply`](Self::apply) check that the programs are still attached, and clear the stale bits of
+    /// the address filter in the eBPF map `FILTER`.
     pub fn audit(&mut self) {
         self.interfaces.audit();
         if let Some(kernel) = &mut self.kernel {
@@ -393,8 +417,11 @@ impl Driver {
         }
     }
 
-    /// Passes on the inputs that the plan lacks, and sets up the NAT port reservation and the reset rules once they are
-    /// needed. Takes effect with the next [`apply`](Self::apply).
+    /// Hands the data plane the settings that are not part of the plan. They take effect with the next
+    /// [`apply`](Self::apply).
+    ///
+    /// Also sets up two things when they are first needed: the reservation of NAT source ports on a plain host (one
+    /// without Kubernetes), and the nftables rules for TCP resets.
     pub(crate) fn prepare_update(&mut self, flows: OpenFlows, view: &View, has_peers: bool) {
         let is_plain_host = view.is_plain_host();
         if is_plain_host && self.nat_ports.is_none() {
@@ -421,7 +448,9 @@ impl Driver {
         }
     }
 
-    /// Ends lost leases, updates the maps and attachments, then starts the granted leases and serves local clients.
+    /// Updates the data plane in a safe order: ends the leases of lost VIPs, updates the maps and attachments, starts
+    /// the leases of granted VIPs, and finally sets up balancing for this host's own clients. A lease is the deadline
+    /// in the kernel until which this host may answer for a VIP.
     fn apply_changes(&mut self, desired: &DataPlane) -> Result<Changes, DriverError> {
         let Some(kernel) = &mut self.kernel else {
             if let Some(nft) = &mut self.nft {
@@ -431,8 +460,13 @@ impl Driver {
         };
 
         // End lost leases first, so that this host stops answering before anything else changes.
-        let leases = end_lost_leases(&mut kernel.map_sync, &self.fence, desired)?;
+        let mut changed_vips = kernel.map_sync.changed_vips(desired);
+        changed_vips.extend(self.fence.take_withdrawn());
+        end_leases_of_removed_vips(&self.fence, &kernel.map_sync, &changed_vips, desired)?;
+        let leases = kernel.map_sync.assign_lease_indices(&changed_vips, desired)?;
+        end_ungranted_leases(&self.fence, &leases)?;
 
+        // If a frontend uses the node's own address for NAT, no socket may take the NAT source ports.
         if let Some(reservation) = &mut self.nat_ports
             && desired.frontends.values().any(|frontend| frontend.from_node)
         {
@@ -447,37 +481,42 @@ impl Driver {
             has_frontends: kernel.map_sync.has_frontends(),
         };
         self.interfaces.apply(context, desired)?;
-        kernel.map_sync.finish_adoption(&kernel.object.maps, desired)?;
+        kernel.map_sync.adopt_late_proxy_connections(&kernel.object.maps, desired)?;
 
         self.replace_leftover_rules();
+
+        // The data plane is ready, so start the leases of the VIPs that the election has granted to this host.
         for (index, vip, grant) in leases {
             if let Some(grant) = grant {
                 self.fence.take_up(&vip, index, grant.epoch)?;
             }
         }
-        if let Some(backstop) = &mut self.backstop {
-            backstop.apply(desired, &self.fence);
+        if let Some(backup_fence) = &mut self.backup_fence {
+            backup_fence.apply(desired, &self.fence);
         }
         if changes.vips > COMPACTION_THRESHOLD {
-            self.fence.pack();
+            self.fence.release_spare_memory();
         }
 
         self.serve_local_clients(desired);
         Ok(changes)
     }
 
-    /// Removes a previous agent's nftables rules, once, after the programs have been attached.
+    /// Removes a previous agent's nftables rules, and sets up nftables as a backup fence if the programs need one. The
+    /// fence keeps this host from answering for VIPs that it does not own. Only the first call has an effect, and it
+    /// must follow the attachment of the programs.
     fn replace_leftover_rules(&mut self) {
-        let Some(instance) = self.leftover.take() else { return };
+        let Some(instance) = self.instance_to_clean_up.take() else { return };
         if let Err(error) = nftables::remove_leftovers(&instance) {
             warn!(%error, "failed to remove the nftables rules of a previous agent");
         }
 
-        // Unpinned programs vanish with a killed agent, so they get nftables rules as a backstop.
+        // Unpinned programs vanish with a killed agent, and the kernel would go on answering for the VIPs.
         let is_unpinned = self.kernel.as_ref().is_some_and(|kernel| kernel.pins.is_none());
-        let rules_expire = self.own_clients.lifetime.is_some();
-        if is_unpinned && rules_expire {
-            self.backstop = Backstop::open(&instance, &self.fence);
+        // `expire_rules` has set this lifetime only if the VIPs can move to another host.
+        let vips_can_fail_over = self.local_client_rules.lifetime.is_some();
+        if is_unpinned && vips_can_fail_over {
+            self.backup_fence = BackupFence::open(&instance, &self.fence);
         }
     }
 
@@ -487,7 +526,7 @@ impl Driver {
         self.sockets.apply(&mut kernel.object, kernel.pins.as_ref(), &desired.clients);
         let needs_nat =
             self.sockets.cgroup().is_none() && desired.clients.whose != LocalClients::None;
-        self.own_clients.apply(desired, needs_nat);
+        self.local_client_rules.apply(desired, needs_nat);
     }
 
     /// The interfaces and how the programs are attached to them.
@@ -555,9 +594,10 @@ impl Driver {
         self.nft.is_some()
     }
 
+    /// Returns what balances the load on this host (eBPF programs or nftables rules), or the reason why nothing does.
     pub fn balancer(&self) -> Balancer {
         if let Some(nft) = &self.nft {
-            return match nft.unbalanced() {
+            return match nft.balancer_error() {
                 None => Balancer::Rules,
                 Some(reason) => Balancer::Nobody(reason.to_owned()),
             };
@@ -601,7 +641,7 @@ impl Driver {
         })
     }
 
-    /// `None` without eBPF.
+    /// Returns a reader that counts the open connections of each backend; `None` without eBPF.
     pub(crate) fn connection_counter(&self) -> Option<ConnectionCounter> {
         Some(ConnectionCounter::new(&self.kernel.as_ref()?.object.maps.flow_tables))
     }
@@ -638,16 +678,17 @@ impl Driver {
         counters::reasons(&kernel.object.maps)
     }
 
-    /// Leaves the kernel as this process's exit would.
+    /// Hands the data plane over to a successor while this process keeps running. The attached programs and the
+    /// nftables rules stay in the kernel, but this process no longer owns them.
     pub(crate) fn release(mut self) {
-        self.interfaces.renew();
+        self.interfaces.forget_attachments();
         self.interfaces.bridge_ports.keep_attached();
 
         if let Some(nft) = &self.nft {
             nft.release();
         }
-        if let Some(backstop) = &self.backstop {
-            backstop.release();
+        if let Some(backup_fence) = &self.backup_fence {
+            backup_fence.release();
         }
     }
 
@@ -662,9 +703,9 @@ impl Driver {
             nft.close();
         }
         self.sockets.detach();
-        self.own_clients.close();
-        if let Some(backstop) = &self.backstop {
-            backstop.close();
+        self.local_client_rules.close();
+        if let Some(backup_fence) = &self.backup_fence {
+            backup_fence.close();
         }
 
         let pins = self.kernel.as_ref().and_then(|kernel| kernel.pins.as_ref());
@@ -686,22 +727,25 @@ impl Driver {
     }
 }
 
-/// Ends the leases of the VIPs that are gone or no longer granted, and returns the lease indices of the changed VIPs.
-fn end_lost_leases(
-    map_sync: &mut MapSync,
+/// Stops this host from answering for those of `changed_vips` that the plan no longer has as VIPs.
+fn end_leases_of_removed_vips(
     fence: &Fence,
+    map_sync: &MapSync,
+    changed_vips: &[IpAddr],
     desired: &DataPlane,
-) -> Result<Vec<Placed>, DriverError> {
-    let mut changed_vips = map_sync.changed_vips(desired);
-    changed_vips.extend(fence.take_withdrawn());
-
-    for (vip, index) in map_sync.lost_leases(&changed_vips, desired) {
+) -> Result<(), FenceError> {
+    for (vip, index) in map_sync.lost_leases(changed_vips, desired) {
         fence.give_up(&vip, index)?;
     }
+    Ok(())
+}
 
-    let leases = map_sync.assign_lease_indices(&changed_vips, desired)?;
-    for (index, vip, _) in leases.iter().filter(|(.., grant)| grant.is_none()) {
-        fence.give_up(vip, *index)?;
+/// Stops this host from answering for the VIPs in `leases` that the election has not granted to it.
+fn end_ungranted_leases(fence: &Fence, leases: &[LeaseAssignment]) -> Result<(), FenceError> {
+    for (index, vip, grant) in leases {
+        if grant.is_none() {
+            fence.give_up(vip, *index)?;
+        }
     }
-    Ok(leases)
+    Ok(())
 }

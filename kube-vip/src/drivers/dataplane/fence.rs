@@ -34,17 +34,17 @@ pub struct Fence {
 struct Inner {
     leases: Leases,
     /// The VIPs with an offer or an active grant.
-    known: BTreeMap<IpAddr, LeaseState>,
+    states: BTreeMap<IpAddr, LeaseState>,
     /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
-    map_copy: Vec<Lease>,
+    cached_map: Vec<Lease>,
     /// The lease indices known to have ended, which need no further map lookup.
-    ended: BTreeSet<u32>,
+    ended_indices: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
     withdrawn: BTreeSet<IpAddr>,
     /// The WireGuard fence, which receives a copy of each term.
     tunnels: Option<TunnelFence>,
     /// Rules with a copy of each lease, for programs that would vanish with a killed agent.
-    backstop: Option<NftFence>,
+    backup_fence: Option<NftFence>,
     /// No lease outlasts this time, which an exiting agent sets.
     last_deadline: u64,
 }
@@ -121,12 +121,12 @@ impl Fence {
         Self {
             inner: Arc::new(Mutex::new(Inner {
                 leases,
-                known: BTreeMap::new(),
-                map_copy: Vec::new(),
-                ended: BTreeSet::new(),
+                states: BTreeMap::new(),
+                cached_map: Vec::new(),
+                ended_indices: BTreeSet::new(),
                 withdrawn: BTreeSet::new(),
                 tunnels: None,
-                backstop: None,
+                backup_fence: None,
                 last_deadline: u64::MAX,
             })),
         }
@@ -136,15 +136,19 @@ impl Fence {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Offers a term, which takes effect immediately if its grant is active.
+    /// Passes on the election's latest ownership deadline (a term) for a VIP. If this host has activated the same grant
+    /// with [`take_up`](Self::take_up), the VIP's lease in the kernel is renewed at once. Otherwise the term is only
+    /// remembered.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let term = term.ending_by(inner.last_deadline);
-        inner.known.entry(*vip).or_default().offered = Some(term);
+        inner.states.entry(*vip).or_default().offered = Some(term);
         inner.write(vip)
     }
 
-    /// Like [`offer`](Self::offer) for each VIP, and fastest in ascending order. Returns the first error after trying all.
+    /// Like [`offer`](Self::offer) for each VIP: passes on a new ownership deadline (a term), which is written to the
+    /// VIP's lease in the kernel if this host has activated the VIP. Fastest if the VIPs ascend. Returns the first
+    /// error after trying all.
     pub(crate) fn offer_all(
         &self,
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
@@ -153,41 +157,45 @@ impl Fence {
         let last_deadline = inner.last_deadline;
         let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
 
-        let Inner { leases, known, map_copy, ended, tunnels, backstop, .. } = &mut *inner;
+        let Inner { leases, states, cached_map, ended_indices, tunnels, backup_fence, .. } =
+            &mut *inner;
         // Only a large number of leases in the eBPF map, without tunnels, is written as one batch.
         let map = match leases {
             Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
                 (*map).as_fd()
             }
             _ => {
+                // `offer_each` takes the lock itself.
                 drop(inner);
                 return self.offer_each(terms);
             }
         };
 
-        if map_copy.is_empty() {
-            *map_copy = read_all(map).map_err(|error| failed(0, error))?;
+        // A renewal keeps the lease's start time, so the present contents of the map are needed.
+        if cached_map.is_empty() {
+            *cached_map = read_all(map).map_err(|error| failed(0, error))?;
         }
 
         let now = boot_time();
         let mut indices = Vec::new();
         let mut values = Vec::new();
-        // The terms that were not found while walking `known` in ascending order.
+        // The terms of VIPs that are new or out of order. They are offered one by one at the end.
         let mut unmatched_terms = Vec::new();
-        let mut states = known.iter_mut().peekable();
+        let mut remaining_states = states.iter_mut().peekable();
         for (vip, term) in terms {
             // Both sequences ascend, so one walk finds each state without a lookup.
-            let Some(state) = advance_to(&mut states, vip) else {
+            let Some(state) = advance_to(&mut remaining_states, vip) else {
                 unmatched_terms.push((vip, term));
                 continue;
             };
 
+            // Always remember the offer. If the VIP is active, also renew its lease and add that to the batch.
             state.offered = Some(term);
             let Some((index, _)) = state.active() else { continue };
-            let Some(lease) = map_copy.get_mut(index as usize) else { continue };
+            let Some(lease) = cached_map.get_mut(index as usize) else { continue };
             *lease = renewed(*lease, term, now);
-            ended.remove(&index);
-            if let Some(rules) = backstop {
+            ended_indices.remove(&index);
+            if let Some(rules) = backup_fence {
                 rules.queue(index, *lease);
             }
             indices.push(index);
@@ -196,7 +204,7 @@ impl Fence {
 
         let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
             // The batch may be partly applied, so the next one reads the map again.
-            map_copy.clear();
+            cached_map.clear();
             failed(indices.first().copied().unwrap_or_default(), error.source)
         });
         drop(inner);
@@ -210,15 +218,17 @@ impl Fence {
         try_all(terms.map(|(vip, term)| self.offer(&vip, term)))
     }
 
-    /// Whether [`end_by`](Self::end_by) works. Deadlines in nftables are written later, by another thread.
+    /// Whether [`end_by`](Self::end_by) can bring the deadlines of all leases forward. That needs them to be only in
+    /// the eBPF map, which is written at once. Deadlines in nftables are written later, by another thread.
     pub(crate) fn can_shorten(&self) -> bool {
         let inner = self.lock();
-        matches!(inner.leases, Leases::Map(..))
-            && inner.backstop.is_none()
-            && inner.tunnels.is_none()
+        let has_copies_in_nftables = inner.backup_fence.is_some() || inner.tunnels.is_some();
+        matches!(inner.leases, Leases::Map(..)) && !has_copies_in_nftables
     }
 
-    /// Ends all current and later terms by `deadline`.
+    /// Brings the deadline of every lease in the kernel forward to `deadline` (nanoseconds since boot) at the latest,
+    /// and caps all later renewals likewise. An exiting agent uses this to bound how long this host still answers for
+    /// its VIPs. Fails unless [`can_shorten`](Self::can_shorten).
     pub(crate) fn end_by(&self, deadline: u64) -> io::Result<()> {
         if !self.can_shorten() {
             return Err(io::ErrorKind::Unsupported.into());
@@ -228,11 +238,11 @@ impl Fence {
             return Ok(());
         }
 
-        for state in inner.known.values_mut() {
+        for state in inner.states.values_mut() {
             state.offered = state.offered.map(|term| term.ending_by(deadline));
         }
 
-        let indices: Vec<u32> = inner.known.values().filter_map(LeaseState::index).collect();
+        let indices: Vec<u32> = inner.states.values().filter_map(LeaseState::index).collect();
         for index in indices {
             let lease = inner.leases.get(index).map_err(io::Error::other)?;
             let until = lease.until.min(deadline);
@@ -243,97 +253,107 @@ impl Fence {
         Ok(())
     }
 
-    /// Ends ownership immediately, and discards the offered term.
+    /// Ends this host's ownership of a VIP immediately, and forgets the deadline that the election last offered for it.
     pub fn withdraw(&self, vip: &IpAddr) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let Some(known) = inner.known.get_mut(vip) else { return Ok(()) };
-        known.offered = None;
-        let Some(index) = known.index() else {
-            inner.known.remove(vip);
+        let Some(state) = inner.states.get_mut(vip) else { return Ok(()) };
+        state.offered = None;
+        let Some(index) = state.index() else {
+            // The VIP was never activated, so it has no lease in the kernel.
+            inner.states.remove(vip);
             return Ok(());
         };
 
         inner.end(index)?;
-        inner.write_tunnel(vip).map_err(|error| failed(index, error))?;
+        // With the offer gone, this blocks the VIP's WireGuard tunnel, if it has one.
+        inner.update_tunnel_fence(vip).map_err(|error| failed(index, error))?;
 
         // Clear this only after the writes succeed, or a retry would falsely report success.
-        inner.known.remove(vip);
+        inner.states.remove(vip);
+        // The eBPF driver activates only changed VIPs, so it must be told. The nftables driver always activates all.
         if matches!(inner.leases, Leases::Map(..)) {
             inner.withdrawn.insert(*vip);
         }
         Ok(())
     }
 
-    /// Like [`withdraw`](Self::withdraw) for each VIP. nftables ends their leases together, because a transaction for each
-    /// would keep thousands of them answering for many seconds.
+    /// Ends this host's ownership of these VIPs immediately, as [`withdraw`](Self::withdraw) does for one. With
+    /// nftables, their leases first end in a single transaction, because one for each would keep thousands of them
+    /// answering for many seconds.
     pub(crate) fn withdraw_all(&self, vips: &[IpAddr]) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let mut indices = Vec::new();
         for vip in vips {
-            let Some(known) = inner.known.get_mut(vip) else { continue };
-            known.offered = None;
-            if let Some(index) = known.index() {
+            let Some(state) = inner.states.get_mut(vip) else { continue };
+            state.offered = None;
+            if let Some(index) = state.index() {
                 indices.push(index);
             }
         }
-        inner.end_rules(&indices)?;
+        inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
         try_all(vips.iter().map(|vip| self.withdraw(vip)))
     }
 
-    /// Returns the VIPs withdrawn since the last call. If a grant is offered again before the plan notices the
-    /// withdrawal, it must be reactivated although the plan is unchanged.
+    /// Returns the VIPs whose ownership was withdrawn since the last call, and clears that list.
+    ///
+    /// The driver must treat them as changed. The election may have granted one again so quickly that the plan looks
+    /// the same, and its lease must then be started anew.
     pub(super) fn take_withdrawn(&self) -> BTreeSet<IpAddr> {
         std::mem::take(&mut self.lock().withdrawn)
     }
 
-    /// Activates a grant, starting or continuing ownership until the offered deadline. `index` is the lease's index
-    /// in the map.
+    /// Activates a VIP that the election has granted to this host. Writes the deadline from the election's latest
+    /// [`offer`](Self::offer) to the kernel, and lets further offers renew it. `index` is the position of the VIP's
+    /// lease, and `epoch` identifies the grant; offers for another epoch have no effect.
     pub fn take_up(&self, vip: &IpAddr, index: u32, epoch: u64) -> Result<(), FenceError> {
         let mut inner = self.lock();
         let grant = Some(ActiveGrant { index, epoch });
-        // The map already holds the latest offer, but nftables rules may have been flushed.
-        let is_unchanged = inner.known.get(vip).is_some_and(|known| known.active_grant == grant);
+        // If the grant is already active, the eBPF map is up to date. nftables rules are written again, because another
+        // program may have flushed them.
+        let is_unchanged = inner.states.get(vip).is_some_and(|state| state.active_grant == grant);
         if is_unchanged && matches!(inner.leases, Leases::Map(..)) {
             return Ok(());
         }
 
-        inner.known.entry(*vip).or_default().active_grant = grant;
+        inner.states.entry(*vip).or_default().active_grant = grant;
         let written = inner.write(vip);
         if written.is_err()
-            && let Some(known) = inner.known.get_mut(vip)
+            && let Some(state) = inner.states.get_mut(vip)
         {
-            known.active_grant = None;
+            state.active_grant = None;
         }
         written
     }
 
-    /// Ends ownership immediately. Offers have no effect until the next [`take_up`](Self::take_up).
+    /// Ends this host's ownership of a VIP immediately, by ending its lease (the deadline in the kernel) at `index`.
+    /// The election's renewals have no effect until the next [`take_up`](Self::take_up).
     pub fn give_up(&self, vip: &IpAddr, index: u32) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        if let Some(known) = inner.known.get_mut(vip) {
-            known.active_grant = None;
-            if known.offered.is_none() {
-                inner.known.remove(vip);
+        if let Some(state) = inner.states.get_mut(vip) {
+            state.active_grant = None;
+            if state.offered.is_none() {
+                inner.states.remove(vip);
             }
         }
 
         // End the lease even if it is unknown here, since a previous agent may have written it.
         inner.end(index)?;
-        inner.write_tunnel(vip).map_err(|error| failed(index, error))
+        inner.update_tunnel_fence(vip).map_err(|error| failed(index, error))
     }
 
-    /// Like [`give_up`](Self::give_up) for each VIP and its lease index.
+    /// Ends this host's ownership of each VIP, given with its lease index, as [`give_up`](Self::give_up) does for one.
+    /// With nftables, all the leases first end in a single transaction, which is much faster.
     pub(super) fn give_up_each(&self, leases: &[(IpAddr, u32)]) -> Result<(), FenceError> {
         let mut inner = self.lock();
         for (vip, _) in leases {
-            if let Some(known) = inner.known.get_mut(vip) {
-                known.active_grant = None;
+            if let Some(state) = inner.states.get_mut(vip) {
+                state.active_grant = None;
             }
         }
         let indices: Vec<u32> = leases.iter().map(|(_, index)| *index).collect();
-        inner.end_rules(&indices)?;
+        inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
         leases.iter().try_for_each(|(vip, index)| self.give_up(vip, *index))
@@ -346,13 +366,14 @@ impl Fence {
     /// Returns the first error after trying all leases.
     pub fn give_up_all(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let taken = inner.known.values_mut().filter_map(|known| known.active_grant.take());
+        let taken = inner.states.values_mut().filter_map(|state| state.active_grant.take());
         let indices: Vec<u32> = taken.map(|grant| grant.index).collect();
-        inner.end_rules(&indices)?;
+        inner.end_in_one_transaction(&indices)?;
         inner.end_each(indices)
     }
 
-    /// Ends the leases of a previous agent.
+    /// Ends the leases that a previous agent has left in the kernel, so that this host stops answering for VIPs that
+    /// this agent has not been granted.
     ///
     /// # Errors
     ///
@@ -361,7 +382,7 @@ impl Fence {
         let mut inner = self.lock();
 
         let now = boot_time();
-        let left: Vec<u32> = match &inner.leases {
+        let indices: Vec<u32> = match &inner.leases {
             Leases::Map(_, map) => {
                 let leases = read_all(map.as_fd()).map_err(|error| failed(0, error))?;
                 let unexpired = (0..).zip(leases).filter(|(_, lease)| lease.until > now);
@@ -371,7 +392,7 @@ impl Fence {
             Leases::None => return Ok(()),
         };
 
-        inner.end_each(left)
+        inner.end_each(indices)
     }
 
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
@@ -384,7 +405,8 @@ impl Fence {
         !is_enforced || self.remaining(vip).is_some()
     }
 
-    /// Lets the WireGuard tunnels at these listen ports send only while this host owns their VIPs.
+    /// Installs nftables rules that let each VIP's WireGuard tunnel send only while this host owns that VIP. `ports`
+    /// has each tunnel's listen port.
     pub(crate) fn fence_tunnels(
         &self,
         instance: &str,
@@ -396,7 +418,7 @@ impl Fence {
         };
         // Writing may wait for nftables, so it runs without the lock.
         write_rules()?;
-        ports.keys().try_for_each(|vip| self.lock().write_tunnel(vip))
+        ports.keys().try_for_each(|vip| self.lock().update_tunnel_fence(vip))
     }
 
     /// Whether a VIP's tunnel may send now.
@@ -410,27 +432,27 @@ impl Fence {
         tunnels.map_or(Ok(()), TunnelFence::close)
     }
 
-    pub(super) fn set_backstop(&self, rules: NftFence) {
-        self.lock().backstop = Some(rules);
+    pub(super) fn set_backup_fence(&self, rules: NftFence) {
+        self.lock().backup_fence = Some(rules);
     }
 
     /// The lease index of each VIP with an active grant.
     pub(super) fn granted(&self) -> BTreeMap<IpAddr, u32> {
         let inner = self.lock();
-        inner.known.iter().filter_map(|(vip, state)| Some((*vip, state.index()?))).collect()
+        inner.states.iter().filter_map(|(vip, state)| Some((*vip, state.index()?))).collect()
     }
 
     /// Releases spare memory after a bulk update.
-    pub(super) fn pack(&self) {
+    pub(super) fn release_spare_memory(&self) {
         let mut inner = self.lock();
-        pack(&mut inner.known);
-        pack(&mut inner.ended);
+        pack(&mut inner.states);
+        pack(&mut inner.ended_indices);
     }
 
     /// The nanoseconds left of a VIP's lease; `None` if it is not held, `u64::MAX` if it has no deadline.
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
         let inner = self.lock();
-        let index = inner.known.get(vip)?.index()?;
+        let index = inner.states.get(vip)?.index()?;
         let lease = match &inner.leases {
             Leases::Rules(nft_fence) => nft_fence.written(index),
             leases => leases.get(index).ok()?,
@@ -456,7 +478,8 @@ impl LeaseState {
         self.active_grant.map(|grant| grant.index)
     }
 
-    /// The lease index and the offered term, if that belongs to the active grant.
+    /// Returns the VIP's lease index and the deadline that the election last offered, if that offer belongs to the
+    /// grant that this host has activated. Grants are identified by their epoch.
     fn active(&self) -> Option<(u32, Term)> {
         let term = self.offered?;
         let ActiveGrant { index, epoch } = self.active_grant?;
@@ -465,39 +488,46 @@ impl LeaseState {
 }
 
 impl Inner {
-    /// Writes the offered term if it belongs to the active grant.
+    /// Renews a VIP's lease in the kernel with the deadline that the election last offered. Does nothing unless the
+    /// driver has activated the grant to which that offer belongs.
     fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
-        let Some((index, term)) = self.known.get(vip).and_then(LeaseState::active) else {
+        let Some((index, term)) = self.states.get(vip).and_then(LeaseState::active) else {
             return Ok(());
         };
         let lease = renewed(self.leases.get(index)?, term, boot_time());
-        self.ended.remove(&index);
-        // The writer logs a failure, and the earlier deadline stands.
-        let _ = self.write_tunnel(vip);
+        self.ended_indices.remove(&index);
+        // If the VIP has a WireGuard tunnel, that gets the same deadline. On failure it keeps its earlier one, and the
+        // thread that writes nftables logs the error.
+        let _ = self.update_tunnel_fence(vip);
         self.set(index, lease)
     }
 
+    /// Writes a lease to the kernel, and to its copies in the backup nftables rules and in the cache of the eBPF map.
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
-        if let Some(rules) = &self.backstop {
+        if let Some(rules) = &self.backup_fence {
             rules.queue(index, lease);
         }
         self.leases.set(index, lease)?;
-        if let Some(copy) = self.map_copy.get_mut(index as usize) {
+        if let Some(copy) = self.cached_map.get_mut(index as usize) {
             *copy = lease;
         }
         Ok(())
     }
 
-    /// Gives a VIP's tunnel the term that is in force, if any.
-    fn write_tunnel(&self, vip: &IpAddr) -> io::Result<()> {
+    /// Lets a VIP's WireGuard tunnel, if it has one, send until this host's ownership of the VIP ends. Without an
+    /// active grant, the deadline 0 blocks the tunnel.
+    fn update_tunnel_fence(&self, vip: &IpAddr) -> io::Result<()> {
         let Some(tunnels) = &self.tunnels else { return Ok(()) };
-        let active = self.known.get(vip).and_then(LeaseState::active);
+        let active = self.states.get(vip).and_then(LeaseState::active);
         let until = active.map_or(0, |(_, term)| term.until);
         tunnels.set(vip, Lease { until, ..Lease::default() })
     }
 
-    /// With nftables, ends two or more leases in one transaction, which leaves [`Self::end`] nothing to wait for.
-    fn end_rules(&self, indices: &[u32]) -> Result<(), FenceError> {
+    /// If the leases are nftables rules, ends all of these in one transaction, which is much faster than one for each.
+    ///
+    /// This is only a shortcut: the caller must still [`end`](Self::end) each lease. So it does nothing for the eBPF
+    /// map, or for a single lease.
+    fn end_in_one_transaction(&self, indices: &[u32]) -> Result<(), FenceError> {
         match (&self.leases, indices) {
             (Leases::Rules(rules), [first, _, ..]) => {
                 rules.end_all(indices).map_err(|error| failed(*first, error))
@@ -513,7 +543,7 @@ impl Inner {
 
     /// Ends a lease by setting its deadline to now, which preserves its start time.
     fn end(&mut self, index: u32) -> Result<(), FenceError> {
-        if matches!(self.leases, Leases::Map(..)) && self.ended.contains(&index) {
+        if matches!(self.leases, Leases::Map(..)) && self.ended_indices.contains(&index) {
             return Ok(());
         }
 
@@ -522,7 +552,7 @@ impl Inner {
         if old.until > now {
             self.set(index, Lease { until: now, ..old })?;
         }
-        self.ended.insert(index);
+        self.ended_indices.insert(index);
         Ok(())
     }
 }
@@ -536,14 +566,17 @@ impl Leases {
         }
     }
 
+    /// Writes the lease at `index` to whichever enforces it: the eBPF map or the nftables rules.
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
             Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
-            // The driver waits for all new leases together.
+            // A valid lease is only queued, so that many share a transaction; the driver waits for all of them
+            // afterwards.
             Self::Rules(nft_fence) if lease.holds_at(boot_time()) => {
                 nft_fence.queue(index, lease);
                 Ok(())
             }
+            // The end of a lease must be in the kernel before another host takes the VIP, so this waits.
             Self::Rules(nft_fence) => {
                 nft_fence.set(index, lease).map_err(|error| failed(index, error))
             }
@@ -567,7 +600,8 @@ fn try_all(attempts: impl Iterator<Item = Result<(), FenceError>>) -> Result<(),
     attempts.fold(Ok(()), Result::and)
 }
 
-/// An uninterrupted lease keeps its start time.
+/// The lease that results from renewing `old` with the deadline in `term`. It keeps its start time if it belongs to the
+/// same grant (epoch) and has not expired.
 fn renewed(old: Lease, term: Term, now: u64) -> Lease {
     let since = if old.epoch == term.epoch && old.holds_at(now) { old.since } else { now };
     Lease { since, until: term.until, epoch: term.epoch }
@@ -598,17 +632,17 @@ mod tests {
         fence.offer(&vip, term)?;
         fence.take_up(&vip, 0, 1)?;
         fence.give_up(&vip, 0)?;
-        assert_eq!(fence.lock().known[&vip].offered, Some(term));
+        assert_eq!(fence.lock().states[&vip].offered, Some(term));
         fence.withdraw(&vip)?;
-        assert!(fence.lock().known.is_empty());
+        assert!(fence.lock().states.is_empty());
 
         fence.take_up(&vip, 0, 1)?;
         fence.withdraw(&vip)?;
-        assert!(fence.lock().known.is_empty());
+        assert!(fence.lock().states.is_empty());
 
         fence.take_up(&vip, 0, 1)?;
         fence.give_up(&vip, 0)?;
-        assert!(fence.lock().known.is_empty());
+        assert!(fence.lock().states.is_empty());
         Ok(())
     }
 }

@@ -16,6 +16,6 @@ pub enum FenceMechanism {
 impl FenceMechanism {
     /// Whether the deadline is enforced. Elections need this, because the next owner starts as soon as it passes.
     pub fn keeps_deadlines(self) -> bool {
-        self >= Self::Rules
+        matches!(self, Self::Rules | Self::Programs)
     }
 }

@@ -34,13 +34,13 @@ const MAX_DEPARTED_HOSTS: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Role {
     /// The sender performs NAT from this frontend to this backend.
-    Translator(TransportAddr, SocketAddr),
+    PerformsNat(TransportAddr, SocketAddr),
     /// The sender serves connections of this frontend.
-    FrontendHost(TransportAddr),
+    ServesFrontend(TransportAddr),
     /// The sender runs this backend of the frontend.
-    BackendHost(TransportAddr, SocketAddr),
+    RunsBackend(TransportAddr, SocketAddr),
     /// The sender currently owns a VIP.
-    Owner,
+    OwnsVip,
 }
 
 /// Present and past owners and backends.
@@ -66,7 +66,8 @@ struct History {
 }
 
 impl Authority {
-    /// Updates the history from a new data plane state.
+    /// Records how the VIPs' owners and the frontends' backends have changed in a new `snapshot` of the data plane.
+    /// This history decides which replicated flows a peer is allowed to send.
     pub(super) fn observe(&mut self, snapshot: &Arc<MapSnapshot>) {
         let before = std::mem::replace(&mut self.snapshot, Arc::clone(snapshot));
         let now = Instant::now();
@@ -81,7 +82,8 @@ impl Authority {
                 self.frontends.remove(port);
             }
         }
-        // Inserting many keys in order leaves the nodes of a B-tree half empty.
+
+        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
         if snapshot.frontends.len() > 2 * before.frontends.len() {
             pack(&mut self.frontends);
         }
@@ -131,18 +133,19 @@ impl Authority {
         self.frontends.insert(port, history);
     }
 
-    /// Whether a host has a role.
+    /// Whether `host` has, or recently had, the `role` that entitles it to send a replicated record.
     pub(super) fn grants(&self, host: Symbol, role: Role) -> bool {
         match role {
-            Role::Translator(port, server) => self.is_translator(host, port, server),
-            Role::FrontendHost(port) => self.is_frontend_host(host, port),
-            Role::BackendHost(port, server) => self.is_backend_host(host, port, server),
-            Role::Owner => self.snapshot.is_owner(host),
+            Role::PerformsNat(port, server) => self.may_perform_nat(host, port, server),
+            Role::ServesFrontend(port) => self.may_serve_frontend(host, port),
+            Role::RunsBackend(port, server) => self.may_run_backend(host, port, server),
+            Role::OwnsVip => self.snapshot.is_owner(host),
         }
     }
 
-    /// Whether `host` may have set up NAT from the frontend `port` to the backend `server`.
-    fn is_translator(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
+    /// Whether to accept the claim of the peer `host` that it translates connections from the frontend `port` to the
+    /// backend `server`. Only the VIP's owner performs NAT, so it must be a current or recent owner.
+    fn may_perform_nat(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
         let Some(history) = self.frontends.get(&port) else { return false };
         let (vip, ..) = port;
 
@@ -151,27 +154,32 @@ impl Authority {
             return true;
         }
 
-        // The watch may have missed a short-lived owner. This host's own records are never overwritten.
+        // Just after this host has taken over the VIP, accept any sender, because the previous owner may have held it
+        // too briefly for this host to notice. That is safe, since such records never replace an owner's own entries.
         let is_just_taken_over =
             self.owned.get(&vip).is_some_and(|since| since.elapsed() < TAKEOVER_GRACE);
         is_just_taken_over && history.had_backend(server)
     }
 
-    fn is_frontend_host(&self, host: Symbol, port: TransportAddr) -> bool {
-        let Some(history) = self.frontends.get(&port) else { return false };
-        let (vip, ..) = port;
-        // The owner also sends corrections, for slots that map to hosts without an agent.
+    /// Whether `host` may have connections of `frontend`, because it has or had one of its backends, or owns its VIP.
+    ///
+    /// The VIP's owner counts because it handles the connections of backends on hosts without an agent.
+    fn may_serve_frontend(&self, host: Symbol, frontend: TransportAddr) -> bool {
+        let Some(history) = self.frontends.get(&frontend) else { return false };
+        let (vip, ..) = frontend;
         self.is_recent_owner(host, vip) || history.had_host(host)
     }
 
-    /// Whether `host` runs, or has run, the backend `server` of the frontend `port`.
-    fn is_backend_host(&self, host: Symbol, port: TransportAddr, server: SocketAddr) -> bool {
-        let Some(history) = self.frontends.get(&port) else { return false };
-        let (vip, ..) = port;
+    /// Whether `host` runs, or has run, the backend `server` of `frontend`.
+    fn may_run_backend(&self, host: Symbol, frontend: TransportAddr, server: SocketAddr) -> bool {
+        let Some(history) = self.frontends.get(&frontend) else { return false };
+        let (vip, ..) = frontend;
         match backends(&history.present).find(|(address, _)| *address == server) {
-            Some((_, Some(node))) => node == host,
-            // The owner may have an address that the configuration does not name.
+            Some((_, Some(backend_host))) => backend_host == host,
+            // The backend is on no known host. It may be on the VIP's owner, at an address that the configuration does
+            // not list for that host.
             Some((_, None)) => self.is_recent_owner(host, vip),
+            // The backend is no longer part of the frontend.
             None => history.removed.contains(&server) && history.had_host(host),
         }
     }
@@ -187,27 +195,31 @@ impl Authority {
     }
 
     /// Whether a connection of this age began before this agent first saw its frontend.
-    pub(super) fn predates(&self, port: &TransportAddr, age: Duration) -> bool {
+    pub(super) fn is_older_than_history(&self, port: &TransportAddr, age: Duration) -> bool {
         self.frontends.get(port).is_some_and(|history| history.since.elapsed() < age + SKEW)
     }
 }
 
 impl History {
-    /// Makes `next` the present frontend, and remembers the backends that it drops and their hosts.
+    /// Updates a frontend's history to its `next` version, and remembers the backends that this removes, with their
+    /// hosts. Those may still have connections, so peers may still report flows for them.
     fn advance(&mut self, next: &Arc<Frontend>, snapshot: &MapSnapshot) {
         let before = std::mem::replace(&mut self.present, Arc::clone(next));
         if backends(&before).eq(backends(next)) {
             return;
         }
 
+        // To bound memory, forget the hosts that have left the cluster once there are too many of them.
         if self.former_hosts.len() > snapshot.nodes.len() + MAX_DEPARTED_HOSTS {
             self.former_hosts.retain(|host| snapshot.nodes.contains_key(host.as_str()));
         }
 
         let staying: HashSet<_> = backends(next).collect();
+        // The history must hold all backends that this change can remove. It never shrinks, and has a minimum size.
         let history_limit =
             backends(&before).count().max(self.removed.len()).max(MIN_REMOVED_HISTORY);
         for (server, host) in backends(&before).filter(|backend| !staying.contains(backend)) {
+            // If the history is full, its oldest entry makes room.
             self.removed.truncate(history_limit - 1);
             self.removed.push_front(server);
             if let Some(host) = host {
@@ -227,14 +239,15 @@ impl History {
     }
 }
 
-/// All backends with their hosts, draining and unreachable ones included; without the map that
-/// [`Frontend::served_by`] builds.
+/// Iterates over all of a frontend's backends, including draining and unreachable ones, without allocating. Each comes
+/// with the name of its host, if that is known.
 fn backends(frontend: &Frontend) -> impl Iterator<Item = (SocketAddr, Option<Symbol>)> {
-    let pods = frontend.pods.iter().flat_map(|pods| {
-        pods.balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == pods.v4)
+    // A Service's Pods are kept apart from the other backends, in one list for both IP families.
+    let pods_of_family = frontend.pods.iter().flat_map(|list| {
+        list.balancer.backends.iter().filter(move |pod| pod.address.is_ipv4() == list.v4)
     });
-    let pods = pods.map(|pod| (SocketAddr::new(pod.address, pod.port), pod.node));
-    frontend.backends.iter().map(|(address, backend)| (*address, backend.node)).chain(pods)
+    let pod_backends = pods_of_family.map(|pod| (SocketAddr::new(pod.address, pod.port), pod.node));
+    frontend.backends.iter().map(|(address, backend)| (*address, backend.node)).chain(pod_backends)
 }
 
 #[cfg(test)]
@@ -257,7 +270,7 @@ mod tests {
                 .observe_frontend(port, &Arc::new(Frontend { backends, ..Frontend::default() }));
         }
 
-        assert!(authority.grants("n0".into(), Role::FrontendHost(port)));
-        assert!(!authority.grants("n1".into(), Role::FrontendHost(port)));
+        assert!(authority.grants("n0".into(), Role::ServesFrontend(port)));
+        assert!(!authority.grants("n1".into(), Role::ServesFrontend(port)));
     }
 }

@@ -20,6 +20,7 @@ const UNSUPPORTED_PAUSE: Duration = Duration::from_secs(30);
 /// One message from each possible peer.
 pub(super) const QUEUE_LEN: usize = 256;
 
+/// A channel on which each agent broadcasts its latest state to all peers.
 pub(crate) struct Bulletin {
     messenger: watch::Receiver<Option<Messenger>>,
     received: broadcast::Receiver<(String, Vec<u8>)>,
@@ -28,10 +29,11 @@ pub(crate) struct Bulletin {
 }
 
 impl Peers {
+    /// Opens a channel for broadcasting this agent's latest state to all peers, and for receiving theirs.
     pub(crate) fn bulletin(&self) -> Bulletin {
         Bulletin {
-            messenger: self.shared.post.clone(),
-            received: self.shared.bulletins.subscribe(),
+            messenger: self.shared.messenger.clone(),
+            received: self.shared.received_broadcasts.subscribe(),
             latest: watch::Sender::default(),
             senders: BTreeMap::new(),
         }
@@ -39,9 +41,11 @@ impl Peers {
 }
 
 impl Bulletin {
-    /// Sends `body` to all peers. A slow one gets only the latest.
+    /// Broadcasts `body` to all peers, through one task for each. A slow peer skips messages and gets only the latest.
     pub(crate) fn send(&mut self, body: Vec<u8>) {
         let hosts = self.messenger.borrow().as_ref().map(Messenger::hosts).unwrap_or_default();
+
+        // Stop the tasks of peers that have left, and start tasks for new ones.
         for (_, sender) in self.senders.extract_if(.., |node, _| !hosts.contains_key(node)) {
             sender.abort();
         }
@@ -60,7 +64,9 @@ impl Bulletin {
     }
 }
 
-/// Sends each new bulletin to one peer, and pauses if the peer does not support bulletins.
+/// Sends each new broadcast message in `latest` to the peer `node`.
+///
+/// It pauses if the peer does not support these messages, because an older agent logs each one that it does not know.
 async fn send_to(
     node: NodeId,
     messenger: watch::Receiver<Option<Messenger>>,
@@ -72,9 +78,8 @@ async fn send_to(
         let response = messenger.send(node, message, TIMEOUT).await.unwrap_or_default();
         drop(messenger);
 
-        if Response::decode(&response)
-            .is_some_and(|response| response.outcome == Outcome::Unsupported)
-        {
+        let outcome = Response::decode(&response).map(|response| response.outcome);
+        if outcome == Some(Outcome::Unsupported) {
             sleep(UNSUPPORTED_PAUSE).await;
         }
     }

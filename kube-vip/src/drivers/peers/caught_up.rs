@@ -28,7 +28,8 @@ impl CaughtUp {
         self.greetings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a greeting from a peer.
+    /// Counts a `Greeting` message from `peer`. A peer sends one before it replicates all its flows, and one
+    /// afterwards.
     pub(super) fn record_greeting(&self, peer: &str) {
         let mut greetings = self.greetings();
         if let Some(count) = greetings.get_mut(peer) {
@@ -38,12 +39,16 @@ impl CaughtUp {
         }
     }
 
-    /// Resets a peer's count after its message was rejected, which restarts the sync.
-    pub(super) fn refused(&self, peer: &str) {
+    /// Notes that a peer has to start its sync over, because this host could not accept its records.
+    ///
+    /// A sync begins and ends with a greeting, so the peer's greetings so far no longer count.
+    pub(super) fn restart_sync(&self, peer: &str) {
         self.greetings().remove(peer);
     }
 
-    /// Whether the initial sync from any of `hosts` is still pending.
+    /// Whether any of `hosts` has yet to send all its flows. Always false once [`SYNC_TIMEOUT`] has passed.
+    ///
+    /// A peer sends one greeting before its flows and one after them, so its sync is complete with the second greeting.
     pub(super) fn is_sync_pending<'a>(&self, mut hosts: impl Iterator<Item = &'a str>) -> bool {
         let greetings = self.greetings();
         self.began.elapsed() < SYNC_TIMEOUT
@@ -63,7 +68,7 @@ mod tests {
         assert!(awaits(&["n1"]));
         caught_up.record_greeting("n1");
         assert!(awaits(&["n1"]), "it has only found this host");
-        caught_up.refused("n1");
+        caught_up.restart_sync("n1");
         caught_up.record_greeting("n1");
         assert!(awaits(&["n1"]), "it tells everything again");
         caught_up.record_greeting("n1");

@@ -16,57 +16,71 @@ const STARTUP_GRACE: Duration = Duration::from_secs(60);
 pub(super) struct Departed {
     began: Instant,
     /// Bitmap filter, which may give false positives.
-    ports: Box<Filter>,
+    removed_ports: Box<Filter>,
 }
 
 /// The flow table scans that a data plane change requires.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
     /// Some local flows may now hash to other hosts.
-    pub(super) strays: bool,
+    pub(super) needs_location_scan: bool,
     /// This host acquired a VIP for which it may have NAT flows.
-    pub(super) takeover: bool,
+    pub(super) needs_nat_sync: bool,
 }
 
 impl Departed {
     pub(super) fn new() -> Self {
-        Self { began: Instant::now(), ports: Box::new(Filter::EMPTY) }
+        Self { began: Instant::now(), removed_ports: Box::new(Filter::EMPTY) }
     }
 
-    /// Records removed frontends, and returns the scans that the change requires.
+    /// Compares two states of the data plane, and returns which scans of the flow tables the change requires:
+    ///
+    /// * `needs_location_scan`: local flows may now hash to other hosts, which must be told that they live here.
+    /// * `needs_nat_sync`: this host has taken over a VIP for which it may have NAT flows to replicate.
+    ///
+    /// Removed frontends are remembered, because a frontend that is added can have flows only if it has existed before.
     pub(super) fn record_changes(&mut self, before: &MapSnapshot, now: &MapSnapshot) -> Effects {
-        let mut may_have_flows = self.began.elapsed() < STARTUP_GRACE;
-        let mut strays = false;
+        // Soon after the start, any new frontend may have flows from the previous agent.
+        let mut may_have_old_flows = self.began.elapsed() < STARTUP_GRACE;
+        let mut has_changed_frontend = false;
+        let mut has_new_udp_frontend = false;
         for change in before.frontends.changes(&now.frontends) {
             let (address, port, protocol) = *change.key;
-            // A new frontend can have flows only if it was removed earlier, which the filter remembers.
+            // The frontend's position in the bitmap of removed frontends.
             let bit = Bit::of_ip(address).with_port(port);
             match (change.old, change.new) {
-                (Some(_), Some(_)) => strays = true,
-                (Some(_), None) => bit.set(&mut self.ports),
+                (Some(_), Some(_)) => has_changed_frontend = true,
+                (Some(_), None) => bit.set(&mut self.removed_ports),
                 (None, _) => {
-                    may_have_flows |= bit.is_set(&self.ports);
-                    // This starts the periodic scans for its sessions.
-                    strays |= protocol == Protocol::Udp;
+                    may_have_old_flows |= bit.is_set(&self.removed_ports);
+                    has_new_udp_frontend |= protocol == Protocol::Udp;
                 }
             }
         }
 
-        let mut takeover = false;
+        let mut needs_nat_sync = false;
+        let mut has_changed_owner = false;
         for change in before.vips.changes(&now.vips) {
-            let is_taken = now.owns(change.key) && !before.owns(change.key);
+            let is_taken_over = now.owns(change.key) && !before.owns(change.key);
             let has_existed = change.old.is_some();
-            takeover |= is_taken && (may_have_flows || has_existed);
+            needs_nat_sync |= is_taken_over && (may_have_old_flows || has_existed);
 
             if let Some(old) = change.old
                 && let Some(new) = change.new
             {
-                strays |= old.owner != new.owner;
+                has_changed_owner |= old.owner != new.owner;
             }
         }
 
-        let hosts_changed = before.nodes != now.nodes || before.names != now.names;
-        Effects { strays: strays || may_have_flows || hosts_changed, takeover }
+        let have_hosts_changed = before.nodes != now.nodes || before.names != now.names;
+        let may_have_moved_flows =
+            has_changed_frontend || has_changed_owner || have_hosts_changed || may_have_old_flows;
+
+        // A new UDP frontend needs a scan too: the periodic scans of UDP sessions begin only once one has seen it.
+        Effects {
+            needs_location_scan: may_have_moved_flows || has_new_udp_frontend,
+            needs_nat_sync,
+        }
     }
 }
 
@@ -99,9 +113,10 @@ mod tests {
         let mut before = MapSnapshot::default();
         let mut after = |owner, ports: &[(u16, u64)]| {
             let now = snapshot(owner, ports);
-            let Effects { strays, takeover } = departed.record_changes(&before, &now);
+            let Effects { needs_location_scan, needs_nat_sync } =
+                departed.record_changes(&before, &now);
             before = now;
-            (strays, takeover)
+            (needs_location_scan, needs_nat_sync)
         };
         assert_eq!(after(Some("here"), &[(22, 1)]), (true, true), "an earlier agent's, perhaps");
         tokio::time::advance(STARTUP_GRACE).await;

@@ -64,32 +64,37 @@ pub(super) struct DiscoveryTask {
 }
 
 impl Discovery {
-    /// Starts discovery. Publishes the sending handle on `post`, and passes incoming messages to `receiver`.
+    /// Starts discovery. Publishes the sending handle on `messenger`, and passes incoming messages to `receiver`.
     pub(super) fn start(
         self,
-        post: watch::Sender<Option<Messenger>>,
+        messenger: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
         identity: Option<Identity>,
     ) -> DiscoveryTask {
         let (end, ended) = oneshot::channel();
         let (errors, last_error) = watch::channel(None);
         let mut tasks = JoinSet::new();
-        tasks.spawn(self.run(post, receiver, identity, errors, ended));
+        tasks.spawn(self.run(messenger, receiver, identity, errors, ended));
         DiscoveryTask { last_error, end, tasks }
     }
 
-    /// Listens for peers, then keeps this Node's annotation and the list of peers up to date until `ended` fires.
+    /// Runs peer discovery until `ended` fires: opens the peer port, publishes this agent's port and public key in an
+    /// annotation of its Node, and keeps the transport (`mesh`) informed of the agents that other Nodes publish.
+    ///
+    /// `receiver` handles incoming messages, and `messenger` gets the handle for sending. `identity` has the keys that
+    /// outlast a restart, if any.
     async fn run(
         mut self,
-        post: watch::Sender<Option<Messenger>>,
+        messenger: watch::Sender<Option<Messenger>>,
         receiver: Arc<dyn Receiver>,
         identity: Option<Identity>,
         last_error: watch::Sender<Option<String>>,
         mut ended: oneshot::Receiver<()>,
     ) {
-        let (claim_key, keys) = identity.map(|known| (known.claim_key, known.mesh_keys)).unzip();
+        let (claim_key, mesh_keys) =
+            identity.map(|known| (known.claim_key, known.mesh_keys)).unzip();
         let mesh = tokio::select! {
-            mesh = self.listen(keys.as_ref(), &receiver, &last_error) => mesh,
+            mesh = self.listen(mesh_keys.as_ref(), &receiver, &last_error) => mesh,
             _ = &mut ended => return,
         };
 
@@ -101,20 +106,25 @@ impl Discovery {
 
         loop {
             let all_nodes = self.nodes.borrow_and_update().clone().unwrap_or_default();
+
             let current = self.annotation(&mesh, claim_key.clone());
             if current != published {
                 published.clone_from(&current);
                 annotation.set(current);
             }
 
-            // The key identifies this agent, whichever of its addresses the API shows.
-            let in_api = all_nodes.get(&self.node).and_then(|node| node.peers.get(self.key));
-            let own = match in_api {
-                Some(in_api) if has_key_of(in_api, &mesh) => in_api,
+            // Peers accept this agent once the API shows its public key. An outdated annotation with that key will do,
+            // even if it lists other addresses.
+            let annotation_name = self.key;
+            let in_api = all_nodes.get(&self.node).and_then(|node| node.peers.get(annotation_name));
+            let own_annotation = match in_api {
+                Some(in_api) if has_own_public_key(in_api, &mesh) => in_api,
                 _ => &published,
             };
-            mesh.know(self.discovered_peers(&all_nodes, own));
-            post.send_replace(Some(mesh.post()));
+
+            // Update the transport's list of peers, and publish its sending handle again to signal the change.
+            mesh.know(self.discovered_peers(&all_nodes, own_annotation));
+            messenger.send_replace(Some(mesh.post()));
 
             tokio::select! {
                 Ok(()) = self.nodes.changed() => {}
@@ -125,6 +135,8 @@ impl Discovery {
         annotation.stop(SHUTDOWN_TIMEOUT).await;
     }
 
+    /// Builds the JSON value of the Node annotation that tells peers how to reach and authenticate this agent. `claims`
+    /// is the public key that signs its claims to Leases.
     fn annotation(&self, mesh: &Mesh, claims: Option<String>) -> String {
         let nodes = self.nodes.borrow();
         let node = nodes.as_ref().and_then(|nodes| nodes.get(&self.node));
@@ -151,6 +163,8 @@ impl Discovery {
         others.filter_map(|(name, node)| self.peer_on(name, node)).collect()
     }
 
+    /// Reads from a Node's annotation how to reach its agent: the public key, and the port at each of the Node's
+    /// addresses that is not a VIP. Returns `None` if the annotation is missing or invalid.
     fn peer_on(&self, name: &str, node: &Node) -> Option<Host> {
         let PeerAnnotation { port, key, .. } =
             serde_json::from_str(node.peers.get(self.key)?).ok()?;
@@ -159,7 +173,8 @@ impl Discovery {
         Some(Host { name: name.to_owned(), key, addresses })
     }
 
-    /// Retries until the port can be bound, since a previous agent may still be shutting down.
+    /// Opens the port for peer connections. Retries until it can be bound, since a previous agent may still be shutting
+    /// down. Meanwhile the error is published on `last_error`, and logged when it changes.
     async fn listen(
         &self,
         keys: Option<&Keys>,
@@ -202,7 +217,7 @@ impl DiscoveryTask {
     }
 }
 
-fn has_key_of(annotation: &str, mesh: &Mesh) -> bool {
+fn has_own_public_key(annotation: &str, mesh: &Mesh) -> bool {
     serde_json::from_str::<PeerAnnotation>(annotation).is_ok_and(|peer| peer.key == mesh.key())
 }
 

@@ -6,8 +6,8 @@ use super::message::{Message, Response};
 pub fn peer(bytes: &[u8]) {
     if let Ok(message) = Message::decode(bytes) {
         let sent = message.encode();
-        // Decoding `Unready` sorts and deduplicates its keys, so the bytes may differ.
-        assert!(sent == bytes || matches!(message, Message::Unready(_)));
+        // Decoding `ExcludedBackends` sorts and deduplicates its keys, so the bytes may differ.
+        assert!(sent == bytes || matches!(message, Message::ExcludedBackends(_)));
         assert_eq!(Message::decode(&sent), Ok(message));
     }
     if let Some(answer) = Response::decode(bytes) {

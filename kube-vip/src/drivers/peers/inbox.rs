@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 
 use super::Shared;
 use super::authority::Role;
-use super::message::{Message, NatRecord, Outcome, Response, Stray, UNKNOWN_AGE};
+use super::message::{FlowLocation, Message, NatRecord, Outcome, Response, UNKNOWN_AGE};
 use super::quarantine::{Quarantine, Record};
 use crate::drivers::dataplane::{
     Link, MapSnapshot, Put, Recorded, Records, SysError, Translation, Uplink,
@@ -33,7 +33,8 @@ impl Receiver for Inbox {
     }
 }
 
-/// Re-evaluates quarantined records after each change of owners or backends.
+/// Runs a check after each change of VIP owners or backends: records that were held back, because their sender was not
+/// authorized to send them, may have become acceptable.
 pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
     let mut snapshot = shared.snapshot.subscribe();
     loop {
@@ -47,13 +48,16 @@ pub(super) async fn recheck_quarantines(shared: Arc<Shared>) {
 
 impl Shared {
     /// Handles one encoded message from the peer `from`, and returns the response.
+    ///
+    /// Records that the peer is not yet authorized to send wait in its quarantine. If some that it needed were lost
+    /// there, the response makes the peer send all its records again (a resync).
     fn answer(&self, from: &str, body: &[u8]) -> Response {
         let mut quarantines = self.quarantines();
         let quarantine = quarantines.entry(from.to_owned()).or_default();
         quarantine.expire();
-        // A resync starts the peer's initial sync over, so its earlier greetings no longer count.
+        // A resync also starts the peer's initial sync over.
         if quarantine.begin_resync() {
-            self.caught_up.refused(from);
+            self.caught_up.restart_sync(from);
         }
 
         let outcome = match Message::decode(body) {
@@ -66,15 +70,17 @@ impl Shared {
             }
         };
         if outcome == Outcome::RetryLater {
-            self.caught_up.refused(from);
+            self.caught_up.restart_sync(from);
         }
 
-        // A changed incarnation ID makes agents of all versions resend everything.
-        Response { outcome, life: self.life.wrapping_add(quarantine.resyncs()) }
+        // The incarnation identifies this run of the agent. When it changes, a peer of any version assumes a restart
+        // and resends everything. So a resync is requested by changing it.
+        let incarnation = self.incarnation.wrapping_add(quarantine.resyncs());
+        Response { outcome, incarnation }
     }
 
-    /// Writes the quarantined records whose senders have gained their roles. If that fails, the sender must resend
-    /// everything.
+    /// Stores the replicated records that were held back (quarantined) as unauthorized, if their sender is authorized
+    /// by now. If storing fails, the sender is asked to send all its records again.
     fn recheck_quarantines(&self) {
         for (from, quarantine) in self.quarantines().iter_mut() {
             let records =
@@ -87,7 +93,10 @@ impl Shared {
         }
     }
 
-    /// Acts on a decoded message. Records are written if their sender is authorized, and quarantined otherwise.
+    /// Acts on a replication message from the peer `from`.
+    ///
+    /// The flow records in it are stored if the peer is authorized to send them, and otherwise held back in
+    /// `quarantine`. Returns `RetryLater` if this host is not ready for them yet.
     fn handle_message(
         &self,
         from: &str,
@@ -95,50 +104,60 @@ impl Shared {
         quarantine: &mut Quarantine,
     ) -> Result<Outcome, SysError> {
         let snapshot = self.snapshot();
+        let has_ebpf_maps = self.records.is_some();
+        let is_data_plane_ready = snapshot.uplink.is_some();
+
+        // The arms are ordered by what a message needs: nothing, the eBPF maps, or a data plane that is ready.
         let records = match message {
             Message::Greeting => {
                 self.caught_up.record_greeting(from);
+                // The peer may have restarted, which the task that sends to it should find out soon.
                 if let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == from) {
                     outbox.greeted.notify_waiters();
                 }
                 return Ok(Outcome::Accepted);
             }
             Message::Bulletin(body) => {
-                // Nothing listens while the agent starts, and the peer repeats it.
-                let _ = self.bulletins.send((from.to_owned(), body));
+                // Nothing listens to broadcasts while the agent starts, but the peer repeats them.
+                let _ = self.received_broadcasts.send((from.to_owned(), body));
                 return Ok(Outcome::Accepted);
             }
-            // Without eBPF there are no maps to write to.
-            _ if self.records.is_none() => return Ok(Outcome::Accepted),
-            Message::Unready(questions) => vec![Record::Unready(questions)],
-            // The local data plane is not ready yet.
-            _ if snapshot.uplink.is_none() => return Ok(Outcome::RetryLater),
-            // Until the IPv6 programs are loaded, these records would be rejected as having no frontend.
-            Message::Translations(records)
-                if snapshot.awaits_ipv6
-                    && records.iter().any(|record| record.flow.vip.is_ipv6()) =>
-            {
-                return Ok(Outcome::RetryLater);
-            }
-            // The data plane has no path to the sender yet.
-            Message::Strays(_) if !snapshot.nodes.contains_key(from) => {
-                return Ok(Outcome::RetryLater);
-            }
-            Message::Audit(flows) => return self.answer_audit(from, &flows),
+
+            // Without the maps, there is nowhere to store the other messages.
+            _ if !has_ebpf_maps => return Ok(Outcome::Accepted),
+            Message::ExcludedBackends(check_keys) => vec![Record::ExcludedBackends(check_keys)],
+
+            _ if !is_data_plane_ready => return Ok(Outcome::RetryLater),
+            Message::AskWhichEnded(flows) => return self.answer_which_ended(from, &flows),
             Message::Ended(flows) => return self.remove_ended(from, &flows),
-            Message::Relayed { host, sessions } => {
+            Message::RelayedLocations { host, sessions } => {
                 return self.write_relayed(&snapshot, &host, &sessions);
             }
-            Message::Translations(records) => records.into_iter().map(Record::Translated).collect(),
-            Message::Strays(records) => records.into_iter().map(Record::Stray).collect(),
-            Message::Sessions(records) => records.into_iter().map(Record::Session).collect(),
+            Message::Translations(nat_flows) => {
+                // Until the IPv6 programs are loaded, IPv6 flows would be rejected as having no frontend.
+                if snapshot.awaits_ipv6 && nat_flows.iter().any(|nat| nat.flow.vip.is_ipv6()) {
+                    return Ok(Outcome::RetryLater);
+                }
+                nat_flows.into_iter().map(Record::Translated).collect()
+            }
+            Message::FlowLocations(locations) => {
+                let has_path_to_sender = snapshot.nodes.contains_key(from);
+                if !has_path_to_sender {
+                    return Ok(Outcome::RetryLater);
+                }
+                locations.into_iter().map(Record::FlowLocation).collect()
+            }
+            Message::Sessions(affinities) => affinities.into_iter().map(Record::Session).collect(),
         };
 
         let accepted = self.authorize(&snapshot, from, records, quarantine)?;
         self.write(from, accepted)
     }
 
-    /// Returns the records that their sender has the role for, and quarantines the others.
+    /// Returns the replicated records that the peer `from` is authorized to send. Each needs a role, such as owning the
+    /// VIP or running the backend. The others are held back in `quarantine`, in case the peer gains that role.
+    ///
+    /// As an exception, the location of a TCP connection that is too old to be verified is written here at once.
     fn authorize(
         &self,
         snapshot: &MapSnapshot,
@@ -147,24 +166,25 @@ impl Shared {
         quarantine: &mut Quarantine,
     ) -> Result<Vec<Record>, SysError> {
         let mut accepted = Vec::new();
-        let mut verdicts = HashMap::new();
+        let mut is_granted_by_role = HashMap::new();
         for record in records {
             let Some(role) = record.role() else {
                 count(&self.counters.refused, 1);
                 continue;
             };
 
-            let is_granted =
-                *verdicts.entry(role).or_insert_with(|| self.authority().grants(from.into(), role));
+            let is_granted = *is_granted_by_role
+                .entry(role)
+                .or_insert_with(|| self.authority().grants(from.into(), role));
             if is_granted {
                 // Records that waited for this role are older, so they come first.
                 accepted.extend(quarantine.release(role));
                 accepted.push(record);
-            } else if let Record::Stray(stray) = &record
-                && !stray.flow.is_udp()
-                && self.offer_old_stray(snapshot, from, stray)?
+            } else if let Record::FlowLocation(location) = &record
+                && !location.flow.is_udp()
+                && self.accept_old_connection(snapshot, from, location)?
             {
-                count(&self.counters.strays, 1);
+                count(&self.counters.flow_locations, 1);
             } else {
                 count(&self.counters.refused, 1);
                 quarantine.hold(role, record);
@@ -173,105 +193,130 @@ impl Shared {
         Ok(accepted)
     }
 
-    /// Writes a stray flow whose backend may have been removed before this agent started. Returns true if it was
-    /// written.
-    fn offer_old_stray(
+    /// Stores that a connection lives on the peer `from`, although that peer is not known to serve its frontend.
+    /// Returns whether it was stored.
+    ///
+    /// This is only for a connection that began before this agent first saw the frontend, since its backend may have
+    /// been removed before that. It never replaces a flow that is already known.
+    fn accept_old_connection(
         &self,
         snapshot: &MapSnapshot,
         from: &str,
-        received: &Stray,
+        received: &FlowLocation,
     ) -> Result<bool, SysError> {
         let age = Duration::from_secs(received.age.into());
-        let is_old = received.flow.port().is_some_and(|port| self.authority().predates(&port, age));
-        if !is_old {
+        let is_unverifiable = received
+            .flow
+            .port()
+            .is_some_and(|port| self.authority().is_older_than_history(&port, age));
+        if !is_unverifiable {
             return Ok(false);
         }
 
         let Some(node) = snapshot.path_to(from, received.flow.vip.ip()) else { return Ok(false) };
         let Some(records) = &self.records else { return Ok(false) };
-        let (put, newer) = records.offer_stray(&recorded(received, Records::now()), node)?;
-        self.send_corrections(from, newer.into_iter().collect());
+        let connection = with_start_time(received, Records::now());
+
+        // A stray is an entry that forwards a connection's packets to the host on which it lives.
+        let (put, newer_flow) = records.offer_stray(&connection, node)?;
+        // If a newer flow has the same addresses and ports, the peer's is outdated, and it should know.
+        self.send_corrections(from, newer_flow.into_iter().collect());
         Ok(put == Put::Written)
     }
 
-    /// Stores the UDP sessions of a third host. They displace nothing, so any peer may relay them.
+    /// Stores that these UDP `sessions` live on `host`, so that their packets are forwarded there. `host` has stopped
+    /// answering, and another peer has reported them in its place.
+    ///
+    /// Any peer may do so, because such a report never replaces a session that is already known.
     fn write_relayed(
         &self,
         snapshot: &MapSnapshot,
         host: &str,
-        sessions: &[Stray],
+        sessions: &[FlowLocation],
     ) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
 
-        for Stray { flow, .. } in sessions {
+        for FlowLocation { flow, .. } in sessions {
             let Some(node) = snapshot.path_to(host, flow.vip.ip()) else { continue };
             let Some(port) = flow.port() else { continue };
 
-            if flow.is_udp()
-                && self.authority().grants(host.into(), Role::FrontendHost(port))
-                && records.offer_udp_stray(flow, node)? == Put::Written
-            {
-                count(&self.counters.strays, 1);
+            let is_valid =
+                flow.is_udp() && self.authority().grants(host.into(), Role::ServesFrontend(port));
+            if !is_valid {
+                continue;
+            }
+
+            let put = records.offer_udp_stray(flow, node)?;
+            if put == Put::Written {
+                count(&self.counters.flow_locations, 1);
             }
         }
         Ok(Outcome::Accepted)
     }
 
-    /// Applies authorized records.
+    /// Stores the authorized records of the peer `from`: its NAT flows, the flows that live on it, its session affinity
+    /// entries, and the backends that it excludes.
     fn write(&self, from: &str, records: Vec<Record>) -> Result<Outcome, SysError> {
         let now = Records::now();
-        let mut strays = Vec::new();
-        let mut sessions = Vec::new();
+        let mut flows_on_peer = Vec::new();
+        let mut affinities = Vec::new();
         for record in records {
             match record {
-                Record::Translated(translated) => self.write_translation(&translated)?,
-                Record::Stray(stray) => strays.push(recorded(&stray, now)),
+                Record::Translated(nat_flow) => self.write_translation(&nat_flow)?,
+                Record::FlowLocation(location) => {
+                    flows_on_peer.push(with_start_time(&location, now));
+                }
                 Record::Session(affinity) => {
                     if let Some(port) = affinity.flow.port() {
-                        sessions.push(affinity.session(port, now));
+                        affinities.push(affinity.session(port, now));
                     }
                 }
-                Record::Unready(questions) => self.receive_unready(from, questions),
+                Record::ExcludedBackends(check_keys) => self.receive_excluded(from, check_keys),
             }
         }
 
-        if !sessions.is_empty() {
-            let are_backends_here = false;
-            self.sessions.note(sessions, are_backends_here);
+        if !affinities.is_empty() {
+            let are_backends_on_this_host = false;
+            self.sessions.note(affinities, are_backends_on_this_host);
         }
-        self.write_strays(from, strays, now)
+        self.write_locations(from, flows_on_peer, now)
     }
 
-    /// Records that these flows live on the peer `from`. Returns `RetryLater` if there is no path to that peer yet.
-    fn write_strays(
+    /// Stores that these flows live on the peer `from`, so that this host forwards their packets there. The data plane
+    /// calls such entries strays. Returns `RetryLater` if there is no path to that peer yet.
+    fn write_locations(
         &self,
         from: &str,
-        strays: Vec<Recorded>,
+        flows: Vec<Recorded>,
         now: u32,
     ) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
         let snapshot = self.snapshot();
 
-        let mut connections = HashMap::<u32, Vec<Recorded>>::new();
-        for stray in strays {
-            let Some(node) = snapshot.path_to(from, stray.flow.vip.ip()) else {
+        // UDP sessions are written one by one, and TCP connections in batches afterwards.
+        let mut connections_by_node = HashMap::<u32, Vec<Recorded>>::new();
+        for remote in flows {
+            let Some(node) = snapshot.path_to(from, remote.flow.vip.ip()) else {
                 return Ok(Outcome::RetryLater);
             };
-            if !stray.flow.is_udp() {
-                connections.entry(node).or_default().push(stray);
+            if !remote.flow.is_udp() {
+                connections_by_node.entry(node).or_default().push(remote);
                 continue;
             }
 
-            let displaces_local_flow = self.udp_sessions().receive(&stray, now);
-            match records.put_udp_stray(&stray.flow, node, displaces_local_flow)? {
-                Put::Written => count(&self.counters.strays, 1),
+            let replaces_local_flow = self.udp_sessions().resolve_conflict(&remote, now);
+            match records.put_udp_stray(&remote.flow, node, replaces_local_flow)? {
+                Put::Written => count(&self.counters.flow_locations, 1),
+                // The table has no room for the session.
                 Put::Kept => count(&self.counters.refused, 1),
             }
         }
 
-        for (node, batch) in connections {
-            self.send_corrections(from, records.put_strays(&batch, node)?);
-            count(&self.counters.strays, batch.len());
+        for (node, batch) in connections_by_node {
+            // Where a newer flow has the same addresses and ports, the peer's is outdated, and it should know.
+            let newer_flows = records.put_strays(&batch, node)?;
+            self.send_corrections(from, newer_flows);
+            count(&self.counters.flow_locations, batch.len());
         }
         Ok(Outcome::Accepted)
     }
@@ -292,7 +337,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Sends a peer the newer local flows that reuse the 5-tuples of its stray flows.
+    /// Sends a peer the newer flows that reuse the 5-tuples of flows that it has reported.
     fn send_corrections(&self, host: &str, newer: Vec<Recorded>) {
         if !newer.is_empty()
             && let Some((_, outbox)) = self.outboxes().values().find(|(name, _)| name == host)
@@ -311,27 +356,40 @@ fn log_write_error(from: &str, error: &SysError) -> Outcome {
     Outcome::RetryLater
 }
 
-/// Converts a stray flow's age to a local timestamp. Flows older than the boot get second 1.
-fn recorded(stray: &Stray, now: u32) -> Recorded {
-    let since = if stray.age == UNKNOWN_AGE { 0 } else { now.saturating_sub(stray.age).max(1) };
-    Recorded { flow: stray.flow, since }
+/// Converts the age of a flow that a peer has reported to its start time on the local clock.
+fn with_start_time(location: &FlowLocation, now: u32) -> Recorded {
+    const UNKNOWN_START: u32 = 0;
+    /// For a flow that began before this host's clock did.
+    const EARLIEST_START: u32 = 1;
+
+    let since = if location.age == UNKNOWN_AGE {
+        UNKNOWN_START
+    } else {
+        now.saturating_sub(location.age).max(EARLIEST_START)
+    };
+    Recorded { flow: location.flow, since }
 }
 
-/// Converts a replicated NAT flow to a local entry; `None` if this host cannot take it over.
+/// Converts a NAT flow that the VIP's owner has replicated into an entry for the local NAT table. Returns `None` if
+/// this host could not continue the flow after a failover.
 fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation> {
     let port = record.flow.port()?;
     let (vip, _, protocol) = port;
 
-    // The NAT source port must not be a frontend's port, or replies would not be recognized.
-    let source = (vip, record.port, protocol);
+    // This host can continue the flow only if its NAT source is the VIP, and not the sender's own address. The source
+    // port must also not be a frontend's port, or replies would not be recognized.
+    let nat_source = (vip, record.port, protocol);
     let frontend = snapshot.frontends.get(&port)?;
-    if frontend.from_node || snapshot.frontends.contains_key(&source) {
+    let uses_node_address = frontend.from_node;
+    if uses_node_address || snapshot.frontends.contains_key(&nat_source) {
         return None;
     }
 
-    // A local backend sees the VIP as its client, and would reply to itself once this host owns the VIP. Skip the
-    // flow, so that the client gets a reset instead of a timeout.
-    if snapshot.uplink.is_some_and(|(_, own)| own == record.to_server) {
+    // A backend on this host addresses its replies to the VIP. Once this host owns the VIP, they would stay in its
+    // kernel, and never be translated. Skip the flow, so that the client gets a reset instead of a timeout.
+    let is_backend_on_this_host =
+        snapshot.uplink.is_some_and(|(_, own_mac)| own_mac == record.to_server);
+    if is_backend_on_this_host {
         return None;
     }
 
@@ -351,8 +409,11 @@ fn translation(snapshot: &MapSnapshot, record: &NatRecord) -> Option<Translation
     })
 }
 
-/// The link to a replicated next hop, which is all zeros if unknown.
-fn link_to(there: Mac, uplink: Option<Uplink>) -> Option<Link> {
-    let (interface, own) = uplink?;
-    (there != Mac::default()).then_some(Link { interface, there, own })
+/// Builds the link from `uplink` to a next hop whose MAC address a peer has sent.
+///
+/// Returns `None` without an uplink, or if the address is all zeros, which means that the peer does not know it.
+fn link_to(next_hop_mac: Mac, uplink: Option<Uplink>) -> Option<Link> {
+    let (interface, own_mac) = uplink?;
+    let is_known = next_hop_mac != Mac::default();
+    is_known.then_some(Link { interface, there: next_hop_mac, own: own_mac })
 }

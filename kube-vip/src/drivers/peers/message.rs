@@ -4,11 +4,11 @@
 //! message      version (1 byte) | kind (1 byte) | records
 //! translation  family (1) | client | VIP | protocol (1) | server | NAT source port (2) | state (2)
 //!              | seconds since it was last used (4) | next hop to the client (6) | to the server (6)
-//! stray        family (1) | client | VIP | protocol (1) | seconds since it began (4)
-//! relayed      length (2) | name of the host with the flows, once; then strays
-//! audit, ended family (1) | client | VIP | protocol (1)
+//! location     family (1) | client | VIP | protocol (1) | seconds since it began (4)
+//! relayed      length (2) | name of the host with the flows, once; then locations
+//! ask, ended   family (1) | client | VIP | protocol (1)
 //! session      family (1) | client, port 0 | VIP | protocol (1) | backend | seconds since last use (4)
-//! unready      length (2) | key of a failing health check
+//! excluded     length (2) | key of a failing health check
 //! bulletin     the JSON of `connections/report.rs`
 //! answer       version (1) | outcome (1) | incarnation ID of the agent (8)
 //! ```
@@ -31,12 +31,12 @@ const VERSION: u8 = 2;
 
 const GREETING: u8 = 0;
 const TRANSLATIONS: u8 = 1;
-const STRAYS: u8 = 2;
-const UNREADY: u8 = 3;
+const FLOW_LOCATIONS: u8 = 2;
+const EXCLUDED_BACKENDS: u8 = 3;
 const SESSIONS: u8 = 4;
 const BULLETIN: u8 = 5;
-const RELAYED: u8 = 6;
-const AUDIT: u8 = 7;
+const RELAYED_LOCATIONS: u8 = 6;
+const ASK_WHICH_ENDED: u8 = 7;
 const ENDED: u8 = 8;
 
 /// Maximum records per message, chosen so that the largest records fit the transport's limit.
@@ -50,20 +50,20 @@ pub(super) enum Message {
     /// The sender's NAT flows.
     Translations(Vec<NatRecord>),
     /// Flows on the sender whose table slots now map to another host.
-    Strays(Vec<Stray>),
+    FlowLocations(Vec<FlowLocation>),
     /// Session affinity entries for the sender's local backends.
     Sessions(Vec<AffinityRecord>),
     /// The backends that the sender excludes as the VIP owner.
-    Unready(BTreeSet<String>),
+    ExcludedBackends(BTreeSet<String>),
     Bulletin(Vec<u8>),
     /// UDP sessions that a host had reported to the sender before it fell silent.
-    Relayed {
+    RelayedLocations {
         host: String,
-        sessions: Vec<Stray>,
+        sessions: Vec<FlowLocation>,
     },
-    /// Asks which of the strays that the receiver has reported have ended.
-    Audit(Vec<Flow>),
-    /// The answer to an audit.
+    /// Asks which of the flows whose location the receiver has reported have ended.
+    AskWhichEnded(Vec<Flow>),
+    /// The answer to [`Self::AskWhichEnded`].
     Ended(Vec<Flow>),
 }
 
@@ -85,9 +85,10 @@ pub(super) struct NatRecord {
     pub to_server: Mac,
 }
 
-/// A flow on the sender whose table slot now maps to another host.
+/// Says that a flow lives on the sender, although the balancing table may send its packets to another host. The data
+/// plane calls such a flow a stray.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Stray {
+pub(super) struct FlowLocation {
     pub flow: Flow,
     /// Seconds since the flow began, or [`UNKNOWN_AGE`].
     pub age: u32,
@@ -105,7 +106,8 @@ pub(super) struct AffinityRecord {
 }
 
 impl AffinityRecord {
-    /// Converts a local session to a record. `now` is in seconds of `CLOCK`.
+    /// Converts a session affinity entry into its form on the wire, which has an age instead of a timestamp and no
+    /// client port. `now` is in seconds of the data plane's clock.
     pub(super) fn of(session: &Session, now: u32) -> Self {
         let Session { port: (vip, port, protocol), client, server, seen } = *session;
         let client = SocketAddr::new(client, 0);
@@ -139,7 +141,7 @@ pub(super) enum Outcome {
 pub(super) struct Response {
     pub outcome: Outcome,
     /// The responder's incarnation ID. A change triggers a full resync.
-    pub life: u64,
+    pub incarnation: u64,
 }
 
 /// Failure to decode a message.
@@ -156,9 +158,10 @@ pub(super) enum MessageError {
 impl Message {
     /// Whether replication can go on with a release that does not know this kind.
     pub(super) fn is_optional(&self) -> bool {
-        matches!(self, Self::Relayed { .. } | Self::Audit(_) | Self::Ended(_))
+        matches!(self, Self::RelayedLocations { .. } | Self::AskWhichEnded(_) | Self::Ended(_))
     }
 
+    /// Serialises the message: a version byte, a byte for its kind, and then its records.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![VERSION];
         match self {
@@ -166,20 +169,20 @@ impl Message {
             Self::Translations(records) => {
                 bytes.push(TRANSLATIONS);
                 for record in records {
-                    write_translated(&mut bytes, record);
+                    write_nat_record(&mut bytes, record);
                 }
             }
-            Self::Strays(records) => {
-                bytes.push(STRAYS);
-                write_strays(&mut bytes, records);
+            Self::FlowLocations(records) => {
+                bytes.push(FLOW_LOCATIONS);
+                write_locations(&mut bytes, records);
             }
-            Self::Relayed { host, sessions } => {
-                bytes.push(RELAYED);
+            Self::RelayedLocations { host, sessions } => {
+                bytes.push(RELAYED_LOCATIONS);
                 write_text(&mut bytes, host);
-                write_strays(&mut bytes, sessions);
+                write_locations(&mut bytes, sessions);
             }
-            Self::Audit(flows) => {
-                bytes.push(AUDIT);
+            Self::AskWhichEnded(flows) => {
+                bytes.push(ASK_WHICH_ENDED);
                 write_flows(&mut bytes, flows);
             }
             Self::Ended(flows) => {
@@ -198,16 +201,19 @@ impl Message {
                 bytes.push(BULLETIN);
                 bytes.extend_from_slice(body);
             }
-            Self::Unready(questions) => {
-                bytes.push(UNREADY);
-                for question in questions {
-                    write_text(&mut bytes, question);
+            Self::ExcludedBackends(check_keys) => {
+                bytes.push(EXCLUDED_BACKENDS);
+                for key in check_keys {
+                    write_text(&mut bytes, key);
                 }
             }
         }
         bytes
     }
 
+    /// Parses a message: a version byte, a byte for its kind, and then records of that kind up to the end.
+    ///
+    /// Truncated or invalid records yield [`MessageError::Records`].
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, MessageError> {
         let mut bytes = Bytes(bytes);
         let version = bytes.byte().ok_or(MessageError::Records)?;
@@ -217,15 +223,15 @@ impl Message {
 
         let message = match bytes.byte().ok_or(MessageError::Records)? {
             GREETING => bytes.0.is_empty().then_some(Self::Greeting),
-            TRANSLATIONS => bytes.all(read_translated).map(Self::Translations),
-            STRAYS => bytes.all(read_stray).map(Self::Strays),
-            RELAYED => read_relayed(bytes),
-            AUDIT => bytes.all(read_flow).map(Self::Audit),
+            TRANSLATIONS => bytes.all(read_nat_record).map(Self::Translations),
+            FLOW_LOCATIONS => bytes.all(read_location).map(Self::FlowLocations),
+            RELAYED_LOCATIONS => read_relayed(bytes),
+            ASK_WHICH_ENDED => bytes.all(read_flow).map(Self::AskWhichEnded),
             ENDED => bytes.all(read_flow).map(Self::Ended),
             SESSIONS => bytes.all(read_affinity).map(Self::Sessions),
-            UNREADY => {
-                bytes.all(Bytes::text).map(|texts| Self::Unready(texts.into_iter().collect()))
-            }
+            EXCLUDED_BACKENDS => bytes
+                .all(Bytes::text)
+                .map(|texts| Self::ExcludedBackends(texts.into_iter().collect())),
             BULLETIN => Some(Self::Bulletin(bytes.0.to_vec())),
             kind => return Err(MessageError::Kind(kind)),
         };
@@ -235,9 +241,11 @@ impl Message {
 
 impl Response {
     pub(super) fn encode(self) -> Vec<u8> {
-        [&[VERSION, self.outcome as u8][..], &self.life.to_be_bytes()].concat()
+        [&[VERSION, self.outcome as u8][..], &self.incarnation.to_be_bytes()].concat()
     }
 
+    /// Parses a response: a version byte, an outcome byte, and the ID of the responding agent's run (its incarnation).
+    /// Returns `None` for another version or invalid input.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let mut bytes = Bytes(bytes);
         if bytes.byte()? != VERSION {
@@ -250,12 +258,12 @@ impl Response {
             2 => Outcome::Unsupported,
             _ => return None,
         };
-        let life = u64::from_be_bytes(bytes.take()?);
-        bytes.0.is_empty().then_some(Self { outcome, life })
+        let incarnation = u64::from_be_bytes(bytes.take()?);
+        bytes.0.is_empty().then_some(Self { outcome, incarnation })
     }
 }
 
-fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
+fn write_nat_record(bytes: &mut Vec<u8>, record: &NatRecord) {
     write_flow(bytes, &record.flow);
     write_endpoint(bytes, record.server);
     bytes.extend_from_slice(&record.port.to_be_bytes());
@@ -265,8 +273,8 @@ fn write_translated(bytes: &mut Vec<u8>, record: &NatRecord) {
     bytes.extend_from_slice(&record.to_server.0);
 }
 
-fn write_strays(bytes: &mut Vec<u8>, strays: &[Stray]) {
-    for Stray { flow, age } in strays {
+fn write_locations(bytes: &mut Vec<u8>, locations: &[FlowLocation]) {
+    for FlowLocation { flow, age } in locations {
         write_flow(bytes, flow);
         bytes.extend_from_slice(&age.to_be_bytes());
     }
@@ -278,6 +286,7 @@ fn write_flows(bytes: &mut Vec<u8>, flows: &[Flow]) {
     }
 }
 
+/// Appends a flow's IP version, client endpoint, VIP endpoint and protocol number.
 fn write_flow(bytes: &mut Vec<u8>, flow: &Flow) {
     bytes.push(if flow.vip.is_ipv4() { 4 } else { 6 });
     write_endpoint(bytes, flow.client);
@@ -300,13 +309,13 @@ fn write_endpoint(bytes: &mut Vec<u8>, endpoint: SocketAddr) {
     bytes.extend_from_slice(&endpoint.port().to_be_bytes());
 }
 
-fn read_stray(bytes: &mut Bytes<'_>) -> Option<Stray> {
-    Some(Stray { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
+fn read_location(bytes: &mut Bytes<'_>) -> Option<FlowLocation> {
+    Some(FlowLocation { flow: read_flow(bytes)?, age: u32::from_be_bytes(bytes.take()?) })
 }
 
 fn read_relayed(mut bytes: Bytes<'_>) -> Option<Message> {
     let host = bytes.text()?;
-    Some(Message::Relayed { host, sessions: bytes.all(read_stray)? })
+    Some(Message::RelayedLocations { host, sessions: bytes.all(read_location)? })
 }
 
 fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
@@ -315,7 +324,7 @@ fn read_affinity(bytes: &mut Bytes<'_>) -> Option<AffinityRecord> {
     Some(AffinityRecord { flow, server, age: u32::from_be_bytes(bytes.take()?) })
 }
 
-fn read_translated(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
+fn read_nat_record(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
     let flow = read_flow(bytes)?;
     Some(NatRecord {
         flow,
@@ -329,12 +338,16 @@ fn read_translated(bytes: &mut Bytes<'_>) -> Option<NatRecord> {
 }
 
 fn read_flow(bytes: &mut Bytes<'_>) -> Option<Flow> {
-    let v4 = match bytes.byte()? {
+    let is_ipv4 = match bytes.byte()? {
         4 => true,
         6 => false,
         _ => return None,
     };
-    Some(Flow { client: bytes.endpoint(v4)?, vip: bytes.endpoint(v4)?, protocol: bytes.byte()? })
+    Some(Flow {
+        client: bytes.endpoint(is_ipv4)?,
+        vip: bytes.endpoint(is_ipv4)?,
+        protocol: bytes.byte()?,
+    })
 }
 
 /// Cursor over the unread input.
@@ -351,8 +364,8 @@ impl Bytes<'_> {
         self.take().map(|[byte]| byte)
     }
 
-    fn endpoint(&mut self, v4: bool) -> Option<SocketAddr> {
-        let ip: IpAddr = if v4 {
+    fn endpoint(&mut self, is_ipv4: bool) -> Option<SocketAddr> {
+        let ip: IpAddr = if is_ipv4 {
             Ipv4Addr::from(self.take::<4>()?).into()
         } else {
             Ipv6Addr::from(self.take::<16>()?).into()
@@ -367,6 +380,7 @@ impl Bytes<'_> {
         String::from_utf8(text.to_vec()).ok()
     }
 
+    /// Calls `read` repeatedly until the input is used up, and collects the records. Returns `None` if one is invalid.
     fn all<T>(mut self, mut read: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
         let mut all = Vec::new();
         while !self.0.is_empty() {
@@ -415,16 +429,16 @@ mod tests {
         let rest = [&[0x12, 0x34, 0, 3, 1, 2, 3, 4][..], &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12]]
             .concat();
         let server = [10, 0, 0, 9, 0x1f, 0x90];
-        let questions = ["a", "bc"].map(str::to_owned).into();
+        let check_keys = ["a", "bc"].map(str::to_owned).into();
         let cases = [
             (vec![2, 0], Message::Greeting),
             (vec![2, 1], Message::Translations(vec![])),
-            (vec![2, 2], Message::Strays(vec![])),
+            (vec![2, 2], Message::FlowLocations(vec![])),
             (
                 [&[2, 2], &v4_bytes[..], &[0, 0, 1, 2], &v6_bytes, &[255; 4]].concat(),
-                Message::Strays(vec![
-                    Stray { flow: v4(), age: 0x102 },
-                    Stray { flow: v6(), age: UNKNOWN_AGE },
+                Message::FlowLocations(vec![
+                    FlowLocation { flow: v4(), age: 0x102 },
+                    FlowLocation { flow: v6(), age: UNKNOWN_AGE },
                 ]),
             ),
             (
@@ -437,14 +451,14 @@ mod tests {
             ),
             (
                 [&[2, 6, 0, 1, b'n'], &v4_bytes[..], &[0, 0, 1, 2]].concat(),
-                Message::Relayed {
+                Message::RelayedLocations {
                     host: "n".to_owned(),
-                    sessions: vec![Stray { flow: v4(), age: 0x102 }],
+                    sessions: vec![FlowLocation { flow: v4(), age: 0x102 }],
                 },
             ),
-            ([&[2, 7], &v4_bytes[..]].concat(), Message::Audit(vec![v4()])),
+            ([&[2, 7], &v4_bytes[..]].concat(), Message::AskWhichEnded(vec![v4()])),
             ([&[2, 8], &v6_bytes[..]].concat(), Message::Ended(vec![v6()])),
-            (vec![2, 3, 0, 1, b'a', 0, 2, b'b', b'c'], Message::Unready(questions)),
+            (vec![2, 3, 0, 1, b'a', 0, 2, b'b', b'c'], Message::ExcludedBackends(check_keys)),
             (
                 [&[2, 1], &v4_bytes[..], &server, &rest].concat(),
                 Message::Translations(vec![translated(v4(), "10.0.0.9:8080")]),
@@ -475,12 +489,12 @@ mod tests {
 
     #[test]
     fn responses_have_the_expected_encoding() {
-        let life = 0x0102_0304_0506_0708;
+        let incarnation = 0x0102_0304_0506_0708;
         for (outcome, byte) in
             [(Outcome::Accepted, 0), (Outcome::RetryLater, 1), (Outcome::Unsupported, 2)]
         {
             let bytes = vec![2, byte, 1, 2, 3, 4, 5, 6, 7, 8];
-            let answer = Response { outcome, life };
+            let answer = Response { outcome, incarnation };
             assert_eq!(answer.encode(), bytes);
             assert_eq!(Response::decode(&bytes), Some(answer));
         }
@@ -495,7 +509,9 @@ mod tests {
         let longest = vec![translated(v6(), "[fd00::9]:8080"); MAX_BATCH];
         assert!(Message::Translations(longest).encode().len() <= MAX_APP_MESSAGE);
         assert!(
-            Message::Strays(vec![Stray { flow: v6(), age: 0 }; MAX_BATCH]).encode().len()
+            Message::FlowLocations(vec![FlowLocation { flow: v6(), age: 0 }; MAX_BATCH])
+                .encode()
+                .len()
                 <= MAX_APP_MESSAGE
         );
     }
@@ -506,8 +522,8 @@ mod tests {
             let _ = (Message::decode(&bytes), Response::decode(&bytes));
             let framed = [&[VERSION, kind], &bytes[..]].concat();
             if let Ok(message) = Message::decode(&framed) {
-                // Decoding `Unready` sorts its keys, so the bytes may differ.
-                let same = matches!(message, Message::Unready(_)) || message.encode() == framed;
+                // Decoding `ExcludedBackends` sorts its keys, so the bytes may differ.
+                let same = matches!(message, Message::ExcludedBackends(_)) || message.encode() == framed;
                 prop_assert!(same, "{message:?}");
             }
         }

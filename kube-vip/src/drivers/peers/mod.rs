@@ -65,12 +65,15 @@ use crate::view::SilentHosts;
 /// Poll interval of the peer list.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// In a large cluster, that interval grows by this multiple of [`Pace::pause`].
+const LARGE_CLUSTER_PAUSE_FACTOR: u32 = 8;
+
 /// How a change of the peer list is noticed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PeerList {
     Polled,
-    /// The messenger is published again.
-    Announced,
+    /// Discovery publishes the messenger again after each change.
+    Signalled,
 }
 
 /// Flow replication between this agent and its peers.
@@ -85,7 +88,7 @@ pub struct Peers {
 /// State shared by the replication tasks.
 struct Shared {
     /// `None` while the transport is not running.
-    post: watch::Receiver<Option<Messenger>>,
+    messenger: watch::Receiver<Option<Messenger>>,
     /// `None` without eBPF; the agent then only sends keepalives.
     records: Option<Records>,
     sessions: Sessions,
@@ -96,9 +99,9 @@ struct Shared {
     quarantines: Mutex<BTreeMap<String, Quarantine>>,
     outboxes: Mutex<BTreeMap<NodeId, (String, Arc<Outbox>)>>,
     /// Random ID of this process, from which peers detect a restart and resend their state.
-    life: u64,
-    /// Triggers a scan for stray flows.
-    moved: Notify,
+    incarnation: u64,
+    /// Triggers a scan for local flows whose packets now go to other hosts, which must then be told where they live.
+    location_scan_needed: Notify,
     udp_sessions: Mutex<UdpSessions>,
     /// The silent peers that keep their connections.
     silent_hosts: watch::Sender<BTreeSet<Symbol>>,
@@ -108,14 +111,14 @@ struct Shared {
     unready: Mutex<Option<BTreeSet<String>>>,
     owner_readiness: watch::Sender<OwnerReadiness>,
     /// Received bulletins with their senders.
-    bulletins: broadcast::Sender<(String, Vec<u8>)>,
+    received_broadcasts: broadcast::Sender<(String, Vec<u8>)>,
 }
 
 /// Counters of received records.
 #[derive(Default)]
 struct Counters {
     translations: AtomicU64,
-    strays: AtomicU64,
+    flow_locations: AtomicU64,
     refused: AtomicU64,
 }
 
@@ -137,15 +140,16 @@ pub struct Report {
 impl Peers {
     /// Starts replication. No records are accepted before the first [`set_snapshot`](Self::set_snapshot).
     pub fn start(
-        post: watch::Receiver<Option<Messenger>>,
+        messenger: watch::Receiver<Option<Messenger>>,
         replication_maps: ReplicationMaps,
     ) -> Self {
-        Self::spawn(post, Some(replication_maps), PeerList::Polled)
+        Self::spawn(messenger, Some(replication_maps), PeerList::Polled)
     }
 
-    /// Starts the replication tasks. Without `replication_maps`, only the senders run.
+    /// Starts the tasks that replicate flows to and from the peers. Without `replication_maps`, that is without eBPF,
+    /// only the task that keeps a sender running for each peer starts.
     fn spawn(
-        post: watch::Receiver<Option<Messenger>>,
+        messenger: watch::Receiver<Option<Messenger>>,
         replication_maps: Option<ReplicationMaps>,
         list: PeerList,
     ) -> Self {
@@ -158,7 +162,7 @@ impl Peers {
         let is_inherited = records.as_ref().is_some_and(|records| records.is_inherited);
 
         let shared = Arc::new(Shared {
-            post,
+            messenger,
             records,
             sessions,
             snapshot: watch::Sender::new(Arc::default()),
@@ -166,15 +170,15 @@ impl Peers {
             authority: Mutex::default(),
             quarantines: Mutex::default(),
             outboxes: Mutex::default(),
-            life: RandomState::new().build_hasher().finish(),
-            moved: Notify::new(),
+            incarnation: RandomState::new().build_hasher().finish(),
+            location_scan_needed: Notify::new(),
             udp_sessions: Mutex::new(UdpSessions::new(is_inherited)),
             silent_hosts: watch::Sender::default(),
             counters: Counters::default(),
             caught_up: CaughtUp::new(),
             unready: Mutex::default(),
             owner_readiness: watch::Sender::default(),
-            bulletins: broadcast::Sender::new(bulletin::QUEUE_LEN),
+            received_broadcasts: broadcast::Sender::new(bulletin::QUEUE_LEN),
         });
 
         let mut tasks = JoinSet::new();
@@ -197,15 +201,16 @@ impl Peers {
         Self::discover_with_key(discovery, replication_maps.into(), None)
     }
 
-    /// Like [`Self::discover`], with the keys of an election's member.
+    /// Starts replication with peers discovered through Node annotations. With an `identity`, this agent uses those
+    /// persistent keys instead of random ones.
     pub(crate) fn discover_with_key(
         discovery: Discovery,
         replication_maps: Option<ReplicationMaps>,
         identity: Option<Identity>,
     ) -> Self {
-        let (post, found) = watch::channel(None);
-        let peers = Self::spawn(found, replication_maps, PeerList::Announced);
-        let discovery = Some(discovery.start(post, peers.receiver(), identity));
+        let (messenger_sender, messenger) = watch::channel(None);
+        let peers = Self::spawn(messenger, replication_maps, PeerList::Signalled);
+        let discovery = Some(discovery.start(messenger_sender, peers.receiver(), identity));
         Self { discovery, ..peers }
     }
 
@@ -237,26 +242,29 @@ impl Peers {
         self.shared.owner_readiness.subscribe()
     }
 
+    /// Sets how often peers are contacted, which is less often in a large cluster. The senders wake only on a change.
     pub(crate) fn set_pace(&self, pace: &Pace) {
         if *self.shared.pace.borrow() != *pace {
             self.shared.pace.send_replace(pace.clone());
         }
     }
 
-    /// Names the peers whose UDP sessions this host must report in their place.
+    /// Sets the peers that have stopped answering. Of those that keep their connections, this host tells the other
+    /// peers where the UDP sessions live, since they cannot do so themselves. A change triggers a scan of the flows.
     pub(crate) fn set_silent_hosts(&self, hosts: &SilentHosts) {
         let keeping = hosts.iter().filter(|(_, host)| host.keeps_connections());
         let names: BTreeSet<Symbol> = keeping.map(|(name, _)| name.into()).collect();
 
         if *self.shared.silent_hosts.borrow() != names {
             self.shared.silent_hosts.send_replace(names);
-            self.shared.moved.notify_one();
+            self.shared.location_scan_needed.notify_one();
         }
     }
 
-    /// Updates the data plane state that replication works from.
+    /// Updates the data plane state that replication works from, and starts the scans that the change requires.
     pub fn set_snapshot(&self, snapshot: MapSnapshot) {
-        // Hold the lock until the new state is published, because authorized records are written against it.
+        // `authority` decides which of the peers' records are accepted, and the snapshot is used to write them. Hold
+        // the lock until both are updated, so that no record is accepted by the new state and written with the old one.
         let mut authority = self.shared.authority();
         let snapshot = Arc::new(snapshot);
         authority.observe(&snapshot);
@@ -264,19 +272,23 @@ impl Peers {
         drop(authority);
 
         let mut departed = self.departed.lock().unwrap_or_else(PoisonError::into_inner);
-        let Effects { strays, takeover } = departed.record_changes(&before, &snapshot);
-        if takeover {
-            // The previous owner may not have replicated all flows to all peers.
-            self.shared.for_each_outbox(Outbox::sweep);
+        let Effects { needs_location_scan, needs_nat_sync } =
+            departed.record_changes(&before, &snapshot);
+        if needs_nat_sync {
+            // This host has taken over a VIP, whose previous owner may not have replicated all flows to all peers.
+            self.shared.for_each_outbox(Outbox::schedule_full_nat_sync);
         }
-        if strays {
-            self.shared.moved.notify_one();
+        if needs_location_scan {
+            self.shared.location_scan_needed.notify_one();
         }
     }
 
-    /// Reports stray connections although no table has changed.
+    /// Triggers a scan for stray connections, which live on this host although the balancing table sends their packets
+    /// to another. The scan then tells that host about them.
+    ///
+    /// A change of the tables triggers the scan by itself, so this is for other causes.
     pub(crate) fn report_strays(&self) {
-        self.shared.moved.notify_one();
+        self.shared.location_scan_needed.notify_one();
     }
 
     /// Whether the initial NAT flow sync from any of `owners` is pending. False after a timeout, since some peers
@@ -285,6 +297,7 @@ impl Peers {
         self.shared.caught_up.is_sync_pending(owners)
     }
 
+    /// Returns the replication status: the progress towards each peer, and the counts of received records.
     pub fn report(&self) -> Report {
         let outboxes = self.shared.outboxes();
         let counters = &self.shared.counters;
@@ -294,7 +307,7 @@ impl Peers {
                 .map(|(name, outbox)| (name.clone(), outbox.progress()))
                 .collect(),
             translations: counters.translations.load(Ordering::Relaxed),
-            strays: counters.strays.load(Ordering::Relaxed),
+            strays: counters.flow_locations.load(Ordering::Relaxed),
             refused: counters.refused.load(Ordering::Relaxed),
             trouble: self.discovery.as_ref().and_then(DiscoveryTask::last_error),
         }
@@ -321,7 +334,7 @@ impl Shared {
     }
 
     fn messenger(&self) -> Option<Messenger> {
-        self.post.borrow().clone()
+        self.messenger.borrow().clone()
     }
 
     fn authority(&self) -> MutexGuard<'_, Authority> {
@@ -340,10 +353,11 @@ impl Shared {
         self.outboxes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Queues the new session affinity entries for all peers.
     fn broadcast_sessions(&self) {
         let changes = self.sessions.news();
         if !changes.is_empty() {
-            self.for_each_outbox(|outbox| outbox.sessions(&changes));
+            self.for_each_outbox(|outbox| outbox.queue_affinities(&changes));
         }
     }
 
@@ -356,12 +370,14 @@ impl Shared {
 
 /// Keeps one sender task running per peer.
 async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
-    let mut post = shared.post.clone();
+    let mut messenger_updates = shared.messenger.clone();
     let mut senders = JoinSet::new();
     let mut running = BTreeMap::<NodeId, AbortHandle>::new();
 
     loop {
-        let hosts = shared.messenger().map(|post| post.hosts()).unwrap_or_default();
+        let hosts = shared.messenger().map(|messenger| messenger.hosts()).unwrap_or_default();
+
+        // Stop the senders of peers that have left.
         for (_, sender) in running.extract_if(.., |node, _| !hosts.contains_key(node)) {
             sender.abort();
         }
@@ -369,6 +385,7 @@ async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
         while senders.try_join_next().is_some() {}
         shared.outboxes().retain(|node, _| hosts.contains_key(node));
 
+        // Start senders for new peers, with staggered delays.
         let mut started = 0;
         for (node, name) in hosts {
             if running.contains_key(&node) {
@@ -382,12 +399,13 @@ async fn manage_senders(shared: Arc<Shared>, list: PeerList) {
             running.insert(node, senders.spawn(sender));
         }
 
-        // A large cluster checks its list of peers less often.
-        let pause = shared.pace.borrow().pause();
-        beat::sleep(POLL_INTERVAL + 8 * pause).await;
-        if list == PeerList::Announced {
-            // After discovery has ended, the senders still have flows to flush.
-            let _ = post.changed().await;
+        // A large cluster checks its list of peers less often. In a small one, the extra pause is zero.
+        let extra_pause = LARGE_CLUSTER_PAUSE_FACTOR * shared.pace.borrow().pause();
+        beat::sleep(POLL_INTERVAL + extra_pause).await;
+        if list == PeerList::Signalled {
+            // Wait for discovery to signal a change. This fails once discovery has ended, but the loop must go on,
+            // because returning would abort the senders while they still have flows to send.
+            let _ = messenger_updates.changed().await;
         }
     }
 }

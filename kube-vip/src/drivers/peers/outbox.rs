@@ -30,30 +30,31 @@ struct Inner {
     oldest_change: Option<Instant>,
     /// When the oldest change of the in-flight message was noticed.
     oldest_in_flight: Option<Instant>,
-    strays: Vec<Recorded>,
-    udp_reports: UdpReports,
+    connection_locations: Vec<Recorded>,
+    udp_locations: UdpReports,
     /// The reports of silent hosts, by host.
-    relayed: BTreeMap<Symbol, UdpReports>,
-    /// The peer's strays to ask about, and this host's that have ended.
-    audited: Vec<Flow>,
+    relayed_locations: BTreeMap<Symbol, UdpReports>,
+    /// The peer's connections about which to ask whether they have ended.
+    flows_to_ask_about: Vec<Flow>,
+    /// This host's connections that have ended, in answer to the peer's question.
     ended: Vec<Flow>,
-    sessions: Vec<Session>,
+    affinities: Vec<Session>,
     /// The peer's version does not support session affinity records.
-    knows_no_sessions: bool,
-    unready: Option<BTreeSet<String>>,
-    pending_sweep: Option<Sweep>,
-    is_sweeping: bool,
+    is_affinity_unsupported: bool,
+    excluded_backends: Option<BTreeSet<String>>,
+    pending_scan: Option<NatScan>,
+    is_scanning: bool,
     is_reachable: bool,
     /// The ID of the peer's agent, which changes when it restarts or wants everything again.
     incarnation: Option<u64>,
     lag: Duration,
-    translations_sent: u64,
-    strays_sent: u64,
+    nat_flows_sent: u64,
+    locations_sent: u64,
 }
 
 /// Selects the NAT flows that a table scan replicates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Sweep {
+pub(super) enum NatScan {
     /// Flows used since this second of the data plane clock.
     Since(u32),
     All,
@@ -80,13 +81,13 @@ pub struct Progress {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Changes(Vec<Key>),
-    Strays(Vec<Recorded>),
-    Relayed(Symbol, Vec<Recorded>),
-    Audit(Vec<Flow>),
+    FlowLocations(Vec<Recorded>),
+    RelayedLocations(Symbol, Vec<Recorded>),
+    AskWhichEnded(Vec<Flow>),
     Ended(Vec<Flow>),
     Sessions(Vec<Session>),
-    Unready(BTreeSet<String>),
-    Sweep(Sweep),
+    ExcludedBackends(BTreeSet<String>),
+    NatScan(NatScan),
 }
 
 /// Removes up to `most` items from the end of `queue`. Frees the queue's memory with its last batch.
@@ -99,10 +100,12 @@ fn take_last<T>(queue: &mut Vec<T>, most: usize) -> Vec<T> {
 
 impl Inner {
     fn has_relayed_reports(&self) -> bool {
-        self.relayed.values().any(|reports| !reports.is_empty())
+        self.relayed_locations.values().any(|reports| !reports.is_empty())
     }
 
-    /// Dequeues up to `most` changed flows, which then count as in flight.
+    /// Dequeues up to `most` changed NAT flows for the next message.
+    ///
+    /// The time of the oldest change moves to `oldest_in_flight`, to measure the replication lag once the peer answers.
     fn take_changes(&mut self, most: usize) -> Vec<Key> {
         let keys: Vec<_> = self.changes.iter().take(most).copied().collect();
         for key in &keys {
@@ -133,7 +136,7 @@ impl Outbox {
         if inner.changes.len() + keys.len() > MAX_QUEUED_CHANGES {
             // A full sync replaces a queue that would overflow.
             inner.changes.clear();
-            inner.pending_sweep = Some(Sweep::All);
+            inner.pending_scan = Some(NatScan::All);
         } else {
             inner.changes.extend(keys);
         }
@@ -143,30 +146,33 @@ impl Outbox {
         self.work.notify_one();
     }
 
-    /// Replaces the queued stray flows.
-    pub(super) fn strays(&self, records: Vec<Recorded>) {
+    /// Replaces the queue of connections to report to the peer: those that live on this host, although the balancing
+    /// table now sends their packets to the peer.
+    pub(super) fn set_connection_locations(&self, records: Vec<Recorded>) {
         let has_work = !records.is_empty();
-        self.lock().strays = records;
+        self.lock().connection_locations = records;
         if has_work {
             self.work.notify_one();
         }
     }
 
-    /// Sets the UDP sessions that the peer should know.
-    pub(super) fn udp_sessions(&self, sessions: Vec<Recorded>, now: u32) {
+    /// Sets the UDP sessions of which the peer should know that they live on this host. Those that it has not been told
+    /// of lately are queued.
+    pub(super) fn set_udp_locations(&self, sessions: Vec<Recorded>, now: u32) {
         let mut inner = self.lock();
-        inner.udp_reports.set(sessions, now);
-        if !inner.udp_reports.is_empty() {
+        inner.udp_locations.set(sessions, now);
+        if !inner.udp_locations.is_empty() {
             self.work.notify_one();
         }
     }
 
-    /// Sets the UDP sessions of silent hosts that the peer should know.
-    pub(super) fn relay(&self, by_host: BTreeMap<Symbol, Vec<Recorded>>, now: u32) {
+    /// Sets the UDP sessions to report to the peer on behalf of hosts that have stopped answering. `by_host` has each
+    /// such host's sessions.
+    pub(super) fn set_relayed_locations(&self, by_host: BTreeMap<Symbol, Vec<Recorded>>, now: u32) {
         let mut inner = self.lock();
-        inner.relayed.retain(|host, _| by_host.contains_key(host));
+        inner.relayed_locations.retain(|host, _| by_host.contains_key(host));
         for (host, sessions) in by_host {
-            inner.relayed.entry(host).or_default().set(sessions, now);
+            inner.relayed_locations.entry(host).or_default().set(sessions, now);
         }
 
         if inner.has_relayed_reports() {
@@ -174,15 +180,18 @@ impl Outbox {
         }
     }
 
-    /// Replaces the peer's strays that it is asked about.
-    pub(super) fn ask_about(&self, flows: Vec<Flow>) {
+    /// Queues a question to the peer: which of these connections, which it has reported as its own, have ended? It
+    /// replaces any such question that is still queued.
+    pub(super) fn ask_which_ended(&self, flows: Vec<Flow>) {
         if !flows.is_empty() {
-            self.lock().audited = flows;
+            self.lock().flows_to_ask_about = flows;
             self.work.notify_one();
         }
     }
 
-    /// Queues the answer to an audit. What does not fit is asked again.
+    /// Queues the connections that have ended, in answer to the peer's question about them.
+    ///
+    /// They are dropped if the queue is full, since the peer repeats its question periodically.
     pub(super) fn report_ended(&self, flows: Vec<Flow>) {
         let mut inner = self.lock();
         if !flows.is_empty() && inner.ended.len() < MAX_QUEUED_CHANGES {
@@ -193,15 +202,15 @@ impl Outbox {
 
     /// Queues flows for which the peer has outdated records.
     pub(super) fn queue_corrections(&self, records: Vec<Recorded>) {
-        self.lock().strays.extend(records);
+        self.lock().connection_locations.extend(records);
         self.work.notify_one();
     }
 
-    /// Queues session affinity entries.
-    pub(super) fn sessions(&self, sessions: &[Session]) {
+    /// Queues session affinity entries, unless the peer is unreachable or its version does not support them.
+    pub(super) fn queue_affinities(&self, sessions: &[Session]) {
         let mut inner = self.lock();
-        if inner.is_reachable && !inner.knows_no_sessions {
-            inner.sessions.extend(sessions);
+        if inner.is_reachable && !inner.is_affinity_unsupported {
+            inner.affinities.extend(sessions);
             drop(inner);
             self.work.notify_one();
         }
@@ -210,79 +219,87 @@ impl Outbox {
     /// Stops sending session affinity entries, which the peer does not support.
     pub(super) fn disable_sessions(&self) {
         let mut inner = self.lock();
-        inner.sessions.clear();
-        inner.knows_no_sessions = true;
+        inner.affinities.clear();
+        inner.is_affinity_unsupported = true;
     }
 
     /// Queues the list of backends that this host excludes as the owner.
-    pub(super) fn report_excluded(&self, unready: BTreeSet<String>) {
-        self.lock().unready = Some(unready);
+    pub(super) fn report_excluded(&self, excluded_backends: BTreeSet<String>) {
+        self.lock().excluded_backends = Some(excluded_backends);
         self.work.notify_one();
     }
 
     /// Schedules a full sync of NAT flows.
-    pub(super) fn sweep(&self) {
-        self.sweep_by(Sweep::All);
+    pub(super) fn schedule_full_nat_sync(&self) {
+        self.schedule_nat_scan(NatScan::All);
     }
 
-    pub(super) fn sweep_by(&self, sweep: Sweep) {
+    /// Schedules a scan of the NAT table, which sends the peer the flows that `scan` selects.
+    ///
+    /// It merges with a scan that is already pending: `All` wins over `Since`, and otherwise the later `Since`.
+    pub(super) fn schedule_nat_scan(&self, scan: NatScan) {
         let mut inner = self.lock();
-        inner.pending_sweep = inner.pending_sweep.max(Some(sweep));
+        inner.pending_scan = inner.pending_scan.max(Some(scan));
         drop(inner);
         self.work.notify_one();
     }
 
-    /// Dequeues the next batch of up to `most` records. NAT changes come first, because they determine the lag.
+    /// Dequeues the next batch of up to `most` records, from the most urgent queue that has any.
+    ///
+    /// Changed NAT flows come first, because a failover breaks those that the peer has not received yet. The queues
+    /// that only help to remove outdated entries come last.
     pub(super) fn next(&self, most: usize) -> Option<Next> {
         let mut inner = self.lock();
         if !inner.changes.is_empty() {
             return Some(Next::Changes(inner.take_changes(most)));
         }
 
-        if let Some(unready) = inner.unready.take() {
-            return Some(Next::Unready(unready));
+        if let Some(excluded_backends) = inner.excluded_backends.take() {
+            return Some(Next::ExcludedBackends(excluded_backends));
         }
-        if !inner.strays.is_empty() {
-            return Some(Next::Strays(take_last(&mut inner.strays, most)));
+        if !inner.connection_locations.is_empty() {
+            return Some(Next::FlowLocations(take_last(&mut inner.connection_locations, most)));
         }
         if let Some((host, reports)) =
-            inner.relayed.iter_mut().find(|(_, reports)| !reports.is_empty())
+            inner.relayed_locations.iter_mut().find(|(_, reports)| !reports.is_empty())
         {
-            return Some(Next::Relayed(*host, reports.take(most)));
+            return Some(Next::RelayedLocations(*host, reports.take(most)));
         }
-        if !inner.sessions.is_empty() {
-            return Some(Next::Sessions(take_last(&mut inner.sessions, most)));
+        if !inner.affinities.is_empty() {
+            return Some(Next::Sessions(take_last(&mut inner.affinities, most)));
         }
-        if !inner.udp_reports.is_empty() {
-            return Some(Next::Strays(inner.udp_reports.take(most)));
+        if !inner.udp_locations.is_empty() {
+            return Some(Next::FlowLocations(inner.udp_locations.take(most)));
         }
 
-        if !inner.is_sweeping
-            && let Some(sweep) = inner.pending_sweep.take()
+        if !inner.is_scanning
+            && let Some(scan) = inner.pending_scan.take()
         {
-            inner.is_sweeping = true;
-            return Some(Next::Sweep(sweep));
+            inner.is_scanning = true;
+            return Some(Next::NatScan(scan));
         }
 
         if !inner.ended.is_empty() {
             return Some(Next::Ended(take_last(&mut inner.ended, most)));
         }
-        if !inner.audited.is_empty() {
-            return Some(Next::Audit(take_last(&mut inner.audited, most)));
+        if !inner.flows_to_ask_about.is_empty() {
+            return Some(Next::AskWhichEnded(take_last(&mut inner.flows_to_ask_about, most)));
         }
         None
     }
 
-    /// Records an accepted message. Returns true if the peer's incarnation ID is new.
+    /// Records that the peer has accepted a message with this many NAT flows and flow locations.
+    ///
+    /// Returns true if the peer's `incarnation` ID is new, which means that it has restarted or wants everything again.
     pub(super) fn record_accepted(
         &self,
         incarnation: u64,
-        translations: usize,
-        strays: usize,
+        nat_flows: usize,
+        locations: usize,
     ) -> bool {
         let mut inner = self.lock();
-        inner.translations_sent += translations as u64;
-        inner.strays_sent += strays as u64;
+        inner.nat_flows_sent += nat_flows as u64;
+        inner.locations_sent += locations as u64;
         if let Some(since) = inner.oldest_in_flight.take() {
             inner.lag = since.elapsed();
         }
@@ -290,18 +307,19 @@ impl Outbox {
 
         let has_restarted = inner.incarnation != Some(incarnation);
         inner.incarnation = Some(incarnation);
-        // A new agent knows no earlier report, and may be of another version.
         if has_restarted {
-            inner.knows_no_sessions = false;
-            inner.udp_reports = UdpReports::default();
-            inner.relayed.clear();
+            // The new agent may be of a version that supports session affinity.
+            inner.is_affinity_unsupported = false;
+            // Forget which UDP sessions were sent, so that they are all sent again.
+            inner.udp_locations = UdpReports::default();
+            inner.relayed_locations.clear();
         }
         has_restarted
     }
 
     /// Marks the table scan as complete.
-    pub(super) fn swept(&self) {
-        self.lock().is_sweeping = false;
+    pub(super) fn finish_nat_scan(&self) {
+        self.lock().is_scanning = false;
     }
 
     /// Marks the peer as unreachable: clears the queue and schedules a full sync.
@@ -309,26 +327,29 @@ impl Outbox {
         let mut inner = self.lock();
 
         inner.changes.clear();
-        inner.strays.clear();
-        inner.udp_reports = UdpReports::default();
-        inner.relayed.clear();
-        inner.audited = Vec::new();
+        inner.connection_locations.clear();
+        inner.udp_locations = UdpReports::default();
+        inner.relayed_locations.clear();
+        inner.flows_to_ask_about = Vec::new();
         inner.ended = Vec::new();
-        inner.sessions.clear();
-        inner.knows_no_sessions = false;
-        inner.unready = None;
+        inner.affinities.clear();
+        inner.is_affinity_unsupported = false;
+        inner.excluded_backends = None;
         inner.oldest_change = None;
         inner.oldest_in_flight = None;
 
-        inner.pending_sweep = Some(Sweep::All);
-        inner.is_sweeping = false;
+        inner.pending_scan = Some(NatScan::All);
+        inner.is_scanning = false;
         inner.is_reachable = false;
         inner.incarnation = None;
     }
 
-    pub(super) fn has_strays(&self) -> bool {
+    /// Whether any report is queued that tells the peer on which host a connection or UDP session lives.
+    pub(super) fn has_flow_locations(&self) -> bool {
         let inner = self.lock();
-        !inner.strays.is_empty() || !inner.udp_reports.is_empty() || inner.has_relayed_reports()
+        !inner.connection_locations.is_empty()
+            || !inner.udp_locations.is_empty()
+            || inner.has_relayed_reports()
     }
 
     /// Whether the host has answered the last message.
@@ -340,23 +361,24 @@ impl Outbox {
     pub(super) fn is_settled(&self) -> bool {
         let inner = self.lock();
         let has_changes = !inner.changes.is_empty() || inner.oldest_in_flight.is_some();
-        let is_sweeping = inner.pending_sweep.is_some() || inner.is_sweeping;
-        !inner.is_reachable || (!has_changes && !is_sweeping)
+        let is_scanning = inner.pending_scan.is_some() || inner.is_scanning;
+        !inner.is_reachable || (!has_changes && !is_scanning)
     }
 
+    /// How far replication to this peer has come, for status reports.
     pub(super) fn progress(&self) -> Progress {
         let inner = self.lock();
-        let oldest = inner
+        let oldest_pending_age = inner
             .oldest_in_flight
             .or(inner.oldest_change)
             .map_or(Duration::ZERO, |since| since.elapsed());
         Progress {
             reached: inner.is_reachable,
-            translations: inner.translations_sent,
-            strays: inner.strays_sent,
+            translations: inner.nat_flows_sent,
+            strays: inner.locations_sent,
             behind: inner.changes.len() as u64,
-            sweeping: inner.is_sweeping || inner.pending_sweep.is_some(),
-            lag: inner.lag.max(oldest),
+            sweeping: inner.is_scanning || inner.pending_scan.is_some(),
+            lag: inner.lag.max(oldest_pending_age),
         }
     }
 }
@@ -386,19 +408,19 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn changes_are_sent_first_and_once() {
         let outbox = reached();
-        outbox.strays(vec![flow(1), flow(2), flow(3)]);
-        outbox.sweep();
+        outbox.set_connection_locations(vec![flow(1), flow(2), flow(3)]);
+        outbox.schedule_full_nat_sync();
         outbox.changed(&[key(1), key(2), key(1)], Instant::now());
         let Some(Next::Changes(keys)) = outbox.next(10) else { panic!("no changes") };
         assert_eq!(keys.len(), 2);
-        assert_eq!(outbox.next(2), Some(Next::Strays(vec![flow(2), flow(3)])));
-        assert_eq!(outbox.next(2), Some(Next::Strays(vec![flow(1)])));
-        assert_eq!(outbox.next(2), Some(Next::Sweep(Sweep::All)));
+        assert_eq!(outbox.next(2), Some(Next::FlowLocations(vec![flow(2), flow(3)])));
+        assert_eq!(outbox.next(2), Some(Next::FlowLocations(vec![flow(1)])));
+        assert_eq!(outbox.next(2), Some(Next::NatScan(NatScan::All)));
         assert_eq!(outbox.next(2), None);
-        outbox.sweep_by(Sweep::Since(7));
+        outbox.schedule_nat_scan(NatScan::Since(7));
         assert_eq!(outbox.next(2), None, "one at a time");
-        outbox.swept();
-        assert_eq!(outbox.next(2), Some(Next::Sweep(Sweep::Since(7))));
+        outbox.finish_nat_scan();
+        assert_eq!(outbox.next(2), Some(Next::NatScan(NatScan::Since(7))));
     }
 
     #[tokio::test(start_paused = true)]
@@ -430,13 +452,13 @@ mod tests {
         outbox.mark_unreachable();
         assert!(outbox.is_settled(), "nothing helps a host that is gone");
         outbox.changed(&[key(2)], Instant::now());
-        assert_eq!(outbox.next(9), Some(Next::Sweep(Sweep::All)));
+        assert_eq!(outbox.next(9), Some(Next::NatScan(NatScan::All)));
         assert_eq!(outbox.next(9), None);
         assert!(outbox.record_accepted(1, 0, 0), "perhaps another agent");
-        outbox.swept();
+        outbox.finish_nat_scan();
         let many: Vec<_> = (0..=u16::MAX).map(key).collect();
         outbox.changed(&many, Instant::now());
         outbox.changed(&[Key::V6(Default::default())], Instant::now());
-        assert_eq!(outbox.next(9), Some(Next::Sweep(Sweep::All)));
+        assert_eq!(outbox.next(9), Some(Next::NatScan(NatScan::All)));
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::authority::Role;
-use super::message::{AffinityRecord, NatRecord, Stray};
+use super::message::{AffinityRecord, FlowLocation, NatRecord};
 
 /// How long records are held. Exceeds a Lease failover, because a failed sender cannot resend them.
 const EXPIRY: Duration = Duration::from_secs(30);
@@ -20,25 +20,28 @@ const MAX_ROLES: usize = 1 << 12;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Record {
     Translated(NatRecord),
-    Stray(Stray),
+    FlowLocation(FlowLocation),
     Session(AffinityRecord),
-    Unready(BTreeSet<String>),
+    ExcludedBackends(BTreeSet<String>),
 }
 
 impl Record {
-    /// The role that the sender needs; `None` for an unsupported protocol.
+    /// The role that a peer needs to send this record.
+    ///
+    /// Returns `None` if the record's flow has no frontend port, because kube-vip does not balance its protocol.
     pub(super) fn role(&self) -> Option<Role> {
         Some(match self {
-            Self::Translated(record) => Role::Translator(record.flow.port()?, record.server),
-            Self::Stray(record) => Role::FrontendHost(record.flow.port()?),
-            Self::Session(record) => Role::BackendHost(record.flow.port()?, record.server),
-            Self::Unready(_) => Role::Owner,
+            Self::Translated(nat) => Role::PerformsNat(nat.flow.port()?, nat.server),
+            Self::FlowLocation(location) => Role::ServesFrontend(location.flow.port()?),
+            Self::Session(affinity) => Role::RunsBackend(affinity.flow.port()?, affinity.server),
+            Self::ExcludedBackends(_) => Role::OwnsVip,
         })
     }
 
+    /// Adds `by`, the time for which the record was held back, to its age or idle time.
     fn aged(mut self, by: Duration) -> Self {
         if let Self::Translated(NatRecord { idle: age, .. })
-        | Self::Stray(Stray { age, .. })
+        | Self::FlowLocation(FlowLocation { age, .. })
         | Self::Session(AffinityRecord { age, .. }) = &mut self
         {
             *age = age.saturating_add(by.as_secs() as u32);
@@ -66,7 +69,9 @@ struct Queue {
 }
 
 impl Quarantine {
-    /// Keeps a record until its sender has the role.
+    /// Holds back a record that its sender is not yet authorized to send, until that peer gains `role`.
+    ///
+    /// If the quarantine is full, the record is dropped. The loss is noted, so that the peer can be asked to resend.
     pub(super) fn hold(&mut self, role: Role, record: Record) {
         if self.queues.len() >= MAX_ROLES && !self.queues.contains_key(&role) {
             self.overflowed = true;
@@ -74,8 +79,8 @@ impl Quarantine {
         }
 
         let queue = self.queues.entry(role).or_default();
-        // A list of unready backends is large and supersedes the previous one.
-        if matches!(record, Record::Unready(_)) {
+        // A list of excluded backends is large and supersedes the previous one.
+        if matches!(record, Record::ExcludedBackends(_)) {
             self.records -= std::mem::take(&mut queue.records).len();
         }
 
@@ -100,7 +105,8 @@ impl Quarantine {
         }
     }
 
-    /// Removes and returns the records held for `role`, in arrival order.
+    /// Removes and returns the records that were held back until their sender gained `role`, in arrival order and with
+    /// their ages updated. If some were dropped meanwhile, the peer will be asked to resend everything.
     pub(super) fn release(&mut self, role: Role) -> Vec<Record> {
         let Some(Queue { records, has_dropped }) = self.queues.remove(&role) else {
             return Vec::new();
@@ -110,9 +116,12 @@ impl Quarantine {
         records.into_iter().map(|(arrived, record)| record.aged(arrived.elapsed())).collect()
     }
 
-    /// Releases the records of all roles that the peer now has.
+    /// Removes and returns the held-back records that the peer is now authorized to send. `is_granted` tells whether it
+    /// has the role that a record needs.
     pub(super) fn release_authorized(&mut self, is_granted: impl Fn(Role) -> bool) -> Vec<Record> {
         self.expire();
+
+        // Records were dropped because there were too many roles. Make room, and have the peer resend everything.
         if std::mem::take(&mut self.overflowed) {
             self.queues.retain(|_, queue| !queue.records.is_empty());
             self.needs_resync = true;

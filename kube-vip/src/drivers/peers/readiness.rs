@@ -25,14 +25,16 @@ impl OwnerReadiness {
         &self.unready
     }
 
-    /// The backends to exclude; `None` unless the reporting peer owns all VIPs.
+    /// Returns the backends that a peer has reported as unready, if this host should follow that report.
+    ///
+    /// It should only if that peer owns all VIPs. `roles` has this host's view of each VIP's owner.
     pub fn counts(&self, roles: &VipRoles) -> Option<BTreeSet<String>> {
-        let is_sole_owner =
-            !roles.is_empty() && roles.values().all(|role| self.is_from_owner(role));
-        is_sole_owner.then(|| self.unready.clone())
+        let reporter_owns_all_vips =
+            !roles.is_empty() && roles.values().all(|role| self.is_owned_by_reporter(role));
+        reporter_owns_all_vips.then(|| self.unready.clone())
     }
 
-    fn is_from_owner(&self, role: &VipRole) -> bool {
+    fn is_owned_by_reporter(&self, role: &VipRole) -> bool {
         match role {
             VipRole::Follower { owner } => owner.as_deref() == Some(&self.by),
             VipRole::Owner { .. } => false,
@@ -44,8 +46,9 @@ impl Shared {
     /// Sends peers the backends that this host excludes; `None` if it does not own the VIPs.
     pub(super) fn report_excluded(&self, unready: Option<BTreeSet<String>>) {
         // A list that exceeds one message is not sent, and peers must rely on their own checks.
-        let unready = unready
-            .filter(|unready| Message::Unready(unready.clone()).encode().len() <= MAX_APP_MESSAGE);
+        let unready = unready.filter(|unready| {
+            Message::ExcludedBackends(unready.clone()).encode().len() <= MAX_APP_MESSAGE
+        });
 
         let mut reported = self.unready.lock().unwrap_or_else(PoisonError::into_inner);
         if *reported != unready {
@@ -62,7 +65,7 @@ impl Shared {
     }
 
     /// Stores the list of excluded backends received from a peer.
-    pub(super) fn receive_unready(&self, by: &str, unready: BTreeSet<String>) {
+    pub(super) fn receive_excluded(&self, by: &str, unready: BTreeSet<String>) {
         let owner_readiness = OwnerReadiness { by: by.to_owned(), unready };
         self.owner_readiness.send_if_modified(|old| {
             let changed = *old != owner_readiness;

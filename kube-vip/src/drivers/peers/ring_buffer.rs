@@ -56,16 +56,17 @@ async fn read_events(shared: Arc<Shared>, ring: RingBuf<MapData>) {
     }
 }
 
-/// Triggers a full sync whenever a ring buffer has dropped events.
+/// Polls the count of NAT flow changes that the eBPF programs could not report, because a ring buffer was full.
+/// Whenever it changes, all NAT flows are sent to all peers again.
 pub(super) async fn watch_overflows(shared: Arc<Shared>) {
     let Some(records) = &shared.records else { return };
-    let mut known = records.untold();
+    let mut last_dropped = records.untold();
     loop {
         beat::sleep(OVERFLOW_CHECK_INTERVAL).await;
         let dropped = records.untold();
-        if dropped != known {
-            known = dropped;
-            shared.for_each_outbox(Outbox::sweep);
+        if dropped != last_dropped {
+            last_dropped = dropped;
+            shared.for_each_outbox(Outbox::schedule_full_nat_sync);
         }
     }
 }

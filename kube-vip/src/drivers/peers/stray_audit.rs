@@ -28,56 +28,65 @@ pub(super) async fn run(shared: Arc<Shared>) {
         beat::sleep(pause).await;
 
         let shared = Arc::clone(&shared);
-        let Ok((result, cost)) = spawn_blocking(move || timed(|| ask(&shared))).await else {
-            return;
-        };
+        let scan = spawn_blocking(move || timed(|| ask_which_ended(&shared)));
+        let Ok((result, cpu_time)) = scan.await else { return };
         if let Err(error) = result {
             tracing::warn!("failed to read the connections that peers have reported: {error:#}");
         }
-        pause = INTERVAL.max(cost * PAUSE_FACTOR);
+
+        // An expensive scan runs less often.
+        pause = INTERVAL.max(cpu_time * PAUSE_FACTOR);
     }
 }
 
-/// Queues a question about each reported connection.
-fn ask(shared: &Shared) -> Result<(), SysError> {
+/// Asks each peer which of the TCP connections that it has reported as its own have ended.
+fn ask_which_ended(shared: &Shared) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
 
-    let mut by_node = HashMap::<u32, Vec<Flow>>::new();
+    // The map of reported flows ("strays") names each flow's host by an index into `NODES`.
+    let mut by_index = HashMap::<u32, Vec<Flow>>::new();
     records.strays(|flow, node| {
         if !flow.is_udp() {
-            by_node.entry(node).or_default().push(flow);
+            by_index.entry(node).or_default().push(flow);
         }
     })?;
-    if by_node.is_empty() {
+    if by_index.is_empty() {
         return Ok(());
     }
 
+    // A host has one index for each path to it, so merge those.
     let mut by_host = HashMap::<Symbol, Vec<Flow>>::new();
     for (node, host) in shared.snapshot().all_names() {
-        let flows = by_node.remove(&node.into()).unwrap_or_default();
+        let flows = by_index.remove(&node.into()).unwrap_or_default();
         by_host.entry(host).or_default().extend(flows);
     }
     for (name, outbox) in shared.outboxes().values() {
-        outbox.ask_about(by_host.remove(&Symbol::from(name)).unwrap_or_default());
+        outbox.ask_which_ended(by_host.remove(&Symbol::from(name)).unwrap_or_default());
     }
     Ok(())
 }
 
 impl Shared {
-    /// Tells `peer` which of these connections have ended.
-    pub(super) fn answer_audit(&self, peer: &str, flows: &[Flow]) -> Result<Outcome, SysError> {
+    /// Answers a question of `peer`: which of these connections, which this host has reported as its own, have ended?
+    /// The peer can then stop forwarding their packets here.
+    pub(super) fn answer_which_ended(
+        &self,
+        peer: &str,
+        flows: &[Flow],
+    ) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
         if records.is_migrating()? {
             return Ok(Outcome::Accepted);
         }
 
-        let nodes_of_peer = nodes_of(&self.snapshot(), peer);
+        let paths_to_peer = path_indexes(&self.snapshot(), peer);
         let mut ended = Vec::new();
         for flow in flows {
-            // This host may have answered for a third one, in a correction.
-            let is_elsewhere =
-                records.stray_node(flow)?.is_some_and(|node| !nodes_of_peer.contains(&node));
-            if !is_elsewhere && !records.may_be_open(flow)? {
+            // This host may have reported a connection that lives on a third host, to correct an outdated report of the
+            // peer. It cannot tell whether that one has ended. `stray_node` is the host to which a flow is forwarded.
+            let is_on_third_host =
+                records.stray_node(flow)?.is_some_and(|index| !paths_to_peer.contains(&index));
+            if !is_on_third_host && !records.may_be_open(flow)? {
                 ended.push(*flow);
             }
         }
@@ -88,13 +97,17 @@ impl Shared {
         Ok(Outcome::Accepted)
     }
 
-    /// Removes only the reports that `peer` has made itself.
+    /// Forgets that these connections live on `peer`, which says that they have ended.
+    ///
+    /// An entry that points to another host stays, since a peer can speak only for its own connections.
     pub(super) fn remove_ended(&self, peer: &str, flows: &[Flow]) -> Result<Outcome, SysError> {
         let Some(records) = &self.records else { return Ok(Outcome::Accepted) };
 
-        let nodes_of_peer = nodes_of(&self.snapshot(), peer);
+        let paths_to_peer = path_indexes(&self.snapshot(), peer);
         for flow in flows {
-            if records.stray_node(flow)?.is_some_and(|node| nodes_of_peer.contains(&node)) {
+            let points_to_peer =
+                records.stray_node(flow)?.is_some_and(|index| paths_to_peer.contains(&index));
+            if points_to_peer {
                 records.remove_stray(flow)?;
             }
         }
@@ -102,8 +115,8 @@ impl Shared {
     }
 }
 
-/// A peer has an index into `NODES` for each path.
-fn nodes_of(snapshot: &MapSnapshot, peer: &str) -> Vec<u32> {
+/// The indexes into `NODES` that stand for `peer`. It has one for each path to it.
+fn path_indexes(snapshot: &MapSnapshot, peer: &str) -> Vec<u32> {
     let names = snapshot.all_names().into_iter();
     names.filter(|(_, name)| name.as_str() == peer).map(|(node, _)| node.into()).collect()
 }

@@ -40,40 +40,46 @@ const MAX_REPORTS_TO_ALL: usize = 131_072;
 const MAX_PEERS_TO_TELL: usize = 64;
 
 /// The peers that are told of a session for which no other host has a part yet.
-const WITNESSES: usize = 2;
+const FALLBACK_PEERS: usize = 2;
 /// The `NODES` index in a slot that names no host.
 const EMPTY_SLOT: u16 = 0;
 
-/// How long the task sleeps if no scan is due.
-const IDLE: Duration = Duration::from_secs(3600);
+/// The delay of a scan that is not needed.
+const NOT_DUE: Duration = Duration::from_secs(3600);
 
-/// Scans for stray flows after each change, and periodically for UDP sessions.
+/// Runs the scans that tell peers which flows live on this host. A peer needs to know that if the balancing tables send
+/// a flow's packets to it, or soon might, so that it can forward them here.
+///
+/// A full scan runs after each change of the tables, and once more shortly afterwards. While there are UDP frontends, a
+/// scan of only the UDP sessions also runs periodically.
 pub(super) async fn run(shared: Arc<Shared>) {
-    let mut rescan_at = Instant::now() + IDLE;
+    let mut rescan_at = Instant::now() + NOT_DUE;
     let mut udp_scan_at = rescan_at;
     let mut has_udp = false;
 
     loop {
+        let next_scan_at = rescan_at.min(udp_scan_at);
         let has_changed =
-            timeout_at(rescan_at.min(udp_scan_at), shared.moved.notified()).await.is_ok();
+            timeout_at(next_scan_at, shared.location_scan_needed.notified()).await.is_ok();
 
         let began = Instant::now();
-        // A full scan covers TCP connections too. It follows each change, and is repeated once after it.
-        let is_full = has_changed || began >= rescan_at;
+        let is_rescan_due = began >= rescan_at;
+        let is_full = has_changed || is_rescan_due;
         if is_full {
-            rescan_at = began + if has_changed { RESCAN_DELAY } else { IDLE };
+            rescan_at = began + if has_changed { RESCAN_DELAY } else { NOT_DUE };
             has_udp = has_udp_frontend(&shared.snapshot());
         }
 
         let scanner = Arc::clone(&shared);
-        let duration =
+        let cpu_time =
             spawn_blocking(move || timed_scan(&scanner, is_full)).await.unwrap_or_default();
 
-        let interval = if has_udp { UDP_SCAN_INTERVAL } else { IDLE };
-        udp_scan_at = beat::after(began, interval.max(duration * UDP_SCAN_DELAY_FACTOR));
+        // Expensive scans run less often. The next one is aligned with the agent's other periodic work.
+        let interval = if has_udp { UDP_SCAN_INTERVAL } else { NOT_DUE };
+        udp_scan_at = beat::after(began, interval.max(cpu_time * UDP_SCAN_DELAY_FACTOR));
         // The pause limits the CPU time of scans while the tables keep changing.
         if is_full {
-            sleep(MIN_SCAN_DELAY.max(duration * SCAN_DELAY_FACTOR)).await;
+            sleep(MIN_SCAN_DELAY.max(cpu_time * SCAN_DELAY_FACTOR)).await;
         }
     }
 }
@@ -82,16 +88,19 @@ fn has_udp_frontend(snapshot: &MapSnapshot) -> bool {
     snapshot.frontends.keys().any(|(_, _, protocol)| *protocol == Protocol::Udp)
 }
 
-/// Returns the scan's CPU time.
+/// Runs a [`scan`] of the local flows, logs any error, and returns the CPU time that it took.
 fn timed_scan(shared: &Shared, is_full: bool) -> Duration {
-    let (result, cost) = timed(|| scan(shared, is_full));
+    let (result, cpu_time) = timed(|| scan(shared, is_full));
     if let Err(error) = result {
         tracing::warn!("failed to scan for stray flows: {error:#}");
     }
-    cost
+    cpu_time
 }
 
-/// Queues the reports of UDP sessions, and with `is_full` those of stray connections.
+/// Reads the local flows, and queues for each peer those that it should know to live on this host.
+///
+/// UDP sessions are always covered. A full scan adds the TCP connections whose packets now go to another host, and the
+/// UDP sessions of hosts that have stopped answering.
 fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     let Some(records) = &shared.records else { return Ok(()) };
     if shared.outboxes().is_empty() {
@@ -99,7 +108,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
     }
 
     let snapshot = shared.snapshot();
-    let mut finder = Finder::new(&snapshot);
+    let mut lookup = HostLookup::new(&snapshot);
 
     let mut connections_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
     let mut udp_flows = Vec::new();
@@ -107,7 +116,7 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
         if record.flow.is_udp() {
             udp_flows.push(record);
         } else if is_full {
-            for host in finder.connection_hosts(&record.flow, is_proxied) {
+            for host in lookup.peers_to_tell_of_connection(&record.flow, is_proxied) {
                 connections_by_host.entry(host).or_default().push(record);
             }
         }
@@ -115,18 +124,18 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
 
     let now = Records::now();
     let local_sessions = shared.udp_sessions().update(&udp_flows, now);
-    let mut sessions_by_host = group_sessions(shared, &mut finder, local_sessions);
+    let mut sessions_by_host = group_sessions(shared, &mut lookup, local_sessions);
 
     for (name, outbox) in shared.outboxes().values() {
         let host = Symbol::from(name);
         if is_full {
-            outbox.strays(connections_by_host.remove(&host).unwrap_or_default());
+            outbox.set_connection_locations(connections_by_host.remove(&host).unwrap_or_default());
         }
-        outbox.udp_sessions(sessions_by_host.remove(&host).unwrap_or_default(), now);
+        outbox.set_udp_locations(sessions_by_host.remove(&host).unwrap_or_default(), now);
     }
 
     if is_full {
-        relay(shared, records, &mut finder)?;
+        relay_for_silent_hosts(shared, records, &mut lookup)?;
     }
     Ok(())
 }
@@ -134,44 +143,61 @@ fn scan(shared: &Shared, is_full: bool) -> Result<(), SysError> {
 /// Groups this host's UDP sessions by the peers that must be told of them.
 fn group_sessions(
     shared: &Shared,
-    finder: &mut Finder<'_>,
+    lookup: &mut HostLookup<'_>,
     sessions: Vec<Recorded>,
 ) -> HashMap<Symbol, Vec<Recorded>> {
     let peers = shared.outboxes().len();
-    let tells_all = peers <= MAX_PEERS_TO_TELL && peers * sessions.len() <= MAX_REPORTS_TO_ALL;
-    finder.witnesses = witnesses(shared);
+    // Tell every peer of every session, unless that would take too many connections or reports.
+    let tells_all_peers =
+        peers <= MAX_PEERS_TO_TELL && peers * sessions.len() <= MAX_REPORTS_TO_ALL;
+    let fallback_peers = fallback_peers(shared);
 
     let mut sessions_by_host = HashMap::<Symbol, Vec<Recorded>>::new();
     for session in sessions {
-        for host in finder.possible_hosts(&session.flow, tells_all) {
+        for host in lookup.peers_to_tell_of_session(&session.flow, tells_all_peers, &fallback_peers)
+        {
             sessions_by_host.entry(host).or_default().push(session);
         }
     }
     sessions_by_host
 }
 
-fn witnesses(shared: &Shared) -> Vec<Symbol> {
+/// Picks a few reachable peers to be told of a UDP session that concerns no other host yet. If this host stops
+/// answering, they can pass the report on to whichever host takes over.
+fn fallback_peers(shared: &Shared) -> Vec<Symbol> {
     let outboxes = shared.outboxes();
     let reachable = outboxes.values().filter(|(_, outbox)| outbox.is_reachable());
-    reachable.take(WITNESSES).map(|(name, _)| name.into()).collect()
+    reachable.take(FALLBACK_PEERS).map(|(name, _)| name.into()).collect()
 }
 
-/// Passes on the reports of silent hosts, which cannot tell a slot's new host or a new owner themselves.
-fn relay(shared: &Shared, records: &Records, finder: &mut Finder<'_>) -> Result<(), SysError> {
+/// Passes on the UDP sessions that peers had reported before they stopped answering.
+///
+/// When the tables or a VIP's owner change, other hosts get those sessions' packets. A silent peer cannot tell them
+/// where its sessions live, so this host does.
+fn relay_for_silent_hosts(
+    shared: &Shared,
+    records: &Records,
+    lookup: &mut HostLookup<'_>,
+) -> Result<(), SysError> {
+    const UNKNOWN_START: u32 = 0;
+
     let silent_hosts = shared.silent_hosts.borrow().clone();
+    // For each peer to tell, the sessions by the silent host on which they live.
     let mut by_peer = HashMap::<Symbol, BTreeMap<Symbol, Vec<Recorded>>>::new();
 
     if !silent_hosts.is_empty() {
+        // Visit the flows that peers have reported as their own.
         records.strays(|flow, node| {
-            let Some(host) = finder.name(node) else { return };
-            if !flow.is_udp() || !silent_hosts.contains(&host) {
+            let Some(session_host) = lookup.name(node) else { return };
+            if !flow.is_udp() || !silent_hosts.contains(&session_host) {
                 return;
             }
 
-            for peer in finder.next_hosts(&flow) {
-                if !silent_hosts.contains(&peer) {
-                    let sessions = by_peer.entry(peer).or_default().entry(host).or_default();
-                    sessions.push(Recorded { flow, since: 0 });
+            for receiver in lookup.present_and_failover_receivers(&flow) {
+                if !silent_hosts.contains(&receiver) {
+                    let sessions =
+                        by_peer.entry(receiver).or_default().entry(session_host).or_default();
+                    sessions.push(Recorded { flow, since: UNKNOWN_START });
                 }
             }
         })?;
@@ -179,30 +205,28 @@ fn relay(shared: &Shared, records: &Records, finder: &mut Finder<'_>) -> Result<
 
     let now = Records::now();
     for (name, outbox) in shared.outboxes().values() {
-        outbox.relay(by_peer.remove(&Symbol::from(name)).unwrap_or_default(), now);
+        outbox.set_relayed_locations(by_peer.remove(&Symbol::from(name)).unwrap_or_default(), now);
     }
     Ok(())
 }
 
 /// Maps flows to the hosts that the current tables select.
-struct Finder<'a> {
+struct HostLookup<'a> {
     snapshot: &'a MapSnapshot,
     /// Cache of each frontend's slot table, filled on demand.
     tables: HashMap<TransportAddr, Vec<u16>>,
     /// Like `tables`, without this host.
     standby_tables: HashMap<TransportAddr, Vec<u16>>,
     names: BTreeMap<u16, Symbol>,
-    witnesses: Vec<Symbol>,
 }
 
-impl<'a> Finder<'a> {
+impl<'a> HostLookup<'a> {
     fn new(snapshot: &'a MapSnapshot) -> Self {
         Self {
             snapshot,
             tables: HashMap::new(),
             standby_tables: HashMap::new(),
             names: snapshot.all_names(),
-            witnesses: Vec::new(),
         }
     }
 
@@ -211,63 +235,78 @@ impl<'a> Finder<'a> {
         self.names.get(&node.try_into().ok()?).copied()
     }
 
-    /// The peers that receive a flow's packets: normally one, but all if the VIP is routed and the slot's host has no
-    /// agent.
-    fn hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
-        let Some((node, is_routed)) = self.slot(flow) else { return Vec::new() };
+    /// The peers at which a flow's packets end up under the current tables.
+    fn present_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
+        let Some((node, is_routed)) = self.selected_node(flow) else { return Vec::new() };
         match self.names.get(&node) {
-            Some(name) => vec![*name],
+            Some(peer) => vec![*peer],
             None if node == THIS_NODE => Vec::new(),
+            // The table selects no host with an agent, so the packets stay where they enter the cluster. For a routed
+            // VIP that can be any host, and otherwise it is the VIP's owner.
             None if is_routed => self.snapshot.nodes.keys().map(Symbol::from).collect(),
             None => self.snapshot.owner(&flow.vip.ip()).into_iter().collect(),
         }
     }
 
-    /// Like [`Self::hosts`], for TCP. Once a routed port is left to the service proxy, each host keeps the packets that
-    /// it receives, so all must know the connections from before. A slot's history may lead to a silent host first.
-    fn connection_hosts(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
+    /// Returns the peers that may receive the packets of a TCP connection that lives on this host, and so must be told
+    /// to forward them here. `is_proxied` means that the service proxy (kube-proxy) handles the connection.
+    fn peers_to_tell_of_connection(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
         let entry = flow.port().and_then(|port| self.snapshot.frontends.get(&port));
-        let is_left_to_each_proxy =
+        let is_served_by_every_proxy =
             entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
 
-        if is_left_to_each_proxy && !is_proxied {
+        // Routers may send a routed VIP's packets to any host. Once the port is left to the service proxies, each host
+        // serves what it receives itself, so all must know the connections that kube-vip had balanced before.
+        if is_served_by_every_proxy && !is_proxied {
             return self.snapshot.nodes.keys().map(Symbol::from).collect();
         }
-        self.hosts(flow)
+        self.present_receivers(flow)
     }
 
-    /// The peers that receive a flow's packets now, or would without this host.
-    fn next_hosts(&mut self, flow: &Flow) -> Vec<Symbol> {
-        if self.is_left_to_owners_proxy(flow) {
+    /// The peers that receive a flow's packets now, or would if this host failed.
+    ///
+    /// There are none if the port is left to the service proxy of the VIP's owner, since no table then applies.
+    fn present_and_failover_receivers(&mut self, flow: &Flow) -> Vec<Symbol> {
+        if self.is_served_by_owners_proxy(flow) {
             return Vec::new();
         }
 
-        let mut hosts = self.hosts(flow);
-        hosts.extend(self.standby(flow));
-        // The owner keeps the packets of empty slots, and those for NAT or the service proxy.
+        let mut hosts = self.present_receivers(flow);
+        hosts.extend(self.failover_receiver(flow));
+        // The VIP's owner is always included, because it keeps any packet for which the table selects no other agent.
         hosts.extend(self.snapshot.owner(&flow.vip.ip()));
         hosts.sort_unstable();
         hosts.dedup();
         hosts
     }
 
-    /// The peers to tell of a local session.
-    fn possible_hosts(&mut self, flow: &Flow, tells_all: bool) -> Vec<Symbol> {
-        let Some((_, is_routed)) = self.slot(flow) else { return Vec::new() };
+    /// The peers that must know that a UDP session lives on this host: all that could come to receive its packets.
+    ///
+    /// `fallback_peers` are told if there is no such peer, so that the report survives a failure of this host.
+    ///
+    /// With `tells_all_peers`, all other hosts are included, unless the VIP owner's service proxy serves the port.
+    fn peers_to_tell_of_session(
+        &mut self,
+        flow: &Flow,
+        tells_all_peers: bool,
+        fallback_peers: &[Symbol],
+    ) -> Vec<Symbol> {
+        let Some((_, is_routed)) = self.selected_node(flow) else { return Vec::new() };
 
-        // A successor's own proxy can serve the client at once. A report would lead it to this host, which may be dead.
-        if self.is_left_to_owners_proxy(flow) {
-            return self.hosts(flow);
+        // Tell only the VIP's present owner. A future owner can serve the client with its own service proxy, whereas a
+        // report would make it forward the packets to this host, which may be dead by then.
+        if self.is_served_by_owners_proxy(flow) {
+            return self.present_receivers(flow);
         }
 
-        let mut hosts = self.next_hosts(flow);
-        // No other host would get its packets, so the witnesses keep the report and can relay it.
+        let mut hosts = self.present_and_failover_receivers(flow);
         if hosts.is_empty() {
-            hosts.clone_from(&self.witnesses);
+            hosts.extend_from_slice(fallback_peers);
         }
-        if tells_all {
+        if tells_all_peers {
             hosts.extend(self.snapshot.nodes.keys().map(Symbol::from));
         } else if is_routed {
+            // The packets of a routed VIP may enter at any host.
             hosts.extend(self.snapshot.nodes.keys().take(MAX_ENTRY_HOSTS).map(Symbol::from));
         }
         hosts.sort_unstable();
@@ -275,30 +314,44 @@ impl<'a> Finder<'a> {
         hosts
     }
 
-    fn is_left_to_owners_proxy(&self, flow: &Flow) -> bool {
+    /// Whether the flow's port is left to the service proxy (such as kube-proxy) of the one host that owns the VIP.
+    fn is_served_by_owners_proxy(&self, flow: &Flow) -> bool {
         let Some(entry) = flow.port().and_then(|port| self.snapshot.frontends.get(&port)) else {
             return false;
         };
-        entry.frontend.delegated.is_some() && !entry.frontend.routed
+        let is_left_to_service_proxy = entry.frontend.delegated.is_some();
+        // A routed VIP's packets arrive at any host, and not only at an owner.
+        let arrives_only_at_owner = !entry.frontend.routed;
+        is_left_to_service_proxy && arrives_only_at_owner
     }
 
-    /// The host of a flow's slot in the table without this host.
-    fn standby(&mut self, flow: &Flow) -> Option<Symbol> {
+    /// The peer that would get a flow's packets if this host failed and the others rebuilt the table without it.
+    fn failover_receiver(&mut self, flow: &Flow) -> Option<Symbol> {
         let port = flow.port()?;
-        let frontend = self.snapshot.frontends.get(&port)?;
-        let slots = self.standby_tables.entry(port).or_insert_with(|| frontend.standby_nodes());
-        self.names.get(slots.get(frontend.slot(flow)?)?).copied()
+        let entry = self.snapshot.frontends.get(&port)?;
+        let table = self.standby_tables.entry(port).or_insert_with(|| entry.standby_nodes());
+
+        let slot = entry.slot(flow)?;
+        let node = table.get(slot)?;
+        self.names.get(node).copied()
     }
 
-    /// The `NODES` index of a flow's slot, and whether its frontend is routed.
-    fn slot(&mut self, flow: &Flow) -> Option<(u16, bool)> {
+    /// Looks up a flow in its frontend's balancing table. Returns the selected host, as an index into the eBPF map
+    /// `NODES`, and whether the VIP is routed, so that its packets may arrive at any host.
+    fn selected_node(&mut self, flow: &Flow) -> Option<(u16, bool)> {
         let port = flow.port()?;
-        let frontend = self.snapshot.frontends.get(&port)?;
-        // Each node's table points to its own service proxy, so packets stay on the owner, as with an empty slot.
-        if self.is_left_to_owners_proxy(flow) {
+        let entry = self.snapshot.frontends.get(&port)?;
+        let is_routed = entry.frontend.routed;
+
+        // The table would select this host's own service proxy here, but the packets really stay on the VIP's owner.
+        // Return the index of no host, which also means that packets stay where they arrive.
+        if self.is_served_by_owners_proxy(flow) {
             return Some((EMPTY_SLOT, false));
         }
-        let slots = self.tables.entry(port).or_insert_with(|| frontend.nodes());
-        Some((*slots.get(frontend.slot(flow)?)?, frontend.frontend.routed))
+
+        let table = self.tables.entry(port).or_insert_with(|| entry.nodes());
+        let slot = entry.slot(flow)?;
+        let node = *table.get(slot)?;
+        Some((node, is_routed))
     }
 }

@@ -14,7 +14,7 @@ const MAX_SESSIONS: usize = 1 << 15;
 const REFRESH_SECONDS: u32 = 60;
 
 /// Seconds for which a new session yields to an older one with the same ports on another host.
-const PROVISIONAL_SECONDS: u32 = 20;
+const NEW_SESSION_SECONDS: u32 = 20;
 
 /// The local sessions. The flow records have only their last use.
 #[derive(Default)]
@@ -27,9 +27,9 @@ pub(super) struct UdpSessions {
 #[derive(Clone, Copy)]
 struct Session {
     /// When it was first seen.
-    since: u32,
+    started: u32,
     /// When another host, which will not yield, last reported the same ports.
-    contested_at: Option<u32>,
+    duplicate_reported_at: Option<u32>,
 }
 
 impl UdpSessions {
@@ -37,8 +37,11 @@ impl UdpSessions {
         Self { is_inherited, ..Self::default() }
     }
 
-    /// Adopts the result of a scan, whose times are those of the last use. Returns the sessions to report, with their
-    /// start times.
+    /// Replaces the known sessions with those that a scan of the flow table has found, and returns the ones to report
+    /// to peers.
+    ///
+    /// In `records`, `since` is a session's last use, which is all that the flow table has. In the result, it is the
+    /// session's start.
     pub(super) fn update(&mut self, records: &[Recorded], now: u32) -> Vec<Recorded> {
         let previous = std::mem::take(&mut self.sessions);
         // Known sessions are carried over first, so that the limit only turns away new ones.
@@ -48,9 +51,10 @@ impl UdpSessions {
             }
         }
 
-        // An earlier agent's sessions are backdated, so that they do not yield as new ones would.
-        let age = if self.is_inherited { PROVISIONAL_SECONDS + 1 } else { 0 };
-        let new_session = Session { since: now.saturating_sub(age), contested_at: None };
+        // If two hosts have the same session, a recently started one is removed. Sessions inherited from an earlier
+        // agent are backdated, so that they do not count as recent.
+        let age = if self.is_inherited { NEW_SESSION_SECONDS + 1 } else { 0 };
+        let new_session = Session { started: now.saturating_sub(age), duplicate_reported_at: None };
         self.is_inherited = false;
 
         let mut reports = Vec::new();
@@ -59,40 +63,50 @@ impl UdpSessions {
                 self.sessions.entry(flow).or_insert(new_session);
             }
 
-            // Peers follow the latest report, so an unused duplicate would draw the session away from its Pod.
+            // If another host has the same session, report this one only if it was used since that host's report. Peers
+            // follow the latest report, and must not be drawn away from the copy that is in use.
             if let Some(session) = self.sessions.get(&flow)
-                && session.contested_at.is_none_or(|time| time < last_used)
+                && session.duplicate_reported_at.is_none_or(|time| time < last_used)
             {
-                reports.push(Recorded { flow, since: session.since });
+                reports.push(Recorded { flow, since: session.started });
             }
         }
         reports
     }
 
-    /// Notes a peer's report of a session. Returns whether that session displaces a local flow with the same ports,
-    /// which then began with a misdirected datagram.
-    pub(super) fn receive(&mut self, reported: &Recorded, now: u32) -> bool {
-        // This host has not reported its flow, so the other one keeps its own.
+    /// Handles a peer's report of a session for which this host may have a flow too. Returns whether the local flow
+    /// should be removed, because it only began with a datagram that belonged to the peer's session.
+    pub(super) fn resolve_conflict(&mut self, reported: &Recorded, now: u32) -> bool {
         let Some(session) = self.sessions.get_mut(&reported.flow) else {
+            // A local flow that no scan has seen was never reported, so the peer keeps its own and this one must go.
+            // Before the first scan, however, it may be an old session of an earlier agent.
             return !self.is_inherited;
         };
 
-        if yields(session.since, reported.since, now) {
+        let local_gives_way = gives_way(session.started, reported.since, now);
+        if local_gives_way {
             return true;
         }
-        // Neither side yields, so both keep their session.
-        if !yields(reported.since, session.since, now) {
-            session.contested_at = Some(now);
+
+        let peer_gives_way = gives_way(reported.since, session.started, now);
+        if !peer_gives_way {
+            // Both hosts keep their session.
+            session.duplicate_reported_at = Some(now);
         }
         false
     }
 }
 
-/// Whether the flow that began at `since` gives way to one that began at `other`. Zero is an unknown time.
-fn yields(since: u32, other: u32, now: u32) -> bool {
-    // Ages are sent in whole seconds, and both hosts must not yield.
-    let is_newer = other != 0 && since > other + 1;
-    is_newer && now.saturating_sub(since) <= PROVISIONAL_SECONDS
+/// Whether a session that began at `start` gives way to its duplicate on another host, which began at `other_start`.
+///
+/// It does if it is still new, and clearly the later of the two. Times are in seconds, and zero means unknown.
+fn gives_way(start: u32, other_start: u32, now: u32) -> bool {
+    /// Each host may see the other's start a second off. Without this margin, both could give way.
+    const ROUNDING_MARGIN: u32 = 1;
+
+    let is_clearly_later = other_start != 0 && start > other_start + ROUNDING_MARGIN;
+    let is_still_new = now.saturating_sub(start) <= NEW_SESSION_SECONDS;
+    is_clearly_later && is_still_new
 }
 
 /// The reports for one peer.
@@ -106,7 +120,8 @@ pub(super) struct UdpReports {
 }
 
 impl UdpReports {
-    /// Sets the sessions that the peer should know, and queues those that it may not.
+    /// Sets the UDP sessions that the peer should know. Queues a report for each one that has never been sent, or that
+    /// was last sent so long ago that the peer's entry needs a refresh.
     pub(super) fn set(&mut self, sessions: Vec<Recorded>, now: u32) {
         let previous = std::mem::replace(self, Self { now, ..Self::default() });
         for session in sessions {
@@ -170,25 +185,25 @@ mod tests {
     fn a_flow_yields_if_it_is_unreported_or_recent_and_newer() {
         let mut sessions = with_session(1);
 
-        assert!(sessions.receive(&record(1, 50), 105));
-        assert!(!sessions.receive(&record(1, 50), 200));
-        assert!(!sessions.receive(&record(1, 99), 105));
-        assert!(sessions.receive(&record(2, 105), 105));
+        assert!(sessions.resolve_conflict(&record(1, 50), 105));
+        assert!(!sessions.resolve_conflict(&record(1, 50), 200));
+        assert!(!sessions.resolve_conflict(&record(1, 99), 105));
+        assert!(sessions.resolve_conflict(&record(2, 105), 105));
     }
 
     #[test]
     fn the_sessions_of_an_earlier_agent_do_not_yield() {
         let mut sessions = UdpSessions::new(true);
-        assert!(!sessions.receive(&record(1, 50), 100));
+        assert!(!sessions.resolve_conflict(&record(1, 50), 100));
 
         sessions.update(&[record(1, 100)], 100);
-        assert!(!sessions.receive(&record(1, 50), 101));
+        assert!(!sessions.resolve_conflict(&record(1, 50), 101));
     }
 
     #[test]
     fn a_duplicate_is_reported_only_while_it_is_in_use() {
         let mut sessions = with_session(1);
-        assert!(!sessions.receive(&record(1, 100), 110));
+        assert!(!sessions.resolve_conflict(&record(1, 100), 110));
 
         assert_eq!(sessions.update(&[record(1, 109)], 170), []);
         assert_eq!(sessions.update(&[record(1, 171)], 171), [record(1, 100)]);
@@ -197,7 +212,7 @@ mod tests {
     #[test]
     fn a_session_is_still_reported_to_a_newer_flow_that_will_yield() {
         let mut sessions = with_session(1);
-        assert!(!sessions.receive(&record(1, 108), 110));
+        assert!(!sessions.resolve_conflict(&record(1, 108), 110));
         assert_eq!(sessions.update(&[record(1, 105)], 111), [record(1, 100)]);
     }
 

@@ -27,7 +27,8 @@ pub(super) fn is_scarce() -> bool {
     DESCRIPTORS.available_permits() < SCARCE
 }
 
-/// Accounts for a listening socket, unless that would leave no room for connections.
+/// Reserves a file descriptor for a listening socket from the proxy's budget. Returns `None` if that would leave too
+/// few for connections.
 pub(super) fn for_listener() -> Option<Permit> {
     if DESCRIPTORS.available_permits() <= MIN {
         return None;

@@ -44,13 +44,13 @@ pub struct Traffic {
 /// A running listener. Dropping it stops accepting, but not its connections.
 pub(super) struct Listener {
     shared: Arc<Shared>,
-    shape: Shape,
+    socket_settings: SocketSettings,
     acceptors: Vec<Acceptor>,
 }
 
 /// The settings that a listener's sockets depend on.
 #[derive(PartialEq, Eq)]
-struct Shape {
+struct SocketSettings {
     is_ipv6_only: bool,
     last_port: Option<u16>,
 }
@@ -79,31 +79,40 @@ pub(super) struct Session {
 }
 
 impl Listener {
-    /// Opens the sockets for `address` and its port range, and starts to accept on `threads`. `inherited` sockets are
-    /// used instead of binding. `shared_addresses` come from [`Self::share_ports`], and are those that outgoing
-    /// listeners still hold.
+    /// Opens the sockets for `address` and its port range, and starts to accept on `threads`.
+    ///
+    /// Sockets in `inherited`, which the previous agent has handed over, are used instead of binding.
+    /// `old_listener_addresses` are still bound by listeners that are about to be closed, and whose ports the new
+    /// sockets may share meanwhile (see [`Self::share_ports`]).
     pub(super) fn start(
         address: SocketAddr,
         selector: &Arc<Selector>,
         threads: &[RuntimeThread],
         inherited: &mut Sockets,
-        shared_addresses: &[SocketAddr],
+        old_listener_addresses: &[SocketAddr],
     ) -> io::Result<Self> {
-        let shape = Shape::of(&selector.settings());
-        let sockets = shape.open_sockets(address, threads.len(), inherited, shared_addresses)?;
+        let socket_settings = SocketSettings::of(&selector.settings());
+        let sockets = socket_settings.open_sockets(
+            address,
+            threads.len(),
+            inherited,
+            old_listener_addresses,
+        )?;
 
         let shared = Arc::new(Shared {
             selector: Mutex::new(Arc::clone(selector)),
             traffic: Arc::default(),
             is_stopped: AtomicBool::new(false),
         });
-        let mut listener = Self { shared, shape, acceptors: Vec::new() };
+        let mut listener = Self { shared, socket_settings, acceptors: Vec::new() };
         for ((address, socket), thread) in sockets.into_iter().zip(threads.iter().cycle()) {
             listener.accept_on(address, socket, thread.handle())?;
         }
         Ok(listener)
     }
 
+    /// Spawns the accept loop for a listening `socket`, which is bound to `address`, on the runtime of one proxy
+    /// `thread`.
     fn accept_on(
         &mut self,
         address: SocketAddr,
@@ -123,9 +132,10 @@ impl Listener {
         Ok(())
     }
 
-    /// Gives new connections to this selector. Returns `false` if it needs other sockets.
+    /// Makes `selector` choose the backends for new connections. Returns `false`, and changes nothing, if its settings
+    /// need different listening sockets.
     pub(super) fn switch_to(&self, selector: &Arc<Selector>) -> bool {
-        if Shape::of(&selector.settings()) != self.shape {
+        if SocketSettings::of(&selector.settings()) != self.socket_settings {
             return false;
         }
 
@@ -133,7 +143,8 @@ impl Listener {
         true
     }
 
-    /// Lets a successor bind while this listener is still open. Returns the addresses.
+    /// Sets `SO_REUSEPORT` on the listening sockets, so that a new listener can bind their ports while this one is
+    /// still open. Returns the addresses for which that worked.
     pub(super) fn share_ports(&self) -> Vec<SocketAddr> {
         let mut addresses = Vec::new();
         for acceptor in &self.acceptors {
@@ -144,7 +155,10 @@ impl Listener {
         addresses
     }
 
-    /// Frees the port at once, although the tasks end later. Not for sockets that another process has too.
+    /// Stops accepting and frees the ports at once, without waiting for the accept tasks to end.
+    ///
+    /// This must not be called for sockets that were handed to another process, because `shutdown` would stop them
+    /// there too.
     pub(super) fn close(&self) {
         for acceptor in &self.acceptors {
             acceptor.task.abort();
@@ -182,20 +196,23 @@ impl Drop for Listener {
     }
 }
 
-impl Shape {
+impl SocketSettings {
     fn of(settings: &Settings) -> Self {
         let options = &settings.options;
         Self { is_ipv6_only: options.is_ipv6_only, last_port: options.proxy.last_port }
     }
 
-    /// The sockets for each port from that of `first` on, with their addresses. See [`Listener::start`] for `inherited`
-    /// and `shared_addresses`.
+    /// Returns the listening sockets, with their addresses, for each port from that of `first` to `self.last_port`.
+    ///
+    /// Sockets that the previous agent has handed over are taken from `inherited`. Otherwise one socket is bound for
+    /// each thread, or only one for each port of a range or if file descriptors are scarce. `old_listener_addresses`
+    /// are still bound by our own outdated listeners, whose ports may be shared.
     fn open_sockets(
         &self,
         first: SocketAddr,
         thread_count: usize,
         inherited: &mut Sockets,
-        shared_addresses: &[SocketAddr],
+        old_listener_addresses: &[SocketAddr],
     ) -> io::Result<Vec<(SocketAddr, Socket)>> {
         let has_range = self.last_port.is_some();
         let sockets_per_port = if has_range || budget::is_scarce() { 1 } else { thread_count };
@@ -205,7 +222,7 @@ impl Shape {
             let address = SocketAddr::new(first.ip(), port);
             let group = match inherited.remove(&address) {
                 Some(group) => group,
-                None => self.bind(address, sockets_per_port, shared_addresses)?,
+                None => self.bind(address, sockets_per_port, old_listener_addresses)?,
             };
             sockets.extend(group.into_iter().map(|socket| (address, socket)));
         }
@@ -217,9 +234,9 @@ impl Shape {
         &self,
         address: SocketAddr,
         count: usize,
-        shared_addresses: &[SocketAddr],
+        old_listener_addresses: &[SocketAddr],
     ) -> io::Result<Vec<Socket>> {
-        let is_shared = shared_addresses.iter().any(|old| overlaps(*old, address));
+        let is_shared = old_listener_addresses.iter().any(|old| overlaps(*old, address));
         match bind_group(address, count, self.is_ipv6_only, is_shared) {
             Err(error) if self.last_port.is_some() && error.kind() == io::ErrorKind::AddrInUse => {
                 let port = address.port();
@@ -248,7 +265,9 @@ impl Drop for Session {
     }
 }
 
-/// Whether sockets at these addresses may conflict. Any other must bind alone, or it could join another program's.
+/// Whether a socket at `new` would conflict with our own old socket at `old`.
+///
+/// Only then may it bind with `SO_REUSEPORT`. Doing so otherwise could make it share a port with another program.
 fn overlaps(old: SocketAddr, new: SocketAddr) -> bool {
     let has_wildcard = old.ip().is_unspecified() || new.ip().is_unspecified();
     old.port() == new.port() && (has_wildcard || old.ip() == new.ip())
@@ -285,7 +304,9 @@ async fn serve(socket: Arc<AsyncFd<Socket>>, address: SocketAddr, listener: Arc<
     }
 }
 
-/// Takes a permit only once a client waits. At the limit, clients stay in the kernel's backlog.
+/// Accepts a connection, along with a permit for the file descriptors that it needs.
+///
+/// The permit is taken only once a client waits. While none is available, clients stay in the kernel's backlog.
 async fn accept(listener: &AsyncFd<Socket>) -> io::Result<(TcpStream, SocketAddr, Permit)> {
     const FLAGS: i32 = libc::SOCK_NONBLOCK | libc::SOCK_CLOEXEC;
 

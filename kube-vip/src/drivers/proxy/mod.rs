@@ -43,7 +43,7 @@ use crate::plan::Proxy;
 pub struct Proxies {
     listeners: BTreeMap<SocketAddr, Listener>,
     /// They accept until [`Self::close_outdated`].
-    outdated: Vec<Listener>,
+    outdated_listeners: Vec<Listener>,
     /// By the load balancer's name, as are the selectors.
     settings: BTreeMap<String, Arc<Settings>>,
     /// That of a removed load balancer stays until its connections have ended.
@@ -72,29 +72,36 @@ impl Proxies {
         failures
     }
 
-    /// Like [`Self::apply`], but leaves the old listeners open, because the kernel refuses clients at a closed port.
+    /// Starts and updates listeners to match `wanted`, and returns the errors.
+    ///
+    /// Unlike [`Self::apply`], it leaves unwanted listeners open until [`Self::close_outdated`]. Their VIP may still be
+    /// assigned, and clients that arrive meanwhile should be served rather than refused.
     pub(crate) fn start_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         self.update_selectors(wanted);
         self.restore_sessions();
 
         self.update_listeners(wanted);
-        let shared: Vec<_> = self.outdated.iter().flat_map(Listener::share_ports).collect();
+        // A new listener may need a port that an outdated one still has.
+        let old_listener_addresses: Vec<_> =
+            self.outdated_listeners.iter().flat_map(Listener::share_ports).collect();
 
         let mut failures = Vec::new();
         for (address, proxy) in wanted {
-            if proxy.here
+            let should_listen_on_this_host = proxy.here;
+            if should_listen_on_this_host
                 && !self.listeners.contains_key(address)
-                && let Err(error) = self.listen(*address, &proxy.name, &shared)
+                && let Err(error) = self.listen(*address, &proxy.name, &old_listener_addresses)
             {
                 failures.push(describe_listen_error(&proxy.name, *address, &error));
             }
         }
+        // Close the sockets that the previous agent has handed over, but that no listener has taken.
         self.inherited.sockets.clear();
         failures
     }
 
     pub(crate) fn close_outdated(&mut self) {
-        for listener in self.outdated.drain(..) {
+        for listener in self.outdated_listeners.drain(..) {
             listener.close();
         }
     }
@@ -108,11 +115,13 @@ impl Proxies {
         self.listeners.get(address).map(Listener::traffic)
     }
 
-    /// Gives each wanted load balancer an up-to-date selector, and drains the selectors of removed ones.
+    /// Brings the selectors, which choose each load balancer's backends, in line with `wanted`. The selector of a
+    /// removed load balancer is drained, and stays until its last connection has ended.
     fn update_selectors(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
         let by_name: BTreeMap<_, _> = wanted.values().map(|proxy| (&proxy.name, proxy)).collect();
 
-        // A renamed load balancer keeps its counts and its clients' servers.
+        // A new name at the address of a vanished one is a rename. The selector moves to it, so that the connection
+        // counts and session affinity survive.
         for (address, listener) in &self.listeners {
             let old_name = listener.name();
             if !by_name.contains_key(&old_name)
@@ -142,7 +151,8 @@ impl Proxies {
         self.groups.remove_unused();
     }
 
-    /// Switches the listeners to their new selectors, and sets aside those that cannot stay.
+    /// Gives each running listener its load balancer's current selector of backends. A listener that is no longer
+    /// wanted on this host, or needs different sockets, moves to `outdated_listeners` to be closed later.
     fn update_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
         for (address, listener) in std::mem::take(&mut self.listeners) {
             let proxy = wanted.get(&address).filter(|proxy| proxy.here);
@@ -155,15 +165,23 @@ impl Proxies {
             }
 
             info!(proxy = %listener.name(), %address, "{} proxy stopped listening", listener.mode());
-            self.outdated.push(listener);
+            self.outdated_listeners.push(listener);
         }
     }
 
-    fn listen(&mut self, address: SocketAddr, name: &str, shared: &[SocketAddr]) -> io::Result<()> {
+    /// Starts a listener on `address` for the load balancer `name`, and the proxy's threads if they are not running
+    /// yet. It may share its port with the outdated listeners at `old_listener_addresses`.
+    fn listen(
+        &mut self,
+        address: SocketAddr,
+        name: &str,
+        old_listener_addresses: &[SocketAddr],
+    ) -> io::Result<()> {
         let Some(selector) = self.selectors.get(name) else { return Ok(()) };
         let threads = self.threads.start()?;
         let inherited = &mut self.inherited.sockets;
-        let listener = Listener::start(address, selector, threads, inherited, shared)?;
+        let listener =
+            Listener::start(address, selector, threads, inherited, old_listener_addresses)?;
 
         info!(proxy = %name, %address, "{} proxy listening", listener.mode());
         self.listeners.insert(address, listener);

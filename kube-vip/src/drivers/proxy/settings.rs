@@ -38,6 +38,7 @@ pub(super) struct Settings {
 }
 
 impl Settings {
+    /// Returns the settings of all load balancers that run through the user-space proxy, by name.
     pub(super) fn of_all(config: &Config) -> BTreeMap<String, Arc<Self>> {
         let mut all = Vec::new();
         for balancer in &config.http_balancers {
@@ -79,8 +80,10 @@ impl Settings {
             || matches!(self.options.algorithm, Algorithm::Source | Algorithm::Single)
     }
 
-    /// Whether a client's server is the one that it has reached before, and follows from nothing else.
-    pub(super) fn sticks_by_table(&self) -> bool {
+    /// Whether a client sticks to a server only because the session affinity table remembers it.
+    ///
+    /// With the algorithms `source` and `single`, the algorithm itself determines the server.
+    pub(super) fn remembers_client_servers(&self) -> bool {
         self.affinity.is_some()
             && !matches!(self.options.algorithm, Algorithm::Source | Algorithm::Single)
     }

@@ -31,7 +31,7 @@ pub(super) async fn connect(
     let mut stream = open(address)?.connect(address).await?;
     server.set_silent(false);
 
-    // With no listener at the port, the kernel may choose it as the source too.
+    // If nothing listens on a local port, the kernel may pick it as the source port, and the socket connects to itself.
     if server.is_local && stream.local_addr()? == address {
         return Err(io::ErrorKind::ConnectionRefused.into());
     }
@@ -43,7 +43,10 @@ pub(super) async fn connect(
     Ok(stream)
 }
 
-/// The socket has the health checks' TTL and priority, which bypass the load balancers on both hosts.
+/// Creates a TCP socket for a connection to the backend at `address`.
+///
+/// It gets the same TTL and priority as health checks. These exempt its packets from kube-vip's load balancing, both on
+/// this host and on the backend's.
 fn open(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     let options = SockRef::from(&socket);

@@ -52,7 +52,10 @@ impl Load {
 }
 
 impl Proxies {
-    /// This process goes on accepting until [`Self::stop_accepting`].
+    /// Exports what the next agent needs to take over: the session affinity entries, and duplicates of the listening
+    /// sockets, in the order of the addresses in the [`Handover`].
+    ///
+    /// This process goes on accepting connections until [`Self::stop_accepting`].
     pub(crate) fn hand_over(&self) -> io::Result<(Handover, Vec<OwnedFd>)> {
         let mut handover = Handover::default();
         let mut descriptors = Vec::new();
@@ -67,7 +70,8 @@ impl Proxies {
         Ok((handover, descriptors))
     }
 
-    /// The next [`Self::apply`] uses the sockets.
+    /// Stores the listening sockets and session affinity entries that the previous agent has exported with
+    /// [`Self::hand_over`]. The next [`Self::apply`] uses them.
     pub(crate) fn take_over(&mut self, handover: Handover, descriptors: Vec<OwnedFd>) {
         for (address, socket) in handover.sockets.into_iter().zip(descriptors) {
             self.inherited.sockets.entry(address).or_default().push(socket.into());
@@ -75,6 +79,7 @@ impl Proxies {
         self.inherited.sessions = handover.sessions;
     }
 
+    /// Gives each load balancer the session affinity entries that the previous agent has handed over for it.
     pub(super) fn restore_sessions(&mut self) {
         for (name, sessions) in std::mem::take(&mut self.inherited.sessions) {
             if let Some(selector) = self.selectors.get(&name) {
@@ -87,7 +92,7 @@ impl Proxies {
         self.listeners.clear();
     }
 
-    /// Frees the ports at once.
+    /// Closes all listeners, which frees their ports at once.
     pub(crate) fn close_listeners(&mut self) {
         for listener in std::mem::take(&mut self.listeners).values() {
             listener.close();
@@ -107,7 +112,8 @@ impl Proxies {
         self.selectors.iter().map(|(name, selector)| (name.clone(), selector.verdicts())).collect()
     }
 
-    /// Applies the successor's verdicts, since a draining process checks no server itself.
+    /// Adopts the servers' weights and health from the agent that has replaced this one. This process only drains its
+    /// connections by then, and runs no health checks of its own.
     pub(crate) fn follow(&self, verdicts: &Verdicts) {
         for (name, servers) in verdicts {
             if let Some(selector) = self.selectors.get(name) {

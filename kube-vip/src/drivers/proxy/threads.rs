@@ -11,6 +11,7 @@ const MAX_THREADS: usize = 8;
 pub(super) struct Threads(Vec<RuntimeThread>);
 
 impl Threads {
+    /// Returns the proxy's threads. The first call starts one for each CPU core, up to [`MAX_THREADS`].
     pub(super) fn start(&mut self) -> io::Result<&[RuntimeThread]> {
         if self.0.is_empty() {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);

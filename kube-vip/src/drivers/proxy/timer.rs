@@ -5,7 +5,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::time::{Instant, Sleep};
 
-/// Ready once `deadline` has passed. A deadline that moves on costs nothing until `timer` fires.
+/// Polls `timer`, and is ready once `deadline` has passed.
+///
+/// An idle deadline moves later with every message, and resetting the timer each time would be costly. So the timer is
+/// reset at once only for an earlier deadline. For a later one, it is left to fire, and is set again then.
 pub(super) fn poll_deadline(
     mut timer: Pin<&mut Sleep>,
     context: &mut Context<'_>,

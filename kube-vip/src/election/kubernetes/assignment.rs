@@ -25,55 +25,61 @@ pub(super) struct Assignment {
 }
 
 impl Assignment {
-    /// Decides this host's action for each Service Lease. `holder` returns a Lease's current holder.
+    /// Decides for each Service Lease whether this host takes it, gives others a head start, or leaves it. `holder`
+    /// returns a Lease's current holder.
     pub(super) fn participations(
         &mut self,
         store: &ElectionStore,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> BTreeMap<LeaseName, Participation> {
-        let mut parts: BTreeMap<_, _> = match &mut self.rebalancer {
+        let mut participations: BTreeMap<_, _> = match &mut self.rebalancer {
             Some(rebalancer) => {
                 rebalancer.participations(&self.own, &self.placement, &holder).into_iter().collect()
             }
             None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
 
-        self.cancel_costly_moves(store, &mut parts);
+        self.cancel_costly_moves(store, &mut participations);
 
         let host = store.node();
         for (lease, locality) in &self.own {
             if !self.is_eligible(host, locality) {
                 // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
-                parts.insert(lease.clone(), Participation::Leaves);
+                participations.insert(lease.clone(), Participation::Leaves);
                 continue;
             }
 
-            // A node that has the addresses already gets their new Lease, so all other nodes stay out of its way.
+            // If an edit has moved addresses to this Lease, the node that already has them gets it, and all others stay
+            // out.
             let Some(incumbent) = self.incumbent(lease, locality) else { continue };
             if incumbent == host {
-                parts.insert(lease.clone(), Participation::Takes);
+                participations.insert(lease.clone(), Participation::Takes);
             } else if holder(lease).as_deref() != Some(incumbent) {
-                parts.insert(lease.clone(), Participation::Leaves);
+                participations.insert(lease.clone(), Participation::Leaves);
             }
         }
-        parts
+        participations
     }
 
-    /// An optional move is not worth the connections that it would end.
+    /// Keeps the Leases that this host would leave only for better placement, if moving them would end connections.
     fn cancel_costly_moves(
         &self,
         store: &ElectionStore,
-        parts: &mut BTreeMap<LeaseName, Participation>,
+        participations: &mut BTreeMap<LeaseName, Participation>,
     ) {
-        for (lease, part) in parts {
-            let is_optional_move = *part == Participation::Leaves && self.is_move_optional(lease);
+        for (lease, participation) in participations {
+            let is_optional_move =
+                *participation == Participation::Leaves && self.is_move_optional(lease);
             if is_optional_move && self.has_cost(&store.key(lease.clone())) {
-                *part = Participation::Takes;
+                *participation = Participation::Takes;
             }
         }
     }
 
-    /// True for a cordon, a failback and a move towards the Pods. Spreading shards is what `svc_leases` asks for.
+    /// Whether giving up `lease` can be skipped. That is so if this node is merely cordoned, or if a Service's own
+    /// Lease would move to its preferred node or towards its Pods.
+    ///
+    /// Moves that spread the shared Leases are not optional, because `svc_leases` asks for them.
     fn is_move_optional(&self, lease: &LeaseName) -> bool {
         let Some(rebalancer) = &self.rebalancer else { return false };
         if rebalancer.is_only_cordoned() {
@@ -93,13 +99,15 @@ impl Assignment {
         locality.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
     }
 
-    /// The node that is to take a Lease because it has the addresses already.
+    /// The node for which `lease` is briefly reserved, because an edit has just moved addresses that it owns to that
+    /// Lease. `None` if there is none, or if it must not keep them.
     fn incumbent(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
         let node = self.incumbents.get(lease, Instant::now())?;
 
         // A new preference applies at once unless some Service has connections to lose.
-        let yields = self.are_service_moves_free() && locality.prefers_other(node);
-        if !self.is_eligible(node, locality) || yields {
+        let yields_to_preferred_node =
+            self.are_service_moves_free() && locality.prefers_other(node);
+        if !self.is_eligible(node, locality) || yields_to_preferred_node {
             return None;
         }
         Some(node)

@@ -65,7 +65,8 @@ impl ElectionStore {
         }
     }
 
-    /// Derives the settings for one Lease. `shards` are those of the Services.
+    /// Turns the main Lease's election settings into those for `lease`; `None` is the main one itself. `shards` are the
+    /// Leases over which Service addresses are spread.
     pub(super) fn for_lease(
         mut self,
         lease: Option<&LeaseName>,
@@ -87,7 +88,8 @@ impl ElectionStore {
                     _ => None,
                 };
 
-                if lease.is_some() || settings.number.is_some() {
+                let is_one_of_many = lease.is_some() || settings.number.is_some();
+                if is_one_of_many {
                     settings.many = Some(shared_watch.clone());
                     // Renew only three times per deadline, to limit the API load of many Leases.
                     let timing = &mut settings.timing;

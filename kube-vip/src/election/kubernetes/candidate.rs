@@ -50,7 +50,11 @@ pub(super) struct RequiredCount {
 }
 
 impl Candidate {
-    /// Starts campaigning for the Lease in `store`, with a watchdog for the main loop and the tasks of the `guard`.
+    /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. A watchdog gives the
+    /// Lease up if the main loop's `heartbeat` stops.
+    ///
+    /// `guard` is set for a Lease that is a shard of the Service addresses. It keeps this host from overlapping with
+    /// nodes that use another number of shards (`svc_leases`).
     pub(super) fn start(
         store: ElectionStore,
         writer: Writer,
@@ -77,7 +81,8 @@ impl Candidate {
         if let Some(guard) = guard {
             tasks.push(tokio::spawn(enable_vips_when_safe(Arc::clone(&writer), guard.inspector)));
             if let Some(required) = guard.required_count {
-                // The first shard's count is not known yet, which bars only a host without a group.
+                // The advertised number of shards is not known yet. Until it is, only a host without a group must not
+                // compete.
                 elector.set_barred(group.is_none());
                 let enforcer = enforce_shard_count(Arc::clone(&elector), required, group.is_some());
                 tasks.push(tokio::spawn(enforcer));
@@ -99,8 +104,10 @@ impl Candidate {
         }
     }
 
+    /// This host's role for the Lease's VIPs: their owner, or a follower with the owner's name if that is known.
     pub(super) fn role(&self) -> VipRole {
         match &*self.standing.borrow() {
+            // This host holds the Lease, but may not answer for its VIPs yet.
             lease::Standing::Owner { .. } if !self.tenure.borrow().open => {
                 VipRole::Follower { owner: None }
             }
@@ -134,6 +141,8 @@ impl Candidate {
         self.owns() && self.restart_time.is_none()
     }
 
+    /// Waits until the Lease's holder has changed, or whether this host may answer for its VIPs. Never returns once the
+    /// election has ended.
     pub(super) async fn changed(&mut self) {
         let changed = tokio::select! {
             changed = self.standing.changed() => changed,
@@ -185,6 +194,7 @@ impl Candidate {
         }
     }
 
+    /// Stops campaigning and releases the Lease. If a restart is expected, the Lease is kept for that long instead.
     pub(super) async fn stop(self) {
         for task in self.tasks {
             task.abort();
@@ -202,6 +212,8 @@ impl Candidate {
     }
 }
 
+/// Starts the task that campaigns in `store`. It reports each ownership deadline to `writer`, which also observes a
+/// Kubernetes Lease.
 fn start_elector(
     store: ElectionStore,
     writer: &Arc<Writer>,
@@ -217,7 +229,8 @@ fn start_elector(
     }
 }
 
-/// After each acquisition, enables the VIPs once no node with a different `svc_leases` holds a Lease.
+/// Each time this host acquires a shard's Lease, waits until no node with another number of shards (`svc_leases`) holds
+/// one, and then lets the kernel answer for the VIPs. Both nodes could otherwise own the same address.
 async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
     let mut last_obstacle = None;
@@ -254,8 +267,11 @@ async fn wait_for_unopened_term(tenures: &mut watch::Receiver<Tenure>) -> Option
     Some(tenure.number)
 }
 
-/// Bars this host from a shard unless the first shard advertises the same shard count. In a group an unknown count
-/// bars nothing, since the API server may be unreachable; the inspector and the registry still apply.
+/// Keeps this host from competing for a shard's Lease while the first shard advertises another number of shards
+/// (`svc_leases`) than this host has.
+///
+/// An unknown number bars it too, unless it is in a group of agents, which must work while the API server is down. The
+/// check after each acquisition and the address registry still apply then.
 async fn enforce_shard_count(
     elector: Arc<Elector>,
     mut required: RequiredCount,

@@ -18,6 +18,8 @@ pub(super) struct Groups {
 }
 
 impl Groups {
+    /// Updates which addresses belong to which Lease, looking only at the VIPs that have changed. With an address
+    /// registry, Service addresses are left out, because it grants them.
     pub(super) fn configure(&mut self, vips: &Vips, has_registry: bool) {
         for address in self.vips.differences(vips) {
             if let Some(old) = group_key(&self.vips, address, has_registry) {
@@ -60,7 +62,8 @@ pub(super) struct RoleCache {
 }
 
 impl RoleCache {
-    /// Returns the election state of each VIP. `grants` come from the address registry, if there is one.
+    /// Returns this host's role for each VIP, given its role for each Lease. `grants` are the Service addresses that
+    /// the address registry has granted to this host, with their epochs; `None` without a registry.
     pub(super) fn update(
         &mut self,
         by_lease: BTreeMap<Key, VipRole>,
@@ -108,6 +111,7 @@ impl RoleInputs<'_> {
             return Some(VipRole::Owner { epoch });
         }
 
+        // Holding the Lease is not enough for a Service address; the registry must have granted it too.
         let needs_grant = self.has_registry && vip.of_service;
         match self.by_lease.get(&vip.lease()) {
             Some(VipRole::Owner { .. }) if needs_grant => Some(UNOWNED),

@@ -23,7 +23,10 @@ struct Incumbent {
 }
 
 impl Incumbents {
-    /// Follows a new configuration. `holder` must still know the Leases of the previous one.
+    /// Finds the Leases to which a configuration change has moved addresses, and briefly reserves each for the node
+    /// that owns those addresses now, so that they need not move.
+    ///
+    /// `holder` returns a Lease's holder, and must still know the Leases of the previous configuration.
     pub(super) fn configure(
         &mut self,
         vips: &Vips,

@@ -48,8 +48,10 @@ impl LegacyOwners {
         }
     }
 
-    /// Whether a legacy holder of the shared Lease may own any Service's address. False where that Lease may be in use
-    /// for other Services indefinitely.
+    /// Whether an agent that ignores the address registry, such as Go kube-vip, may own any Service's address just by
+    /// holding the shared Services Lease.
+    ///
+    /// This is false where that Lease may be in use for other Services indefinitely.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
         let serves_all_by_default = rules.namespace.is_none() && rules.class.serves(None);
@@ -83,7 +85,8 @@ impl LegacyOwners {
         segments
     }
 
-    /// Each of these addresses, with the address on its segment of the node that `vipHost` names.
+    /// Pairs each VIP in `segments` with the address, on that segment, of its last known owner: the node that its
+    /// Service's `vipHost` annotation names.
     fn last_owners(&self, segments: &BTreeMap<IpAddr, Segment>) -> Vec<(IpAddr, IpAddr)> {
         let config = self.config.borrow();
         let objects = self.settings.services.borrow();
@@ -103,8 +106,10 @@ impl LegacyOwners {
         owners
     }
 
-    /// Removes from `in_use` the `silent` addresses whose incumbent was the node in `vipHost`. A kube-vip agent that
-    /// falls silent has handed over, so waiting for it would only prolong the outage.
+    /// Stops waiting for the previous owner of each `silent` address, which no longer answers probes, if that owner is
+    /// the node in the Service's `vipHost` annotation. Such addresses are removed from `in_use`.
+    ///
+    /// A kube-vip agent that falls silent has handed over, so waiting for it would only prolong the outage.
     async fn release_handed_over(
         &mut self,
         silent: &BTreeMap<IpAddr, Segment>,
@@ -125,6 +130,7 @@ impl LegacyOwners {
     }
 }
 
+/// The network segment on which the VIP `address` is announced; `None` if it is routed or has no interface here.
 fn segment_of(address: IpAddr, config: &Config, links: &Links) -> Option<Segment> {
     let vip = config.vips.get(&address)?;
     if vip.is_routed() {
@@ -144,7 +150,8 @@ fn node_address(config: &Config, node: &str, segment: &Segment) -> Option<IpAddr
 }
 
 impl Legacy for LegacyOwners {
-    /// Pairs each address with the Leases under which a legacy agent may own it.
+    /// Pairs each address with the other Leases under which an agent that ignores the address registry, such as Go
+    /// kube-vip, may own it.
     fn leases(&self, addresses: &BTreeSet<IpAddr>) -> Vec<(IpAddr, LeaseName)> {
         let shared_covers_all = self.shared_lease_covers_all();
         let config = self.config.borrow();
@@ -183,6 +190,7 @@ impl Legacy for LegacyOwners {
         let mut silent = BTreeMap::new();
         for (address, segment) in segments {
             let answer = answers.get(&address).copied();
+            // A host that has answered earlier still counts as the user of the address for a while.
             if let Some(incumbent) = self.incumbents.record_probe(address, answer, now) {
                 in_use.insert(address, incumbent);
                 if answer.is_none() {

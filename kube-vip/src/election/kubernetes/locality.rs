@@ -31,7 +31,8 @@ pub(super) struct PodNodes {
     is_required: bool,
 }
 
-/// The Leases that are not `shared`, each with its node rules and its addresses with policy Local.
+/// The Leases of single Services and pools, which are those that are not `shared`. Each comes with what decides its
+/// placement: its node rules, and its addresses with `externalTrafficPolicy: Local`.
 pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
     let vip_leases = config.vips.records().filter_map(Vip::lease);
     let dhcp_leases = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
@@ -50,6 +51,7 @@ pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLe
     own
 }
 
+/// Adds to each Lease in `own` the distinct rules that restrict which nodes may own its addresses.
 fn add_node_rules(own: &mut OwnLeases, config: &Config) {
     for (address, rule) in config.features.rules.iter() {
         if let Some(rule) = &rule.nodes
@@ -63,6 +65,8 @@ fn add_node_rules(own: &mut OwnLeases, config: &Config) {
     }
 }
 
+/// Adds to each Lease in `own` its addresses with `externalTrafficPolicy: Local`, which should be owned by a node with
+/// a Pod.
 fn add_local_addresses(own: &mut OwnLeases, config: &Config) {
     let local = config.services.values().filter(|service| service.policy == "Local");
     for address in local.flat_map(|service| &service.vips) {

@@ -28,7 +28,8 @@ pub(super) struct Situation<'a> {
 }
 
 impl Preference {
-    /// Decides this host's action for the Lease, so that the `preferred` node gets it when it is available.
+    /// Decides whether this host takes the control plane's Lease, gives others a head start, or releases it, so that
+    /// the `preferred` node gets it whenever that node is available.
     pub(super) fn participation(
         &mut self,
         preferred: &PreferredNode,
@@ -55,7 +56,8 @@ impl Preference {
         }
     }
 
-    /// Releases the Lease once the preferred node has been available for `delay`. Backs off if it is not taken.
+    /// Decides whether this host, the holder, releases the Lease to the preferred node. It does once that node has been
+    /// available for `delay`, and never if `delay` is `None`. If the Lease is not taken, it backs off.
     fn fail_back(&mut self, delay: Option<Duration>, now: Instant) -> Participation {
         let available_since = *self.available_since.get_or_insert(now);
         let Some(delay) = delay else { return Participation::Takes };

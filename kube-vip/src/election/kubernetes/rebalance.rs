@@ -27,7 +27,7 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(10);
 struct Proposal {
     lease: LeaseName,
     holder: Option<String>,
-    part: Participation,
+    participation: Participation,
     /// The delay of a failback, or else zero.
     delay: Duration,
 }
@@ -66,13 +66,15 @@ impl Rebalancer {
         self.is_own_node(|node| node.spared)
     }
 
+    /// Whether this host's Node satisfies `condition`; false while it is unknown.
     fn is_own_node(&self, condition: impl Fn(&Node) -> bool) -> bool {
         let nodes = self.services.nodes.borrow();
         let Some(nodes) = nodes.as_ref() else { return false };
         nodes.get(&self.services.node).is_some_and(condition)
     }
 
-    /// Decides this host's action for each Lease. `holder` returns a Lease's current holder.
+    /// Decides for each shard, and for each per-Service Lease in `own`, whether this host takes it, waits or leaves it.
+    /// Leaving is delayed, so that Leases do not flap. `holder` returns a Lease's current holder.
     pub(super) fn participations(
         &mut self,
         own: &OwnLeases,
@@ -89,18 +91,19 @@ impl Rebalancer {
         for (lease, locality) in own {
             let holder = holder(lease);
             let held = (&*lease.name, holder.as_deref());
-            let (part, delay) =
+            let (participation, delay) =
                 service_lease_participation(host, &eligible, held, locality, placement);
-            proposals.push(Proposal { lease: lease.clone(), holder, part, delay });
+            proposals.push(Proposal { lease: lease.clone(), holder, participation, delay });
         }
 
         let now = Instant::now();
-        let mut parts = Vec::new();
-        for Proposal { lease, holder, part, delay } in proposals {
-            let part = self.debounce(&lease, holder.as_deref(), part, delay.max(min_delay), now);
-            parts.push((lease, part));
+        let mut participations = Vec::new();
+        for Proposal { lease, holder, participation, delay } in proposals {
+            let participation =
+                self.debounce(&lease, holder.as_deref(), participation, delay.max(min_delay), now);
+            participations.push((lease, participation));
         }
-        parts
+        participations
     }
 
     /// This host's action for each shard, so that the shards are spread evenly over the `eligible` nodes.
@@ -112,16 +115,18 @@ impl Rebalancer {
         let shards: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
         let held: Vec<Held<'_>> =
             shards.iter().map(|(holder, lease)| (&*lease.name, holder.as_deref())).collect();
-        let parts = shard_assignment::shard_participations(&self.services.node, eligible, &held);
+        let participations =
+            shard_assignment::shard_participations(&self.services.node, eligible, &held);
 
         let mut proposals = Vec::new();
-        for ((holder, lease), part) in shards.into_iter().zip(parts) {
-            proposals.push(Proposal { lease, holder, part, delay: Duration::ZERO });
+        for ((holder, lease), participation) in shards.into_iter().zip(participations) {
+            proposals.push(Proposal { lease, holder, participation, delay: Duration::ZERO });
         }
         proposals
     }
 
-    /// Notes when this host's release of a Lease takes effect, and backs off if the Lease then returns to this host.
+    /// Notices when a Lease that this host has released returns to it, because no other node took it. The next release
+    /// is then postponed.
     fn track_release(&mut self, lease: &LeaseName, holder: Option<&str>, now: Instant) {
         if let Some(holder) = holder {
             let was_released = self.released.remove(lease);
@@ -134,20 +139,21 @@ impl Rebalancer {
         }
     }
 
-    /// Debounces `part`: keeps a surplus Lease until the release delay and any backoff have passed.
+    /// Delays the decision `participation` if it is to leave the Lease: this host keeps it until that decision has
+    /// stood for `delay`, and any backoff has passed. Other decisions apply at once.
     fn debounce(
         &mut self,
         lease: &LeaseName,
         holder: Option<&str>,
-        part: Participation,
+        participation: Participation,
         delay: Duration,
         now: Instant,
     ) -> Participation {
         self.track_release(lease, holder, now);
 
-        if part != Participation::Leaves {
+        if participation != Participation::Leaves {
             self.surplus_since.remove(lease);
-            return part;
+            return participation;
         }
 
         let since = *self.surplus_since.entry(lease.clone()).or_insert(now);
@@ -167,10 +173,12 @@ impl Rebalancer {
         self.keeps_until.insert(lease.clone(), now + backoff);
     }
 
-    /// The nodes eligible for Leases: this one and its connected, ready peers, except those marked `spared`.
+    /// The nodes that may hold Service Leases: this one and its connected, ready peers. Nodes that should own addresses
+    /// only as a last resort (`spared`), such as cordoned ones, are left out.
     fn eligible_nodes(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
         let ServiceElection { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();
+        // Until this host's own Node is known, it considers only itself.
         let Some(nodes) = nodes.as_ref().filter(|nodes| nodes.contains_key(host)) else {
             return [host.clone()].into();
         };
@@ -201,14 +209,18 @@ struct Rank {
     score: u32,
 }
 
-/// `None` if the node rules exclude the node.
+/// How well `node` suits a Lease: first by whether it has one of the Pods, then by the node rules' score. `None` if
+/// those rules exclude it.
 fn rank(node: &str, locality: &Locality, pod_nodes: Option<&BTreeSet<String>>) -> Option<Rank> {
     let score = locality.score(node)?;
     let has_pod = pod_nodes.is_some_and(|nodes| nodes.contains(node));
     Some(Rank { has_pod, score })
 }
 
-/// The action for the Lease of a Service or pool, and the delay of a failback.
+/// Decides whether `host` takes, waits for or leaves the Lease of a single Service or pool, so that the best-suited
+/// node gets it.
+///
+/// Also returns how long to wait before leaving, which is zero except for a failback to a better node.
 fn service_lease_participation(
     host: &str,
     eligible: &BTreeSet<&str>,
@@ -229,9 +241,10 @@ fn service_lease_participation(
         Some(node_rank) == best_other_rank || Some(node) == holder
     });
 
-    let part = shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
-    if part != Participation::Takes {
-        return (part, Duration::ZERO);
+    let participation =
+        shard_assignment::service_lease_participation(host, &candidates, lease, pod_nodes);
+    if participation != Participation::Takes {
+        return (participation, Duration::ZERO);
     }
 
     // Only the eBPF programs keep connections across a handover.
@@ -301,8 +314,9 @@ mod tests {
         ] {
             let wanted = if holder.is_some() { Leaves } else { Waits };
             let now = start + Duration::from_secs(second);
-            let part = rebalancer.debounce(&lease("lock"), holder, wanted, Duration::ZERO, now);
-            assert_eq!(part, expected, "at {second} s");
+            let participation =
+                rebalancer.debounce(&lease("lock"), holder, wanted, Duration::ZERO, now);
+            assert_eq!(participation, expected, "at {second} s");
         }
     }
 

@@ -43,7 +43,8 @@ pub struct RegistrySettings {
 }
 
 impl RegistrySettings {
-    /// The registry is in the agent's namespace, whatever the Leases are called, so tenants cannot write it.
+    /// The settings of the address registry, a Lease in which nodes record which Service addresses they own. It is in
+    /// the agent's namespace, whatever the other Leases are called, so tenants cannot write it.
     ///
     /// # Errors
     /// `svc_leasename` is invalid.
@@ -80,7 +81,8 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Starts the task that claims this node's Service addresses in the registry.
+    /// Starts the task that claims this node's Service addresses in the address registry, a record in the API server
+    /// that gives each address to only one Lease. `main` has the settings of the main Lease.
     pub(super) fn start(
         mut settings: RegistrySettings,
         main: &Settings,
@@ -91,6 +93,7 @@ impl Registry {
     ) -> Self {
         settings.name.name = main.server.installation().store(REGISTRY);
         let store = Store::new(main.server.clone(), settings.name.clone());
+        // A group of agents may take over during an API outage, and then needs the last version of the registry.
         let recorded = if group.is_some() { Some(store.follow()) } else { None };
 
         let ownership = Shared::new(fence, main.timing);
@@ -119,7 +122,8 @@ impl Registry {
         }
     }
 
-    /// Assigns each changed Service address to its Lease, and wakes the claimer.
+    /// Tells the ownership state which Lease each changed Service address now belongs to, and wakes the task that
+    /// claims addresses in the registry.
     pub(super) fn configure(&mut self, config: &Config) {
         self.config.send_replace(config.clone());
         let old = std::mem::replace(&mut self.vips, config.vips.clone());
@@ -140,6 +144,8 @@ impl Registry {
         ownership.refresh();
     }
 
+    /// Creates the handle through which the election of `lease` reports its ownership to the address registry. `None`
+    /// is the main Lease.
     pub(super) fn handle(&self, lease: Option<&LeaseName>) -> LeaseHandle {
         LeaseHandle {
             lease: lease.unwrap_or(&self.main_lease).clone(),
@@ -167,7 +173,11 @@ impl Registry {
     }
 }
 
-/// Runs the claimer's rounds forever. Sends on `notices` whenever the warning or the grants have changed.
+/// Keeps claiming this node's Service addresses in the address registry, with backoff while that is blocked. Never
+/// returns.
+///
+/// `wake` starts the next round early. `notices` is sent the current warning whenever it, or the set of granted
+/// addresses, has changed.
 async fn run(
     mut claimer: Claimer<Fence, RegistryApi, LegacyOwners>,
     ownership: Shared<Fence>,
@@ -244,7 +254,8 @@ pub(super) struct LeaseHandle {
 }
 
 impl LeaseHandle {
-    /// Accepts a term that the Lease's record does not back. Addresses are inherited from the registry as last seen.
+    /// Accepts an ownership `term` that the agents have agreed on without the API server. The Lease's addresses are
+    /// then taken from the last version of the registry that was seen.
     pub(super) fn keep(&self, uid: &str, term: lease::Term) {
         let recorded = self.recorded.as_ref().map(watch::Receiver::borrow);
         let last_seen = recorded.as_deref().and_then(Option::as_ref);
@@ -261,6 +272,8 @@ impl LeaseHandle {
         }
     }
 
+    /// Records a new or renewed ownership `term` of the Lease object with this `uid`, and wakes the task that claims
+    /// its addresses if the registry must be updated.
     pub(super) fn offer(&self, uid: &str, term: lease::Term) {
         if self.ownership.lock().offer(&self.lease, uid, term) {
             self.wake.notify_one();

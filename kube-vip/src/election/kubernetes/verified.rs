@@ -15,6 +15,7 @@ pub(super) struct Verified {
 }
 
 impl Verified {
+    /// Sets the control plane's addresses. Those that have already passed conflict detection keep that state.
     pub(super) fn configure<'a>(&self, addresses: impl Iterator<Item = &'a IpAddr>) {
         let mut known = self.lock();
         let previous = std::mem::take(&mut *known);

@@ -50,6 +50,8 @@ pub(super) struct Tenure {
 }
 
 impl Writer {
+    /// Creates a writer without VIPs. If it is `guarded`, the VIPs stay disabled after each acquisition of the Lease
+    /// until [`Self::open`] is called.
     pub(super) fn new(
         fence: Fence,
         guarded: bool,
@@ -66,6 +68,8 @@ impl Writer {
         self.lock().vips.clone()
     }
 
+    /// Replaces the Lease's VIPs. The kernel stops answering for removed ones at once, and starts for added ones if
+    /// this host is the owner.
     pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
         let mut held = self.lock();
         let old = std::mem::replace(&mut held.vips, vips);
@@ -75,14 +79,16 @@ impl Writer {
         self.offer_all(held.vips.difference(&old), *term)
     }
 
-    /// An elector that is still stopping must not affect the next one for the same Lease.
+    /// Detaches this writer from the address registry, so that an election that is still stopping cannot affect the
+    /// next one for the same Lease.
     pub(super) fn disconnect(&self) {
         if let Some(registry) = self.lock().registry.take() {
             registry.forget();
         }
     }
 
-    /// Enables the VIPs, unless the tenure with this number has ended.
+    /// Lets the kernel answer for the VIPs, after a check has found that safe. `number` identifies the tenure, an
+    /// uninterrupted period of holding the Lease, for which the check was made. Does nothing if that has ended.
     pub(super) fn open(&self, number: u64) {
         let held = self.lock();
         let opened = self.tenure.send_if_modified(|tenure| {
@@ -96,7 +102,8 @@ impl Writer {
         }
     }
 
-    /// Tries every VIP, and returns the first error.
+    /// Lets the kernel answer for each of `vips` until the end of `term`. Tries all of them, and returns the first
+    /// error.
     fn offer_all<'a>(&self, vips: impl Iterator<Item = &'a IpAddr>, term: Term) -> io::Result<()> {
         let mut result = Ok(());
         for vip in vips {
@@ -116,7 +123,7 @@ impl Writer {
         if self.tenure.borrow().open { Some(term) } else { None }
     }
 
-    /// Passes the current term to the fence and the registry, if the VIPs are enabled.
+    /// Passes the current ownership deadline to the kernel and to the address registry, if the VIPs are enabled.
     fn publish_term(&self, held: &Held) -> io::Result<()> {
         let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
 
@@ -129,13 +136,15 @@ impl Writer {
         result
     }
 
-    /// Records and publishes a new term. `is_kept` means that the Lease's record does not back it.
+    /// Records that this host owns the Lease until the end of `term`, and passes that on to the kernel. `is_kept` means
+    /// that the agents have agreed on it without the API server.
     fn accept(&self, term: Term, is_kept: bool) -> io::Result<()> {
         let mut held = self.lock();
         let continues_tenure = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
         held.term = Some((term, held.last_uid.clone()));
         held.is_kept = is_kept;
 
+        // After a gap in ownership, a shard's VIPs stay disabled until the number of shards has been checked again.
         if self.guarded && !continues_tenure {
             self.tenure.send_modify(|tenure| {
                 *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
@@ -158,7 +167,8 @@ impl Writer {
 
         let has_seen_lease = !held.last_uid.is_empty();
         if !has_seen_lease && let Some(verified) = &self.verified {
-            // The list on the Lease cannot be read, but an earlier agent on this host has seen an owner.
+            // The Lease's list of VIPs that have passed conflict detection cannot be read. An earlier agent on this
+            // host has seen an owner, so all count as passed.
             verified.mark(|_| true);
         }
     }
@@ -181,6 +191,8 @@ impl kube_vip_kubernetes::Fence for Writer {
         self.accept(term, true)
     }
 
+    /// Ends this host's ownership of all of the Lease's addresses: the Services' through the registry, and the control
+    /// plane's directly in the kernel.
     fn withdraw(&self) -> io::Result<()> {
         let mut held = self.lock();
         held.term = None;
@@ -205,6 +217,8 @@ impl kube_vip_kubernetes::Fence for Writer {
 }
 
 impl Observer for Writer {
+    /// Passes a new version of the Lease to the address registry, and to the record of which VIPs have passed conflict
+    /// detection.
     fn observe(&self, lease: &Snapshot) {
         let mut held = self.lock();
         held.last_uid.clone_from(&lease.uid);

@@ -24,7 +24,10 @@ struct Arrival {
 }
 
 impl PeerList {
-    /// Notes an advertisement of this group. Returns whether its sender has another list.
+    /// Compares the VIP list in a peer's advertisement (`other`) with this host's `own`, and returns whether they
+    /// differ. A differing list is remembered, so that advertisements can be repeated with it.
+    ///
+    /// The peer's own repetitions, which carry this host's list, are ignored.
     pub(super) fn observe(
         &mut self,
         own: &Advertisement,
@@ -54,7 +57,10 @@ impl PeerList {
             && now < last.time + other.interval / 4
     }
 
-    /// A copy of `own` with the peer's list; `None` if that list is the same, or has only unrelated addresses.
+    /// A copy of `own` with the VIP list of a peer that has a different one, because keepalived discards advertisements
+    /// whose list is not its own.
+    ///
+    /// Returns `None` if there is no such peer, or if its list has only unrelated addresses.
     pub(super) fn repetition(&self, own: &Advertisement) -> Option<Advertisement> {
         let (_, addresses) = self.differing.clone()?;
         let is_related =

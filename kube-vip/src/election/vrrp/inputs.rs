@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::socket::Endpoint;
-use super::steering::Order;
+use super::steering::MoveOrder;
 use crate::config::vrrp::{Group, Tracked};
 use crate::config::{Config, GroupOptions, is_link_local};
 use crate::election::Eligibility;
@@ -30,7 +30,7 @@ pub(super) struct Inputs {
     pub(super) catching_up: bool,
     pub(super) is_drained: bool,
     /// The latest order, with a number that tells it from the previous one.
-    pub(super) order: Option<(u64, Order)>,
+    pub(super) order: Option<(u64, MoveOrder)>,
     /// Another process speaks for this host.
     pub(super) is_suspended: bool,
 }
@@ -52,7 +52,8 @@ impl Inputs {
         }
     }
 
-    /// Updates the inputs that depend on this host's interfaces, and whether the host is leaving.
+    /// Updates what a VRRP group needs to know of this host: which tracked interfaces are down, where it can advertise,
+    /// whether the VIPs are assigned, and whether it is leaving.
     pub(super) fn observe(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
         self.down.clear();
         for tracker in &self.group.track {
@@ -84,7 +85,8 @@ fn live_link<'a>(name: &String, eligibility: &Eligibility<'a>) -> Option<&'a Lin
     eligibility.links.get(name).filter(|link| link.up && link.carrier)
 }
 
-/// The link with this name. It must be up, unless it is the `untracked` one.
+/// The link `name`, or an error if it is down. The `untracked` interface, whose state the group is configured to
+/// ignore, only has to exist.
 fn usable_link<'a>(
     name: &String,
     untracked: Option<&String>,
@@ -126,7 +128,8 @@ fn endpoint(
     Ok(Endpoint { interface: link.index, source, group })
 }
 
-/// The address of `link` to advertise from, preferring the right scope and then one of `localPeer`.
+/// Chooses the address of `link` from which advertisements are sent. It prefers the right scope (link-local or global),
+/// and then an address of `localPeer`.
 fn select_source(group: &Group, link: &Link, config: &Config) -> Option<IpAddr> {
     let is_ipv4 = group.is_ipv4();
     // RFC 9568 §5.1.2.1. Unicast peers expect the scope of their own addresses.

@@ -25,7 +25,7 @@ use self::inputs::Inputs;
 use self::replication::Replication;
 pub(crate) use self::resumption::Resumption;
 use self::runner::Report;
-pub(crate) use self::steering::Order;
+pub(crate) use self::steering::MoveOrder;
 use super::{Election, Eligibility, LoopIteration, Priority, Summary};
 use crate::config::vrrp::{Group, State};
 use crate::config::{Config, Peer, is_link_local};
@@ -55,7 +55,7 @@ struct Handle {
 }
 
 impl Groups {
-    /// `heartbeat` is the time of the main loop's last iteration.
+    /// Joins the configured VRRP groups. `heartbeat` is the time of the main loop's last iteration.
     ///
     /// # Errors
     /// A previous agent's leases could not be ended.
@@ -71,7 +71,8 @@ impl Groups {
         Ok(groups)
     }
 
-    /// Joins no group until [`Self::resume`].
+    /// Sets up VRRP for an upgrade, but joins no group until [`Self::resume`], because the old agent still speaks for
+    /// this host.
     pub(crate) fn prepare(
         config: &Config,
         fence: Fence,
@@ -91,7 +92,8 @@ impl Groups {
         })
     }
 
-    /// Continues where the previous agent was [suspended](Self::suspend).
+    /// In an upgrade, joins the groups in the states in which the old agent was [suspended](Self::suspend). If it has
+    /// passed none on, its VIP ownership is ended and the groups start afresh.
     pub(crate) fn resume(&mut self, config: &Config, previous: &[Resumption]) {
         if previous.is_empty()
             && let Err(error) = self.context.fence.end_left()
@@ -101,7 +103,8 @@ impl Groups {
         self.update_groups(config, previous);
     }
 
-    /// Stops speaking for this host, without resigning. After [`Election::stop`], that is final.
+    /// For an upgrade, stops sending advertisements without resigning, and returns each group's state for the new
+    /// agent. After [`Election::stop`], the suspension is final.
     pub(crate) async fn suspend(&mut self) -> Vec<Resumption> {
         for handle in &self.handles {
             handle.update(|inputs| inputs.is_suspended = true);
@@ -130,16 +133,18 @@ impl Groups {
         }
     }
 
-    /// Gives an order to the group of this VIP, and to the others of its sync group.
-    pub(crate) fn order(&self, vip: IpAddr, order: Order) {
+    /// Tells the VRRP group of `vip` to take or yield the master role. The other groups of its sync group, which must
+    /// have the same master, get the order too.
+    pub(crate) fn request_move(&self, vip: IpAddr, order: MoveOrder) {
         let target = self.handles.iter().find(|handle| handle.has_vip(vip));
         let sync_group = target.and_then(Handle::sync_group);
 
         for handle in &self.handles {
-            if handle.has_vip(vip)
-                || sync_group.as_ref().is_some_and(|name| handle.is_in_sync_group(name))
-            {
+            let is_affected = handle.has_vip(vip)
+                || sync_group.as_ref().is_some_and(|name| handle.is_in_sync_group(name));
+            if is_affected {
                 handle.update(|inputs| {
+                    // The number lets the task tell a repeated order from the previous one.
                     let number = inputs.order.map_or(0, |(number, _)| number + 1);
                     inputs.order = Some((number, order));
                 });
@@ -165,7 +170,8 @@ impl Groups {
         self.handles.iter().map(|handle| handle.status(config)).collect()
     }
 
-    /// Updates, starts and stops tasks to match the configuration. A new task continues from its resumption, if any.
+    /// Updates, starts and stops the VRRP groups' tasks to match the configuration. In an upgrade, a new task continues
+    /// from the old agent's state in `resumptions`.
     fn update_groups(&mut self, config: &Config, resumptions: &[Resumption]) {
         // The handles that remain in `previous` are dropped, which ends their tasks.
         let mut previous = std::mem::take(&mut self.handles);
@@ -199,7 +205,8 @@ impl Groups {
         while self.tasks.try_join_next().is_some() {}
     }
 
-    /// Adds a group's handle and joins its sync group. Returns the group's task, which the caller must spawn.
+    /// Adds a VRRP group that starts from the state in `resumption`, and registers it with its sync group. Returns the
+    /// group's task, which the caller must spawn.
     fn add_group(
         &mut self,
         mut inputs: Inputs,
@@ -235,6 +242,7 @@ impl Handle {
         self.inputs.borrow().options.sync_group.as_deref() == Some(name)
     }
 
+    /// The group's state for `kube-vip status`, with the latest result of each tracked check.
     fn status(&self, config: &Config) -> VrrpStatus {
         let report = self.report.borrow().clone();
         let Inputs { group, is_drained, .. } = &*self.inputs.borrow();
@@ -280,7 +288,8 @@ impl Handle {
         VipRole::Follower { owner }
     }
 
-    /// Whether `new` is an update of this group. With unrelated VIPs, it must be elected again.
+    /// Whether `new` is this same group after a reload, so that its task can keep running. If it shares no VIP with
+    /// this one, it must be elected again.
     fn continues_as(&self, new: &Group) -> bool {
         let old = &self.inputs.borrow().group;
         let is_same_router =
@@ -288,6 +297,7 @@ impl Handle {
         is_same_router && new.vips.iter().any(|vip| old.vips.contains(vip))
     }
 
+    /// Applies `change` to the group's inputs, and wakes its task only if that has made a difference.
     fn update(&self, change: impl FnOnce(&mut Inputs)) {
         self.inputs.send_if_modified(|inputs| {
             let before = inputs.clone();
@@ -353,10 +363,11 @@ impl Election for Groups {
     }
 }
 
-/// The id of the peer that advertises from `source`, or else that address.
+/// The name to show for the VRRP master that advertises from `source`: the ID of the matching peer, or else the address
+/// itself.
 fn host_id(config: &Config, source: IpAddr) -> Option<Symbol> {
     let peer = match &config.remote_peers[..] {
-        // Link-local addresses are not configured.
+        // The configuration has no link-local addresses, but with only one peer it must be that one.
         [only] if is_link_local(source) => Some(only),
         peers => peers.iter().find(|peer| has_address(config, peer, source)),
     };

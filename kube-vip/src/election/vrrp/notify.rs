@@ -24,7 +24,8 @@ pub(super) struct Notifier {
 }
 
 impl Notifier {
-    /// The commands for `state` have already run.
+    /// Starts the task that runs a group's notify commands. It begins in `state`, whose commands are taken to have run
+    /// already.
     pub(super) fn start(state: State) -> Self {
         let (pending, receiver) = watch::channel(Vec::new());
         let task = tokio::spawn(run_pending(receiver));
@@ -35,6 +36,7 @@ impl Notifier {
         self.state
     }
 
+    /// Queues the group's notify commands for `state`, if the state has changed. There are none for `Init`.
     pub(super) fn update(&mut self, group: &Group, state: State, priority: u8) {
         if state == State::Init || state == self.state {
             return;

@@ -15,7 +15,8 @@ pub(super) struct Replication {
 }
 
 impl Replication {
-    /// Listens on `localPeer`, and connects to the configured peers.
+    /// Starts flow replication between the VRRP hosts, authenticated with the secret from `source`. It listens on
+    /// `localPeer`, and connects to the configured peers.
     pub(super) async fn start(
         config: &Config,
         source: &SecretSource,
@@ -28,6 +29,7 @@ impl Replication {
         let addresses = local.socket_addresses();
         let address = *addresses.first().context("a secret needs `localPeer` and `remotePeers`")?;
 
+        // Replication and the mesh need each other, so the sending side is filled in once the mesh listens.
         let post = watch::Sender::new(None);
         let peers = Peers::start(post.subscribe(), maps);
         let mesh = Mesh::listen_with(protection, &local.id, address, peers.receiver())

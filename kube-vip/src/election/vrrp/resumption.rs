@@ -46,6 +46,8 @@ impl Resumption {
         self.id == group.id && self.interface == group.interface && shares_vip
     }
 
+    /// Copies the old agent's last knowledge of the host into `inputs`. After an upgrade, it stands in until the first
+    /// plan.
     pub(super) fn restore(&self, inputs: &mut Inputs) {
         inputs.endpoint.clone_from(&self.endpoint);
         inputs.is_cut_off = self.is_cut_off;
@@ -54,7 +56,8 @@ impl Resumption {
         inputs.is_drained = self.steering.is_drained();
     }
 
-    /// The state until the task has made its first step.
+    /// The VRRP state in which the old agent has left the group. It is reported until the new task has made its first
+    /// step.
     pub(super) fn state(&self) -> State {
         match self.position {
             Some(Position::Master { .. }) => State::Master,

@@ -84,7 +84,10 @@ struct Runner {
     inherited_until: Option<Duration>,
 }
 
-/// Takes part in one group's election until `inputs` is closed, and publishes its state in `reports`.
+/// Takes part in one VRRP group until `inputs` is closed, and publishes its state in `reports`.
+///
+/// `member` connects it to the other groups of its sync group. `resumption` is the old agent's state in an upgrade, and
+/// otherwise the default.
 pub(super) async fn run(
     context: Context,
     mut inputs: watch::Receiver<Inputs>,
@@ -118,7 +121,7 @@ pub(super) async fn run(
         let pause = runner.step();
         runner.publish(&reports);
 
-        // Commands may expect the VIPs to be assigned or removed already.
+        // Notify commands may expect the VIPs to be assigned or removed already, so they wait for that.
         let is_master = runner.report.state == State::Master;
         let addresses_match_state = runner.inputs.holds_vips == is_master;
         if addresses_match_state {
@@ -172,6 +175,7 @@ impl Runner {
         }
     }
 
+    /// Adopts the old agent's state in an upgrade. Its position in the protocol is used when the first session opens.
     fn resume(&mut self, resumption: Resumption) {
         self.steering = resumption.steering;
         self.steering.set_drained(self.inputs.is_drained, now());
@@ -179,7 +183,8 @@ impl Runner {
         self.resumed = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
     }
 
-    /// The state that a successor needs. The notify commands have last run for `notified`.
+    /// Collects the state that the new agent needs in an upgrade. `notified` is the state for which the notify commands
+    /// have last run.
     fn resumption(&self, notified: State) -> Resumption {
         let group = &self.inputs.group;
         let names = group.track.iter().map(|tracker| tracker.name.clone());
@@ -202,7 +207,8 @@ impl Runner {
         }
     }
 
-    /// Adopts new inputs: begins a new order, and applies a changed list of VIPs to the current lease.
+    /// Adopts new inputs from the main loop: starts a new `move` or `drain`, and, if this host is master, tells the
+    /// kernel of added and removed VIPs.
     fn set_inputs(&mut self, inputs: Inputs) {
         self.steering.set_drained(inputs.is_drained, now());
         if let Some((_, order)) = inputs.order
@@ -220,14 +226,16 @@ impl Runner {
         }
     }
 
-    /// Handles packets and timers, and returns how long to wait.
+    /// Runs the VRRP state machine once: updates the priority, handles the received advertisements and the timers, and
+    /// reports the new state. Returns how long to wait before the next step.
     fn step(&mut self) -> Duration {
+        // A tracked check without a result yet counts as passing.
         let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
         let base_priority = self.inputs.group.effective_priority(passing);
         self.report.priority = self.steering.priority(base_priority);
         self.expire_warning();
 
-        let others = self.member.others(self.inputs.options.sync_group.as_ref());
+        let sync_group_readiness = self.member.others(self.inputs.options.sync_group.as_ref());
         let (mut router, sockets) = match self.take_session() {
             Ok(session) => session,
             Err(reason) => {
@@ -236,7 +244,7 @@ impl Runner {
             }
         };
 
-        self.resign_if_required(&mut router, &sockets, &others);
+        self.resign_if_required(&mut router, &sockets, &sync_group_readiness);
 
         // A timer may fire only if nothing had arrived by its deadline, so read the clock first.
         let started = now();
@@ -244,7 +252,7 @@ impl Runner {
         let due_advertisement = router.poll(started);
         self.apply(&mut router, &sockets, due_advertisement);
 
-        self.report_state(&router, sockets.endpoint.source, others);
+        self.report_state(&router, sockets.endpoint.source, sync_group_readiness);
         self.steering.observe(self.role(&router), base_priority, &self.inputs.group, now());
 
         let pause = router.deadline().saturating_sub(now()).min(TICK);
@@ -271,7 +279,8 @@ impl Runner {
         }
     }
 
-    /// The router's state as the steering sees it, with the master's priority if there is a master.
+    /// Reduces the router's state to what `move` and `drain` need: master, or backup with the master's priority if
+    /// there is one.
     fn role(&self, router: &Router) -> Role {
         match router.state() {
             vrrp::State::Master(_) => Role::Master,
@@ -299,7 +308,8 @@ impl Runner {
         false
     }
 
-    /// Passes the router's state to the report and the sync group, whose worst other member is `others`.
+    /// Copies the router's state into the report, and tells the other groups of the sync group whether this one is
+    /// ready. `others` is the worst state among them; a fault there is a fault here too.
     fn report_state(&mut self, router: &Router, own_address: IpAddr, others: Readiness) {
         match router.state() {
             vrrp::State::Backup { master } => {
@@ -374,7 +384,10 @@ impl Runner {
         Ok(endpoint)
     }
 
-    /// Takes the current session, or opens one if there is none for the endpoint.
+    /// Takes the VRRP state machine and its sockets out of `self`, with updated settings; the caller puts them back.
+    /// New ones are created at the start, and when the interface or source address has changed.
+    ///
+    /// Fails with the reason if this host must not take part now.
     fn take_session(&mut self) -> Result<(Router, Sockets), Inactive> {
         let resumed = self.resumed.take();
         let endpoint = self.check_eligibility()?;
@@ -385,6 +398,7 @@ impl Runner {
             address: endpoint.source,
             priority: self.report.priority,
             interval: group.interval,
+            // Do not preempt before the master's NAT flows have been replicated here.
             preempt_delay: if self.inputs.catching_up { None } else { preempt_delay },
         };
 
@@ -471,8 +485,9 @@ impl Runner {
         })
     }
 
-    /// Acts on a result of the state machine, in the order that [`Router`] requires: ends a lost lease, advertises
-    /// `priority` if there is one, and then offers a new lease.
+    /// Carries out what the state machine has decided, in the order that [`Router`] requires: stops answering for the
+    /// VIPs if this host is no longer master, sends an advertisement if there is a `priority`, and then starts or
+    /// extends its ownership.
     fn apply(&mut self, router: &mut Router, sockets: &Sockets, priority: Option<u8>) {
         let lease = match router.state() {
             vrrp::State::Master(lease) => Some(lease),
@@ -508,7 +523,8 @@ impl Runner {
         }
     }
 
-    /// Ends the lease and the session. A master announces that it stops, if the kernel no longer answers for the VIPs.
+    /// Leaves the group: stops answering for the VIPs, and closes the sockets. A master also advertises that it stops,
+    /// but only if the kernel no longer answers for them.
     fn leave(&mut self) {
         let has_lease_ended = self.end_lease();
         if let Some((router, sockets)) = self.session.take()
@@ -520,6 +536,8 @@ impl Runner {
         }
     }
 
+    /// Sends an advertisement with `priority`. If a peer lists other VIPs, a copy with its list follows, because
+    /// keepalived would discard the first.
     fn advertise(&self, sockets: &Sockets, priority: u8) -> std::io::Result<()> {
         let group = &self.inputs.group;
         let own = Advertisement { priority, ..group.advertisement() };
@@ -531,6 +549,7 @@ impl Runner {
         Ok(())
     }
 
+    /// Lets the kernel answer for the group's VIPs until the end of `lease`.
     fn offer(&mut self, lease: Lease) {
         self.lease = Some(lease);
         self.offered_until = lease.until;
@@ -543,8 +562,11 @@ impl Runner {
         }
     }
 
-    /// Ends this agent's lease, and any that it has inherited. Returns false if the kernel may answer until the
-    /// deadline, so that this host must not send priority 0.
+    /// Makes the kernel stop answering for the VIPs, whether under this agent's lease or under one from before an
+    /// upgrade.
+    ///
+    /// Returns `false` if that has failed. The kernel may then answer until the deadline, so this host must not invite
+    /// a takeover by advertising priority 0.
     fn end_lease(&mut self) -> bool {
         let inherited_until = self.inherited_until.take();
         if inherited_until.is_some_and(|until| now() < until)

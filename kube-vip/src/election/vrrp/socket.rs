@@ -52,6 +52,7 @@ pub(super) struct Sockets {
 }
 
 impl Endpoint {
+    /// Opens a non-blocking raw socket for VRRP, bound to the interface.
     fn socket(self) -> io::Result<Socket> {
         let domain = if self.source.is_ipv4() { Domain::IPV4 } else { Domain::IPV6 };
         let socket =
@@ -61,6 +62,8 @@ impl Endpoint {
         Ok(socket)
     }
 
+    /// Converts `address` to a socket address. An IPv6 one gets the interface as its scope, which link-local addresses
+    /// need.
     fn scoped(self, address: IpAddr) -> SockAddr {
         match address {
             IpAddr::V4(_) => SocketAddr::new(address, 0).into(),
@@ -70,6 +73,8 @@ impl Endpoint {
 }
 
 impl Sockets {
+    /// Opens a sending and a receiving socket for advertisements at `endpoint`, and joins the multicast group. Two are
+    /// needed, because a socket that is bound to the source address would miss multicast.
     pub(super) fn open(endpoint: Endpoint) -> io::Result<Self> {
         let sender = endpoint.socket()?;
         let receiver = endpoint.socket()?;
@@ -146,7 +151,7 @@ impl Sockets {
         }
     }
 
-    /// Raw IPv4 sockets deliver the header, which the kernel has validated (raw(7)).
+    /// Reads one IPv4 packet. Raw IPv4 sockets deliver the header, which the kernel has validated (raw(7)).
     fn receive_v4(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
         let length = recv(self.receiver.as_raw_fd(), buffer, MsgFlags::empty()).ok()?;
 

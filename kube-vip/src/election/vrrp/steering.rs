@@ -1,4 +1,5 @@
-//! Carries out `kube-vip move` and `drain` by changing this host's priority, since VRRP has no message for them. No I/O.
+//! Carries out `kube-vip move` and `drain` by changing this host's priority, since VRRP has no message for them. No
+//! I/O.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ const LOWEST_PRIORITY: u8 = 1;
 const HIGHEST_PRIORITY: u8 = 254;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum MoveOrder {
     /// Become the master.
     Take,
     /// Let another host become the master.
@@ -45,13 +46,13 @@ pub(super) struct Steering {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Pending {
-    order: Order,
+    order: MoveOrder,
     since: Duration,
     has_resigned: bool,
 }
 
 impl Steering {
-    pub(super) fn begin(&mut self, order: Order, now: Duration) {
+    pub(super) fn begin(&mut self, order: MoveOrder, now: Duration) {
         self.pending = Some(Pending { order, since: now, has_resigned: false });
     }
 
@@ -59,6 +60,8 @@ impl Steering {
         self.is_drained
     }
 
+    /// Drains this host or ends that, which cancels any earlier `move`. A newly drained host begins to yield the master
+    /// role.
     pub(super) fn set_drained(&mut self, is_drained: bool, now: Duration) {
         if self.is_drained == is_drained {
             return;
@@ -66,13 +69,14 @@ impl Steering {
 
         *self = Self { is_drained, ..Self::default() };
         if is_drained {
-            self.begin(Order::Yield, now);
+            self.begin(MoveOrder::Yield, now);
         }
     }
 
-    /// `base` is the configured priority, with the trackers' weights.
+    /// The priority to advertise: the lowest while this host is drained or yielding, and otherwise `base` plus the
+    /// offset that an earlier `move` has left. `base` is the configured priority with the trackers' weights.
     pub(super) fn priority(&self, base: u8) -> u8 {
-        if self.is_drained || self.order() == Some(Order::Yield) {
+        if self.is_drained || self.order() == Some(MoveOrder::Yield) {
             return LOWEST_PRIORITY;
         }
         if self.offset == 0 {
@@ -84,7 +88,11 @@ impl Steering {
     }
 
     pub(super) fn preempt_delay(&self, group: &Group) -> Option<Duration> {
-        if self.order() == Some(Order::Take) { Some(Duration::ZERO) } else { group.preempt_delay }
+        if self.order() == Some(MoveOrder::Take) {
+            Some(Duration::ZERO)
+        } else {
+            group.preempt_delay
+        }
     }
 
     /// Returns `true` once, when a yielding master should stop waiting to be preempted. Preemption is preferred,
@@ -98,7 +106,7 @@ impl Steering {
             resign_at += PREEMPTION_INTERVALS * group.interval;
         }
 
-        let is_yielding = pending.order == Order::Yield && !pending.has_resigned;
+        let is_yielding = pending.order == MoveOrder::Yield && !pending.has_resigned;
         if !is_yielding || now < resign_at {
             return false;
         }
@@ -107,8 +115,8 @@ impl Steering {
         true
     }
 
-    /// Follows the router's `role` after a step: adjusts the priority offset, and ends an order that is done or has
-    /// timed out. `base` is the priority without the offset.
+    /// Advances a `move` after each step of the router. It adjusts the priority offset that keeps preemption from
+    /// undoing the move, and ends an order that is done or has timed out. `base` is the priority without the offset.
     pub(super) fn observe(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
         let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
         self.pending.take_if(|pending| now > pending.since + timeout);
@@ -120,18 +128,18 @@ impl Steering {
             (None, Role::Backup(_)) => self.offset = self.offset.min(0),
 
             // To take over, rise just above the master's priority.
-            (Some(Pending { order: Order::Take, .. }), Role::Backup(Some(master))) => {
+            (Some(Pending { order: MoveOrder::Take, .. }), Role::Backup(Some(master))) => {
                 self.offset = (difference(master) + 1).max(0);
             }
             // After yielding, stay just below the new master's priority.
-            (Some(Pending { order: Order::Yield, .. }), Role::Backup(Some(master))) => {
+            (Some(Pending { order: MoveOrder::Yield, .. }), Role::Backup(Some(master))) => {
                 self.offset = (difference(master) - 1).min(0);
                 self.pending = None;
             }
 
             // A master has either taken over, or is master again because no host took over after it resigned.
             (Some(Pending { order, has_resigned, .. }), Role::Master) => {
-                if order == Order::Take || has_resigned {
+                if order == MoveOrder::Take || has_resigned {
                     self.pending = None;
                 }
             }
@@ -139,7 +147,7 @@ impl Steering {
         }
     }
 
-    fn order(&self) -> Option<Order> {
+    fn order(&self) -> Option<MoveOrder> {
         self.pending.map(|pending| pending.order)
     }
 }
@@ -161,7 +169,7 @@ mod tests {
         let group = group("preempt: false");
         let mut steering = Steering::default();
 
-        steering.begin(Order::Take, NOW);
+        steering.begin(MoveOrder::Take, NOW);
         steering.observe(Role::Backup(Some(150)), 100, &group, NOW);
         assert_eq!(steering.preempt_delay(&group), Some(Duration::ZERO));
 
@@ -179,7 +187,7 @@ mod tests {
         let group = group("preempt: true");
         let mut steering = Steering::default();
 
-        steering.begin(Order::Yield, NOW);
+        steering.begin(MoveOrder::Yield, NOW);
         assert_eq!(steering.priority(150), 1);
         assert!(!steering.take_resignation(&group, NOW));
 

@@ -31,6 +31,8 @@ pub(super) struct Member {
 }
 
 impl Member {
+    /// Adds an entry for one VRRP group to the `board`, on which the groups of a sync group see each other's readiness.
+    /// It starts as waiting.
     pub(super) fn join(board: &Board, sync_group: Option<String>) -> Self {
         let key = board.borrow().last_key_value().map_or(0, |(key, _)| key + 1);
         let member = Self { key, board: board.clone(), changes: board.subscribe() };
@@ -38,6 +40,8 @@ impl Member {
         member
     }
 
+    /// Updates this VRRP group's entry on the shared board. The other groups are woken only if an existing entry has
+    /// changed, and is or was in a sync group.
     pub(super) fn publish(&self, sync_group: Option<String>, readiness: Readiness) {
         let new = Entry { sync_group, readiness };
         self.board.send_if_modified(|entries| {
@@ -51,7 +55,7 @@ impl Member {
         self.board.borrow().get(&self.key).map(|entry| entry.readiness.clone())
     }
 
-    /// The worst condition of the other members.
+    /// The worst readiness among the other VRRP groups in `sync_group`. It is `Ready` if there are none.
     pub(super) fn others(&mut self, sync_group: Option<&String>) -> Readiness {
         let entries = self.changes.borrow_and_update();
         if sync_group.is_none() {

@@ -65,7 +65,7 @@ impl Trackers {
         first
     }
 
-    /// Cancel safe.
+    /// Waits until the result of any tracked check has changed. Cancel safe.
     pub(super) async fn changed(&mut self) {
         if self.running.is_empty() {
             return std::future::pending().await;
@@ -104,6 +104,7 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let started = Instant::now();
         let result = match prober.probe().await {
             Outcome::Passed => Some(Ok(())),
+            // A check that could not run keeps its last result, if it has one.
             Outcome::CouldNotRun(error) if threshold.is_some() => {
                 if last_could_run {
                     warn!(name, %error, "tracked check could not run; keeping its last result");
@@ -117,7 +118,7 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         let mut period = check.how.period;
         if let Some(result) = result {
             let has_passed = result.is_ok();
-            let has_changed = record(&mut threshold, has_passed, &check.how);
+            let has_changed = record_result(&mut threshold, has_passed, &check.how);
             if has_changed {
                 publish(name, result, results);
             }
@@ -132,7 +133,7 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
 }
 
 /// Counts a result towards the `threshold`, and returns whether it is the first or changes the check's state.
-fn record(threshold: &mut Option<Threshold>, has_passed: bool, how: &HealthCheck) -> bool {
+fn record_result(threshold: &mut Option<Threshold>, has_passed: bool, how: &HealthCheck) -> bool {
     let has_changed = match threshold {
         Some(threshold) => threshold.record(has_passed).is_some(),
         None => true,

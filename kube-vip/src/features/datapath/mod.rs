@@ -38,7 +38,8 @@ pub(super) struct Datapaths {
 }
 
 impl Driver for Datapaths {
-    /// Updates the path of each changed frontend, and reports the Services that move to or from netfilter.
+    /// Works out again how each changed frontend's packets are delivered: by the eBPF fast path, by netfilter or by the
+    /// service proxy. Logs the Services that move to or from netfilter, and sends an event for each.
     fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
         let frontends = &transition.to.dataplane.frontends;
         let mut before = std::mem::replace(&mut self.frontends, frontends.clone());
@@ -71,6 +72,8 @@ impl Driver for Datapaths {
 }
 
 impl Datapaths {
+    /// The path by which a frontend's packets are delivered, with the reason for it. Returns `None` for the default,
+    /// which is the fast path without a particular reason.
     fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Option<Choice> {
         if let Some(reason) = &frontend.delegated {
             return Some(Choice::new(Path::Proxy, reason.to_string()));
@@ -78,9 +81,12 @@ impl Datapaths {
 
         let delivery = self.policy.choose(port, frontend);
         let path = if delivery.uses_netfilter { Path::Netfilter } else { Path::Fast };
-        Some(Choice::new(path, delivery.reason?))
+        let reason = delivery.reason?;
+        Some(Choice::new(path, reason))
     }
 
+    /// Logs each description of a changed path, and queues it as a Kubernetes event if the frontend is a Service's,
+    /// whose name is `namespace/name`. At most [`MAX_EVENTS`] are taken.
     fn record_notes(&mut self, notes: BTreeMap<&str, String>) {
         for (name, note) in notes.into_iter().take(MAX_EVENTS) {
             info!(frontend = name, "this node {note}");
@@ -90,12 +96,15 @@ impl Datapaths {
         }
     }
 
-    /// Sends the pending events of the Services that this node reports on. As with other events, one node speaks for a
-    /// Service.
+    /// Sends the pending Kubernetes events of the Services for which this node is responsible. Every node notices a
+    /// change of path, but only one, usually the VIP's owner, emits a Service's events. Other events wait a while, in
+    /// case this node becomes responsible.
     fn send_events(&mut self, transition: &Transition<'_>) {
         self.unsent.retain(|_, (_, since)| since.elapsed() < EVENT_WINDOW);
 
-        let due = self.unsent.extract_if(.., |name, _| transition.to.news.contains_key(name));
+        // `news` holds the Services for which this node emits events.
+        let own_services = &transition.to.news;
+        let due = self.unsent.extract_if(.., |name, _| own_services.contains_key(name));
         for (name, (note, _)) in due {
             let Some(service) = transition.config.services.get(&name) else { continue };
             self.events.tell(Event {
@@ -113,8 +122,10 @@ fn name(frontend: &Frontend) -> &str {
     service_name(frontend).unwrap_or(&frontend.name)
 }
 
-/// The text for a move to or from netfilter; no choice means the fast path. A port that is left to the proxy has an
-/// event of its own.
+/// Describes a frontend's move to netfilter, or from there back to the fast path. A missing choice stands for the fast
+/// path.
+///
+/// Returns `None` for any other change: a port that is left to the service proxy gets an event elsewhere.
 fn describe_change(old: Option<&Choice>, new: Option<&Choice>) -> Option<String> {
     let old_path = old.map_or(Path::Fast, |choice| choice.path);
     let new_path = new.map_or(Path::Fast, |choice| choice.path);
@@ -128,8 +139,10 @@ fn describe_change(old: Option<&Choice>, new: Option<&Choice>) -> Option<String>
 }
 
 impl Feature for Datapaths {
+    /// Starts the reporting of each Service's datapath. Returns `None` outside Kubernetes.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
-        Ok(startup.cluster.map(|cluster| Self {
+        let Some(cluster) = startup.cluster else { return Ok(None) };
+        Ok(Some(Self {
             events: cluster.events(),
             unsent: BTreeMap::new(),
             policy: DeliveryPolicy::default(),
@@ -138,8 +151,10 @@ impl Feature for Datapaths {
         }))
     }
 
-    /// Adds the path of each Service to the status. A Service has the path of its slowest port.
+    /// Adds to the status the path by which each Service's packets are delivered. A Service has the path of its slowest
+    /// port; from fastest to slowest, the paths are eBPF, netfilter and the service proxy.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
+        // Some ports use the service proxy for only part of their clients.
         let mut returned_to_proxy = BTreeMap::new();
         for (port, node) in applied.verdicts.returned_to_proxy() {
             let reason = format!("for the clients to which {node} has no route");

@@ -53,6 +53,8 @@ impl Report for Choices {
     const FIELD: &str = "datapaths";
 }
 
+/// Appends the table of datapaths to the output of `kube-vip status`. Services with the same path and reason share a
+/// row.
 pub(super) fn render(out: &mut String, status: &Status, style: Style) {
     // The table of Services already says which are left to the proxy.
     let mut groups: BTreeMap<Choice, Vec<String>> = BTreeMap::new();
@@ -74,16 +76,17 @@ pub(super) fn render(out: &mut String, status: &Status, style: Style) {
     table.print(out, style);
 }
 
-/// One series for each Service with an address, labelled with its path.
+/// The series of the metric `kube_vip_service_datapath`: one for each Service with an address, labelled with the path
+/// that delivers its packets.
 pub(super) fn samples(status: &Status) -> Vec<Sample> {
     let Choices(choices) = Choices::of(status);
     let kind = status.data_plane.as_ref().map(|data_plane| data_plane.kind);
-    let usual = if kind == Some(DataPlaneKind::Programs) { Path::Fast } else { Path::Proxy };
+    let default_path = if kind == Some(DataPlaneKind::Programs) { Path::Fast } else { Path::Proxy };
 
     let mut samples = Vec::new();
     for service in status.services.iter().filter(|service| !service.addresses.is_empty()) {
         let choice = choices.get(&format!("{}/{}", service.namespace, service.name));
-        let path = choice.map_or(usual, |choice| choice.path).name();
+        let path = choice.map_or(default_path, |choice| choice.path).name();
         let labels = [service.namespace.as_str(), &service.name, path];
         samples.push((labels.map(str::to_owned).into(), 1.0));
     }

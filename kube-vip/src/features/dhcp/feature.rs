@@ -14,23 +14,31 @@ use crate::status::{Condition, Status, Style};
 use crate::view::{Mac, View};
 
 impl Driver for Dhcp {
+    /// Starts and stops DHCP clients to match the new plan. This happens in the last phase of a reconciliation
+    /// (`retire`), when the plan's links and addresses are in place.
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
         let fence = transition.fence.clone();
+        // A client may send from a VIP's MAC address only while the fence confirms that this host owns the VIP.
         self.apply(transition.config, &transition.to.network, move |vip| fence.may_announce(vip));
         done()
     }
 }
 
 impl Feature for Dhcp {
-    /// Leases are recorded, except with Raft and etcd, which must work without the API server.
+    /// Starts the DHCP driver; `None` outside Kubernetes.
+    ///
+    /// The nodes share their DHCP leases in a Kubernetes object, provided that the control plane or the Services are
+    /// elected by a Kubernetes Lease. A control plane with another election, such as Raft or etcd, must work without
+    /// the API server, so on its own it gets no such store.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Manager { control_plane, services, .. } = cluster.manager;
-        let lease = match control_plane {
+        let lease_election = match control_plane {
             Some(plane) if plane.agreement == ElectionBackend::Lease => Some(&plane.lease),
             _ => services.as_ref().map(|services| &services.lease),
         };
-        let store = lease.map(|lease| cluster.store(DHCP_STORE, lease)).transpose()?;
+        let store =
+            lease_election.map(|election| cluster.store(DHCP_STORE, election)).transpose()?;
 
         let dhcp = Self::start(store, cluster.events());
         cluster.publisher.publish(dhcp.bindings());
@@ -38,12 +46,15 @@ impl Feature for Dhcp {
         Ok(Some(dhcp))
     }
 
+    /// Tells the planner which of the DHCP clients' Kubernetes Leases this host `holds`, and on which interfaces
+    /// clients still run.
     fn observe(&self, view: &mut View, holds: &dyn Fn(Option<&LeaseName>) -> bool) {
         let leases = view.config.network.dhcp.values().map(|client| &client.lease);
         view.held_leases = leases.filter(|lease| holds(lease.as_ref())).cloned().collect();
         view.dhcp_interfaces.clone_from(&self.interfaces.borrow());
     }
 
+    /// Fills in the status of each DHCP client that the request asks about, sorted by Service.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         status.dhcp.clear();
         for (key, client) in &applied.config.network.dhcp {
@@ -65,6 +76,7 @@ impl Feature for Dhcp {
     }
 }
 
+/// Builds a DHCP client's entry in the status from its configuration and the `report` of its current state.
 fn client_status(client: &DhcpClient, report: Report, default_interface: &str) -> DhcpStatus {
     let Report { state, lease, error } = report;
     let lease = lease.as_ref();

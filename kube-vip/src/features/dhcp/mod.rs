@@ -67,8 +67,9 @@ pub struct Report {
 }
 
 impl Dhcp {
-    /// Starts the task, which stays idle until the first client. Without a `store`, other nodes learn addresses from
-    /// DNS.
+    /// Starts the background task that runs the DHCP clients. It stays idle until the first client is configured.
+    ///
+    /// Leases are shared with the other nodes through `store`. Without one, those nodes learn the addresses from DNS.
     pub fn start(store: Option<Store>, events: Events) -> Self {
         let inputs = watch::Sender::default();
         let (bindings_sender, bindings) = watch::channel(None);
@@ -97,13 +98,15 @@ impl Dhcp {
         self.interfaces.clone()
     }
 
-    /// Runs the plan's clients, and releases the leases of those that have left the configuration.
+    /// Hands a new configuration and plan to the background task, which runs the plan's clients and releases the leases
+    /// of those that have left the configuration. `owns` tells whether this host owns a VIP at that moment.
     pub fn apply(
         &self,
         config: &Arc<Config>,
         plan: &NetworkPlan,
         owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
     ) {
+        // The first inputs start the task, so they wait for a client. After that, it must learn of every change.
         if !config.network.dhcp.is_empty() || self.inputs.borrow().is_some() {
             let inputs =
                 Inputs { config: Arc::clone(config), plan: plan.clone(), owns: Arc::new(owns) };

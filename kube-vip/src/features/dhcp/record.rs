@@ -30,7 +30,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Records `lease`, with its timers converted from this host's clock (`now`) to the wall clock.
+    /// Records `lease`. Its deadlines are on this host's clock, which reads `now`. They are stored as seconds after the
+    /// current Unix time, so that other hosts can read them.
     pub(super) fn new(
         client: &DhcpClient,
         iaid: u32,
@@ -39,6 +40,8 @@ impl Record {
         now: Duration,
     ) -> Self {
         let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
+        // `time` is rounded down to whole seconds. Each deadline is therefore converted to Unix time and rounded too,
+        // before `time` is subtracted.
         let timers = [lease.renew_at, lease.rebind_at, lease.expires_at].map(|at| {
             let due = wall + at.saturating_sub(now);
             (due.as_secs() - wall.as_secs()) as u32
@@ -73,7 +76,8 @@ impl Record {
         self.age().checked_sub(Duration::from_secs(expiry.into()))
     }
 
-    /// The lease on this host's clock, even an expired one.
+    /// Converts the record back into a lease whose deadlines are on this host's clock, which reads `now`. Deadlines
+    /// that have passed become `now`.
     pub(super) fn lease(&self, now: Duration) -> Lease {
         let [renew_at, rebind_at, expires_at] = self.timers.map(|seconds| {
             let remaining = Duration::from_secs(seconds.into()).saturating_sub(self.age());
@@ -83,27 +87,38 @@ impl Record {
         Lease { address: self.address, server, renew_at, rebind_at, expires_at }
     }
 
-    /// Whether the lease has expired by its timers alone. Its client may have renewed it without being able to say so.
-    fn is_overdue(&self) -> bool {
-        self.server.is_some() && self.ended().is_some()
+    /// Whether the recorded expiry time has passed, although the client has not recorded an end of the lease. The
+    /// client may then have renewed the lease, but failed to write the new record.
+    fn has_expired_without_recorded_end(&self) -> bool {
+        // A client records the end of its lease by omitting the server.
+        let has_recorded_end = self.server.is_none();
+        let has_expired = self.ended().is_some();
+        has_expired && !has_recorded_end
     }
 
-    /// The lease that a new session continues. If the record `may_be_outdated`, an overdue address stays in use while
-    /// the session asks a server, for as long as a lease lasts at least when it is renewed on time.
+    /// The lease that a new session continues.
+    ///
+    /// If the record `may_be_outdated` and has expired, the previous client may have renewed the lease unrecorded. The
+    /// address then stays in use while the session asks a server. It gets the time from T1 to expiry, which is the
+    /// least that remains of a lease that is always renewed at T1.
     pub(super) fn resume(&self, may_be_outdated: bool, now: Duration) -> Lease {
         let [renew, _, expiry] = self.timers;
-        if may_be_outdated && self.is_overdue() {
+        if may_be_outdated && self.has_expired_without_recorded_end() {
             let remaining = Duration::from_secs(expiry.saturating_sub(renew).into());
             return Lease::unconfirmed(self.address, now + remaining);
         }
         self.lease(now)
     }
 
-    /// If the record `may_be_outdated`, only a recorded end withdraws the address.
+    /// The client's identity and current address, for the configuration. An expired lease has no address, unless the
+    /// record `may_be_outdated` and the lease may thus have been renewed.
     pub(super) fn binding(&self, may_be_outdated: bool) -> DhcpBinding {
-        let is_running = self.ended().is_none() || may_be_outdated && self.is_overdue();
+        let has_expired = self.ended().is_some();
+        let may_be_renewed =
+            has_expired && may_be_outdated && self.has_expired_without_recorded_end();
+        let has_address = !has_expired || may_be_renewed;
         DhcpBinding {
-            address: is_running.then_some(self.address),
+            address: has_address.then_some(self.address),
             namespace: self.namespace.clone(),
             mac: Mac::parse(&self.mac).unwrap_or_default().0,
             hostname: self.hostname.clone(),
@@ -116,13 +131,14 @@ fn encode_server(server: &Server) -> (String, String) {
     (BASE64_STANDARD.encode(&server.id), Mac(server.next_hop).to_string())
 }
 
+/// Decodes a recorded DHCP server: its identifier in Base64, and the MAC address of the next hop to it.
 fn decode_server((id, next_hop): &(String, String)) -> Option<Server> {
     let id = BASE64_STANDARD.decode(id).ok()?;
     let Mac(next_hop) = Mac::parse(next_hop)?;
     Some(Server { id, next_hop })
 }
 
-/// The entry point for fuzzers.
+/// A fuzz target: parses `bytes` as a lease record, and asserts that an expired lease never yields an address.
 #[doc(hidden)]
 #[cfg(feature = "testing")]
 pub fn dhcp_record(bytes: &[u8]) {

@@ -32,7 +32,8 @@ const CATCH_UP: Duration = Duration::from_secs(30);
 type Changes = BTreeMap<String, Option<Record>>;
 
 pub(super) struct Records {
-    watch: Option<watch::Receiver<Option<Option<Entries>>>>,
+    /// `None` if there is no store.
+    store_updates: Option<watch::Receiver<Option<Option<Entries>>>>,
     /// `None` until the first list.
     all: Option<BTreeMap<String, Record>>,
     pending: watch::Sender<Changes>,
@@ -44,23 +45,37 @@ pub(super) struct Records {
 }
 
 impl Records {
+    /// Starts to follow the records in `store`, and to write this host's changes there. Without a store, the records
+    /// exist only in memory.
     pub(super) fn open(store: Option<Store>) -> Self {
-        let watch = store.as_ref().map(Store::follow);
-        let all = store.is_none().then(BTreeMap::new);
+        let store_updates = store.as_ref().map(Store::follow);
+        // A store's records are unknown until it has been read. Without a store, there are known to be none.
+        let all = if store.is_some() { None } else { Some(BTreeMap::new()) };
         let freshness = store.as_ref().map(|store| store.freshness().clone()).unwrap_or_default();
 
         let pending = watch::Sender::default();
-        let (errors, error) = watch::channel(None);
+        let (error_sender, error_receiver) = watch::channel(None);
         let mut writer = JoinSet::new();
         if let Some(store) = store {
-            writer.spawn(write(store, pending.subscribe(), errors));
+            writer.spawn(write(store, pending.subscribe(), error_sender));
         }
-        Self { watch, all, pending, error, freshness, stale_at: None, _writer: writer }
+        Self {
+            store_updates,
+            all,
+            pending,
+            error: error_receiver,
+            freshness,
+            stale_at: None,
+            _writer: writer,
+        }
     }
 
-    /// Whether renewals may be missing, because the API server is or has just been unreachable.
-    pub(super) fn may_be_outdated(&mut self) -> bool {
-        let is_interrupted = self.freshness.resources().get("leases").is_some_and(Option::is_some);
+    /// Notes the time if the watch of the store is interrupted now. Returns whether it has been interrupted recently,
+    /// so that the records may lack renewals.
+    pub(super) fn check_for_outage(&mut self) -> bool {
+        // Each watched kind of resource maps to its current interruption, if it has one. The store is a Lease object.
+        let interruptions = self.freshness.resources();
+        let is_interrupted = matches!(interruptions.get("leases"), Some(Some(_)));
         if is_interrupted {
             self.stale_at = Some(Instant::now());
         }
@@ -75,6 +90,8 @@ impl Records {
         self.all.as_ref()?.get(key)
     }
 
+    /// Stores the lease record of the client `key`, or deletes it if `record` is `None`. The change is visible here at
+    /// once, and is written to the shared store in the background.
     pub(super) fn set(&mut self, key: &str, record: Option<Record>) {
         insert_or_remove(self.all.get_or_insert_default(), key.to_owned(), record.clone());
         self.pending.send_modify(|pending| {
@@ -88,22 +105,27 @@ impl Records {
         self.pending.borrow().contains_key(key).then_some(error)
     }
 
-    /// Without a store, drops the outdated records of clients that no longer run on this host.
-    pub(super) fn forget_unshared(&mut self, is_running: impl Fn(&str) -> bool) {
-        if self.watch.is_none()
-            && let Some(all) = &mut self.all
-        {
+    /// If there is no store, drops the outdated records of clients that no longer run on this host.
+    ///
+    /// Without a store, other hosts learn a leased address from DNS. A record is therefore kept only until DNS must
+    /// have caught up, or until its lease ends.
+    pub(super) fn prune_local_records(&mut self, is_running: impl Fn(&str) -> bool) {
+        let has_store = self.store_updates.is_some();
+        if !has_store && let Some(all) = &mut self.all {
             all.retain(|key, record| {
                 is_running(key) || (record.age() < DNS_DELAY && record.ended().is_none())
             });
         }
     }
 
-    /// Waits for the store to change, and reads it. Cancel safe. Returns `None` if there is no store, or its watch has
-    /// ended.
+    /// Waits for the shared store to change, and reloads the records from it. This host's changes that have not reached
+    /// the store yet stay in effect.
+    ///
+    /// Returns `None` if there is no store, or its watch has ended. Cancel safe.
     pub(super) async fn changed(&mut self) -> Option<()> {
-        let watch = self.watch.as_mut()?;
+        let watch = self.store_updates.as_mut()?;
         watch.changed().await.ok()?;
+        // The outer `Option` is `None` until the store has been read, and the inner one if its object does not exist.
         let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
 
         let all = self.all.insert(entries.as_ref().map(parse_records).unwrap_or_default());
@@ -118,6 +140,7 @@ impl Records {
     }
 }
 
+/// Extracts the DHCP lease records from the store's annotations, by client. Other and invalid annotations are skipped.
 fn parse_records(entries: &Entries) -> BTreeMap<String, Record> {
     let mut records = BTreeMap::new();
     for (key, text) in &entries.0 {
@@ -130,6 +153,8 @@ fn parse_records(entries: &Entries) -> BTreeMap<String, Record> {
     records
 }
 
+/// Whether a pending `change` must still be applied to the `stored` record. Of two records, the one with the higher
+/// serial wins. `None` is a deletion, or a record that does not exist.
 fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
     match (change, stored) {
         (Some(new), Some(old)) => new.serial > old.serial,

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::session::Session;
 
-const TURN: Duration = Duration::from_secs(5);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// With a server that fails some clients every time, this limits the rate of renewals.
 const PAUSE_PER_CLIENT: Duration = Duration::from_secs(1);
@@ -19,7 +19,7 @@ pub(super) struct Renewals(BTreeMap<(u32, bool), Schedule>);
 
 #[derive(Default)]
 struct Schedule {
-    next_turn: Duration,
+    next_renew_one: Duration,
     /// The earliest time for all clients to renew again.
     next_renew_all: Duration,
     /// Some clients fail while others do not.
@@ -27,7 +27,11 @@ struct Schedule {
 }
 
 impl Renewals {
-    /// Makes the clients whose turn it is renew early, on each link the one that has been quiet longest first.
+    /// Makes some DHCP clients renew their leases early, which is the only way to notice that a server is away or has
+    /// lost its leases.
+    ///
+    /// Each link's schedule says how many clients renew now. Those that have sent nothing for the longest time are
+    /// chosen.
     pub(super) fn advance(&mut self, sessions: &mut BTreeMap<String, Session>, now: Duration) {
         let mut links = BTreeMap::<_, Vec<_>>::new();
         for session in sessions.values_mut() {
@@ -53,20 +57,23 @@ impl Renewals {
 
 impl Schedule {
     fn new(now: Duration) -> Self {
-        Self { next_turn: now + TURN, ..Self::default() }
+        Self { next_renew_one: now + RENEWAL_INTERVAL, ..Self::default() }
     }
 
-    /// The number of clients to renew now: all when some but not all have begun to fail, and otherwise one per turn.
+    /// The number of a link's clients that should renew now, given how many of them are `failing`.
+    ///
+    /// Normally one client renews per interval, to check on the server. When the clients' results begin to differ, the
+    /// server has probably just failed or recovered, so all of them renew to find out.
     fn due(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
-        let had_mixed_results = self.has_mixed_results;
-        self.has_mixed_results = failing > 0 && failing < clients;
+        let are_results_mixed = failing > 0 && failing < clients;
+        let have_results_diverged = are_results_mixed && !self.has_mixed_results;
+        self.has_mixed_results = are_results_mixed;
 
-        let have_results_diverged = self.has_mixed_results && !had_mixed_results;
         if have_results_diverged && self.next_renew_all <= now {
-            self.next_renew_all = now + TURN + PAUSE_PER_CLIENT * clients as u32;
+            self.next_renew_all = now + RENEWAL_INTERVAL + PAUSE_PER_CLIENT * clients as u32;
             clients
-        } else if self.next_turn <= now {
-            self.next_turn = now + TURN;
+        } else if self.next_renew_one <= now {
+            self.next_renew_one = now + RENEWAL_INTERVAL;
             1
         } else {
             0

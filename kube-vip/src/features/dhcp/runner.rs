@@ -28,6 +28,9 @@ const MESSAGE_INTERVAL: Duration = Duration::from_micros(12_500);
 /// Each publication makes the source evaluate the Services with DHCP.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Holds any received frame of a standard Ethernet MTU.
+const RECEIVE_BUFFER_SIZE: usize = 2048;
+
 /// Polling interval: record expiry and changes of VIP ownership raise no event.
 const MAX_SLEEP: Duration = Duration::from_secs(1);
 
@@ -47,7 +50,11 @@ pub(super) struct Runner {
 }
 
 impl Runner {
-    /// Waits for the first inputs, then runs the clients forever, and publishes their state at a limited rate.
+    /// The background task that runs all of this host's DHCP clients. It waits for the first `inputs`, and then runs
+    /// for ever.
+    ///
+    /// At a limited rate, it publishes the leased addresses (`bindings`), each client's state (`reports`), and the
+    /// `interfaces` that clients use.
     pub(super) async fn run(
         mut inputs: watch::Receiver<Option<Inputs>>,
         store: Option<Store>,
@@ -71,25 +78,26 @@ impl Runner {
             listener: None,
             next_message_at: Duration::ZERO,
         };
-        runner.assign();
+        runner.sync_sessions();
 
-        let mut buffer = vec![0; 2048];
+        let mut buffer = vec![0; RECEIVE_BUFFER_SIZE];
         let mut publish_at = Duration::ZERO;
         loop {
-            let mut due = runner.step(now());
+            let mut wake_at = runner.step(now());
             if now() < publish_at {
-                due = due.min(publish_at);
+                wake_at = wake_at.min(publish_at);
             } else {
                 send_if_changed(&bindings, runner.bindings());
                 send_if_changed(&interfaces, runner.interfaces());
                 reports.send_replace(runner.reports());
                 publish_at = now() + PUBLISH_INTERVAL;
             }
-            runner.wait(due, &mut inputs, &mut buffer).await;
+            runner.wait(wake_at, &mut inputs, &mut buffer).await;
         }
     }
 
-    /// Sleeps until `due`, or until the inputs, the records or a client's state change.
+    /// Sleeps until the time `due`, and handles incoming frames meanwhile. Returns early if a frame changes a client's
+    /// state, or after adjusting the sessions to new inputs or new lease records.
     async fn wait(
         &mut self,
         due: Duration,
@@ -104,9 +112,9 @@ impl Runner {
                     if let Some(new) = &*inputs.borrow_and_update() {
                         self.inputs = new.clone();
                     }
-                    return self.assign();
+                    return self.sync_sessions();
                 }
-                Some(()) = self.records.changed() => return self.assign(),
+                Some(()) = self.records.changed() => return self.sync_sessions(),
                 Some(Ok((length, interface))) = OptionFuture::from(frame) => {
                     let has_changed = self.receive(&buffer[..length], interface);
                     if has_changed {
@@ -117,9 +125,10 @@ impl Runner {
         }
     }
 
-    /// Starts and stops sessions to match the plan and the records.
-    fn assign(&mut self) {
-        let may_be_outdated = self.records.may_be_outdated();
+    /// Starts and stops DHCP sessions to match the plan and the shared lease records, and reports the clients that
+    /// cannot run.
+    fn sync_sessions(&mut self) {
+        let may_be_outdated = self.records.check_for_outage();
         self.release_removed_clients();
         self.stop_outdated_sessions();
         self.start_sessions(may_be_outdated);
@@ -142,19 +151,25 @@ impl Runner {
         }
     }
 
-    /// Drops the sessions whose attachment or identity has changed, or whose record another node has overwritten.
+    /// Drops the DHCP sessions whose interface, MAC address or client identity has changed, or whose lease record
+    /// another node has overwritten.
     fn stop_outdated_sessions(&mut self) {
         let clients = &self.inputs.config.network.dhcp;
         let attachments = &self.inputs.plan.dhcp;
 
         self.sessions.retain(|key, session| {
-            attachments.get(key) == Some(&Ok(session.attachment))
-                && clients[key].identity == session.settings.identity
-                && self.records.get(key).is_none_or(|record| record.serial <= session.serial)
+            let is_unchanged = attachments.get(key) == Some(&Ok(session.attachment))
+                && clients[key].identity == session.settings.identity;
+            let is_overwritten =
+                self.records.get(key).is_some_and(|record| record.serial > session.serial);
+            is_unchanged && !is_overwritten
         });
     }
 
-    /// Starts a session for each attached client that has none. Also gives the running sessions their new settings.
+    /// Starts a session for each DHCP client that the plan runs on this host, unless it has one. Running sessions get
+    /// their new settings.
+    ///
+    /// `may_be_outdated` says that the lease records may lack recent renewals, because the API server was unreachable.
     fn start_sessions(&mut self, may_be_outdated: bool) {
         for (key, client) in &self.inputs.config.network.dhcp {
             let Some(Ok(attachment)) = self.inputs.plan.dhcp.get(key) else { continue };
@@ -188,35 +203,48 @@ impl Runner {
         }
     }
 
-    /// Sends due messages, updates the records, and returns the next wake-up time.
+    /// Advances all DHCP clients to the time `now`: sends the messages that are due, expires leases, reports errors and
+    /// records lease changes. Returns when it must be called next.
     fn step(&mut self, now: Duration) -> Duration {
         self.renewals.advance(&mut self.sessions, now);
-        while self.next_message_at <= now && self.send_next(now) {}
+        self.send_due_messages(now);
 
         let mut wake_at =
             if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message_at };
-        let window = Window::of(&self.sessions, now);
+        let request_window = Window::count_unanswered(&self.sessions, now);
         for (key, session) in &mut self.sessions {
             session.client.expire(now);
             if let Some((reason, text)) = session.take_event() {
                 report(&self.events, &session.settings, reason, &text);
             }
 
-            let is_missing = self.records.get(key).is_none();
-            if let Some(record) = session.record(is_missing, now) {
+            let is_record_missing = self.records.get(key).is_none();
+            if let Some(record) = session.take_lease_change(is_record_missing, now) {
                 self.records.set(key, Some(record));
             }
 
+            // A client that is due but may not send must not set the wake-up time, or the task would spin.
             let client_due = session.client.due();
-            // A client that is due but may not send is left out, or the task would spin.
-            if now < client_due || (window.admits(session) && may_send(&self.inputs, session)) {
+            let is_held_back = client_due <= now
+                && (!request_window.has_room_for(session) || !may_send(&self.inputs, session));
+            if !is_held_back {
                 wake_at = wake_at.min(client_due.max(self.next_message_at));
             }
         }
-        self.records.forget_unshared(|key| self.sessions.contains_key(key));
+        self.records.prune_local_records(|key| self.sessions.contains_key(key));
 
         self.close_idle_listener(now);
         wake_at
+    }
+
+    /// Sends packets until none is due, or the rate limit is reached.
+    fn send_due_messages(&mut self, now: Duration) {
+        while self.next_message_at <= now {
+            let was_due = self.send_next(now);
+            if !was_due {
+                break;
+            }
+        }
     }
 
     /// Closes the listener unless a client awaits a reply or is about to send.
@@ -237,9 +265,11 @@ impl Runner {
             return true;
         }
 
-        let window = Window::of(&self.sessions, now);
+        let request_window = Window::count_unanswered(&self.sessions, now);
         let due = self.sessions.values_mut().filter(|session| {
-            session.client.due() <= now && window.admits(session) && may_send(&self.inputs, session)
+            session.client.due() <= now
+                && request_window.has_room_for(session)
+                && may_send(&self.inputs, session)
         });
         // Exchanges finish before others start, since servers need not reserve what they offer.
         let next = due.min_by_key(|session| (session.client.is_selecting(), session.client.due()));
@@ -258,6 +288,8 @@ impl Runner {
         true
     }
 
+    /// Sends an Ethernet frame on an interface, opening the sockets first if necessary. The listening socket is opened
+    /// before sending, so that no reply is missed. Failures are only logged.
     fn send(&mut self, interface: u32, frame: &[u8]) {
         if self.listener.is_none() {
             self.listener = Listener::open().inspect_err(log_open_error).ok();
@@ -301,10 +333,12 @@ impl Runner {
         is_changed
     }
 
-    /// The address of each recorded client; `None` until the records are known. A running session overrides its record,
-    /// so a step of the wall clock ends no lease on its owner.
+    /// The address of each recorded client; `None` until the records are known.
+    ///
+    /// For a client that runs on this host, the address comes from its session instead of its record. A record expires
+    /// by the wall clock, so a jump of that clock could otherwise end a valid lease.
     fn bindings(&mut self) -> Option<DhcpBindings> {
-        let may_be_outdated = self.records.may_be_outdated();
+        let may_be_outdated = self.records.check_for_outage();
 
         let mut bindings = DhcpBindings::new();
         for (key, record) in self.records.all()? {
@@ -317,6 +351,7 @@ impl Runner {
         Some(bindings)
     }
 
+    /// The indices of the interfaces that are still needed: by a running client, or to send a queued DHCP release.
     fn interfaces(&self) -> BTreeSet<u32> {
         let running = self.sessions.values().map(|session| session.attachment.interface);
         let releasing = self.releases.iter().map(|(interface, _)| *interface);
@@ -328,6 +363,8 @@ impl Runner {
         keys.map(|key| (key.clone(), self.client_report(key))).collect()
     }
 
+    /// The state of the DHCP client `key`, for the status. A client that does not run here is `failed` if it should,
+    /// and otherwise on `standby`; its lease then comes from the shared record.
     fn client_report(&self, key: &str) -> Report {
         if let Some(session) = self.sessions.get(key) {
             return Report {
@@ -360,6 +397,8 @@ fn log_open_error(error: &std::io::Error) {
     warn!(%error, "failed to open a packet socket for DHCP");
 }
 
+/// Logs a DHCP client's problem, and sends a warning event for each of its Services. The control plane's client has
+/// none, so its event goes to the Node.
 fn report(events: &Events, client: &DhcpClient, reason: &'static str, text: &str) {
     warn!(client = describe(client), "{text}");
 

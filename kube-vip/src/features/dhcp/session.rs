@@ -36,7 +36,7 @@ pub(super) struct Session {
     other_iaids: Vec<u32>,
     /// The serial of the record that this session has resumed or written.
     pub(super) serial: u32,
-    /// The lease as of the last [`record`](Self::record).
+    /// The lease as of the last [`take_lease_change`](Self::take_lease_change).
     recorded: Option<Lease>,
     error: Option<Error>,
     /// The event reasons that have been reported since the last lease.
@@ -46,7 +46,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Starts a client from its `record`, or else from the address that it already has, if any.
+    /// Starts a DHCP client. It resumes the lease in its `record`, or else tries to keep the address that it already
+    /// has, if any. `may_be_outdated` says that the record may lack a recent renewal.
     pub(super) fn new(
         settings: &Arc<DhcpClient>,
         attachment: Attachment,
@@ -60,6 +61,7 @@ impl Session {
             None => settings.address.map(|address| Lease::unconfirmed(address, now + UNCONFIRMED)),
         };
 
+        // A DHCPv6 lease is tied to an IAID. If an inherited address has no record, its IAID must be guessed.
         let iaid = record.map_or(settings.identity.iaid, |record| record.iaid);
         let is_iaid_unknown =
             record.is_none() && settings.address.is_some_and(|address| address.is_ipv6());
@@ -102,6 +104,7 @@ impl Session {
         self.client.is_unconfirmed() || matches!(self.error, Some(Error::Revoked(_)))
     }
 
+    /// The client's last error, or else why its lease could not be renewed. Returns `None` if all is well.
     pub(super) fn describe_error(&self) -> Option<String> {
         if let Some(error) = &self.error {
             return Some(error.to_string());
@@ -114,6 +117,8 @@ impl Session {
         Identity { iaid: self.iaid, ..self.settings.identity.clone() }
     }
 
+    /// Builds the Ethernet frame for what the client wants to send: a DHCP message, or a probe that checks whether an
+    /// address is in use.
     pub(super) fn encode(&self, transmit: &Transmit) -> Option<Vec<u8>> {
         let request = match transmit {
             Transmit::Probe(address) => return Some(frames::probe(self.attachment.mac, *address)),
@@ -177,13 +182,17 @@ impl Session {
         }
     }
 
-    /// This host does not answer its own probes, and a VIP may have no owner at the moment.
+    /// Whether an offered address already belongs to a host of the cluster, or is another client's or Service's VIP.
+    ///
+    /// An ARP probe would miss both: this host does not answer its own probes, and a VIP may have no owner at the
+    /// moment.
     fn is_taken(&self, address: IpAddr, config: &Config) -> bool {
         let is_of_host = config.peers().any(|peer| peer.addresses.contains(&address));
         is_of_host || (config.vips.contains(&address) && self.settings.address != Some(address))
     }
 
-    /// Whether this session must answer ARP or neighbour discovery, so that the server's reply can be delivered.
+    /// Whether this session must answer an ARP or neighbour query for `address`, so that the DHCP server can deliver
+    /// its reply. That is so while it awaits a reply at that address, unless the address is a VIP.
     pub(super) fn answers_for(&self, address: IpAddr, config: &Config) -> bool {
         let identity = &self.settings.identity;
         let source =
@@ -193,23 +202,32 @@ impl Session {
             && !config.vips.contains(&address)
     }
 
-    /// A new record if the lease has changed, or if its record `is_missing`.
-    pub(super) fn record(&mut self, is_missing: bool, now: Duration) -> Option<Record> {
-        let lease = self.client.lease();
-        let server = lease.and_then(|lease| lease.server.as_ref());
-        let must_restore = is_missing && server.is_some();
-        if lease == self.recorded.as_ref() && !must_restore {
+    /// Brings the session up to date with its client's lease, and returns the record to store. `None` if the lease has
+    /// not changed, unless its record has been lost and must be restored.
+    ///
+    /// Each change advances the serial, and ends the search for an inherited IAID. A confirmed lease also clears the
+    /// errors, and a new address joins its multicast groups.
+    pub(super) fn take_lease_change(
+        &mut self,
+        is_record_missing: bool,
+        now: Duration,
+    ) -> Option<Record> {
+        let current = self.client.lease();
+        let confirming_server = current.and_then(|lease| lease.server.as_ref());
+        let must_restore = is_record_missing && confirming_server.is_some();
+        if current == self.recorded.as_ref() && !must_restore {
             return None;
         }
 
         let previous_address = self.recorded.as_ref().map(|lease| lease.address);
-        self.recorded = lease.cloned();
+        self.recorded = current.cloned();
         self.other_iaids.clear();
         self.serial = self.serial.saturating_add(1);
 
-        let (Some(lease), Some(server)) = (lease.cloned(), server) else {
-            // No server has confirmed a lease, so record that the previous one ends now.
-            let ended = Lease::unconfirmed(previous_address?, now);
+        let (Some(lease), Some(server)) = (current.cloned(), confirming_server) else {
+            // No server has confirmed a lease. If there was one before, record that it ends now.
+            let lost_address = previous_address?;
+            let ended = Lease::unconfirmed(lost_address, now);
             return Some(Record::new(&self.settings, self.iaid, &ended, self.serial, now));
         };
 
@@ -222,7 +240,8 @@ impl Session {
         Some(Record::new(&self.settings, self.iaid, &lease, self.serial, now))
     }
 
-    /// The reason and text of an event, once for each kind of error.
+    /// Takes the client's latest error and keeps it for the status. Returns the reason and text of a Kubernetes event,
+    /// unless that kind of error has been reported since the last lease.
     pub(super) fn take_event(&mut self) -> Option<(&'static str, String)> {
         let error = self.client.take_error()?;
         let had_invalid_reply = matches!(self.error, Some(Error::Malformed(_) | Error::Status(_)));
@@ -243,7 +262,8 @@ impl Session {
         is_new.then_some((reason, text))
     }
 
-    /// Joins solicited-node groups on the uplink, because the macvlan sends no MLD reports.
+    /// Makes a DHCPv6 client join the solicited-node multicast groups of its addresses, so that it receives neighbour
+    /// solicitations. It joins on the uplink, because its macvlan sends no MLD reports.
     fn join_groups(&mut self) {
         if !self.settings.identity.ipv6 {
             return;
@@ -256,6 +276,8 @@ impl Session {
         self.groups = socket.ok();
     }
 
+    /// Opens a socket whose only purpose is to hold this client's multicast memberships: the solicited-node groups of
+    /// its link-local address and of its leased address.
     fn open_group_socket(&self) -> io::Result<Socket> {
         let source = link_local(self.settings.identity.mac);
         let mut groups = BTreeSet::from([frames::solicited_node(source)]);

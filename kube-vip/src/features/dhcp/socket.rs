@@ -63,8 +63,8 @@ pub(super) struct RawReply<'a> {
     pub(super) ipv6: bool,
 }
 
-/// Extracts what concerns DHCP clients from an Ethernet frame. UDP checksums are not verified, because virtual links
-/// deliver them unfinished.
+/// Extracts what concerns DHCP clients from an Ethernet frame: a server's reply, another host's claim to an address, or
+/// an ARP or neighbour query. UDP checksums are not verified, because virtual links deliver them unfinished.
 pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
     const NEIGHBOUR_SOLICITATION: u8 = 135;
     const ARP_REQUEST: [u8; 2] = [0, 1];
@@ -73,13 +73,13 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
     const IP_HEADER: usize = 14;
     const IPV6_PAYLOAD: usize = IP_HEADER + 40;
     const SOLICITED_TARGET: usize = IPV6_PAYLOAD + 8;
+    const NEXT_HEADER_OR_ARP_OPERATION: usize = 20;
     const ARP_SENDER: usize = 28;
     const ARP_TARGET: usize = 38;
 
     let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
     let ethertype = u16::from_be_bytes(bytes_at(frame, ETHERTYPE)?);
-    // IPv6 has its next header here, and ARP its operation.
-    let kind = bytes_at(frame, 20)?;
+    let kind = bytes_at(frame, NEXT_HEADER_OR_ARP_OPERATION)?;
 
     match (i32::from(ethertype), kind) {
         (libc::ETH_P_IP, _) => {
@@ -105,12 +105,16 @@ pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
     Some(parsed)
 }
 
-/// `offset` is that of the UDP header.
+/// Extracts the payload and the sender's MAC address from an Ethernet frame whose UDP header is at `offset`.
 fn udp_reply(frame: &[u8], offset: usize, ipv6: bool) -> Option<RawReply<'_>> {
-    let length = usize::from(u16::from_be_bytes(bytes_at(frame, offset + 4)?));
+    const SOURCE_MAC: usize = 6;
+    const UDP_LENGTH_FIELD: usize = 4;
+    const UDP_HEADER_LENGTH: usize = 8;
+
+    let length = usize::from(u16::from_be_bytes(bytes_at(frame, offset + UDP_LENGTH_FIELD)?));
     let end = frame.len().min(offset + length);
-    let payload = frame.get(offset + 8..end)?;
-    let sender = Mac(bytes_at(frame, 6)?);
+    let payload = frame.get(offset + UDP_HEADER_LENGTH..end)?;
+    let sender = Mac(bytes_at(frame, SOURCE_MAC)?);
     Some(RawReply { payload, sender, ipv6 })
 }
 
@@ -122,6 +126,7 @@ fn bytes_at<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
 pub(super) struct Listener(AsyncFd<Socket>);
 
 impl Listener {
+    /// Opens a non-blocking packet socket whose filter passes only the frames that DHCP clients need.
     pub(super) fn open() -> io::Result<Self> {
         let socket = PacketSocket::open_listening()?.into_socket();
         socket.attach_filter(&FILTER)?;
@@ -129,7 +134,8 @@ impl Listener {
         poll(socket).map(Self)
     }
 
-    /// The length and interface index of the next incoming frame. Cancel safe.
+    /// Reads the next incoming frame into `buffer`, and returns its length and interface index. Frames that this host
+    /// sends are skipped. Cancel safe.
     pub(super) async fn receive(&self, buffer: &mut [u8]) -> io::Result<(usize, u32)> {
         loop {
             let read = |socket: &Socket| Ok(recvfrom::<LinkAddr>(socket.as_raw_fd(), buffer)?);

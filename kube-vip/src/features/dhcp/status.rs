@@ -33,6 +33,8 @@ pub struct DhcpStatus {
 }
 
 impl DhcpStatus {
+    /// The problem to report for this DHCP client, if it has an error. It is only a warning while the client has an
+    /// address.
     pub(super) fn finding(&self) -> Option<Condition> {
         let error = self.error.as_ref()?;
         let problem = format!("{} on {}: {error}", self.state, self.interface);

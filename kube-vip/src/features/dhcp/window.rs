@@ -17,7 +17,9 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Window(BTreeMap<(u32, bool), usize>);
 
 impl Window {
-    pub(super) fn of(sessions: &BTreeMap<String, Session>, now: Duration) -> Self {
+    /// Counts, for each link, the clients that have recently asked for a server and are still waiting for an offer.
+    /// Further clients may ask only while that count is below the limit.
+    pub(super) fn count_unanswered(sessions: &BTreeMap<String, Session>, now: Duration) -> Self {
         let mut counts = BTreeMap::new();
         for session in sessions.values().filter(|session| session.client.is_selecting()) {
             let is_recent = session.sent_at.is_some_and(|sent_at| now < sent_at + TIMEOUT);
@@ -28,7 +30,8 @@ impl Window {
         Self(counts)
     }
 
-    pub(super) fn admits(&self, session: &Session) -> bool {
+    /// Whether the session may send now. Only clients that are looking for a server are limited.
+    pub(super) fn has_room_for(&self, session: &Session) -> bool {
         !session.client.is_selecting()
             || self.0.get(&session.link()).is_none_or(|count| *count < MAX_UNANSWERED)
     }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kube_vip_kubernetes::store::Store;
+use kube_vip_kubernetes::store::{self, Store};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -43,14 +43,16 @@ struct Claimer {
     node: String,
     key: String,
     /// The last records that included this node's. They are restored if the object is deleted.
-    last: Entries,
+    last_records: Entries,
     unknown_since: BTreeMap<String, Instant>,
     /// When the blocks that this node has just gained may be used.
-    settles_at: Option<Instant>,
+    new_blocks_usable_at: Option<Instant>,
 }
 
-/// Publishes all nodes' claims to `ports`, and adapts this node's claim to each request. Returns when a channel closes.
-/// Sends no request to the API server before the first `requests`.
+/// Publishes all nodes' claims on source ports to `ports`, and keeps this node's claim in line with the driver's
+/// `requests`. The claims are annotations of one Lease object, the `store`.
+///
+/// Returns when a channel closes. It does not contact the API server before the first request.
 pub(super) async fn run(
     mut store: Store,
     node: String,
@@ -65,13 +67,15 @@ pub(super) async fn run(
     let mut error = None;
 
     loop {
+        // Wait until the store has been read. The inner `Option` is `None` if its object does not exist.
         let object = stored.wait_for(Option::is_some).await.ok()?.clone().flatten();
-        let entries: Entries = object.map(|object| object.0).unwrap_or_default();
+        let entries = object.map(|store::Entries(annotations)| annotations).unwrap_or_default();
+        // `demand` is what this node needs, and `installed` the port blocks that its NAT rules use now.
         let Request { demand, installed } = requests.borrow_and_update().clone()?;
 
         let mut claims = claimer.read(&entries, demand.as_ref());
         let own = claims.get_mut(&claimer.node);
-        let settles_at = own.and_then(|own| claimer.postpone_new_blocks(own, &installed));
+        let postponed_until = own.and_then(|own| claimer.postpone_new_blocks(own, &installed));
         let new = EgressPorts { claims: Some(claims), error: error.take() };
         send_if_changed(&ports, Arc::new(new));
 
@@ -87,7 +91,8 @@ pub(super) async fn run(
             let result = store.update(|latest| claimer.update_claims(latest, demand, &idle)).await;
             if let Err(cause) = result {
                 error = Some(format!("cannot claim source ports: {cause}"));
-                // The Nodes may be stale too, so an outage must not count towards removing a claim.
+                // The claim of a node is removed after it has been unknown for a while. If the API server is
+                // unreachable, the list of Nodes may be stale, so that time starts again.
                 claimer.unknown_since.clear();
                 sleep(RETRY).await;
                 continue;
@@ -97,9 +102,22 @@ pub(super) async fn run(
         tokio::select! {
             result = requests.changed() => result.ok()?,
             result = stored.changed() => result.ok()?,
-            () = sleep_until(settles_at.unwrap_or(scan_at)) => {}
+            () = sleep_until(postponed_until.unwrap_or(scan_at)) => {}
         }
     }
+}
+
+/// Parses the stored claims on source ports, and groups them by node. Two kube-vip instances on one node have a record
+/// each, and those are merged.
+fn claims_by_node(entries: &Entries) -> BTreeMap<String, PortClaim> {
+    let mut claims = BTreeMap::<String, PortClaim>::new();
+    for (node, claim) in entries.values().filter_map(|text| record::parse(text)) {
+        let merged = claims.entry(node).or_default();
+        merged.tunnels |= claim.tunnels;
+        merge_blocks(&mut merged.active, claim.active);
+        merge_blocks(&mut merged.draining, claim.draining);
+    }
+    claims
 }
 
 fn merge_blocks(all: &mut BTreeMap<IpAddr, Blocks>, more: BTreeMap<IpAddr, Blocks>) {
@@ -109,34 +127,40 @@ fn merge_blocks(all: &mut BTreeMap<IpAddr, Blocks>, more: BTreeMap<IpAddr, Block
 }
 
 impl Claimer {
-    /// Returns the claims by node. Two instances on one node have a record each. Also notes the nodes that `demand`
-    /// does not know, and keeps the records for [`Self::restore`].
+    /// Parses the store's `entries`, and returns each node's claim on source ports.
+    ///
+    /// It also notes which of those nodes are missing from the cluster, and keeps a copy of the records in case they
+    /// are deleted.
     fn read(&mut self, entries: &Entries, demand: Option<&Demand>) -> BTreeMap<String, PortClaim> {
         let mut entries = entries.clone();
         self.restore(&mut entries);
 
-        let mut all = BTreeMap::<String, PortClaim>::new();
-        for (node, claim) in entries.values().filter_map(|text| record::parse(text)) {
-            let merged = all.entry(node).or_default();
-            merged.tunnels |= claim.tunnels;
-            merge_blocks(&mut merged.active, claim.active);
-            merge_blocks(&mut merged.draining, claim.draining);
-        }
+        let claims = claims_by_node(&entries);
+        self.note_unknown_nodes(&claims, demand);
 
+        // Keep a copy from which to restore the records, should this node's disappear from the store.
+        let has_own_record = entries.contains_key(&self.key);
+        if has_own_record {
+            self.last_records = entries;
+        }
+        claims
+    }
+
+    /// Tracks since when each node with a claim has been missing from the cluster's nodes, which `demand` lists.
+    fn note_unknown_nodes(
+        &mut self,
+        claims: &BTreeMap<String, PortClaim>,
+        demand: Option<&Demand>,
+    ) {
         let previous = std::mem::take(&mut self.unknown_since);
         if let Some(demand) = demand
             && !demand.nodes.is_empty()
         {
-            for node in all.keys().filter(|node| !demand.nodes.contains(*node)) {
+            for node in claims.keys().filter(|node| !demand.nodes.contains(*node)) {
                 let since = previous.get(node).copied().unwrap_or_else(Instant::now);
                 self.unknown_since.insert(node.clone(), since);
             }
         }
-
-        if entries.contains_key(&self.key) {
-            self.last = entries;
-        }
-        all
     }
 
     /// Tries [`Self::update_claims`] on a copy of `entries`, so that the store is written only if something differs.
@@ -151,47 +175,58 @@ impl Claimer {
         proposed != *entries
     }
 
-    /// Presents new blocks as draining while older ones can serve, and returns until when.
+    /// Keeps this node from using newly claimed blocks of source ports until the VIP's owner has had time to learn of
+    /// them, since it drops their replies before that. Returns the end of the wait, if there is one.
+    ///
+    /// The new blocks are moved from `active` to `draining`, which gets no new connections. A VIP does not wait if none
+    /// of its `installed` blocks is still active.
     fn postpone_new_blocks(
         &mut self,
         own: &mut PortClaim,
         installed: &BTreeMap<IpAddr, Blocks>,
     ) -> Option<Instant> {
         let now = Instant::now();
-        let until = self.settles_at.take().unwrap_or(now + SETTLE_TIME);
+        let usable_at = self.new_blocks_usable_at.unwrap_or(now + SETTLE_TIME);
+        let must_wait = now < usable_at;
 
+        let mut has_gained_blocks = false;
         for (vip, used) in installed {
             let Some(active) = own.active.get_mut(vip) else { continue };
-            let has_fallback = !active.is_disjoint(used);
+            let has_old_blocks = !active.is_disjoint(used);
             let has_new_blocks = !active.is_subset(used);
-            if !has_fallback || !has_new_blocks {
+            if !has_old_blocks || !has_new_blocks {
                 continue;
             }
 
-            self.settles_at = Some(until);
-            if now < until {
+            has_gained_blocks = true;
+            if must_wait {
                 let new_blocks = active.extract_if(.., |block| !used.contains(block));
                 own.draining.entry(*vip).or_default().extend(new_blocks);
             }
         }
-        self.settles_at.filter(|until| now < *until)
+
+        // The deadline is kept until the new blocks are installed, so that the wait does not start again.
+        self.new_blocks_usable_at = has_gained_blocks.then_some(usable_at);
+        (has_gained_blocks && must_wait).then_some(usable_at)
     }
 
-    /// If this node's record is missing, adds the last known records back. Those in `entries` take precedence.
+    /// Repairs the store's `entries` after they have been deleted, which shows in this node's record being missing. The
+    /// last known records are added back, except where `entries` has a newer one.
     fn restore(&self, entries: &mut Entries) {
         if !entries.contains_key(&self.key) {
-            let newer = std::mem::replace(entries, self.last.clone());
+            let newer = std::mem::replace(entries, self.last_records.clone());
             entries.extend(newer);
         }
     }
 
-    /// This node's draining blocks that neither the NAT rules nor a connection use.
+    /// Finds the blocks of 256 source ports that this node can release: those that it is draining, and that neither the
+    /// `installed` NAT rules nor a conntrack entry use.
     async fn find_idle_blocks(
         &self,
         installed: &BTreeMap<IpAddr, Blocks>,
     ) -> BTreeMap<IpAddr, Blocks> {
-        let own = self.last.get(&self.key).and_then(|text| record::parse(text));
-        let mut draining = own.map(|(_, claim)| claim.draining).unwrap_or_default();
+        let own_record = self.last_records.get(&self.key).and_then(|text| record::parse(text));
+        let mut draining = own_record.map(|(_node, claim)| claim.draining).unwrap_or_default();
         draining.retain(|vip, blocks| {
             let is_installed = installed.get(vip).is_some_and(|used| !used.is_disjoint(blocks));
             !is_installed
@@ -208,7 +243,8 @@ impl Claimer {
         scan.await.unwrap_or_default()
     }
 
-    /// Replaces this node's record with a new allocation, and removes the records of nodes that have long been unknown.
+    /// Edits the stored claims on source ports: recomputes this node's from its `demand`, releasing the `idle` blocks,
+    /// and removes those of nodes that have long been missing from the cluster.
     fn update_claims(
         &self,
         entries: &mut Entries,

@@ -12,7 +12,8 @@ use crate::plan::egress::policy::Policy;
 use crate::plan::egress::{Nat, PodNat};
 use crate::view::Blocks;
 
-/// Deletes the entries that contradict new rules, in the background.
+/// Deletes, in the background, the conntrack entries that the change from the `old` egress rules to the `new` ones has
+/// made wrong. NAT rules see only a connection's first packet, so such entries would keep their old translation.
 pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy) {
     fn comparison_key<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
         (address, &pod.uid, &pod.rules)
@@ -38,9 +39,17 @@ pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy
     });
 }
 
-/// Whether the connection's Pod has lost the VIP. A later Pod with that address could otherwise continue the flow.
+/// A connection's source address before and after source NAT. The latter is the destination of its replies.
+fn source_before_and_after_nat(connection: &Connection) -> (IpAddr, IpAddr) {
+    let [original_source, _, _, reply_destination] = connection.addresses;
+    (original_source, reply_destination)
+}
+
+/// Whether the connection was translated to an egress VIP for a Pod that no longer has that VIP in the `new` rules. A
+/// later Pod with the same address could otherwise continue the flow.
 fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
-    let [source, .., translated] = connection.addresses;
+    let (source, translated) = source_before_and_after_nat(connection);
+    // The UID of the Pod at the source address, if its connections are translated to that VIP.
     let [old_user, new_user] = [old, new].map(|nat| {
         let pod = nat.pods.get(&source)?;
         let has_vip = pod.rules.iter().any(|rule| rule.vip == translated);
@@ -51,7 +60,8 @@ fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
 
 /// Whether the Pod of a UDP flow has gained or lost the right to keep its source port.
 fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy) -> bool {
-    let Connection { addresses: [source, .., translated], protocol, client_port, .. } = *connection;
+    let Connection { protocol, client_port, .. } = *connection;
+    let (source, translated) = source_before_and_after_nat(connection);
     let Some(pod) = nat.pods.get(&source) else { return false };
     if protocol != Protocol::Udp as u8 {
         return false;
@@ -60,7 +70,9 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy
     pod.rules.iter().any(|rule| {
         let kept_port = keeps_port(old, rule.vip, source, client_port);
         let has_changed = kept_port != keeps_port(new, rule.vip, source, client_port);
-        has_changed && (translated == rule.vip || translated == source)
+        // Conntrack shows the Pod's own address for a flow whose source is rewritten to the VIP only after conntrack.
+        let may_use_rule = translated == rule.vip || translated == source;
+        has_changed && may_use_rule
     })
 }
 
@@ -69,12 +81,17 @@ fn keeps_port(policy: &Policy, vip: IpAddr, pod: IpAddr, port: u16) -> bool {
     policy.ports.get(&vip).is_some_and(|ports| ports.keeps(pod, port))
 }
 
-/// Whether the connection began before the rule that selects it, and can still change its source address.
+/// Whether an egress rule selects the connection, although it has not been translated to an egress VIP. It must then
+/// have begun before the rule existed.
+///
+/// Only UDP flows and unanswered connections count, because others would break if their source address changed.
 fn predates_rule(connection: &Connection, nat: &Nat) -> bool {
-    let Connection { addresses: [source, .., translated], protocol, server, is_replied, .. } =
-        *connection;
+    let Connection { protocol, server, is_replied, .. } = *connection;
+    let (source, translated) = source_before_and_after_nat(connection);
     let can_change_source = protocol == Protocol::Udp as u8 || !is_replied;
-    if !can_change_source || nat.blocks.contains_key(&translated) {
+    // `nat.blocks` has an entry for each egress VIP in use on this node.
+    let has_egress_source = nat.blocks.contains_key(&translated);
+    if !can_change_source || has_egress_source {
         return false;
     }
 
@@ -83,15 +100,15 @@ fn predates_rule(connection: &Connection, nat: &Nat) -> bool {
     is_selected && !nat.cluster.iter().any(|network| network.contains(&server.ip()))
 }
 
-/// Those of the blocks that no connection uses.
+/// Returns the `candidates` that no conntrack entry uses. They are blocks of 256 source ports, by VIP.
 pub(super) fn idle(
-    mut blocks: BTreeMap<IpAddr, Blocks>,
+    mut candidates: BTreeMap<IpAddr, Blocks>,
 ) -> Result<BTreeMap<IpAddr, Blocks>, NetfilterError> {
     Filter::open()?.connections(|connection| {
-        let Connection { addresses: [.., translated], source_port, .. } = connection;
-        if let Some(blocks) = blocks.get_mut(&translated) {
-            blocks.remove(&block(source_port));
+        let (_, translated) = source_before_and_after_nat(&connection);
+        if let Some(blocks) = candidates.get_mut(&translated) {
+            blocks.remove(&block(connection.source_port));
         }
     })?;
-    Ok(blocks)
+    Ok(candidates)
 }

@@ -36,13 +36,18 @@ pub(crate) struct EgressFeature {
 }
 
 impl Driver for EgressFeature {
-    /// The rules precede the addresses, or the kernel would reset the connections of other nodes.
+    /// Writes the egress rules of the new plan, and queues an event for each Service whose egress fails.
+    ///
+    /// This happens in the first phase of a reconciliation (`build`), before VIPs are assigned. A kernel that had a VIP
+    /// but not the rules would reset the replies that are meant for other nodes.
     fn build(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
-        let Transition { config, view, to, is_audit, .. } = *transition;
-        self.driver.apply_with(&to.egress, &Policy::of(view, to), Strict::of(view, to), is_audit);
+        let Transition { config, view, to: desired, is_audit, .. } = *transition;
+        let policy = Policy::of(view, desired);
+        let strict_rules = Strict::of(view, desired);
+        self.driver.apply_with(&desired.egress, &policy, strict_rules, is_audit);
 
         let errors = config.egress.services.keys().filter_map(|name| {
-            let error = self.driver.error().or(to.egress.errors.get(name))?;
+            let error = self.driver.error().or(desired.egress.errors.get(name))?;
             Some((name, error))
         });
         outcome.events.extend(self.events.due_events(config, errors));
@@ -55,7 +60,8 @@ impl Driver for EgressFeature {
     }
 }
 
-/// The connections for which a strict Service has no source address, and the remedy.
+/// For a Service with `kube-vip.io/egress-strict`, describes the connections that are dropped because it has no VIP to
+/// translate them to, followed by the remedy. Returns `None` if there are none.
 fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Option<&'static str> {
     if egress.vips.is_empty() {
         return Some("outside connections; give it an address and valid annotations");
@@ -67,14 +73,15 @@ fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Opti
 }
 
 impl Feature for EgressFeature {
-    /// Starts to claim ports and to follow the local Pods. Without Services, the driver only removes an earlier agent's
-    /// rules.
+    /// Starts the egress driver, and the tasks that claim source ports and watch this node's Pods. If the agent does
+    /// not handle Services, no task starts, and the driver only removes an earlier agent's rules.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let mut egress = Self {
             driver: Egress::new(&startup.config.instance),
             events: ErrorEvents::new("EgressFailed", "Translate"),
             is_strict: watch::Sender::new(!startup.config.features.strict_egress.is_empty()),
             services: watch::Sender::new(Arc::clone(&startup.config.egress)),
+            // These two never change, unless they are replaced below.
             pods: watch::Sender::default().subscribe(),
             ports: watch::Sender::default().subscribe(),
         };
@@ -98,6 +105,8 @@ impl Feature for EgressFeature {
         Ok(Some(egress))
     }
 
+    /// Tells the task that watches Pods which Services have egress, and adds the latest Pods and claims on source ports
+    /// to the planner's `view`.
     fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
         send_if_changed(&self.is_strict, !view.config.features.strict_egress.is_empty());
         send_if_changed(&self.services, Arc::clone(&view.config.egress));
@@ -106,6 +115,8 @@ impl Feature for EgressFeature {
         view.egress_ports = Arc::clone(&self.ports.borrow());
     }
 
+    /// Warns about each Service whose `kube-vip.io/egress-strict` drops connections for lack of a VIP to translate them
+    /// to.
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let config = applied.config;
 
@@ -122,6 +133,8 @@ impl Feature for EgressFeature {
         warnings
     }
 
+    /// Adds an entry to the status for each VIP of each Service with egress: its local Pods, its number of source
+    /// ports, and any error.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let config = applied.config;
         let plan = &applied.desired.egress;

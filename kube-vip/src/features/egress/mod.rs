@@ -16,7 +16,7 @@ pub(crate) mod status;
 mod strict;
 mod table;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use tracing::{info, warn};
 
 use self::claims::Request;
 pub(super) use self::feature::EgressFeature;
-use self::table::{Tables, write_ingress};
+use self::table::{Tables, remove_ingress, write_ingress};
 use super::interface::send_if_changed;
 use super::interface::{Registration, register};
 use crate::linux::netfilter::{Family, Filter, Hook, NetfilterError};
@@ -59,7 +59,8 @@ pub struct Egress {
 }
 
 impl Egress {
-    /// Does not touch the kernel.
+    /// Creates the egress driver for the kube-vip `instance`, which names its nftables tables. Nothing is written to
+    /// the kernel yet.
     pub fn new(instance: &str) -> Self {
         let nat_tables =
             Tables::new(format!("kube-vip-{instance}.egress"), Hook::TranslateLeavingFirst);
@@ -81,7 +82,8 @@ impl Egress {
         }
     }
 
-    /// Claims the ports that plans demand. Returns the claims of all nodes.
+    /// Starts the task that claims source ports for this `node` in the shared `store`, as later plans need them.
+    /// Returns a receiver for the claims of all nodes.
     pub fn claim_ports(&self, store: Store, node: &str) -> watch::Receiver<Arc<EgressPorts>> {
         let (sender, receiver) = watch::channel(Arc::default());
         let key = record::key(node, &self.instance);
@@ -102,8 +104,10 @@ impl Egress {
         self.apply_with(plan, &Policy::default(), None, is_audit);
     }
 
-    /// Like [`Self::apply`], with the rules of `policy` and `strict`. It then tells the claims task which ports are
-    /// demanded and in use.
+    /// Writes the nftables rules that differ from the plan, including those of `policy` and `strict`. An audit also
+    /// restores deleted tables.
+    ///
+    /// It then tells the background task that claims source ports which ones this node needs, and which its rules use.
     fn apply_with(
         &mut self,
         plan: &EgressPlan,
@@ -114,7 +118,9 @@ impl Egress {
         let is_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy)
             && is_up_to_date(self.relays.as_ref(), &plan.relays, policy)
             && self.strict == strict;
-        let needs_audit = is_audit && !plan.nat.cluster.is_empty();
+        // The cluster's networks are planned only if some Service has egress.
+        let has_egress = !plan.nat.cluster.is_empty();
+        let needs_audit = is_audit && has_egress;
         if !is_current || needs_audit {
             let result = self.write(plan, policy, strict);
             self.error = result.err().map(|error| {
@@ -125,14 +131,20 @@ impl Egress {
             });
         }
 
-        if !plan.relays.is_empty() || self.requests.borrow().is_some() {
+        // The first request starts the task, so it waits for an egress VIP. After that, the task must also learn when
+        // the last one is gone, to release the ports.
+        let has_egress_vips = !plan.relays.is_empty();
+        if has_egress_vips || self.requests.borrow().is_some() {
+            // A partial plan may lack Pods, so it does not show which ports are needed.
             let demand = (!plan.is_partial).then(|| plan.demand.clone());
             let installed = self.nat.iter().flat_map(|(nat, _)| nat.blocks.clone()).collect();
             send_if_changed(&self.requests, Some(Request { demand, installed }));
         }
     }
 
-    /// Rewrites the strict, NAT and relay tables that are outdated or have been deleted.
+    /// Rewrites the tables that are outdated or have been deleted. There are three kinds: the strict tables drop
+    /// connections that must not leave untranslated, the NAT tables translate Pods' connections, and the relay tables
+    /// pass replies on to other nodes.
     fn write(
         &mut self,
         plan: &EgressPlan,
@@ -149,9 +161,11 @@ impl Egress {
             self.strict_tables.refresh(filter)?;
         }
 
-        // An earlier agent's rules are better than those of a partial plan.
-        let is_waiting = plan.is_partial && !plan.relays.is_empty() && self.relays.is_none();
-        if is_waiting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter)) {
+        // Until a new agent has read the Pods and the port claims, the rules that its predecessor has left are better.
+        let has_egress_vips = !plan.relays.is_empty();
+        let is_first_write = self.relays.is_none();
+        let is_starting = plan.is_partial && has_egress_vips && is_first_write;
+        if is_starting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter)) {
             return Ok(());
         }
 
@@ -170,14 +184,17 @@ impl Egress {
         Ok(())
     }
 
-    /// Writes the relay rules, in the IP tables and in the netdev table. A failure of the latter is an error only if
-    /// the kernel has no `dup` for IPv4.
+    /// Writes the rules that pass replies on to the node whose Pod they are for.
+    ///
+    /// The IP tables do that with the nftables `dup` statement. A netdev table handles what `dup` cannot, or everything
+    /// if the kernel lacks it. A failure to write that table is therefore an error only if there is no `dup` for IPv4.
     fn write_relays(
         &mut self,
         filter: &Filter,
         relays: &BTreeMap<IpAddr, Relay>,
         policy: &Policy,
     ) -> Result<(), NetfilterError> {
+        // If there is nothing to relay, the kernel is not asked whether it has `dup`.
         let has_dup = Families {
             ipv4: relays.is_empty() || !filter.lacks_dup(Family::Ipv4),
             ipv6: relays.is_empty() || !filter.lacks_dup(Family::Ipv6),
@@ -191,36 +208,44 @@ impl Egress {
             ingress_relay::write(out, relays, policy, has_dup);
         });
         if let Err(error) = &result {
-            let lost = if has_dup.ipv4 { "large replies may" } else { "replies do" };
+            let consequence =
+                if has_dup.ipv4 { "large replies may not reach" } else { "replies do not reach" };
             warn!(
-                "egress: {lost} not reach other nodes' Pods: {error}; the kernel needs \
+                "egress: {consequence} other nodes' Pods: {error}; the kernel needs \
                  nft_fwd_netdev and nft_dup_netdev"
             );
         }
         if has_dup.ipv4 { Ok(()) } else { result }
     }
 
-    /// Lets the source NAT expire, unless its tunnels end with the agent. The rules of strict Services stay.
+    /// Cleans up when the agent stops. The relay rules are removed. The source NAT stays for [`RESTART_TIME`], in case
+    /// the agent is only restarting, and the rules of strict Services stay too.
+    ///
+    /// Source NAT into WireGuard tunnels is removed at once, because the tunnels end with the agent.
     fn leave(&mut self) -> Result<(), NetfilterError> {
         let Ok(filter) = &Filter::open() else { return Ok(()) };
         self.relay_tables.remove(filter)?;
-        write_ingress(filter, &self.relay_tables.name, &BTreeSet::new(), |_| ())?;
+        remove_ingress(filter, &self.relay_tables.name)?;
 
+        // Each firewall mark routes into a tunnel. An earlier agent's rules are unknown, so they may have such marks.
         let may_use_tunnels = self.nat.as_ref().is_none_or(|(_, policy)| !policy.marks.is_empty());
         if may_use_tunnels {
             self.nat_tables.remove(filter)?;
         }
+
+        // This starts the countdown in the tables that remain, if any.
         self.nat_tables.lifetime = Some(RESTART_TIME);
         self.nat_tables.refresh(filter)
     }
 
-    /// Deletes the rules, and returns whether there were any. Claims stay, since connections may outlive the agent.
+    /// Deletes all egress tables, and returns whether there were any. The claims on source ports stay, since
+    /// connections may outlive the agent.
     ///
     /// # Errors
     /// The kernel refused.
     pub fn clear(&mut self) -> anyhow::Result<bool> {
         let Ok(filter) = Filter::open() else { return Ok(false) };
-        write_ingress(&filter, &self.relay_tables.name, &BTreeSet::new(), |_| ())?;
+        remove_ingress(&filter, &self.relay_tables.name)?;
 
         let mut found = false;
         for tables in [&mut self.strict_tables, &mut self.nat_tables, &mut self.relay_tables] {

@@ -10,14 +10,14 @@ use std::net::IpAddr;
 
 use super::selection::{match_other_mac, select, skip_cluster};
 use super::table::{
-    ENTRY, IS_UDP, SOURCE_PORT, Writer, chain_name, consecutive_ranges, equals, octets, port_within,
+    ENTRY, IS_UDP, SOURCE_PORT, Writer, chain_name, consecutive_ranges, equals, octets,
+    port_within, ports_of_blocks,
 };
 use crate::linux::netfilter::Expression::{
     Compare, Count, Do, Hash, Put, Segment, SetConnectionMark, SetHeader, SetMark, SourceNat, Track,
 };
-use crate::linux::netfilter::Register::{One, Word};
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
-use crate::linux::netfilter::{Comparison, ConntrackKey, Expression, Hook, Verdict};
+use crate::linux::netfilter::{Comparison, ConntrackKey, Expression, Hook, Register, Verdict};
 use crate::plan::egress::policy::{FixedPorts, ListedPort, Policy};
 use crate::plan::egress::{Nat, Rule};
 use crate::view::Blocks;
@@ -29,9 +29,11 @@ const STATELESS: &str = "stateless";
 /// The mark of connections whose source is rewritten after conntrack.
 const REWRITTEN: [u8; 4] = 0x6c_u32.to_ne_bytes();
 
-const IS_OUTBOUND: [Expression<'_>; 2] = [Track(ConntrackKey::Direction, One), equals(&[0])];
+const IS_OUTBOUND: [Expression<'_>; 2] =
+    [Track(ConntrackKey::Direction, Register::One), equals(&[0])];
 
-/// Writes the NAT rules of the writer's family: a chain for each VIP, and for each Pod one that leads to its Services.
+/// Writes the source NAT rules for the writer's IP family. A packet passes from its Pod's chain through the chains of
+/// the Pod's Services, which select by destination, to the chain of a VIP, which translates it.
 pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
     for (vip, blocks) in nat.blocks.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
@@ -43,17 +45,18 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
 
     for (address, pod) in nat.pods.iter().filter(|(address, _)| address.is_ipv4() == v4) {
         // The entry rule is added with the first Pod, so that a table without any gets none.
-        if out.declare(ENTRY) {
-            out.join(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
+        if out.declare_chain(ENTRY) {
+            out.add_rule_from_parts(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
 
         let chain = &chain_name("pod", *address);
-        out.add(PODS, &[out.source(), equals(&octets(*address)), Do(Verdict::Goto(chain))]);
+        out.add_rule(PODS, &[out.source(), equals(&octets(*address)), Do(Verdict::Goto(chain))]);
+        // A sender that has merely reused the Pod's IP address is not translated.
         match_other_mac(out, chain, pod.mac, Verdict::Accept);
 
         for rule in &pod.rules {
             let service = declare_service(out, nat, rule);
-            out.add(chain, &[Do(Verdict::Jump(&service))]);
+            out.add_rule(chain, &[Do(Verdict::Jump(&service))]);
             if let Some(mark) = policy.marks.get(&rule.vip) {
                 route(out, nat, *address, rule, *mark);
             }
@@ -61,10 +64,11 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     }
 }
 
-/// Returns the chain that sends a Service's connections to its VIP's chain.
+/// Returns the name of the chain that sends the connections which a Service selects to its VIP's chain. The chain is
+/// written on first use. It skips destinations inside the cluster, unless the rule is `internal`.
 fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
     let chain = format!("service-{}", rule.name);
-    if out.declare(&chain) {
+    if out.declare_chain(&chain) {
         if !rule.internal {
             skip_cluster(out, &chain, &nat.cluster);
         }
@@ -73,17 +77,22 @@ fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
     chain
 }
 
-/// Marks a Pod's selected packets, so that they are routed into the tunnel of the rule's VIP. The main table has only
-/// the VIP's network, and may route that to another VIP's tunnel.
+/// Writes the rules that set the firewall `mark` on the packets of `pod` that the Service selects, so that they are
+/// routed into the WireGuard tunnel of the rule's VIP.
+///
+/// The main routing table is not enough: it has only the VIP's network, and may route that to another VIP's tunnel.
 fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     let tunnel = &chain_name("tunnel", rule.vip);
-    if out.declare(tunnel) {
+    if out.declare_chain(tunnel) {
         let mark = u32::from(mark).to_ne_bytes();
-        out.add(tunnel, &[Put(One, &mark), SetMark(One), Do(Verdict::Accept)]);
+        out.add_rule(
+            tunnel,
+            &[Put(Register::One, &mark), SetMark(Register::One), Do(Verdict::Accept)],
+        );
     }
 
     let service = &format!("route-{}", rule.name);
-    if out.declare(service) {
+    if out.declare_chain(service) {
         skip_cluster(out, service, &nat.cluster);
         select(out, service, &rule.service, tunnel);
     }
@@ -91,10 +100,11 @@ fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
     let pod = octets(pod);
     let is_from_pod = [out.source(), equals(&pod)];
     out.attach(ROUTING, Hook::PreroutingLast);
-    out.join(ROUTING, &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(service))]]);
+    out.add_rule_from_parts(ROUTING, &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(service))]]);
 }
 
-/// Writes the rules for UDP flows that keep their source port. NAT keeps a port that is in its range and free.
+/// Writes the source NAT for UDP flows that keep their source port: flows from a Service's own port, and flows from the
+/// port ranges whose replies arrive at this node. The kernel keeps a port if it is free and within the rule's range.
 fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
     let chain = &chain_name("vip", vip);
     let address = &octets(vip);
@@ -108,76 +118,97 @@ fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
         let matches = &[&is_from_pod[..], &IS_UDP, &port_within(SOURCE_PORT, only_port)].concat();
 
         if matches!(kind, ListedPort::Tracked(_)) {
-            out.join(chain, &[matches, &source_nat(v4, address, only_port)]);
+            // Replies reach conntrack unchanged, so ordinary source NAT works.
+            out.add_rule_from_parts(chain, &[matches, &source_nat(v4, address, only_port)]);
         } else {
-            // Translating the Pod to itself only forestalls masquerading.
-            let set_mark = [Put(One, &REWRITTEN), SetConnectionMark(One)];
-            out.join(chain, &[matches, &set_mark, &source_nat(v4, pod, only_port)]);
+            // The eBPF load balancer addresses replies to the Pod before conntrack sees them, so conntrack must know
+            // the flow by the Pod's address. A NAT to that same address keeps the network plugin from masquerading the
+            // flow. The VIP is written into the packets later, after conntrack.
+            let set_mark = [Put(Register::One, &REWRITTEN), SetConnectionMark(Register::One)];
+            out.add_rule_from_parts(chain, &[matches, &set_mark, &source_nat(v4, pod, only_port)]);
             rewrite_source(out, matches, address);
         }
     }
 
     for (first, last) in &ports.kept {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
-        out.join(
+        out.add_rule_from_parts(
             chain,
             &[&IS_UDP, &port_within(SOURCE_PORT, range), &source_nat(v4, address, range)],
         );
     }
 }
 
-/// Sets the source address of marked connections after conntrack.
+/// Writes a stateless rule that runs after conntrack and source NAT, and overwrites the source of packets with
+/// `address`. It applies to packets that satisfy `matches`, and whose connection has the mark [`REWRITTEN`].
 fn rewrite_source(out: &mut Writer<'_>, matches: &[Expression<'_>], address: &[u8]) {
     let v4 = out.v4;
+    // The position of the source address in the IP header.
     let (offset, length) = if v4 { (12, 4) } else { (8, 16) };
-    let is_marked = [Track(ConntrackKey::Mark, One), equals(&REWRITTEN)];
-    let rewrite = [Put(One, address), SetHeader { v4, offset, length, is_address: true }];
+    let is_marked = [Track(ConntrackKey::Mark, Register::One), equals(&REWRITTEN)];
+    let rewrite = [Put(Register::One, address), SetHeader { v4, offset, length, is_address: true }];
 
     out.attach(STATELESS, Hook::AfterSourceNat);
-    out.join(STATELESS, &[matches, &is_marked, &rewrite]);
+    out.add_rule_from_parts(STATELESS, &[matches, &is_marked, &rewrite]);
 }
 
+/// The nftables expressions that count a packet, and translate its source to `address` and a port from `first` to
+/// `last`. The ports are in network byte order.
 fn source_nat<'a>(
     v4: bool,
     address: &'a [u8],
     [first, last]: &'a [[u8; 2]; 2],
 ) -> [Expression<'a>; 5] {
-    let nat = SourceNat { v4, address: One, ports: [Word(4), Word(8)] };
-    [Count, Put(One, address), Put(Word(4), first), Put(Word(8), last), nat]
+    // The statement reads its arguments from registers. The address takes up to four 32-bit words.
+    const ADDRESS: Register = Register::One;
+    const FIRST_PORT: Register = Register::Word(4);
+    const LAST_PORT: Register = Register::Word(8);
+
+    let nat = SourceNat { v4, address: ADDRESS, ports: [FIRST_PORT, LAST_PORT] };
+    [Count, Put(ADDRESS, address), Put(FIRST_PORT, first), Put(LAST_PORT, last), nat]
 }
 
-/// Writes the source NAT to `vip` and the ports of `blocks`; without blocks, it drops the packets. NAT takes one port
-/// range, so a hash spreads connections over the runs of blocks. It covers only the source, which keeps the mapping
-/// independent of the destination (RFC 4787 §4.1).
+/// Writes the source NAT to `vip` and to this node's `blocks` of 256 source ports. Without any, it drops the packets.
+///
+/// A NAT rule takes one port range, so each run of consecutive blocks gets its own rule. A hash chooses among them, in
+/// proportion to their sizes. It covers only the source address and port, which keeps the mapping independent of the
+/// destination (RFC 4787 §4.1).
 fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
     let chain = &chain_name("vip", vip);
     if blocks.is_empty() {
-        out.add(chain, &[Count, Do(Verdict::Drop)]);
+        out.add_rule(chain, &[Count, Do(Verdict::Drop)]);
         return;
     }
 
     let address = octets(vip);
-    let length = address.len() as u32;
     let slots = blocks.len() as u32;
+
+    // The source address is loaded into the first 32-bit registers, and the source port into the next one. The hash
+    // of both, a number below `slots`, then replaces the first register.
+    let address_bytes = address.len() as u32;
+    let port_register = Register::Word(address_bytes / 4);
     let hash = [
         out.source(),
-        Segment { offset: SOURCE_PORT, length: 2, to: Word(length / 4) },
-        Hash { from: One, length: length + 4, seed: 1, slots },
+        Segment { offset: SOURCE_PORT, length: 2, to: port_register },
+        Hash { from: Register::One, length: address_bytes + 4, seed: 1, slots },
     ];
 
     let mut covered = 0;
     for (first, last) in consecutive_ranges(blocks) {
         covered += u32::from(last - first) + 1;
-        // The kernel compares bytes, which orders numbers below 256 correctly in either byte order.
+        // This run takes the remaining hash values below `covered`. The kernel compares registers byte by byte, which
+        // is right in host byte order too, because only one byte of these numbers is not zero.
         let limit = covered.to_ne_bytes();
-        // A block is the high byte of its ports.
-        let ports = [[first, 0], [last, u8::MAX]];
+        let ports = ports_of_blocks(first, last);
         let nat = source_nat(out.v4, &address, &ports);
 
         if covered < slots {
-            out.join(chain, &[&hash, &[Compare(One, Comparison::Less, &limit)], &nat]);
+            out.add_rule_from_parts(
+                chain,
+                &[&hash, &[Compare(Register::One, Comparison::Less, &limit)], &nat],
+            );
         } else {
-            out.add(chain, &nat);
+            out.add_rule(chain, &nat);
         }
     }
 }

@@ -36,11 +36,15 @@ pub(super) fn parse(text: &str) -> Option<(String, PortClaim)> {
     Some((node, PortClaim { tunnels, active: unpack(active), draining: unpack(draining) }))
 }
 
+/// Expands each VIP's stored runs of port blocks, given as first and last, into a set of block numbers.
 fn unpack(all: Runs) -> BTreeMap<IpAddr, Blocks> {
+    // There are only so many blocks. The limit bounds the work for a record with overlapping runs.
+    const MAX_BLOCKS: usize = 256;
+
     let mut unpacked = BTreeMap::new();
     for (vip, runs) in all {
         let blocks = runs.into_iter().flat_map(|(first, last)| first..=last);
-        unpacked.insert(vip, blocks.take(256).collect());
+        unpacked.insert(vip, blocks.take(MAX_BLOCKS).collect());
     }
     unpacked
 }
@@ -49,6 +53,7 @@ fn pack(all: &BTreeMap<IpAddr, Blocks>) -> Runs {
     all.iter().map(|(vip, blocks)| (*vip, consecutive_ranges(blocks))).collect()
 }
 
+/// Serialises a node's claim on source ports as the JSON text of its annotation.
 pub(super) fn format(node: &str, claim: &PortClaim) -> String {
     let record = Record {
         node: node.to_owned(),

@@ -52,11 +52,13 @@ impl Tables {
         self.written().any(|table| !filter.has(table).unwrap_or(false))
     }
 
+    /// Those of the IPv4 and the IPv6 table that this agent has written.
     fn written(&self) -> impl Iterator<Item = Table<'_>> {
         let tables = ip_tables(&self.name).into_iter().zip(&self.chains);
         tables.filter(|(_, chains)| chains.is_some()).map(|(table, _)| table)
     }
 
+    /// Restarts the `lifetime` of the expiring rules in each table that this agent has written.
     pub(super) fn refresh(&self, filter: &Filter) -> Result<(), NetfilterError> {
         for table in self.written() {
             let mut batch = Batch::new();
@@ -66,29 +68,33 @@ impl Tables {
         Ok(())
     }
 
-    /// Returns whether there was a table.
+    /// Deletes both tables. Returns whether either existed.
     pub(super) fn remove(&mut self, filter: &Filter) -> Result<bool, NetfilterError> {
         if !self.exist(filter) {
             return Ok(false);
         }
+        // Writing no rules deletes a table.
         self.write(filter, |_| ())?;
         Ok(true)
     }
 
-    /// Replaces all rules atomically. A table without rules is deleted.
+    /// Replaces the rules of the IPv4 and the IPv6 table, each atomically, with those that `rules` writes. A table that
+    /// gets no rules is deleted.
     pub(super) fn write(
         &mut self,
         filter: &Filter,
         rules: impl Fn(&mut Writer<'_>),
     ) -> Result<(), NetfilterError> {
-        for (table, written_chains) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
+        for (table, remembered_chains) in ip_tables(&self.name).into_iter().zip(&mut self.chains) {
             let exists = filter.has(table)?;
-            let mut old_chains = written_chains.take().unwrap_or_default();
+            // The chains are remembered again only after a successful write.
+            let mut old_chains = remembered_chains.take().unwrap_or_default();
             if !exists {
                 old_chains.clear();
             }
 
-            // The base chain stays where possible, since a packet can miss both an old and a new one.
+            // If this agent knows the table's chains, it empties and refills them. Only otherwise does it recreate the
+            // table: while a base chain is replaced, a packet can pass without meeting either the old or the new one.
             let mut batch = Batch::new();
             if old_chains.is_empty() {
                 if exists {
@@ -104,14 +110,14 @@ impl Tables {
             let v4 = table.family == Family::Ipv4;
             let mut writer = Writer { batch, table, chains: BTreeSet::new(), v4, has_dup: false };
             rules(&mut writer);
-            let Writer { mut batch, chains, .. } = writer;
+            let Writer { mut batch, chains: new_chains, .. } = writer;
 
-            if !chains.is_empty() {
-                for chain in old_chains.difference(&chains) {
+            if !new_chains.is_empty() {
+                for chain in old_chains.difference(&new_chains) {
                     batch.delete_chain(table, chain);
                 }
                 filter.change(batch)?;
-                *written_chains = Some(chains);
+                *remembered_chains = Some(new_chains);
             } else if exists {
                 // Without rules, the prepared batch is discarded.
                 let mut batch = Batch::new();
@@ -130,7 +136,8 @@ fn add_empty_table(batch: &mut Batch, table: Table<'_>, hook: Hook<'_>) {
     expiry::add_set(batch, table);
 }
 
-/// Replaces a table at the ingress of `devices`, or deletes it if there are none.
+/// Replaces the netdev table `name`, which is hooked at the ingress of `devices`, with the rules that `rules` writes.
+/// Without devices, it deletes the table.
 pub(super) fn write_ingress(
     filter: &Filter,
     name: &str,
@@ -157,13 +164,20 @@ pub(super) fn write_ingress(
     filter.change(writer.batch)
 }
 
+/// Deletes the table that [`write_ingress`] has written, if it exists.
+pub(super) fn remove_ingress(filter: &Filter, name: &str) -> Result<(), NetfilterError> {
+    let no_devices = BTreeSet::new();
+    write_ingress(filter, name, &no_devices, |_| ())
+}
+
 fn ip_tables(name: &str) -> [Table<'_>; 2] {
     [Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
 impl Writer<'_> {
-    /// Creates a chain. Returns false if it has been mentioned before.
-    pub(super) fn declare(&mut self, chain: &str) -> bool {
+    /// Creates a chain unless it has been declared before. Returns whether it is new, so that the caller fills it only
+    /// once.
+    pub(super) fn declare_chain(&mut self, chain: &str) -> bool {
         let is_new = self.chains.insert(chain.to_owned());
         if is_new && chain != ENTRY {
             self.batch.add_chain(self.table, chain, None);
@@ -171,7 +185,7 @@ impl Writer<'_> {
         is_new
     }
 
-    /// Like [`declare`](Self::declare), for a further base chain.
+    /// Creates a base chain at a netfilter `hook`, unless it has been declared before. Returns whether it is new.
     pub(super) fn attach(&mut self, chain: &str, hook: Hook<'_>) -> bool {
         let is_new = self.chains.insert(chain.to_owned());
         if is_new {
@@ -181,35 +195,41 @@ impl Writer<'_> {
     }
 
     /// Adds a rule that consists of these parts.
-    pub(super) fn join(&mut self, chain: &str, parts: &[&[Expression<'_>]]) {
-        self.add(chain, &parts.concat());
+    pub(super) fn add_rule_from_parts(&mut self, chain: &str, parts: &[&[Expression<'_>]]) {
+        self.add_rule(chain, &parts.concat());
     }
 
-    pub(super) fn add(&mut self, chain: &str, rule: &[Expression<'_>]) {
-        self.declare(chain);
+    /// Appends a rule to `chain`. That chain, and the one that the rule jumps to, are created if they are new.
+    pub(super) fn add_rule(&mut self, chain: &str, rule: &[Expression<'_>]) {
+        self.declare_chain(chain);
         if let Some(Expression::Do(Verdict::Goto(target) | Verdict::Jump(target))) = rule.last() {
-            self.declare(target);
+            self.declare_chain(target);
         }
         self.batch.add_rule(self.table, chain, rule);
     }
 
-    pub(super) fn follows_conntrack(&self) -> bool {
-        self.table.family != Family::Device
+    /// Whether the table is of the netdev family, whose rules run at a device's ingress, before conntrack.
+    pub(super) fn is_netdev_table(&self) -> bool {
+        self.table.family == Family::Device
     }
 
+    /// The expression that loads the IP header's source address.
     pub(super) fn source(&self) -> Expression<'static> {
         if self.v4 { header(12, 4) } else { header(8, 16) }
     }
 
+    /// The expression that loads the IP header's destination address.
     pub(super) fn destination(&self) -> Expression<'static> {
         if self.v4 { header(16, 4) } else { header(24, 16) }
     }
 }
 
+/// The expression that loads `length` bytes at `offset` in the IP header into the first register.
 pub(super) fn header(offset: u32, length: u32) -> Expression<'static> {
     Expression::Packet { offset, length, to: Register::One }
 }
 
+/// The expression that loads `length` bytes at `offset` in the transport header into the first register.
 pub(super) const fn transport(offset: u32, length: u32) -> Expression<'static> {
     Expression::Segment { offset, length, to: Register::One }
 }
@@ -218,10 +238,14 @@ pub(super) const fn equals(value: &[u8]) -> Expression<'_> {
     Expression::Compare(Register::One, Comparison::Equal, value)
 }
 
+/// Loads the type of an ICMP or ICMPv6 message.
+pub(super) const ICMP_TYPE: Expression<'_> = transport(0, 1);
+
 pub(super) const IS_UDP: [Expression<'_>; 2] =
     [Expression::Load(Meta::Transport, Register::One), equals(&[17])];
 
-/// Matches the port at `offset` in the transport header.
+/// The expressions that match if the port at `offset` in the transport header lies from `first` to `last`, which are in
+/// network byte order.
 pub(super) fn port_within(offset: u32, [first, last]: &[[u8; 2]; 2]) -> [Expression<'_>; 3] {
     [
         transport(offset, 2),
@@ -237,12 +261,18 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// `nft` cannot parse a colon in a name.
+/// The name of a chain for an address. Colons are replaced, because `nft` cannot parse them in a name.
 pub(super) fn chain_name(prefix: &str, address: IpAddr) -> String {
     format!("{prefix}-{address}").replace(':', "_")
 }
 
-/// The first and last block of each consecutive run.
+/// The first port of the block `first` and the last port of the block `last`, in network byte order. A block is the 256
+/// ports that share their high byte.
+pub(super) fn ports_of_blocks(first: u8, last: u8) -> [[u8; 2]; 2] {
+    [[first, 0], [last, u8::MAX]]
+}
+
+/// Groups block numbers into runs of consecutive numbers, and returns the first and last of each run.
 pub(super) fn consecutive_ranges(blocks: &Blocks) -> Vec<(u8, u8)> {
     let sorted: Vec<u8> = blocks.iter().copied().collect();
     let runs = sorted.chunk_by(|one, next| next - one == 1);

@@ -33,6 +33,8 @@ pub(super) struct FollowPods {
 }
 
 impl Driver for FollowPods {
+    /// Tells the background task which Services are stranded: those with `externalTrafficPolicy: Local` whose address
+    /// this host owns, but whose Pods it cannot reach.
     fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
         let mut stranded = Stranded::new();
         for name in stranded_services(transition.view, &transition.to.dataplane) {
@@ -45,14 +47,19 @@ impl Driver for FollowPods {
 }
 
 impl Feature for FollowPods {
+    /// Starts the task that asks for a Service to get its own Lease, so that its address can move to a node with one of
+    /// its Pods. It is needed for stranded Services: those with `externalTrafficPolicy: Local` whose Pods the current
+    /// owner cannot reach.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Some(settings) = &cluster.manager.services else { return Ok(None) };
-        if settings.elect_each || !settings.writes {
+        let all_have_own_lease = settings.elect_each;
+        let may_update_services = settings.writes;
+        if all_have_own_lease || !may_update_services {
             return Ok(None);
         }
 
-        let requester = Requester {
+        let requester = LeaseRequester {
             server: cluster.server.clone(),
             scope: settings.namespace.clone(),
             events: cluster.events(),
@@ -64,7 +71,7 @@ impl Feature for FollowPods {
     }
 }
 
-struct Requester {
+struct LeaseRequester {
     server: Access,
     scope: Option<String>,
     events: Events,
@@ -72,8 +79,9 @@ struct Requester {
     reported: BTreeSet<Name>,
 }
 
-impl Requester {
-    /// Requests a Lease for each stranded Service, with backoff while any remains.
+impl LeaseRequester {
+    /// Keeps asking for each stranded Service, whose Pods its owner cannot reach, to get its own Lease. The requests
+    /// are repeated with a growing delay, which starts again whenever the set of Services changes.
     async fn run(mut self, mut updates: watch::Receiver<Stranded>) {
         let mut delay = MIN_RETRY;
         loop {
@@ -87,10 +95,15 @@ impl Requester {
                 }
             }
 
-            delay = tokio::select! {
-                changed = updates.changed() => if changed.is_ok() { MIN_RETRY } else { return },
-                () = sleep(delay), if !stranded.is_empty() => MAX_RETRY.min(4 * delay),
-            };
+            tokio::select! {
+                changed = updates.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    delay = MIN_RETRY;
+                }
+                () = sleep(delay), if !stranded.is_empty() => delay = MAX_RETRY.min(4 * delay),
+            }
         }
     }
 
@@ -106,6 +119,7 @@ impl Requester {
             note: format!("{CAUSE}, so it gets a Lease of its own"),
         };
         match request(&self.server, self.scope.as_deref(), name).await {
+            // The Service had been given its own Lease before.
             Ok(false) => return,
             Ok(true) => info!(service = %name, "{}", event.note),
             Err(error @ FollowError::Request(_)) => {

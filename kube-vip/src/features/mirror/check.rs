@@ -26,6 +26,8 @@ fn find_link<'a>(name: &str, links: &'a BTreeMap<String, Link>) -> Option<&'a Li
     links.get(name).or_else(|| links.get(primary_name(name, links)?))
 }
 
+/// Whether a copy sent on `target` would pass `source` again, and be copied for ever: they are the same interface, the
+/// target is stacked on the source, or the source is one of the target's ports.
 fn would_loop(source: &Link, target: &Link) -> bool {
     target.index == source.index
         || target.parent == Some(source.index)

@@ -14,17 +14,23 @@ use crate::sources::links::Links;
 use crate::status::Status;
 
 impl Driver for MirrorFilters {
-    /// Filters mirror an interface only where the eBPF programs do not.
+    /// Installs or removes the TC filters that mirror an interface. This happens in the last phase of a reconciliation
+    /// (`retire`), when it is known which interfaces have the eBPF programs.
     fn retire(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) -> Step<'_> {
         let desired = &transition.to.dataplane;
+        // The eBPF programs do the mirroring themselves on an interface where they run at TC.
         let mirror =
             desired.mirror.filter(|mirror| !outcome.tc_interfaces.contains(&mirror.source));
         let uplinks = desired.uplinks.values().map(|uplink| uplink.index).collect();
         Box::pin(self.apply(mirror, uplinks, transition.is_audit))
     }
 
+    /// Removes the installed mirror filters.
     fn close(&mut self, _: &Fence, _: &mut Outcome) -> Step<'_> {
-        Box::pin(self.apply(None, BTreeSet::new(), false))
+        let no_mirror = None;
+        let no_uplinks = BTreeSet::new();
+        let is_audit = false;
+        Box::pin(self.apply(no_mirror, no_uplinks, is_audit))
     }
 }
 

@@ -24,9 +24,9 @@ use crate::linux::tc_filters;
 
 pub(super) const REGISTRATION: Registration = register::<MirrorFilters>("mirror");
 
-/// The node IDs of our `u32` filters. The second records that the qdisc is ours too.
-const NODE: u16 = 0x6b6;
-const NODE_WITH_QDISC: u16 = 0x6b7;
+/// The IDs (`u32` node IDs) in the handles of our filters. The second records that the qdisc is ours too.
+const FILTER_ID: u16 = 0x6b6;
+const FILTER_ID_WITH_OWN_QDISC: u16 = 0x6b7;
 
 #[derive(Clone, Copy, PartialEq)]
 enum Direction {
@@ -46,14 +46,20 @@ pub struct MirrorFilters {
 }
 
 impl MirrorFilters {
-    /// Does not touch the kernel.
+    /// Creates the driver for a kube-vip `instance`, without touching the kernel. Each instance recognises its own TC
+    /// filters by their priority, which is derived from its name.
     pub fn new(instance: &str) -> Self {
         // Other products need priority 1, and the default is 49152.
-        let priority = 2 + (instance::tag(instance) % 4096) as u16;
+        const FIRST_PRIORITY: u16 = 2;
+        const PRIORITY_COUNT: u32 = 4096;
+
+        let priority = FIRST_PRIORITY + (instance::tag(instance) % PRIORITY_COUNT) as u16;
         Self { priority, installed: None, checked: BTreeSet::new(), error: None }
     }
 
-    /// Installs the `wanted` mirror, and removes any other from the `uplinks`. An audit restores deleted filters.
+    /// Installs the TC filters for the `wanted` mirror, and removes any others from the `uplinks`. An audit, the
+    /// periodic comparison with the kernel, also restores filters that were deleted. Errors are logged and kept in
+    /// `self.error`.
     pub async fn apply(&mut self, wanted: Option<Mirror>, uplinks: BTreeSet<u32>, is_audit: bool) {
         let is_outdated =
             self.installed != wanted || self.checked != uplinks || (is_audit && self.is_lost());
@@ -61,6 +67,7 @@ impl MirrorFilters {
             return;
         }
 
+        // Filters may exist on uplinks that have not been checked for an earlier agent's, and on the old or new source.
         let mut stale: BTreeSet<u32> = uplinks.difference(&self.checked).copied().collect();
         stale.extend(self.installed.map(|mirror| mirror.source));
         stale.extend(wanted.map(|mirror| mirror.source));
@@ -83,6 +90,7 @@ impl MirrorFilters {
         DIRECTIONS.into_iter().any(|direction| self.find(source, direction).is_none())
     }
 
+    /// Removes the mirror filters from the `stale` interfaces, and then installs those of the `wanted` mirror, if any.
     async fn replace(&self, stale: BTreeSet<u32>, wanted: Option<Mirror>) -> Result<()> {
         self.remove(stale).await?;
         if let Some(mirror) = wanted {
@@ -96,10 +104,10 @@ impl MirrorFilters {
         let mut found = false;
         for index in interfaces {
             for direction in DIRECTIONS {
-                let Some(node) = self.find(index, direction) else { continue };
+                let Some(filter_id) = self.find(index, direction) else { continue };
                 let message = DelTrafficFilter(self.message(index, direction));
                 Requests::open()?.change("delete a mirror filter", message, 0).await?;
-                let is_qdisc_ours = node == NODE_WITH_QDISC;
+                let is_qdisc_ours = filter_id == FILTER_ID_WITH_OWN_QDISC;
                 if is_qdisc_ours {
                     delete_clsact(index).await?;
                 }
@@ -118,17 +126,20 @@ impl MirrorFilters {
     async fn add(&self, Mirror { source, target }: Mirror) -> Result<()> {
         let requests = Requests::open()?;
         let is_qdisc_ours = add_clsact(&requests, source).await?;
-        let node = if is_qdisc_ours { NODE_WITH_QDISC } else { NODE };
+        // The ID in a filter's handle tells a later agent whether it must delete the qdisc together with the filter.
+        let filter_id = if is_qdisc_ours { FILTER_ID_WITH_OWN_QDISC } else { FILTER_ID };
 
         for direction in DIRECTIONS {
-            // An ingress qdisc lists its filters for both directions.
+            // Our earlier filters have been removed, so none should be found. But if the interface has an `ingress`
+            // qdisc instead of a clsact, both directions share one list, and the filter just added for ingress shows up
+            // here.
             ensure!(
                 self.find(source, direction).is_none(),
                 "an ingress qdisc prevents mirroring outgoing traffic; delete it with `tc qdisc del`, and restart the agent"
             );
 
             let mut filter = self.message(source, direction);
-            filter.header.handle.minor = node;
+            filter.header.handle.minor = filter_id;
             filter.attributes =
                 vec![TcAttribute::Kind("u32".to_owned()), TcAttribute::Options(copy_all(target))];
             requests
@@ -139,14 +150,19 @@ impl MirrorFilters {
         Ok(())
     }
 
-    /// The node ID of the instance's filter.
+    /// Looks for this instance's mirror filter in one direction of the interface `index`. Returns the node ID from its
+    /// handle, which tells whether the agent has created the qdisc too.
     fn find(&self, index: u32, direction: Direction) -> Option<u16> {
+        // The low 12 bits of a `u32` filter's handle are its node ID.
+        const NODE_ID_MASK: u32 = 0xfff;
+
         let filters = tc_filters::list(index, direction == Direction::Ingress).ok()?;
         let own = filters.into_iter().filter(|filter| filter.priority == self.priority);
-        let mut nodes = own.map(|filter| (filter.handle & 0xfff) as u16);
-        nodes.find(|node| [NODE, NODE_WITH_QDISC].contains(node))
+        let mut filter_ids = own.map(|filter| (filter.handle & NODE_ID_MASK) as u16);
+        filter_ids.find(|filter_id| [FILTER_ID, FILTER_ID_WITH_OWN_QDISC].contains(filter_id))
     }
 
+    /// The netlink message that identifies this instance's mirror filter in one direction of the interface `index`.
     fn message(&self, index: u32, direction: Direction) -> TcMessage {
         let mut message = TcMessage::with_index(index.cast_signed());
         let minor = match direction {
@@ -154,6 +170,7 @@ impl MirrorFilters {
             Direction::Egress => TcHandle::MIN_EGRESS,
         };
         message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
+        // `info` packs the filter's priority and its protocol, the latter in network byte order.
         message.header.info =
             TcHandle { major: self.priority, minor: (libc::ETH_P_ALL as u16).to_be() }.into();
         message
@@ -175,7 +192,9 @@ async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
     }
 }
 
-/// `u32 match u32 0 0 action mirred egress mirror dev TARGET continue`: later filters still see the packet.
+/// The options of a TC filter that copies every packet to the interface `target`, and lets later filters see it too.
+///
+/// In the syntax of `tc`, that is `u32 match u32 0 0 action mirred egress mirror dev TARGET continue`.
 fn copy_all(target: u32) -> Vec<TcOption> {
     let mut selector = TcU32Selector::default();
     selector.flags = TcU32SelectorFlags::Terminal;

@@ -32,8 +32,11 @@ pub(super) struct PodRedirects {
 }
 
 impl Driver for PodRedirects {
+    /// Writes the nftables table that drops ICMPv6 redirects on the Pod bridges, if those have changed. The periodic
+    /// comparison with the kernel (an audit) also restores a table that is missing or could not be written.
     fn build<'a>(&'a mut self, transition: &'a Transition<'_>, _: &'a mut Outcome) -> Step<'a> {
-        // The rules stay once they are written, because the proxy outlasts the last IPv6 Service.
+        // The plan has no bridges once the last IPv6 Service is gone. The table is not removed then, because the
+        // service proxy keeps handling that Service's connections a little longer.
         let bridges = pod_redirects::plan(transition.view);
         if bridges.is_empty() {
             return done();
@@ -87,6 +90,7 @@ impl PodRedirects {
         Filter::open().is_ok_and(|filter| filter.has(self.table()).unwrap_or(false))
     }
 
+    /// Replaces the nftables table with one that drops the ICMPv6 redirects which this host sends on each Pod bridge.
     fn write_table(&self) -> Result<(), NetfilterError> {
         let table = self.table();
         let mut batch = Batch::new();
@@ -112,7 +116,7 @@ impl PodRedirects {
         Filter::open()?.change(batch)
     }
 
-    /// Returns whether there was one.
+    /// Deletes the nftables table, and returns whether it existed.
     fn remove_table(&self) -> Result<bool, NetfilterError> {
         if !self.has_table() {
             return Ok(false);

@@ -24,6 +24,8 @@ impl Feature for Pools {
         Ok(startup.cluster.and_then(|cluster| cluster.pools.cloned()).map(Self))
     }
 
+    /// The problems with the address pools' configuration. They are left out if the status is only about certain
+    /// Services.
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let mut warnings = Vec::new();
         if applied.selection.is_none()
@@ -36,6 +38,7 @@ impl Feature for Pools {
         warnings
     }
 
+    /// Adds the usage and the problems of the address pools to the status, unless it is only about certain Services.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let services = self.0.services.borrow().clone().unwrap_or_default();
 
@@ -78,6 +81,7 @@ impl Feature for Pools {
     }
 }
 
+/// One metric series for each address pool and IP family, whose value is computed by `value`.
 fn samples(status: &Status, value: fn(&PoolUsage) -> f64) -> Vec<Sample> {
     let mut samples = Vec::new();
     for pool in &PoolsStatus::of(status).usage {

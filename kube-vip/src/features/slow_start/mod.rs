@@ -22,6 +22,8 @@ pub(super) struct SlowStart {
 
 impl Driver for SlowStart {}
 
+/// Triggers a reconciliation through `wake` whenever the time in `next_step` is reached, so that slow start can raise
+/// the backends' weights. Returns when the sender is gone and no time is pending.
 async fn wake_at_each_step(mut next_step: watch::Receiver<Option<Instant>>, wake: Arc<Notify>) {
     let mut due = None;
     loop {
@@ -35,6 +37,8 @@ async fn wake_at_each_step(mut next_step: watch::Receiver<Option<Instant>>, wake
 }
 
 impl Feature for SlowStart {
+    /// Starts the timer for slow start, which raises a recovered backend's weight in steps. Returns `None` in
+    /// Kubernetes, where it is not used.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         if startup.cluster.is_some() {
             return Ok(None);
@@ -45,7 +49,10 @@ impl Feature for SlowStart {
         Ok(Some(Self { started: Instant::now(), next_step }))
     }
 
-    fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
-        self.next_step.send_replace(slow_start::apply(view, self.started, Instant::now()));
+    /// Lowers, in `view`, the weights of the backends that have recently recovered, and schedules a reconciliation for
+    /// when they rise next.
+    fn observe(&self, view: &mut View, _holds_lease: &dyn Fn(Option<&LeaseName>) -> bool) {
+        let next_step_at = slow_start::apply(view, self.started, Instant::now());
+        self.next_step.send_replace(next_step_at);
     }
 }

@@ -14,12 +14,15 @@ use crate::sources::links::Links;
 use crate::status::Status;
 
 impl Driver for Sublinks {
+    /// Creates and configures the planned macvlan and VLAN links, in the first phase of a reconciliation. Each new
+    /// failure becomes an event for the Services on that link.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
         Box::pin(async {
+            // `Self::build` is the inherent method of `Sublinks`.
             let errors = Self::build(self, &transition.to.network, transition.is_audit).await;
             for (link, error) in errors {
                 outcome.events.extend(failure_events(&transition.config.network, &link, &error));
@@ -27,6 +30,8 @@ impl Driver for Sublinks {
         })
     }
 
+    /// Restores the VLAN links' routes, and deletes the links that are no longer needed, in the last phase of a
+    /// reconciliation.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -34,6 +39,7 @@ impl Driver for Sublinks {
     ) -> Step<'a> {
         Box::pin(async {
             self.restore_routes().await;
+            // `Self::retire` is the inherent method of `Sublinks`.
             outcome.fail(Self::retire(self, &transition.to.network).await.err());
         })
     }
@@ -61,7 +67,7 @@ impl Feature for Sublinks {
     }
 }
 
-/// An event for each Service on the link.
+/// Builds a warning event with `error` for each Service that uses the macvlan or VLAN interface `link`.
 fn failure_events(network: &Network, link: &str, error: &str) -> impl Iterator<Item = Event> {
     let mut services = BTreeSet::new();
     for client in network.dhcp.values() {

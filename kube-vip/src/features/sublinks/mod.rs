@@ -40,7 +40,10 @@ impl Sublinks {
         }
     }
 
-    /// Creates and configures links. An audit also retries failed ones. Returns the new errors by link name.
+    /// Creates and configures the planned macvlan and VLAN links, and the nftables rules that filter IPv6 on them. A
+    /// link that has failed is retried only in an audit, the periodic comparison with the kernel.
+    ///
+    /// Returns each new error with the name of its link.
     pub async fn build(&mut self, plan: &NetworkPlan, is_audit: bool) -> Vec<(String, String)> {
         self.configured.retain(|name, _| plan.links.contains_key(name));
         self.errors.retain(|name, _| plan.links.contains_key(name));

@@ -77,7 +77,7 @@ fn explain_refusal(error: NetlinkError, module: &str) -> anyhow::Error {
     }
 }
 
-/// Applies a link's settings and brings it up.
+/// Sets the IP parameters of a macvlan or VLAN link and brings it up. A VLAN link also gets the routes to its subnets.
 pub(super) async fn configure(
     requests: &Requests,
     index: u32,
@@ -110,6 +110,7 @@ pub(super) async fn configure(
     }
 }
 
+/// Keeps the kernel from generating an IPv6 link-local address for the interface `index`.
 async fn disable_link_local_address(requests: &Requests, index: u32) {
     let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
     let attribute = LinkAttribute::AfSpecUnspec(vec![mode]);
@@ -119,7 +120,8 @@ async fn disable_link_local_address(requests: &Requests, index: u32) {
     let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
 }
 
-/// Adds the missing routes to a VLAN's subnets, and returns all of them.
+/// Adds an on-link route to each of `subnets` through the interface `index` of the VLAN `id`, unless it exists. Returns
+/// all these routes, new or not.
 pub(super) async fn add_routes(
     requests: &Requests,
     index: u32,
@@ -156,6 +158,7 @@ async fn delete_other_routes(
     id: u16,
     wanted: &[RouteMessage],
 ) -> anyhow::Result<()> {
+    // This agent's routes are recognised by their interface and metric.
     let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric(id))];
     for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
         let NewRoute(route) = message else { continue };
@@ -198,6 +201,7 @@ pub(super) async fn delete_group(requests: &Requests, group: u32) -> Result<bool
     existed(requests.change("delete macvlan and VLAN links", DelLink(message), 0).await)
 }
 
+/// Turns the result of a request about a link into whether that link existed. A missing link (`ENODEV`) is no error.
 fn existed(result: Result<(), NetlinkError>) -> Result<bool, NetlinkError> {
     match result {
         Err(error) if error.errno() == Some(libc::ENODEV) => Ok(false),

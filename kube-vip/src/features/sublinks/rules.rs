@@ -19,7 +19,10 @@ fn name(instance: &str) -> String {
     format!("kube-vip-{instance}.links")
 }
 
-/// Writes the table unless it exists.
+/// Creates, unless it exists, the nftables table that keeps IPv6 quiet on this instance's macvlan and VLAN links.
+///
+/// It drops incoming router advertisements, which would route the node's own traffic through such a link. On macvlans
+/// it also drops all output but neighbour discovery, because any frame would attract the MAC address to this host.
 pub(super) fn ensure(instance: &str, groups: LinkGroups) -> Result<(), NetfilterError> {
     use Expression::{Do, Load, Segment};
 
@@ -62,6 +65,7 @@ fn equals(value: &[u8]) -> Expression<'_> {
     Expression::Compare(Register::One, Comparison::Equal, value)
 }
 
+/// Deletes this instance's nftables table for macvlan and VLAN links, if it exists.
 pub(super) fn remove(instance: &str) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Ipv6, name: &name(instance) };
     // A kernel without nftables has nothing to remove.

@@ -20,15 +20,21 @@ use crate::view::View;
 const STORE: &str = "kube-vip-forwards";
 
 impl Driver for Upnp {
+    /// Starts and stops the tasks that maintain each VIP's port mappings. This happens in the last phase of a
+    /// reconciliation (`retire`), when the VIPs are assigned.
     fn retire(&mut self, transition: &Transition<'_>, _: &mut Outcome) -> Step<'_> {
         self.apply(&transition.to.network);
-        let shared = &self.ports.0;
+
+        // Orphans are addresses that may still have open ports on a gateway, but that no Service uses any more.
+        let shared = &self.ports.shared;
         shared.orphans.send_replace(orphans::find(transition.view, &shared.records.all()));
         done()
     }
 }
 
 impl Feature for Upnp {
+    /// Starts the UPnP driver, with its tasks that share the records of open ports and close those of former VIPs.
+    /// Returns `None` unless the agent handles Services and UPnP is enabled.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Some(settings) = &cluster.manager.services else { return Ok(None) };
@@ -37,7 +43,7 @@ impl Feature for Upnp {
         }
 
         let mut upnp = Self::new(cluster.events());
-        let shared = Arc::clone(&upnp.ports.0);
+        let shared = Arc::clone(&upnp.ports.shared);
         cluster.publisher.publish(shared.forwards.subscribe());
 
         let namespace = settings.namespace.as_deref().unwrap_or_default();
@@ -51,24 +57,27 @@ impl Feature for Upnp {
         Ok(Some(upnp))
     }
 
+    /// Adds the gateway's external address for each Service to `view`.
     fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
-        view.external_addresses.clone_from(&self.ports.0.external.borrow());
-        // An address is published together with its ports, which come through the configuration.
+        view.external_addresses.clone_from(&self.ports.shared.external.borrow());
+        // A Service's status must get the address and the forwarded ports together. The ports take a longer way,
+        // through the configuration, so an address is left out until they have arrived.
         view.external_addresses
             .retain(|name, _| PortForwards::of(&view.config).ports.contains_key(name));
     }
 
     fn warnings(&self, _: &Applied<'_>) -> Vec<Condition> {
-        let Some(error) = self.ports.0.records.write_error() else { return Vec::new() };
+        let Some(error) = self.ports.shared.records.write_error() else { return Vec::new() };
         vec![Code::UPnPFailed.about(HOST, error)]
     }
 
+    /// Adds the UPnP port mappings to the status, followed by the ports that should be closed but may still be open.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         for (address, report) in self.reports() {
             add_mappings(status, address, report);
         }
 
-        let records = &self.ports.0.records;
+        let records = &self.ports.shared.records;
         for (record, error) in records.failures() {
             status.upnp.push(UpnpStatus {
                 service: record.service,
@@ -101,6 +110,7 @@ impl Feature for Upnp {
     }
 }
 
+/// Adds an entry to the status for each port of a VIP's UPnP `report`.
 fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
     for (port, (service, state)) in report.ports {
         let (state, expires_seconds, error) = match state {
@@ -125,7 +135,7 @@ fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
 /// Passes each new configuration to `ports` before the agent gets it. The mappings of deleted Services are thus closed
 /// while their VIPs are still held.
 fn intercept(ports: Ports, startup: &mut Startup<'_>) {
-    ports.0.requests.send_replace(requests(startup.config));
+    ports.shared.requests.send_replace(requests(startup.config));
 
     let (sender, receiver) = mpsc::channel(1);
     let mut changes = std::mem::replace(startup.changes, receiver);

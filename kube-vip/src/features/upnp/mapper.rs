@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{info, warn};
 
 use super::records::{MAX_PER_NAMESPACE, MAX_RECORDS, Record};
-use super::{Report, Request, Shared, State, find_gateway};
+use super::{Report, Request, Shared, State, find_gateway_only_at};
 use crate::sources::neighbours::default_router;
 
 /// How often to check for lost mappings and a new external address, and how many mappings at a time.
@@ -95,10 +95,12 @@ impl Mapper {
         }
     }
 
-    /// Forgets the gateway, and returns the time of the next round.
+    /// Records a round in which the gateway did not work, and forgets that gateway. Returns the time of the next round,
+    /// after a delay that doubles with each failure in a row, up to a limit.
     fn note_failure(&mut self) -> Instant {
         let limit = if self.mappings.is_empty() { RETRY_INTERVAL } else { CHECK_INTERVAL };
-        let backoff = Duration::from_secs(1 << self.failures.min(8));
+        let doublings = self.failures.min(8);
+        let backoff = Duration::from_secs(1 << doublings);
 
         self.gateway = None;
         self.external = None;
@@ -106,7 +108,8 @@ impl Mapper {
         Instant::now() + backoff.min(limit)
     }
 
-    /// Returns the time of the next round.
+    /// Records a round in which the gateway worked. Returns the time of the next round: the next routine check, or an
+    /// earlier renewal of a mapping.
     fn note_success(&mut self) -> Instant {
         self.failures = 0;
 
@@ -115,7 +118,8 @@ impl Mapper {
         renewals.filter(|at| *at > Instant::now()).fold(next_check, Instant::min)
     }
 
-    /// Closes the recorded ports that are no longer requested, or that are on a former gateway.
+    /// Deletes the VIP's recorded port mappings that are no longer requested, or that are on a former UPnP gateway. A
+    /// port that cannot be closed stays on record, with the error.
     async fn close(&mut self, requests: &Requests) {
         let records = &self.shared.records;
         let current = self.gateway.as_ref().map(Gateway::address);
@@ -132,19 +136,24 @@ impl Mapper {
                 for record in group.iter().filter(|record| records.has(record)) {
                     records.fail(record, &error);
                 }
-                // It may come back on another port.
+                // Forget the gateway, because it may come back on another port.
                 self.gateway.take_if(|gateway| gateway.address() == address);
             }
         }
     }
 
-    /// Closes the ports of `records`, which are all on one gateway. That is searched for unless it is `known`.
+    /// Deletes the port mappings of `records`, which are all on one UPnP gateway. It searches for that gateway unless
+    /// it is `known`.
+    ///
+    /// If the gateway refuses one deletion, that is recorded and the others proceed. Any other error is returned at
+    /// once.
     async fn close_at(&self, known: Option<Gateway>, records: &[Record]) -> Result<(), Error> {
         let gateway = match known {
             Some(gateway) => gateway,
-            None => find_gateway(self.vip, self.interface, &[records[0].gateway]).await?,
+            None => find_gateway_only_at(self.vip, self.interface, &[records[0].gateway]).await?,
         };
 
+        // The semaphore limits how many VIPs talk to gateways at once.
         let _turn = self.shared.turns.acquire().await;
         for record in records {
             match gateway.close(record.port()).await {
@@ -159,8 +168,11 @@ impl Mapper {
         Ok(())
     }
 
-    /// Returns the current gateway, or searches for one. With `is_retry`, it also checks whether a better one exists.
-    /// Replies leave through the default router, so another gateway serves only until that one has answered.
+    /// Returns the current gateway, or searches for one. With `is_retry`, it searches again unless the current gateway
+    /// is the default router.
+    ///
+    /// The default router is preferred, because replies leave through it. Another UPnP device is accepted only if the
+    /// default router is not known to be a gateway.
     async fn choose_gateway(&mut self, is_retry: bool) -> Result<Gateway, Error> {
         if !is_retry && let Some(gateway) = &self.gateway {
             return Ok(gateway.clone());
@@ -173,11 +185,11 @@ impl Mapper {
             return Ok(gateway.clone());
         }
 
-        // A record shows that a default router has served as a gateway, so no other is accepted.
-        let has_answered =
+        // If a port is on record as opened at the default router, that router supports UPnP.
+        let router_supports_upnp =
             self.shared.records.all().iter().any(|record| routers.contains(&record.gateway));
-        let gateway = if has_answered {
-            find_gateway(self.vip, self.interface, &routers).await?
+        let gateway = if router_supports_upnp {
+            find_gateway_only_at(self.vip, self.interface, &routers).await?
         } else {
             Gateway::find_preferring(self.vip, self.interface, &routers).await?
         };
@@ -191,7 +203,10 @@ impl Mapper {
         Ok(gateway)
     }
 
-    /// Adds or renews the mappings that are due or lost. Each is recorded before it is opened.
+    /// Asks the UPnP gateway to add or renew the port mappings that are due, or all of them if it has lost one. A port
+    /// that it has refused is asked for again only every [`RETRY_INTERVAL`].
+    ///
+    /// Each port is recorded before it is opened, so that another agent can close it later.
     async fn map_ports(&mut self, requests: &Requests) -> Result<(), Error> {
         let is_retry = self.retry_at <= Instant::now();
         if is_retry {
@@ -200,6 +215,7 @@ impl Mapper {
 
         let gateway = self.choose_gateway(is_retry).await?;
         let shared = Arc::clone(&self.shared);
+        // The semaphore limits how many VIPs talk to gateways at once.
         let _turn = shared.turns.acquire().await;
         self.external = gateway.external_address().await?;
         let is_lost = self.is_any_lost(&gateway).await?;
@@ -235,7 +251,8 @@ impl Mapper {
         mapping.request != *request || mapping.renew_at() <= Instant::now()
     }
 
-    /// Checks the mappings in turn. A restarted gateway has lost all of them, so one loss renews all.
+    /// Whether the gateway has lost a port mapping. Each call asks about at most [`MAX_CHECKS`] mappings, those that
+    /// were checked longest ago. That is enough, because a restarted gateway has lost all of them.
     async fn is_any_lost(&mut self, gateway: &Gateway) -> Result<bool, Error> {
         let mut all: Vec<_> = self.mappings.values_mut().collect();
         all.sort_by_key(|mapping| mapping.checked_at);
@@ -248,9 +265,10 @@ impl Mapper {
         Ok(false)
     }
 
-    /// The record for a port on `gateway`, with the lease that was last granted, or else the requested one.
+    /// Builds the record that says that `port` may be open on `gateway`. It has the lease time that was last granted,
+    /// or else the requested one. A lease of 0 means that the mapping may be permanent.
     fn record(&self, gateway: &Gateway, port: Port, request: &Request) -> Record {
-        // Some gateways know only permanent mappings. Pinholes always end.
+        // Some gateways know only permanent IPv4 mappings. IPv6 pinholes always expire.
         let granted =
             self.mappings.get(&port).map_or(request.lease, |mapping| mapping.forward.lease);
         let is_permanent = self.vip.is_ipv4() && granted >= Duration::from_hours(7 * 24);
@@ -290,7 +308,8 @@ impl Mapper {
         Ok(true)
     }
 
-    /// A port's state, given the `error` of the last round.
+    /// The state to report for a requested port. `error` is the failure of the last round with the gateway, which
+    /// concerns all ports.
     fn state(&self, port: Port, error: Option<&Error>) -> State {
         let refusal = self.refusals.get(&port).map(|code| Error::Fault(*code));
         let error = error.or(refusal.as_ref());

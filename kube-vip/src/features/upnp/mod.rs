@@ -47,7 +47,9 @@ pub struct Upnp {
 
 /// The ports to forward, whichever node owns them.
 #[derive(Clone)]
-pub struct Ports(Arc<Shared>);
+pub struct Ports {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     requests: watch::Sender<BTreeMap<IpAddr, BTreeMap<Port, Request>>>,
@@ -105,7 +107,11 @@ impl Upnp {
             turns: Semaphore::new(CONCURRENCY),
             events,
         };
-        Self { ports: Ports(Arc::new(shared)), mappers: BTreeMap::new(), tasks: JoinSet::new() }
+        Self {
+            ports: Ports { shared: Arc::new(shared) },
+            mappers: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        }
     }
 
     /// The handle through which configurations are applied.
@@ -115,21 +121,23 @@ impl Upnp {
 
     /// The external addresses of this host's Services; `None` for one that the gateway forwards nothing to.
     pub fn external_addresses(&self) -> watch::Receiver<BTreeMap<Name, Option<IpAddr>>> {
-        self.ports.0.external.subscribe()
+        self.ports.shared.external.subscribe()
     }
 
     /// The state of all mappings.
     pub fn reports(&self) -> BTreeMap<IpAddr, Report> {
-        self.ports.0.reports.borrow().clone()
+        self.ports.shared.reports.borrow().clone()
     }
 
-    /// Maintains the mappings of the plan's VIPs, and no others.
+    /// Runs one task for each of the plan's VIPs that maintains its port mappings. The tasks of other VIPs are stopped,
+    /// and a task whose interface has changed is restarted.
     pub fn apply(&mut self, plan: &NetworkPlan) {
-        let shared = &self.ports.0;
+        let shared = &self.ports.shared;
 
         let outdated = self.mappers.extract_if(.., |vip, (interface, _)| {
             plan.upnp.get(vip) != Some(&(interface.index, interface.address))
         });
+        // Dropping an entry aborts its task.
         for (vip, _) in outdated {
             shared.update(|reports| {
                 reports.remove(&vip);
@@ -153,22 +161,25 @@ impl Upnp {
 }
 
 impl Ports {
-    /// Takes the ports from a configuration, and waits briefly until this host has deleted its other mappings.
+    /// Passes the ports that `config` asks to forward to the tasks that maintain the mappings. It then waits briefly
+    /// until they have deleted the mappings that are no longer asked for, which they can do only while this host has
+    /// the VIP.
     pub async fn configure(&self, config: &Config) {
         let requests = requests(config);
-        let has_changed = send_if_changed(&self.0.requests, requests.clone());
+        let has_changed = send_if_changed(&self.shared.requests, requests.clone());
         if !has_changed {
             return;
         }
 
-        let mut reports = self.0.reports.subscribe();
-        let deleted = reports.wait_for(|reports| maps_only_requested(reports, &requests));
-        // The records outlast a failure.
+        let mut reports = self.shared.reports.subscribe();
+        let deleted = reports.wait_for(|reports| are_all_mappings_requested(reports, &requests));
+        // A timeout is harmless: each open port stays on record until it is closed, so its deletion is retried.
         let _ = timeout(REMOVAL_TIMEOUT, deleted).await;
     }
 }
 
-fn maps_only_requested(
+/// Whether every port that the `reports` show as mapped is still among the `requests`, so that none awaits deletion.
+fn are_all_mappings_requested(
     reports: &BTreeMap<IpAddr, Report>,
     requests: &BTreeMap<IpAddr, BTreeMap<Port, Request>>,
 ) -> bool {
@@ -183,8 +194,8 @@ fn maps_only_requested(
     true
 }
 
-/// Finds the gateway at one of `addresses`, and no other.
-async fn find_gateway(
+/// Searches on `interface` for a UPnP gateway that serves `client`, and fails unless it is at one of `addresses`.
+async fn find_gateway_only_at(
     client: IpAddr,
     interface: Interface,
     addresses: &[IpAddr],
@@ -216,7 +227,7 @@ fn requests(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
     requests
 }
 
-/// `None` for the default interface.
+/// The interface setting of a VIP as text: a name, or `auto`. Returns `None` if it uses the default interface.
 fn interface_name(config: &Config, vip: &IpAddr) -> Option<String> {
     match config.vips.get(vip)?.interface.as_ref()? {
         VipInterface::Named(name) => Some(name.clone()),
@@ -225,6 +236,7 @@ fn interface_name(config: &Config, vip: &IpAddr) -> Option<String> {
 }
 
 impl Shared {
+    /// Applies `change` to the port forwards that the planner sees, and notifies it only if they differ afterwards.
     fn publish(&self, change: impl FnOnce(&mut PortForwards)) {
         self.forwards.send_if_modified(|forwards| {
             let old = forwards.clone();
@@ -233,6 +245,7 @@ impl Shared {
         });
     }
 
+    /// Applies `change` to the per-VIP reports, and publishes the Services' forwarded ports that follow from them.
     fn update(&self, change: impl FnOnce(&mut BTreeMap<IpAddr, Report>)) {
         self.reports.send_modify(|reports| {
             change(reports);

@@ -12,7 +12,7 @@ use kube_vip_upnp::{Error, Interface};
 use tokio::time::{Instant, sleep};
 
 use super::records::Record;
-use super::{Shared, find_gateway};
+use super::{Shared, find_gateway_only_at};
 use crate::config::is_network;
 use crate::plan::features::upnp::PortForwards;
 use crate::view::View;
@@ -29,18 +29,22 @@ const RETENTION_INTERVAL: Duration = Duration::from_secs(120);
 /// The addresses that no Service uses, each with this node's own address on its link.
 pub(super) type Orphans = BTreeMap<IpAddr, Option<Interface>>;
 
+/// Finds the orphans: addresses that may still have open ports on a UPnP gateway, but are no longer VIPs, or are so
+/// only to have those ports closed. Each comes with the local interface on its subnet, if any.
 pub(super) fn find(view: &View, records: &[Record]) -> Orphans {
     let config = &view.config;
     let mut orphans = Orphans::new();
     for Record { address, .. } in records {
-        if !config.vips.contains(address) || PortForwards::of(config).retained.contains_key(address)
-        {
+        let is_vip = config.vips.contains(address);
+        let is_vip_only_to_close_ports = PortForwards::of(config).retained.contains_key(address);
+        if !is_vip || is_vip_only_to_close_ports {
             orphans.insert(*address, interface_towards(view, *address));
         }
     }
     orphans
 }
 
+/// The interface whose subnet contains `address`, with this host's own address in that subnet.
 fn interface_towards(view: &View, address: IpAddr) -> Option<Interface> {
     for link in view.links.values() {
         let own = link.addresses.iter().find(|own| is_network(own) && own.contains(&address));
@@ -53,30 +57,41 @@ fn interface_towards(view: &View, address: IpAddr) -> Option<Interface> {
 
 struct Schedule {
     check_at: Instant,
-    retained_at: Option<Instant>,
+    /// When the address was last made a VIP again.
+    reclaimed_at: Option<Instant>,
 }
 
 impl Schedule {
+    /// Schedules the next check of an orphaned address. If its ports can be closed only from that address
+    /// (`needs_address`), this also starts a period in which the address is a VIP again.
+    ///
+    /// The address may have been given to another host, so such periods start at least [`RETENTION_INTERVAL`] apart.
     fn note_check(&mut self, needs_address: bool) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        if needs_address && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
-            self.retained_at = Some(Instant::now());
+        if needs_address && self.reclaimed_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
+            self.reclaimed_at = Some(Instant::now());
         }
     }
 
-    fn is_retained(&self) -> bool {
-        self.retained_at.is_some_and(|at| at.elapsed() < RETENTION)
+    fn is_reclaimed(&self) -> bool {
+        self.reclaimed_at.is_some_and(|at| at.elapsed() < RETENTION)
     }
 }
 
-/// Checks the orphaned addresses, one at a time, and publishes those that must become VIPs again to close their ports.
+/// Gets the ports of orphaned addresses closed: former VIPs that no Service uses, but that a gateway may still forward
+/// to.
+///
+/// It asks the gateway about one address at a time. A gateway may delete a mapping only at the request of its target,
+/// so an address with open ports is published to be made a VIP again for a moment.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut schedules = BTreeMap::<IpAddr, Schedule>::new();
     loop {
         sleep(POLL_INTERVAL).await;
 
         let mut orphans = shared.orphans.borrow().clone();
+        // An address is no orphan if the latest configuration asks for ports on it again.
         orphans.retain(|address, _| !shared.requests.borrow().contains_key(address));
+        // Errors about closing a port are kept only for orphans, and for the VIPs whose mappings this host maintains.
         shared.records.retain_failures(|record| {
             orphans.contains_key(&record.address)
                 || shared.reports.borrow().contains_key(&record.address)
@@ -85,7 +100,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
         schedules.retain(|address, _| orphans.contains_key(address));
         for address in orphans.keys() {
             let check_at = Instant::now() + CHECK_INTERVAL;
-            schedules.entry(*address).or_insert(Schedule { check_at, retained_at: None });
+            schedules.entry(*address).or_insert(Schedule { check_at, reclaimed_at: None });
         }
 
         let next = schedules.iter_mut().min_by_key(|(_, schedule)| schedule.check_at);
@@ -100,12 +115,13 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Publishes the addresses that have recorded ports, and those of them that are to be VIPs again for now.
+/// Tells the planner which addresses may have open ports on a gateway (`recorded`), and which of them it must make VIPs
+/// again for the moment, so that their ports can be closed (`retained`).
 fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
     let records = shared.records.all();
     let retained = records
         .iter()
-        .filter(|record| schedules.get(&record.address).is_some_and(Schedule::is_retained));
+        .filter(|record| schedules.get(&record.address).is_some_and(Schedule::is_reclaimed));
 
     shared.publish(|forwards| {
         forwards.recorded = records.iter().map(|record| record.address).collect();
@@ -114,7 +130,11 @@ fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
     });
 }
 
-/// Forgets the ports that are closed. Returns whether holding the address could close another.
+/// Asks the gateways about the ports of an orphaned address, and forgets those that are closed. The others are reported
+/// as failures to close.
+///
+/// Returns whether this cluster should take the address again, because a port may still be open and the gateway would
+/// accept its deletion only from there.
 async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -> bool {
     const NEEDS_ADDRESS: &str =
         "it needs that address; if another host has it, delete the mapping on the router";
@@ -125,14 +145,17 @@ async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -
     let mut needs_address = false;
     for records in shared.records.of(address).chunk_by(|one, next| one.gateway == next.gateway) {
         let result = forget_closed(shared, records, interface).await;
-        let cause = match &result {
+        let has_gateway_answered = result.is_ok();
+
+        // The records that remain are of ports that may still be open.
+        let why_still_open = match &result {
             Ok(()) => NEEDS_ADDRESS.to_owned(),
             Err(error) => error.to_string(),
         };
-
         for record in records.iter().filter(|record| shared.records.has(record)) {
-            shared.records.fail(record, &cause);
-            needs_address |= result.is_ok();
+            shared.records.fail(record, &why_still_open);
+            // Taking the address is of no use while the gateway does not answer.
+            needs_address |= has_gateway_answered;
         }
     }
     needs_address
@@ -145,7 +168,7 @@ async fn forget_closed(
     records: &[Record],
     interface: Interface,
 ) -> Result<(), Error> {
-    let gateway = find_gateway(interface.address, interface, &[records[0].gateway]).await?;
+    let gateway = find_gateway_only_at(interface.address, interface, &[records[0].gateway]).await?;
     for record in records {
         match gateway.is_closed(record.port(), record.address).await {
             Ok(true) => shared.records.remove(record),

@@ -62,6 +62,7 @@ impl Record {
         Port { number: self.port, protocol: protocol.unwrap_or("SCTP") }
     }
 
+    /// The record's key in the store: hashes of its address and gateway, followed by the port and protocol.
     fn key(&self) -> String {
         let address = tag(&self.address.to_string());
         let gateway = tag(&self.gateway.to_string());
@@ -86,7 +87,8 @@ impl Records {
         self.0.borrow().all.contains_key(&record.key())
     }
 
-    /// Returns false if a limit is reached.
+    /// Adds or updates the record of a port that may be open. Returns false, changing nothing, if a new record would
+    /// exceed the limit in all or per namespace.
     pub(super) fn insert(&self, record: &Record) -> bool {
         let fits = self.has(record) || self.has_room_for(record);
         if fits {
@@ -105,6 +107,8 @@ impl Records {
         self.set(&record.key(), None);
     }
 
+    /// Stores a record, or deletes it if `record` is `None`, and queues that change for the shared store. Any earlier
+    /// failure to close the port is forgotten.
     fn set(&self, key: &str, record: Option<&Record>) {
         self.0.send_modify(|state| {
             state.failures.remove(key);
@@ -115,7 +119,8 @@ impl Records {
         });
     }
 
-    /// Notes a failure to close a port. Once its lease has run out, the gateway has closed it.
+    /// Notes that a recorded port could not be closed, and logs that the first time. If the failures have lasted longer
+    /// than the mapping's lease, the gateway has closed the port by itself, so the record is removed.
     pub(super) fn fail(&self, record: &Record, cause: impl std::fmt::Display) {
         let Record { address, gateway, port, protocol, service, .. } = record;
         let error = format!(
@@ -148,6 +153,7 @@ impl Records {
             .collect()
     }
 
+    /// Forgets the failures to close a port, except for the existing records for which `is_kept` returns true.
     pub(super) fn retain_failures(&self, is_kept: impl Fn(&Record) -> bool) {
         self.0.send_modify(|State { all, failures, .. }| {
             failures.retain(|key, _| all.get(key).is_some_and(&is_kept));
@@ -164,7 +170,8 @@ impl Records {
         let _ = timeout(WRITE_TIMEOUT, self.0.subscribe().wait_for(is_done)).await;
     }
 
-    /// Keeps the records and the store in step. `scope` tells them from those of another installation.
+    /// Synchronises the records with the `store` that all nodes share, for ever: reads it when it changes, and writes
+    /// this host's pending changes. `scope` sets this installation's keys apart from another's.
     pub(super) async fn share(self, mut store: Store, scope: String) {
         let prefix = format!("upnp.kube-vip.io/{:08x}-", tag(&scope));
         let mut stored = store.follow();
@@ -182,6 +189,8 @@ impl Records {
         }
     }
 
+    /// Replaces the records with those among the store's `entries` whose key starts with `prefix`. This host's changes
+    /// that have not been written yet stay in effect.
     fn read(&self, entries: BTreeMap<String, String>, prefix: &str) {
         let own = entries.into_iter().filter(|(key, _)| key.starts_with(prefix));
         let records = own.filter_map(|(_, text)| serde_json::from_str::<Record>(&text).ok());

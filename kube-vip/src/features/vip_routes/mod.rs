@@ -19,6 +19,8 @@ pub(super) struct VipRoutes {
 }
 
 impl Driver for VipRoutes {
+    /// Adds and removes kernel routes to match the VIPs that this host has. This happens in the last phase of a
+    /// reconciliation (`retire`), because a route may need its VIP to be assigned.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -35,6 +37,8 @@ impl Driver for VipRoutes {
 }
 
 impl VipRoutes {
+    /// Makes the kernel have exactly the `wanted` routes of this agent. It skips the kernel if none is wanted, and none
+    /// is known to be left.
     async fn apply(&mut self, wanted: &[vip_routes::Route], outcome: &mut Outcome) {
         if self.may_have_routes || !wanted.is_empty() {
             let result = netlink::reconcile(&self.instance, wanted).await;

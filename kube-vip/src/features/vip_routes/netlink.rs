@@ -57,7 +57,7 @@ pub(super) async fn reconcile(instance: &str, wanted: &[Route]) -> Result<bool> 
     }
 }
 
-/// Returns whether the route existed.
+/// Deletes a route from the kernel, and returns whether it existed.
 async fn remove(requests: &Requests, route: &Record) -> Result<bool> {
     let action = format!("remove the route to {}/{}", route.network, route.prefix);
     match requests.change(&action, RouteNetlinkMessage::DelRoute(route.message()), 0).await {
@@ -67,6 +67,7 @@ async fn remove(requests: &Requests, route: &Record) -> Result<bool> {
     }
 }
 
+/// Adds a route to the kernel. It is no error if the same route exists already.
 async fn add(requests: &Requests, route: &Record) -> Result<()> {
     let action = format!("add the route to {}/{}", route.network, route.prefix);
     let message = RouteNetlinkMessage::NewRoute(route.message());
@@ -111,6 +112,7 @@ impl Record {
         }
     }
 
+    /// The netlink message that describes this route, for adding or deleting it.
     fn message(&self) -> RouteMessage {
         let mut message = RouteMessage::default();
         let header = &mut message.header;

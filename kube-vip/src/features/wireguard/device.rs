@@ -32,7 +32,8 @@ impl PeerStats {
     }
 }
 
-/// Replaces a device's key, port and peer, which starts a handshake. `None` erases them.
+/// Replaces the private key, listen port and peer of a WireGuard device, in the kernel or in user space, with those of
+/// `tunnel`. That starts a handshake. If `tunnel` is `None`, they are erased.
 pub(super) async fn configure(
     name: &str,
     device: TunnelDevice,
@@ -47,8 +48,11 @@ pub(super) async fn configure(
     result.with_context(|| format!("cannot configure the device for listenPort {port}"))
 }
 
-/// Forces a handshake without losing a packet. A change of the private key expires only the keys for sending (Linux
-/// drivers/net/wireguard/noise.c, `wg_noise_expire_current_peer_keypairs`), and enabling keepalives sends one.
+/// Forces a new handshake with the peer, without losing a packet.
+///
+/// It sets a wrong private key with keepalives off, and then the real key with keepalives on. Changing the key discards
+/// the session's keys for sending, but not those for receiving (Linux drivers/net/wireguard/noise.c,
+/// `wg_noise_expire_current_peer_keypairs`). Turning keepalives on sends one at once, which needs a handshake.
 pub(super) async fn renew_session(
     device: TunnelDevice,
     tunnel: Arc<Tunnel>,
@@ -59,7 +63,9 @@ pub(super) async fn renew_session(
     other_key.0[16] ^= 1;
     let peer = tunnel.peer_public_key;
 
-    for (key, keepalive) in [(other_key, 0), (tunnel.private_key, keepalive)] {
+    let expire_session = (other_key, 0);
+    let start_handshake = (tunnel.private_key, keepalive);
+    for (key, keepalive) in [expire_session, start_handshake] {
         let result = if device.is_userspace {
             userspace::set_key(&tunnel.name, key, peer, keepalive).await
         } else {
@@ -70,7 +76,7 @@ pub(super) async fn renew_session(
     Ok(())
 }
 
-/// `None` if the device has no peer.
+/// Reads the handshake time and byte counters of a WireGuard device's peer. Returns `None` if the device has no peer.
 pub(super) async fn stats(name: &str, device: TunnelDevice) -> anyhow::Result<Option<PeerStats>> {
     let result = if device.is_userspace {
         userspace::stats(name).await

@@ -21,6 +21,8 @@ use crate::status::{Code, Condition, HOST, Status, Style};
 const MAX_REMOVALS: usize = 16;
 
 impl Driver for Tunnels {
+    /// Creates the planned WireGuard devices and their nftables rules, in the first phase of a reconciliation. It also
+    /// sends an event for each Service whose tunnel is on this host while its Pods are not.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -29,10 +31,16 @@ impl Driver for Tunnels {
         self.options.clone_from(&transition.config.features.tunnels);
         let stranded = stranded_services(transition.view, &transition.to.wireguard);
         outcome.events.extend(self.events.due_events(transition.config, &stranded));
+
+        // `Self::build` is the inherent method of `Tunnels`.
         Box::pin(Self::build(self, &transition.to.wireguard, transition.is_audit))
     }
 
-    /// Fences and connects tunnels. Outdated ones have been disconnected.
+    /// Completes the tunnels in the last phase of a reconciliation (`retire`), when their addresses and the load
+    /// balancer are in place.
+    ///
+    /// It first writes the fence, the nftables rules that let a tunnel send only while this host owns its VIP. It then
+    /// connects the planned tunnels, and deletes the devices of former ones.
     fn retire<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
@@ -50,6 +58,7 @@ impl Driver for Tunnels {
             self.connect(&to.wireguard, is_audit, |vip| fence.is_tunnel_open(vip)).await;
             outcome.fail_with(self.errors().map(|(_, error)| error.clone()));
 
+            // `Self::retire` is the inherent method of `Tunnels`, which deletes devices.
             let stale = to.wireguard.stale.iter().take(MAX_REMOVALS);
             outcome.fail(Self::retire(self, stale).await.err());
         })
@@ -59,7 +68,8 @@ impl Driver for Tunnels {
         Box::pin(self.poll())
     }
 
-    /// Removes the tunnels, and only then their fence.
+    /// Removes the WireGuard tunnels when the agent stops. Their fence, the nftables rules that let a tunnel send only
+    /// while this host owns its VIP, is removed only after that has succeeded.
     fn close<'a>(&'a mut self, fence: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
         let close = async {
             self.clear(&links::snapshot().await?).await?;
@@ -80,7 +90,8 @@ impl Feature for Tunnels {
         config.vips_without_tunnel().chain(self.abandoned()).copied().collect()
     }
 
-    /// The agent lacks a tunnel that it needs, or one is down.
+    /// Why WireGuard keeps the agent from being ready: a configuration error has left it without a tunnel that it
+    /// needs, or a tunnel is down.
     fn unready(&self, applied: &Applied<'_>) -> Option<Condition> {
         let wireguard = applied.config.wireguard.as_ref()?;
         let lacks_tunnel =
@@ -94,6 +105,8 @@ impl Feature for Tunnels {
         Some(Code::FeatureFailed.about(HOST, error?))
     }
 
+    /// Reports each error in the WireGuard configuration. They count as errors while the agent is not ready, and
+    /// otherwise as warnings.
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let Some(wireguard) = &applied.config.wireguard else { return Vec::new() };
         if wireguard.errors.is_empty() {
@@ -130,6 +143,7 @@ impl Feature for Tunnels {
         conditions
     }
 
+    /// Returns the task that removes a killed agent's WireGuard tunnels, and then the nftables rules that fence them.
     fn clean_up<'a>(instance: &'a str, links: &'a Links) -> Option<Cleanup<'a>> {
         let remove = async {
             let found = Self::new(instance).clear(links).await?;
@@ -139,13 +153,15 @@ impl Feature for Tunnels {
     }
 }
 
-/// Whether the status is to show a Service with this VIP.
+/// Whether the status request asks about a Service that has this VIP. A request without a selection asks about all.
 fn is_selected(applied: &Applied<'_>, vip: IpAddr) -> bool {
     let Some(names) = applied.selection else { return true };
     let mut users = applied.config.services.values().filter(|service| service.vips.contains(&vip));
     users.any(|service| names.contains(&service.name.to_string()))
 }
 
+/// Builds the status of a WireGuard tunnel. It is `unused` if its address is not a VIP of this agent, and on `standby`
+/// while this host does not own that VIP.
 fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelStatus {
     let address = tunnel.vip.addr();
     let session = driver.session(&tunnel.name);

@@ -39,6 +39,8 @@ pub(super) fn configure(
     request(WireguardCmd::SetDevice, attributes, NLM_F_ACK).map(drop)
 }
 
+/// Sets the private `key` of the kernel's WireGuard device `index`, and the `keepalive` interval of its `peer` in
+/// seconds. The other settings stay.
 pub(super) fn set_key(
     index: u32,
     key: TunnelKey,
@@ -51,6 +53,7 @@ pub(super) fn set_key(
     request(WireguardCmd::SetDevice, attributes, NLM_F_ACK).map(drop)
 }
 
+/// The netlink attributes that describe a tunnel's peer.
 fn peer((tunnel, options): &(Arc<Tunnel>, TunnelOptions)) -> WireguardPeer {
     let mut attributes = vec![
         Peer::PublicKey(tunnel.peer_public_key.0),
@@ -70,6 +73,8 @@ fn allowed_ip(network: &IpNet) -> WireguardAllowedIp {
     ])
 }
 
+/// Reads the handshake time and byte counters of the peer of the kernel's WireGuard device `index`. Returns `None` if
+/// it has no peer.
 pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
     let reply = request(WireguardCmd::GetDevice, vec![Device::IfIndex(index)], NLM_F_DUMP)?;
     let peer = reply.iter().find_map(|attribute| match attribute {
@@ -90,6 +95,7 @@ pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
     Ok(Some(stats))
 }
 
+/// Sends a WireGuard command to the kernel over generic netlink, and returns the attributes of the reply, if any.
 fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result<Vec<Device>> {
     let socket = Socket::new(NETLINK_GENERIC)?;
     socket.connect(&SocketAddr::new(0, 0))?;
@@ -101,6 +107,7 @@ fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result
     Ok(reply.map(|reply| reply.attributes).unwrap_or_default())
 }
 
+/// Asks the kernel for the numeric ID of WireGuard's generic netlink family.
 fn family_id(socket: &Socket) -> io::Result<u16> {
     let nlas = vec![GenlCtrlAttrs::FamilyName(WireguardMessage::family_name().to_owned())];
     let query = GenlMessage::from_payload(GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas });

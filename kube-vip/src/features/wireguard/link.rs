@@ -17,7 +17,10 @@ use crate::plan::TunnelDevice;
 /// `IPV4_DEVCONF_RP_FILTER` in include/uapi/linux/ip.h.
 const RP_FILTER: u16 = 8;
 
-/// Adopts a userspace device, or creates one in the kernel.
+/// Brings up the WireGuard device `name` with this `mtu`, and puts it in the agent's link `group`.
+///
+/// A missing device is created in the kernel. An existing one must be in that group already, or be a userspace device
+/// such as wireguard-go's.
 pub(super) async fn set_up(name: &str, group: u32, mtu: u16) -> anyhow::Result<()> {
     let requests = Requests::open()?;
     if if_nametoindex(name).is_err() {
@@ -60,7 +63,8 @@ async fn is_in_group(requests: &Requests, index: u32, group: u32) -> anyhow::Res
     Ok(link.attributes.contains(&LinkAttribute::Group(group)))
 }
 
-/// Its routes go with it. A userspace device is only set down, because deleting it would end its process.
+/// Deletes a WireGuard device, and with it its routes. A userspace device is only set down and taken out of the agent's
+/// link group, because deleting it would end its process.
 pub(super) async fn remove(name: &str, device: TunnelDevice) -> Result<(), NetlinkError> {
     let link = LinkUnspec::new_with_index(device.index);
     let message = if device.is_userspace {

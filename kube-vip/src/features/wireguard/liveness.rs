@@ -25,7 +25,8 @@ pub(super) struct Liveness {
 }
 
 impl Liveness {
-    /// The first handshake has just been sent.
+    /// Starts to monitor a tunnel whose first handshake has just been sent. While the tunnel is silent, a handshake is
+    /// forced every `keepalive` seconds, but not more often than every 5.
     pub(super) fn new(keepalive: u16, now: Instant) -> Self {
         let interval = Duration::from_secs(keepalive.max(5).into());
         Self {
@@ -37,6 +38,8 @@ impl Liveness {
         }
     }
 
+    /// Takes in the device's latest counters. A new handshake or any received byte shows that the peer is alive, and
+    /// postpones the next forced handshake.
     pub(super) fn observe(&mut self, stats: PeerStats, now: Instant) {
         let last = std::mem::replace(&mut self.last, stats);
         let has_handshake = stats.handshake != last.handshake && stats.handshake != 0;
@@ -49,7 +52,8 @@ impl Liveness {
         }
     }
 
-    /// Whether to force a handshake now.
+    /// Whether the tunnel has been silent for so long that a handshake must be forced now. If so, the handshake counts
+    /// as sent, and the next one is scheduled.
     pub(super) fn take_probe(&mut self, now: Instant) -> bool {
         let is_due = self.probe_at <= now;
         if is_due {

@@ -74,7 +74,7 @@ pub struct Session {
 }
 
 impl Tunnels {
-    /// Changes nothing yet.
+    /// Creates the WireGuard driver for a kube-vip `instance`, without changing the host.
     pub fn new(instance: &str) -> Self {
         Self {
             group: LinkGroups::of(instance).wireguard(),
@@ -106,11 +106,16 @@ impl Tunnels {
         self.rules.apply(&tunnels, is_audit);
     }
 
+    /// Forgets the failures to set up a tunnel that no longer matter.
     fn forget_old_failures(&mut self, plan: &WireGuardPlan) {
         self.failures.retain(|vip, failure| {
             if failure.is_abandoned {
-                plan.ports.contains_key(vip) && failure.since.elapsed() < BACKOFF
+                // This host has given the VIP up. The failure must outlast its ownership, to keep it from taking the
+                // VIP back before the backoff ends.
+                let is_still_configured = plan.ports.contains_key(vip);
+                is_still_configured && failure.since.elapsed() < BACKOFF
             } else {
+                // This host is still trying, which it does only while it owns the VIP.
                 plan.owned.values().any(|tunnel| tunnel.config.vip.addr() == *vip)
             }
         });
@@ -134,7 +139,10 @@ impl Tunnels {
         join_all(erasures).await;
     }
 
-    /// Connects the tunnels that are ready. `is_open` reports the fence of a VIP.
+    /// Connects each planned tunnel whose device exists and has its address, and records the failures.
+    ///
+    /// `is_open` tells whether the fence, the nftables rules that enforce ownership, lets a VIP's tunnel send. An audit
+    /// also repairs the tunnels that are already running.
     pub async fn connect(
         &mut self,
         plan: &WireGuardPlan,
@@ -153,14 +161,16 @@ impl Tunnels {
         }
     }
 
-    /// Sets up a tunnel's routes and peer, and starts its session. For a running one, an audit only restores what is
-    /// lost. `is_open` says whether the fence lets the tunnel's packets pass.
+    /// Sets up a tunnel's routes and peer, and starts its session. `is_fence_open` says whether nftables lets the
+    /// tunnel send, which it does once it has the VIP's lease.
+    ///
+    /// A running tunnel is left alone, except in an audit, which restores its routes and a lost peer.
     async fn connect_one(
         &mut self,
         OwnedTunnel { config, epoch, .. }: &OwnedTunnel,
         device: TunnelDevice,
         is_audit: bool,
-        is_open: bool,
+        is_fence_open: bool,
     ) -> anyhow::Result<()> {
         self.rules.check()?;
         let options = options_of(&self.options, config);
@@ -171,6 +181,7 @@ impl Tunnels {
             }
 
             routes::add(config, options.mark, device.index).await?;
+            // The device reports statistics only while it has its peer. If that is gone, the tunnel is set up again.
             let has_peer = session.stats.is_some();
             if has_peer {
                 return Ok(());
@@ -178,14 +189,14 @@ impl Tunnels {
         }
 
         let endpoint = config.endpoint.context("peerEndpoint has not been resolved")?;
-        ensure!(is_open, "its lease has not reached nftables");
+        ensure!(is_fence_open, "its lease has not reached nftables");
 
-        rules::remove_go_rules(&config.name);
+        rules::remove_rules_of_go_kube_vip(&config.name);
         link::set_up(&config.name, self.group, options.mtu).await?;
         routes::replace(config, options.mark, device.index).await?;
         device::configure(&config.name, device, Some((Arc::clone(config), options))).await?;
 
-        // WireGuard silently ignores such a peer.
+        // WireGuard silently ignores a peer that has the device's own public key, so check that the peer exists.
         let stats = device::stats(&config.name, device).await?;
         ensure!(stats.is_some(), "peerPublicKey belongs to privateKey; use the hub's public key");
 
@@ -203,6 +214,8 @@ impl Tunnels {
         Ok(())
     }
 
+    /// Records a failure to set up a tunnel. Once the failures have lasted longer than [`SETUP_TIMEOUT`], the tunnel is
+    /// marked as abandoned, so that this host leaves its VIP to another.
     fn fail(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
         let vip = tunnel.vip.addr();
         let since = self.failures.get(&vip).map_or_else(Instant::now, |failure| failure.since);
@@ -238,8 +251,12 @@ impl Tunnels {
         let stale = own.map(|(name, link)| (name.clone(), TunnelDevice::of(link))).collect();
         let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
 
-        self.build(&plan, true).await;
+        // Applying a plan without tunnels disconnects the devices, and deletes the nftables tables.
+        let is_audit = true;
+        self.build(&plan, is_audit).await;
+        // This deletes the devices and their routing rules.
         self.retire(&plan.stale).await?;
+        // `build` only records a failure to delete the tables.
         self.rules.check()?;
         Ok(!plan.stale.is_empty())
     }
@@ -270,6 +287,8 @@ fn options_of(all: &BTreeMap<IpAddr, TunnelOptions>, tunnel: &Tunnel) -> TunnelO
 }
 
 impl Session {
+    /// Whether this running session is still what the plan asks for: the same configuration, device and options, in the
+    /// same period of ownership (`epoch`), with the VIP still assigned.
     fn matches(&self, tunnel: &OwnedTunnel, options: TunnelOptions) -> bool {
         tunnel.has_address
             && tunnel.config == self.config
@@ -303,6 +322,7 @@ impl Session {
         Ok(())
     }
 
+    /// Checks the tunnel, keeps the result in `self.error`, and logs it if it has changed.
     async fn poll(&mut self) {
         let error = self.check().await.err().map(|error| format!("{error:#}"));
         if error == self.error {

@@ -22,9 +22,11 @@ const MASQUERADE_MARK: u32 = 0x4000;
 const PROTOCOL: RouteProtocol = RouteProtocol::Other(0x6b);
 /// Plus the listen port, since tunnels may share a network. An administrator's route wins.
 const METRIC: u32 = 1 << 21;
+/// Go kube-vip and version 0.1.0 use this number plus the table's as a tunnel's mark.
+const LEGACY_MARK_BASE: u32 = 0x1_0000;
 
-/// The table and mark of a tunnel's rule. Go kube-vip and version 0.1.0 use the mark 0x10000 + table.
-fn selector(rule: &RuleMessage) -> Option<(u32, u32)> {
+/// If `rule` is the routing rule of a kube-vip tunnel, returns its routing table and its firewall mark.
+fn tunnel_table_and_mark(rule: &RuleMessage) -> Option<(u32, u32)> {
     let mut table = 0;
     let mut mark = 0;
     for attribute in &rule.attributes {
@@ -35,13 +37,15 @@ fn selector(rule: &RuleMessage) -> Option<(u32, u32)> {
         }
     }
 
+    // The rules of Go kube-vip and of version 0.1.0 are recognised by their mark.
     let is_ours = rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
-        || mark.checked_sub(table) == Some(0x1_0000);
+        || mark.checked_sub(table) == Some(LEGACY_MARK_BASE);
     let has_our_priority = rule.attributes.contains(&RuleAttribute::Priority(PRIORITY));
     (is_ours && has_our_priority).then_some((table, mark))
 }
 
-/// Like [`add`], after deleting the device's earlier routes, and the rules with its table or mark.
+/// Sets up a tunnel's routes and routing rule afresh. It first deletes the earlier routes of its device, whose
+/// interface index is `index`, and the rules that use its routing table or its firewall mark.
 pub(super) async fn replace(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result<()> {
     let requests = Requests::open()?;
     for route in list_routes(&requests).await? {
@@ -52,9 +56,11 @@ pub(super) async fn replace(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Re
         }
     }
 
+    // A tunnel's listen port is also the ID of its routing table.
+    let own_table = u32::from(tunnel.listen_port);
     for rule in list_rules(&requests).await? {
-        let Some((table, rule_mark)) = selector(&rule) else { continue };
-        if table == u32::from(tunnel.listen_port) || rule_mark == u32::from(mark) {
+        let Some((table, rule_mark)) = tunnel_table_and_mark(&rule) else { continue };
+        if table == own_table || rule_mark == u32::from(mark) {
             requests.change("delete a routing rule", DelRule(rule), 0).await?;
         }
     }
@@ -62,9 +68,13 @@ pub(super) async fn replace(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Re
     add(tunnel, mark, index).await
 }
 
-/// Adds the routes and the rule that are missing.
+/// Adds the policy routing for a tunnel whose device has the interface `index`, as far as it is missing.
+///
+/// Packets with the firewall `mark` use the tunnel's own table, which routes its allowed IPs to the device. If the VIP
+/// has a subnet, the main table gets a route to that too.
 pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result<()> {
     let requests = Requests::open()?;
+    // A tunnel's listen port is also the ID of its routing table.
     let table = u32::from(tunnel.listen_port);
 
     for network in &tunnel.allowed_ips {
@@ -91,12 +101,14 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
     Ok(create(&requests, "add its routing rule", NewRule(rule)).await?)
 }
 
+/// Starts to build an on-link route to the network `to` through the interface `index`.
 fn link_route(to: &IpNet, index: u32) -> anyhow::Result<RouteMessageBuilder<IpAddr>> {
     let route =
         RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix_len())?;
     Ok(route.output_interface(index).scope(RouteScope::Link))
 }
 
+/// Sends a request that creates a route or a routing rule. It is no error if that exists already.
 async fn create(
     requests: &Requests,
     action: &str,
@@ -108,14 +120,17 @@ async fn create(
     }
 }
 
-/// Deletes the rules whose table is empty. Another instance's are safe: they are listed first, and added last.
+/// Deletes the tunnels' routing rules whose table has no routes.
+///
+/// This cannot hit a tunnel that another instance is just setting up. An instance adds its routes before its rule, and
+/// this function lists the rules before the routes, so it sees the routes of every new rule that it sees.
 pub(super) async fn remove_unused_rules() -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
     let rules = list_rules(&requests).await?;
     let routes = list_routes(&requests).await?;
 
     for rule in rules {
-        let Some((table, _)) = selector(&rule) else { continue };
+        let Some((table, _)) = tunnel_table_and_mark(&rule) else { continue };
         let is_used = routes.iter().any(|route| {
             route.header.address_family == rule.header.family
                 && route.attributes.contains(&RouteAttribute::Table(table))

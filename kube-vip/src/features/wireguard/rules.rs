@@ -11,6 +11,7 @@
 //! SYNs get the tunnel's MSS in both directions, since ICMP errors are often filtered.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use anyhow::bail;
 use kube_vip_common::mark::AGENT_PRIORITY;
@@ -60,6 +61,7 @@ const IS_NODE_PORT: [Expression<'_>; 3] = [
 
 /// The packet priority by which the eBPF programs label what they pass from a device without Ethernet.
 const BALANCED: [u8; 4] = AGENT_PRIORITY.to_ne_bytes();
+const NO_LABEL: [u8; 4] = [0; 4];
 
 const CHAINS: [(&str, Hook<'_>); 5] = [
     ("early", Hook::PreroutingFirst),
@@ -83,7 +85,8 @@ impl Rules {
         Self { name: format!("kube-vip-{instance}.wireguard"), written: None }
     }
 
-    /// Replaces the tables if the tunnels have changed. An audit also restores deleted ones.
+    /// Replaces the nftables tables if the tunnels have changed, or the last attempt failed. An audit, the periodic
+    /// comparison with the kernel, also restores deleted tables. The result is kept for [`check`](Self::check).
     pub(super) fn apply(&mut self, tunnels: &Tunnels, is_audit: bool) {
         let is_same = matches!(&self.written, Some(Ok(written)) if written == tunnels);
         if !is_same || (is_audit && !tunnels.is_empty()) {
@@ -92,6 +95,7 @@ impl Rules {
         }
     }
 
+    /// Fails if the last attempt to write the nftables tables has failed.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         match &self.written {
             Some(Err(error)) => bail!("cannot write table {}: {error}", self.name),
@@ -166,7 +170,8 @@ const fn equals(value: &[u8]) -> Expression<'_> {
     Compare(ONE, Comparison::Equal, value)
 }
 
-/// Adds a set of ports, and returns its name.
+/// Adds an nftables set of `ports`, each an address, port number and protocol. Returns its name, which is made of
+/// `kind` and the tunnel's listen port.
 fn add_port_set(
     batch: &mut Batch,
     table: Table<'_>,
@@ -187,8 +192,8 @@ fn set_priority(priority: &[u8]) -> [Expression<'_>; 2] {
     [Put(ONE, priority), SetPriority(ONE)]
 }
 
-/// Adds the sets and rules for one tunnel, whose device has the interface `index`. The module's documentation describes
-/// the chains.
+/// Adds the sets and rules for one tunnel, whose device has the interface `index`. They admit only the tunnel's
+/// permitted traffic, and make the replies return through the tunnel.
 fn add_tunnel_rules(
     batch: &mut Batch,
     table: Table<'_>,
@@ -196,64 +201,112 @@ fn add_tunnel_rules(
     options: &TunnelOptions,
     index: u32,
 ) {
-    let backends = add_port_set(batch, table, "backends", tunnel, &tunnel.backends);
-    let local = add_port_set(batch, table, "local", tunnel, &tunnel.local);
+    let balanced_ports = add_port_set(batch, table, "backends", tunnel, &tunnel.backends);
+    let local_pods = add_port_set(batch, table, "local", tunnel, &tunnel.local);
 
     let vip = tunnel.config.vip.addr();
-    let address = octets(&vip);
     let index = index.to_ne_bytes();
     let mark = u32::from(options.mark).to_ne_bytes();
-    // The IP and TCP headers, without options.
-    let headers_length = if vip.is_ipv4() { 40 } else { 60 };
-    let mss = (options.mtu - headers_length).to_be_bytes();
+    let inbound = &[Load(Meta::InputInterface, ONE), equals(&index)];
+    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
+
+    // With the mark, a firewall's reverse path check uses the tunnel's routing table.
+    add_rule(batch, table, "early", &[inbound, set_mark]);
+
+    add_admission_rules(batch, table, inbound, vip, &balanced_ports, options);
+    add_reply_rules(batch, table, inbound, vip, options);
+
+    // Connections to Pods on other nodes are masqueraded, so that their replies return to this one.
+    let destination = &destination(vip.is_ipv4());
+    add_rule(batch, table, "leaving", &[inbound, destination, &[In(ONE, &local_pods), ACCEPT]]);
+    add_rule(batch, table, "leaving", &[inbound, &[Masquerade]]);
+}
+
+/// Adds the rules that drop the packets from a tunnel, which `inbound` matches, except those for balanced ports, known
+/// connections, ICMP and, if enabled, the host's own ports.
+///
+/// A packet for a balanced port is labelled by setting its priority to [`BALANCED`]. The eBPF programs do that for the
+/// packets that they pass on.
+fn add_admission_rules(
+    batch: &mut Batch,
+    table: Table<'_>,
+    inbound: &[Expression<'_>],
+    vip: IpAddr,
+    balanced_ports: &str,
+    options: &TunnelOptions,
+) {
+    let address = octets(&vip);
     // The protocol number of ICMP or ICMPv6.
     let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
 
     let destination = &destination(vip.is_ipv4());
-    let inbound = &[Load(Meta::InputInterface, ONE), equals(&index)];
-    let tracked = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
-    let to_vip = &[destination[0], equals(&address)];
-    let listed = &[&destination[..], &[In(ONE, &backends)]].concat();
-    let is_balanced = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
-    let is_unlabelled = &[Load(Meta::Priority, ONE), equals(&[0; 4])];
-    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
-    let clamp = &[Put(ONE, &mss), ClampMss(ONE)];
+    let load_destination_address = destination[0];
+    let to_vip = &[load_destination_address, equals(&address)];
+    let to_balanced_port = &[&destination[..], &[In(ONE, balanced_ports)]].concat();
+    let has_label = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
+    let is_icmp = &[Load(Meta::Transport, ONE), equals(&icmp)];
+    let set_label = &set_priority(&BALANCED);
+    let clear_label = &set_priority(&NO_LABEL);
 
-    let mut rule =
-        |chain, parts: &[&[Expression<'_>]]| batch.add_rule(table, chain, &parts.concat());
+    let mut rule = |parts: &[&[Expression<'_>]]| add_rule(batch, table, "admit", parts);
 
-    rule("early", &[inbound, set_mark]);
+    rule(&[inbound, to_vip, to_balanced_port, set_label]);
+    rule(&[inbound, has_label, to_balanced_port, &[ACCEPT]]);
+    rule(&[inbound, has_label, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
 
-    // Admit balanced ports, known connections, ICMP and, if enabled, the host's own ports.
-    rule("admit", &[inbound, to_vip, listed, &set_priority(&BALANCED)]);
-    rule("admit", &[inbound, is_balanced, listed, &[ACCEPT]]);
-    rule("admit", &[inbound, is_balanced, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
-    rule(
-        "admit",
-        &[inbound, &set_priority(&[0; 4]), to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]],
-    );
-    rule("admit", &[inbound, to_vip, &[Load(Meta::Transport, ONE), equals(&icmp), ACCEPT]]);
+    // A rule runs from left to right, so this one clears the label of every remaining packet, even if it then fails to
+    // match.
+    rule(&[inbound, clear_label, to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
+    rule(&[inbound, to_vip, is_icmp, &[ACCEPT]]);
     if options.host_ports {
-        rule("admit", &[inbound, &IS_NODE_PORT, &[DROP]]);
-        rule("admit", &[inbound, to_vip, &[ACCEPT]]);
+        rule(&[inbound, &IS_NODE_PORT, &[DROP]]);
+        rule(&[inbound, to_vip, &[ACCEPT]]);
     }
-    rule("admit", &[inbound, &[DROP]]);
+    rule(&[inbound, &[DROP]]);
+}
 
-    // Move the mark from the packet to its connection, so that replies are routed into the tunnel.
-    rule("late", &[inbound, is_unlabelled, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
-    rule("late", &[inbound, &IS_SYN, clamp]);
+/// Adds the rules that run after destination NAT. They mark each connection from a tunnel, which `inbound` matches, so
+/// that its replies are routed into the tunnel, and clamp its MSS in both directions.
+fn add_reply_rules(
+    batch: &mut Batch,
+    table: Table<'_>,
+    inbound: &[Expression<'_>],
+    vip: IpAddr,
+    options: &TunnelOptions,
+) {
+    let mark = u32::from(options.mark).to_ne_bytes();
+    // The IP and TCP headers, without options.
+    let headers_length = if vip.is_ipv4() { 40 } else { 60 };
+    let mss = (options.mtu - headers_length).to_be_bytes();
+
+    let lacks_label = &[Load(Meta::Priority, ONE), equals(&NO_LABEL)];
+    let has_connection_mark = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
+    let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
+    let clamp_mss = &[Put(ONE, &mss), ClampMss(ONE)];
+
+    let mut rule = |chain, parts: &[&[Expression<'_>]]| add_rule(batch, table, chain, parts);
+
+    // Only the packets that were labelled as being for a balanced port may open a connection through destination NAT.
+    rule("late", &[inbound, lacks_label, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
+    rule("late", &[inbound, &IS_SYN, clamp_mss]);
+
+    // Move the mark from the packet to its connection, and clear the label.
     rule("late", &[inbound, &[Put(ONE, &mark), SetConnectionMark(ONE)]]);
     rule("late", &[inbound, &[Put(ONE, &[0; 4]), SetMark(ONE), SetPriority(ONE), ACCEPT]]);
-    for chain in ["late", "output"] {
-        rule(chain, &[tracked, &IS_REPLY, set_mark, &IS_SYN, clamp]);
-    }
 
-    rule("leaving", &[inbound, destination, &[In(ONE, &local), ACCEPT]]);
-    rule("leaving", &[inbound, &[Masquerade]]);
+    // Forwarded and local replies get the mark back. Only SYNs go on to the end of the rule.
+    for chain in ["late", "output"] {
+        rule(chain, &[has_connection_mark, &IS_REPLY, set_mark, &IS_SYN, clamp_mss]);
+    }
+}
+
+/// Adds a rule that consists of these parts.
+fn add_rule(batch: &mut Batch, table: Table<'_>, chain: &str, parts: &[&[Expression<'_>]]) {
+    batch.add_rule(table, chain, &parts.concat());
 }
 
 /// Empties the chains that Go kube-vip has left for a device, which would send connections to former Pods.
-pub(super) fn remove_go_rules(device: &str) {
+pub(super) fn remove_rules_of_go_kube_vip(device: &str) {
     let Ok(filter) = Filter::open() else { return };
 
     for (family, name) in [(Family::Ipv4, "kube_vip_v4"), (Family::Ipv6, "kube_vip_v6")] {

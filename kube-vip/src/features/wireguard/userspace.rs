@@ -19,7 +19,8 @@ pub(super) fn socket(name: &str) -> String {
     format!("/var/run/wireguard/{name}.sock")
 }
 
-/// Replaces the device's key, port and peer; `None` erases them.
+/// Replaces the private key, listen port and peer of the userspace WireGuard device `name` with those of `tunnel`. If
+/// that is `None`, they are erased.
 pub(super) async fn configure(
     name: &str,
     tunnel: Option<&(Arc<Tunnel>, TunnelOptions)>,
@@ -43,6 +44,8 @@ pub(super) async fn configure(
     request(name, &lines.join("\n")).await.map(drop)
 }
 
+/// Sets the private `key` of the userspace WireGuard device `name`, and the `keepalive` interval of its `peer` in
+/// seconds. The other settings stay.
 pub(super) async fn set_key(
     name: &str,
     key: TunnelKey,
@@ -64,9 +67,14 @@ pub(super) async fn stats(name: &str) -> io::Result<Option<PeerStats>> {
     Ok(parse_stats(&request(name, "get=1").await?))
 }
 
+/// Reads the peer's handshake time and byte counters from a userspace device's `key=value` reply. Returns `None` if the
+/// device has no peer.
 pub(crate) fn parse_stats(reply: &str) -> Option<PeerStats> {
+    // Only a peer has a public key in the reply.
+    value(reply, "public_key")?;
+
     let number = |key| value(reply, key).and_then(|text| text.parse().ok()).unwrap_or(0);
-    value(reply, "public_key").map(|_| PeerStats {
+    Some(PeerStats {
         handshake: number("last_handshake_time_sec"),
         received: number("rx_bytes"),
         sent: number("tx_bytes"),

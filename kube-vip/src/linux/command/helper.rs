@@ -23,6 +23,8 @@ pub(crate) static SOCKET: OnceLock<PathBuf> = OnceLock::new();
 
 const MAX_LINE_BYTES: u64 = 1 << 20;
 
+/// Has the command helper, a process outside the agent's systemd sandbox that listens at `socket`, run `command`.
+/// Returns the command's result, or an error if the helper cannot be reached.
 pub(super) async fn request(socket: &Path, command: &Command) -> Result<(), CommandError> {
     let exchange = async {
         let mut stream = connect(socket).await?;
@@ -38,7 +40,10 @@ pub(super) async fn request(socket: &Path, command: &Command) -> Result<(), Comm
     })?
 }
 
-/// The helper starts just after the agent.
+/// Connects to the command helper's socket.
+///
+/// The helper starts just after the agent, so failures are retried until five seconds after this process's first call.
+/// Later calls try only once.
 async fn connect(socket: &Path) -> io::Result<UnixStream> {
     static DEADLINE: LazyLock<Instant> = LazyLock::new(|| Instant::now() + Duration::from_secs(5));
     while Instant::now() < *DEADLINE {
@@ -50,7 +55,8 @@ async fn connect(socket: &Path) -> io::Result<UnixStream> {
     UnixStream::connect(socket).await
 }
 
-/// Serves one request.
+/// Serves one request of the agent in the command helper: reads a command, runs it if the configuration file lists it
+/// (`is_listed`), and sends back the result.
 pub(crate) async fn answer(
     mut stream: UnixStream,
     is_listed: impl FnOnce(&Command) -> bool,
@@ -75,6 +81,7 @@ async fn write(stream: &mut UnixStream, value: &impl serde::Serialize) -> io::Re
     stream.write_all(line.as_bytes()).await
 }
 
+/// Reads one line of JSON, of at most [`MAX_LINE_BYTES`].
 async fn read<T: serde::de::DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
     let mut line = String::new();
     BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line).await?;

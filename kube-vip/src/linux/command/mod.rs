@@ -27,6 +27,8 @@ pub(crate) enum CommandError {
 }
 
 impl CommandError {
+    /// Creates an error with `message`. It is a `Shortage` if `cause` shows that this host has run out of a resource,
+    /// such as memory or file descriptors.
     fn new(message: String, cause: &io::Error) -> Self {
         if descriptors::is_shortage(cause) {
             Self::Shortage(message)
@@ -36,7 +38,9 @@ impl CommandError {
     }
 }
 
-/// Succeeds if the command exits with 0. If it has a timeout, that or dropping the future kills its process group.
+/// Runs a configured command, through the helper process if there is one, and succeeds if it exits with 0.
+///
+/// If the command has a timeout, its process group is killed when that passes or when the future is dropped.
 pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
     match helper::SOCKET.get() {
         Some(socket) => helper::request(socket, command).await,
@@ -44,7 +48,7 @@ pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
     }
 }
 
-/// Runs the command as a child of this process, which a thread of its own starts and reaps.
+/// Runs the command as a child of this process. A dedicated thread starts the child and waits for it.
 async fn run_here(command: &Command) -> Result<(), CommandError> {
     let command = command.clone();
     let (sender, result) = oneshot::channel();
@@ -53,7 +57,7 @@ async fn run_here(command: &Command) -> Result<(), CommandError> {
     let thread = std::thread::Builder::new().spawn(move || match spawn(&command) {
         Ok(mut child) => {
             let status = wait(&mut child, command.timeout, || sender.is_closed());
-            // A process in uninterruptible sleep must not delay the result.
+            // Send the result before reaping the child, which may be stuck in uninterruptible sleep.
             let _ = sender.send(status);
             let _ = child.wait();
         }
@@ -65,6 +69,8 @@ async fn run_here(command: &Command) -> Result<(), CommandError> {
     if status.success() { Ok(()) } else { Err(CommandError::Failed(status.to_string())) }
 }
 
+/// Starts the command in a process group of its own, with a minimal environment and no standard streams. Fails unless
+/// the program passes the ownership check of [`root_owned::program`].
 fn spawn(command: &Command) -> Result<Child, CommandError> {
     let program = root_owned::program(&command.program).map_err(CommandError::Failed)?;
     process::Command::new(program)

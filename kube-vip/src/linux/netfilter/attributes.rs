@@ -33,6 +33,8 @@ impl Attributes<'_> {
         self.with(kind | NESTED, inner)
     }
 
+    /// Appends a netlink attribute of type `kind`, whose content `inner` writes. Its header is filled in afterwards,
+    /// once the length is known.
     fn with(&mut self, kind: u16, inner: impl FnOnce(&mut Attributes<'_>)) -> &mut Self {
         let start = self.0.len();
         self.0.extend([0; HEADER]);
@@ -46,7 +48,8 @@ impl Attributes<'_> {
     }
 }
 
-/// Kind and content of each attribute, up to the first malformed one.
+/// Iterates over netlink attributes, and yields the type (without its flags) and content of each. It stops at the first
+/// malformed one.
 pub(super) fn all(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     /// `NLA_F_NESTED` and `NLA_F_NET_BYTEORDER`.
     const FLAGS: u16 = 0xc000;

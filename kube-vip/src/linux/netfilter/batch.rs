@@ -154,6 +154,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
+    /// Starts an empty nftables transaction, which has only the netlink message that begins a batch.
     pub(crate) fn new() -> Self {
         let mut batch =
             Self { bytes: Vec::with_capacity(4096), last: 0, sets: 0, splits: Vec::new() };
@@ -233,8 +234,8 @@ impl Batch {
         self.write_set(table, set, map | timeout);
     }
 
-    /// Creates an anonymous map from each index in `verdicts` to its verdict. The next rule must use the map, which
-    /// is deleted with that rule.
+    /// Creates an anonymous nftables verdict map, from each index in `verdicts` to the verdict there. The next rule
+    /// must use the map, which is deleted with that rule.
     pub(crate) fn add_unnamed(
         &mut self,
         table: Table<'_>,
@@ -262,6 +263,7 @@ impl Batch {
 
     /// Creates a set, and returns its id within the batch.
     fn write_set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
+        /// `NFT_DATA_VERDICT`, the type of a verdict map's values.
         const VERDICTS: u32 = 0xffff_ff00;
 
         self.sets += 1;
@@ -277,9 +279,12 @@ impl Batch {
             }
             out.u32(nfta::SET_ID, number);
             if flags & ANONYMOUS != 0 {
-                /// The type and length of the user data that tells `nft` that keys are in host byte order.
-                const KEYS: [u8; 2] = [0, 4];
-                out.bytes(nfta::SET_USERDATA, &[&KEYS[..], &1u32.to_ne_bytes()].concat());
+                // This user data tells the `nft` tool that the keys are in host byte order.
+                const KEY_BYTE_ORDER_TYPE_AND_LENGTH: [u8; 2] = [0, 4];
+                const HOST_BYTE_ORDER: u32 = 1;
+                let user_data =
+                    [&KEY_BYTE_ORDER_TYPE_AND_LENGTH[..], &HOST_BYTE_ORDER.to_ne_bytes()].concat();
+                out.bytes(nfta::SET_USERDATA, &user_data);
             }
         });
         number
@@ -310,7 +315,8 @@ impl Batch {
         });
     }
 
-    /// Creates a map to values of this `nft` type and length.
+    /// Creates a map from keys to plain values, rather than verdicts. `keys` has the map's name and key type. `kind` is
+    /// the `nft` data type of the values, and `length` their size in bytes.
     pub(crate) fn add_value_map(
         &mut self,
         table: Table<'_>,
@@ -331,6 +337,7 @@ impl Batch {
         });
     }
 
+    /// Adds an element to a map that [`Self::add_value_map`] has created.
     pub(crate) fn add_value(&mut self, table: Table<'_>, map: &str, key: &[u8], value: &[u8]) {
         self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
             out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, map);
@@ -368,18 +375,25 @@ impl Batch {
         self.splits.push((self.last, self.bytes.len()));
     }
 
-    /// Divides the changes into transactions that fit into the default socket buffer of 208 KiB.
+    /// Divides the changes into several transactions, so that each fits into the default socket buffer of 208 KiB.
+    ///
+    /// The batch is cut only where [`Self::allow_split`] was called: at the first such point after 64 KiB.
     pub(crate) fn into_parts(mut self) -> Vec<Self> {
         const MIN_PART_BYTES: usize = 64 << 10;
 
+        // The end of the batch ends the last part.
         self.allow_split();
+        // Each batch starts with a `BEGIN` message. The parts have their own, so it is not copied.
+        let begin_length = Self::new().bytes.len();
+
         let mut parts = Vec::new();
-        let mut start = Self::new().bytes.len();
-        for (last_message, end) in self.splits {
+        let mut start = begin_length;
+        for (last_message_offset, end) in self.splits {
             let is_final_part = end == self.bytes.len() && end > start;
             if is_final_part || end - start >= MIN_PART_BYTES {
                 let mut part = Self::new();
-                part.last = part.bytes.len() + last_message - start;
+                // The bytes from `start` on move to just behind the part's `BEGIN`, and so does its last message.
+                part.last = begin_length + last_message_offset - start;
                 part.bytes.extend(&self.bytes[start..end]);
                 parts.push(part);
                 start = end;
@@ -391,11 +405,15 @@ impl Batch {
     /// Returns the encoded batch. Only the last change requests an acknowledgement, which covers all of them.
     pub(super) fn finish(mut self) -> Vec<u8> {
         // `NLM_F_ACK` is in the low byte of the 16-bit flags.
-        self.bytes[self.last + FLAGS + usize::from(cfg!(target_endian = "big"))] |= ACK;
+        let low_byte = usize::from(cfg!(target_endian = "big"));
+        self.bytes[self.last + FLAGS + low_byte] |= ACK;
+
         self.write(END, 0, 0, NF_TABLES, |_| ());
         self.bytes
     }
 
+    /// Appends an nftables message of type `kind`, whose attributes `content` writes. The upper byte of the netlink
+    /// message type selects the nftables subsystem.
     fn message(
         &mut self,
         kind: u16,
@@ -406,7 +424,9 @@ impl Batch {
         self.write(NF_TABLES << 8 | kind, flags, family as u8, 0, content);
     }
 
-    /// Appends a message: `struct nlmsghdr`, `struct nfgenmsg` and attributes.
+    /// Appends a netlink message: `struct nlmsghdr`, `struct nfgenmsg`, and the attributes that `content` writes.
+    ///
+    /// `resource` is the header's `res_id`, which names the subsystem in the messages that begin and end a batch.
     fn write(
         &mut self,
         kind: u16,
@@ -423,7 +443,8 @@ impl Batch {
         bytes.extend((REQUEST | flags).to_ne_bytes());
         // The sequence number and port id stay zero, since replies apply to the whole batch.
         bytes.extend([0; 8]);
-        bytes.extend([family, 0]);
+        let nfnetlink_version = 0;
+        bytes.extend([family, nfnetlink_version]);
         bytes.extend(resource.to_be_bytes());
 
         content(&mut Attributes(bytes));
@@ -458,10 +479,13 @@ pub(super) fn request(
 }
 
 impl Hook<'_> {
-    /// Writes the hook's number, priority and devices.
+    /// Writes the attributes that attach a base chain: the netfilter hook's number, the chain's priority there (lower
+    /// runs first), and the devices of a `netdev` hook.
     fn write(self, out: &mut Attributes<'_>) {
         // Plain filter chains use priority 0: an accept does not skip other chains, so order is irrelevant. The first
         // NAT chain to match wins, so ours precede the usual -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
+        // The others are placed around the standard priorities: -400 for defragmentation, -300 for `raw`, -200 for
+        // conntrack, -150 for `mangle`, and 0 for `filter`.
         let (number, priority) = match self {
             Self::Ingress(_) => (INGRESS, 0),
             Self::Egress(_) => (EGRESS, 0),

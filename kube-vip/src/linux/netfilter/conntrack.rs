@@ -19,7 +19,7 @@ const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const SEEN_REPLY: u8 = 1 << 1;
 /// `CTA_PROTOINFO`, which nests `CTA_PROTOINFO_TCP` and `CTA_PROTOINFO_TCP_STATE`.
-const TCP_STATE: [u16; 3] = [4, 1, 1];
+const TCP_STATE_PATH: [u16; 3] = [4, 1, 1];
 /// `TCP_CONNTRACK_LAST_ACK` to `TCP_CONNTRACK_CLOSE` in `nf_conntrack_tcp.h`.
 const CLOSED_STATES: [u8; 3] = [6, 7, 8];
 /// `CTA_FILTER`, which nests `CTA_FILTER_ORIG_FLAGS`.
@@ -28,6 +28,16 @@ const FILTER: u16 = 25;
 const BY_DESTINATION: u32 = 1 << 1;
 const BY_PROTOCOL: u32 = 1 << 3;
 const BY_DESTINATION_PORT: u32 = 1 << 5;
+/// The attributes of a tuple, those of its addresses, and those of its protocol.
+const CTA_TUPLE_IP: u16 = 1;
+const CTA_TUPLE_PROTO: u16 = 2;
+const CTA_IP_V4_SRC: u16 = 1;
+const CTA_IP_V4_DST: u16 = 2;
+const CTA_IP_V6_SRC: u16 = 3;
+const CTA_IP_V6_DST: u16 = 4;
+const CTA_PROTO_NUM: u16 = 1;
+const CTA_PROTO_SRC_PORT: u16 = 2;
+const CTA_PROTO_DST_PORT: u16 = 3;
 /// The maximum size of one datagram of a dump.
 const MAX_DATAGRAM: usize = 32 << 10;
 
@@ -51,7 +61,7 @@ pub(crate) struct Connection {
     /// Both ends have closed this TCP connection, or one has reset it.
     pub(crate) is_closed: bool,
     /// The encoded original tuple, which identifies the entry.
-    name: Vec<u8>,
+    original_tuple: Vec<u8>,
 }
 
 /// Deletes the conntrack entries that involve one of `addresses` and match `only`.
@@ -83,7 +93,9 @@ impl Filter {
         &self,
         mut each: impl FnMut(Connection),
     ) -> Result<(), NetfilterError> {
-        self.dump(&request(GET, libc::NLM_F_DUMP as u16, 0, |_| ()), MAX_DATAGRAM, |message| {
+        let all_families = 0;
+        let query = request(GET, libc::NLM_F_DUMP as u16, all_families, |_| ());
+        self.dump(&query, MAX_DATAGRAM, |message| {
             if let Some(connection) = Connection::read(message) {
                 each(connection);
             }
@@ -133,15 +145,16 @@ impl Filter {
 impl Connection {
     /// Parses the attributes of a conntrack message; `None` if the protocol has no ports.
     fn read(message: &[u8]) -> Option<Self> {
-        let name = attributes::find(message, ORIGINAL)?;
-        let (protocol, client, target) = parse_tuple(name)?;
+        let original_tuple = attributes::find(message, ORIGINAL)?;
+        let (protocol, client, target) = parse_tuple(original_tuple)?;
         let (_, server, nat_source) = parse_tuple(attributes::find(message, REPLY)?)?;
         let addresses = [client, target, server, nat_source].map(|end| end.ip());
 
         let low_status_byte = attributes::find(message, STATUS).and_then(<[u8]>::last);
         let is_replied = low_status_byte.is_none_or(|bits| bits & SEEN_REPLY != 0);
-        let state = TCP_STATE.into_iter().try_fold(message, attributes::find);
-        let is_closed = matches!(state, Some([state]) if CLOSED_STATES.contains(state));
+        // The state is nested three levels deep, so descend through one attribute after another.
+        let tcp_state = TCP_STATE_PATH.into_iter().try_fold(message, attributes::find);
+        let is_closed = matches!(tcp_state, Some([state]) if CLOSED_STATES.contains(state));
 
         Some(Self {
             protocol,
@@ -152,7 +165,7 @@ impl Connection {
             source_port: nat_source.port(),
             is_replied,
             is_closed,
-            name: name.to_owned(),
+            original_tuple: original_tuple.to_owned(),
         })
     }
 
@@ -160,7 +173,7 @@ impl Connection {
     fn deletion(&self) -> Vec<u8> {
         let family = if self.target.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
         request(DELETE, libc::NLM_F_ACK as u16, family as u8, |out: &mut Attributes<'_>| {
-            out.bytes(ORIGINAL | attributes::NESTED, &self.name);
+            out.bytes(ORIGINAL | attributes::NESTED, &self.original_tuple);
         })
     }
 }
@@ -169,11 +182,6 @@ impl Connection {
 ///
 /// Omits an IPv6 address, because `ctnetlink_filter_match_tuple` inverts that comparison in older kernels.
 fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
-    const CTA_TUPLE_IP: u16 = 1;
-    const CTA_TUPLE_PROTO: u16 = 2;
-    const CTA_IP_V4_DST: u16 = 2;
-    const CTA_PROTO_NUM: u16 = 1;
-    const CTA_PROTO_DST_PORT: u16 = 3;
     const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 
     let mut flags = BY_PROTOCOL | BY_DESTINATION_PORT;
@@ -210,7 +218,7 @@ pub fn conntrack(bytes: &[u8]) {
     if let Some(connection) = Connection::read(bytes) {
         let deletion = connection.deletion();
         let named = attributes::find(&deletion[HEADERS..], ORIGINAL);
-        assert_eq!(named, Some(&*connection.name));
+        assert_eq!(named, Some(&*connection.original_tuple));
         assert_eq!(
             named.and_then(parse_tuple).map(|(_, _, target)| target),
             Some(connection.target)
@@ -220,12 +228,18 @@ pub fn conntrack(bytes: &[u8]) {
 
 /// Protocol, source and destination of one direction.
 fn parse_tuple(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
-    let ip = attributes::find(tuple, 1)?;
-    let transport = attributes::find(tuple, 2)?;
+    let ip = attributes::find(tuple, CTA_TUPLE_IP)?;
+    let transport = attributes::find(tuple, CTA_TUPLE_PROTO)?;
 
-    let protocol = *attributes::find(transport, 1)?.first()?;
-    let source = SocketAddr::new(parse_address(ip, 1, 3)?, parse_port(transport, 2)?);
-    let destination = SocketAddr::new(parse_address(ip, 2, 4)?, parse_port(transport, 3)?);
+    let protocol = *attributes::find(transport, CTA_PROTO_NUM)?.first()?;
+    let source = SocketAddr::new(
+        parse_address(ip, CTA_IP_V4_SRC, CTA_IP_V6_SRC)?,
+        parse_port(transport, CTA_PROTO_SRC_PORT)?,
+    );
+    let destination = SocketAddr::new(
+        parse_address(ip, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
+        parse_port(transport, CTA_PROTO_DST_PORT)?,
+    );
     Some((protocol, source, destination))
 }
 

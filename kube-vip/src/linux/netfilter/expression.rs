@@ -25,10 +25,15 @@ pub(crate) enum Register {
 }
 
 impl Register {
+    /// The register's number in `enum nft_registers`, which names the same memory both as four 16-byte registers and as
+    /// sixteen 32-bit words.
     fn number(self) -> u32 {
+        const NFT_REG_1: u32 = 1;
+        const NFT_REG32_00: u32 = 8;
+
         match self {
-            Self::One => 1,
-            Self::Word(word) => 8 + word,
+            Self::One => NFT_REG_1,
+            Self::Word(word) => NFT_REG32_00 + word,
         }
     }
 }
@@ -262,6 +267,8 @@ impl Expression<'_> {
         }
     }
 
+    /// Encodes this nftables expression's operands as netlink attributes. `SREG` attributes name a source register, and
+    /// `DREG` attributes a destination register.
     fn write_data(&self, out: &mut Attributes<'_>) {
         const META_NFTRACE: u32 = 12;
         const HOST_TO_NETWORK: u32 = 1;
@@ -271,6 +278,11 @@ impl Expression<'_> {
         const RANDOM_PORT: u32 = 0x10;
         const MSS: u8 = 2;
         const TCP_OPTION: u32 = 1;
+        const MSS_VALUE_OFFSET: u32 = 2;
+        const MSS_VALUE_LEN: u32 = 2;
+        const SOURCE_MAC_OFFSET: u32 = 6;
+        const MAC_LEN: u32 = 6;
+        const U64_LEN: u32 = 8;
 
         match *self {
             Self::Load(key, to) => {
@@ -289,27 +301,27 @@ impl Expression<'_> {
             Self::Frame { offset, length, to } => {
                 load_payload(out, LINK_HEADER, offset, length, to);
             }
-            Self::SourceMac(to) => load_payload(out, LINK_HEADER, 6, 6, to),
-            Self::SetMac { offset } => set_payload(out, LINK_HEADER, offset, 6),
+            Self::SourceMac(to) => load_payload(out, LINK_HEADER, SOURCE_MAC_OFFSET, MAC_LEN, to),
+            Self::SetMac { offset } => set_payload(out, LINK_HEADER, offset, MAC_LEN),
             Self::SetHeader { v4, offset, length, is_address } => {
                 set_payload(out, NETWORK_HEADER, offset, length);
-                // `NFT_PAYLOAD_CSUM_INET` with its offset, and `NFT_PAYLOAD_L4CSUM_PSEUDOHDR`.
-                out.u32(nfta::PAYLOAD_CSUM_TYPE, v4.into())
-                    .u32(nfta::PAYLOAD_CSUM_OFFSET, if v4 { 10 } else { 0 })
-                    .u32(nfta::PAYLOAD_CSUM_FLAGS, is_address.into());
+                update_checksums(out, v4, is_address);
             }
 
+            // These read and write fields of the packet's conntrack entry.
             Self::Track(key, to) => load_conntrack(out, key, to),
             Self::SetConnectionMark(from) => {
                 out.u32(nfta::CT_KEY, ConntrackKey::Mark as u32).u32(nfta::CT_SREG, from.number());
             }
 
+            // The kernel computes `register & mask ^ xor`, which can express both AND and OR.
             Self::Mask(register, bits) => bitwise(out, register, bits, &vec![0; bits.len()]),
             Self::SetBits(register, bits) => {
                 let others: Vec<u8> = bits.iter().map(|byte| !byte).collect();
                 bitwise(out, register, &others, bits);
             }
 
+            // A lookup only tests membership (`In`), or replaces the key (`Value`), or yields a verdict (`Map`).
             Self::In(key, set) => lookup(out, set, key, None),
             Self::Value(key, map) => lookup(out, map, key, Some(key.number())),
             Self::Map(key, map) => lookup(out, map, key, Some(VERDICT_REGISTER)),
@@ -318,6 +330,7 @@ impl Expression<'_> {
                 out.u32(nfta::LOOKUP_SET_ID, id);
             }
 
+            // An immediate writes a constant: data to a register (`Put`), or a verdict to the verdict register (`Do`).
             Self::Put(to, bytes) => {
                 out.u32(nfta::IMMEDIATE_DREG, to.number())
                     .nest(nfta::IMMEDIATE_DATA, |data| value(data, bytes));
@@ -338,8 +351,8 @@ impl Expression<'_> {
                 out.u32(nfta::BYTEORDER_SREG, register)
                     .u32(nfta::BYTEORDER_DREG, register)
                     .u32(nfta::BYTEORDER_OP, HOST_TO_NETWORK)
-                    .u32(nfta::BYTEORDER_LEN, 8)
-                    .u32(nfta::BYTEORDER_SIZE, 8);
+                    .u32(nfta::BYTEORDER_LEN, U64_LEN)
+                    .u32(nfta::BYTEORDER_SIZE, U64_LEN);
             }
             Self::Compare(from, operator, bytes) => {
                 out.u32(nfta::CMP_SREG, from.number())
@@ -369,8 +382,8 @@ impl Expression<'_> {
             }
             Self::ClampMss(from) => {
                 out.bytes(nfta::EXTHDR_TYPE, &[MSS])
-                    .u32(nfta::EXTHDR_OFFSET, 2)
-                    .u32(nfta::EXTHDR_LEN, 2)
+                    .u32(nfta::EXTHDR_OFFSET, MSS_VALUE_OFFSET)
+                    .u32(nfta::EXTHDR_LEN, MSS_VALUE_LEN)
                     .u32(nfta::EXTHDR_OP, TCP_OPTION)
                     .u32(nfta::EXTHDR_SREG, from.number());
             }
@@ -403,6 +416,24 @@ fn set_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32) {
         .u32(nfta::PAYLOAD_SREG, Register::One.number());
 }
 
+/// Makes a write to the IP header update the checksums that cover it.
+fn update_checksums(out: &mut Attributes<'_>, is_ipv4: bool, is_address: bool) {
+    const NFT_PAYLOAD_CSUM_NONE: u32 = 0;
+    const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+    const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
+    const IPV4_CHECKSUM_OFFSET: u32 = 10;
+
+    // Only IPv4 has a header checksum. The addresses are also part of the TCP and UDP checksums.
+    let kind = if is_ipv4 { NFT_PAYLOAD_CSUM_INET } else { NFT_PAYLOAD_CSUM_NONE };
+    let offset = if is_ipv4 { IPV4_CHECKSUM_OFFSET } else { 0 };
+    let flags = if is_address { NFT_PAYLOAD_L4CSUM_PSEUDOHDR } else { 0 };
+    out.u32(nfta::PAYLOAD_CSUM_TYPE, kind)
+        .u32(nfta::PAYLOAD_CSUM_OFFSET, offset)
+        .u32(nfta::PAYLOAD_CSUM_FLAGS, flags);
+}
+
+/// Encodes a `ct` expression that loads the conntrack field `key` into a register. Addresses and ports are taken from
+/// the connection's original direction.
 fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
     /// `IP_CT_DIR_ORIGINAL`.
     const ORIGINAL: &[u8] = &[0];
@@ -422,7 +453,8 @@ fn bitwise(out: &mut Attributes<'_>, register: Register, mask: &[u8], xor: &[u8]
         .nest(nfta::BITWISE_XOR, |data| value(data, xor));
 }
 
-/// `result` is the number of the register that gets a map's value.
+/// Encodes a `lookup` expression that searches `set` for the value in the register `key`. For a map, `result` is the
+/// number of the register that gets the value found.
 fn lookup(out: &mut Attributes<'_>, set: &str, key: Register, result: Option<u32>) {
     out.text(nfta::LOOKUP_SET, set).u32(nfta::LOOKUP_SREG, key.number());
     if let Some(register) = result {
@@ -435,11 +467,17 @@ fn nat(out: &mut Attributes<'_>, kind: u32, is_ipv4: bool, address: Register, po
     out.u32(nfta::NAT_REG_ADDR_MIN, address.number()).u32(nfta::NAT_REG_PROTO_MIN, port.number());
 }
 
+/// Encodes a `reject` expression that answers with a TCP reset or an ICMP port unreachable error.
 fn reject(out: &mut Attributes<'_>, reply: RejectWith) {
+    const NFT_REJECT_ICMP_UNREACH: u32 = 0;
+    const NFT_REJECT_TCP_RST: u32 = 1;
+    const ICMP_PORT_UNREACHABLE: u8 = 3;
+    const ICMPV6_PORT_UNREACHABLE: u8 = 4;
+
     let (kind, icmp_code) = match reply {
-        RejectWith::Reset => (1, 0),
-        RejectWith::Unreachable4 => (0, 3),
-        RejectWith::Unreachable6 => (0, 4),
+        RejectWith::Reset => (NFT_REJECT_TCP_RST, 0),
+        RejectWith::Unreachable4 => (NFT_REJECT_ICMP_UNREACH, ICMP_PORT_UNREACHABLE),
+        RejectWith::Unreachable6 => (NFT_REJECT_ICMP_UNREACH, ICMPV6_PORT_UNREACHABLE),
     };
     out.u32(nfta::REJECT_TYPE, kind).bytes(nfta::REJECT_ICMP_CODE, &[icmp_code]);
 }

@@ -56,12 +56,14 @@ pub(crate) fn legacy_drops(is_ipv4: bool) -> Option<Vec<LegacyRule>> {
 }
 
 impl LegacyTable {
+    /// Lists those of the legacy iptables tables `raw`, `mangle` and `filter` that are loaded for one IP version, each
+    /// with its `ipt_getinfo` summary.
     pub(crate) fn list(is_ipv4: bool) -> Vec<Self> {
         let family = if is_ipv4 { "ip" } else { "ip6" };
         let path = format!("/proc/thread-self/net/{family}_tables_names");
         let loaded = fs::read_to_string(path).unwrap_or_default();
 
-        // A query for any other table would load it.
+        // Skip the tables that are not loaded, because a query would load them.
         let mut tables = Vec::new();
         for name in TABLES.into_iter().filter(|name| loaded.lines().any(|line| line == *name)) {
             let mut table = Self { name, is_ipv4, info: Vec::new() };
@@ -73,10 +75,12 @@ impl LegacyTable {
 
     /// Reads all rules and policies; `None` if the table has changed since it was listed.
     pub(crate) fn rules(&self) -> Option<Vec<LegacyRule>> {
-        let reply = self.query(GET_ENTRIES, word(&self.info, SIZE)?)?;
+        let table_size = word(&self.info, SIZE)?;
+        let reply = self.query(GET_ENTRIES, table_size)?;
         let (_, header_size) = GET_ENTRIES;
         let entries = split_entries(&reply[header_size..], self.is_ipv4)?;
 
+        // A user-defined chain begins after a marker entry that holds its name.
         let mut chains_by_offset = self.built_in_chains()?;
         for entry in &entries {
             if let Some(name) = entry.chain_name() {
@@ -94,18 +98,24 @@ impl LegacyTable {
         Some(rules)
     }
 
-    /// By the offset of their first entry.
+    /// Returns the names of the table's built-in chains, such as `INPUT`, by the byte offset of their first entry.
+    ///
+    /// `self.info` is a `struct ipt_getinfo`, which has a bit for each hook that the table uses, and an offset for each
+    /// hook.
     fn built_in_chains(&self) -> Option<BTreeMap<usize, &str>> {
         let mut starts = BTreeMap::new();
         for (hook, name) in CHAINS.into_iter().enumerate() {
-            if word(&self.info, VALID_HOOKS)? & (1 << hook) != 0 {
-                starts.insert(word(&self.info, HOOK_ENTRIES + 4 * hook)? as usize, name);
+            let is_used = word(&self.info, VALID_HOOKS)? & (1 << hook) != 0;
+            if is_used {
+                let first_entry = word(&self.info, HOOK_ENTRIES + size_of::<u32>() * hook)?;
+                starts.insert(first_entry as usize, name);
             }
         }
         Some(starts)
     }
 
-    /// Reads a socket option whose value is a header of this length, followed by `size` bytes.
+    /// Queries this legacy iptables table with `getsockopt`, and returns the reply. The reply to `option` is a
+    /// structure of `header` bytes, followed by `size` bytes of entries.
     fn query(&self, (option, header): (i32, usize), size: u32) -> Option<Vec<u8>> {
         let domain = if self.is_ipv4 { Domain::IPV4 } else { Domain::IPV6 };
         let level = if self.is_ipv4 { libc::SOL_IP } else { libc::SOL_IPV6 };
@@ -139,26 +149,30 @@ struct Entry<'a> {
 
 /// Splits a table into its entries; `None` if one is malformed.
 fn split_entries(bytes: &[u8], is_ipv4: bool) -> Option<Vec<Entry<'_>>> {
-    // The sizes of `ipt_ip` and of `ipt_entry`, which ends with two counters.
+    // An `ipt_entry` begins with an `ipt_ip`, followed by `nfcache` (4 bytes), `target_offset` (2) and `next_offset`
+    // (2). It ends with a packet counter and a byte counter of 8 bytes each.
     let ip_size = if is_ipv4 { 84 } else { 136 };
-    let header = if is_ipv4 { 112 } else { 168 };
+    let header_size = if is_ipv4 { 112 } else { 168 };
+    let target_offset_position = ip_size + 4;
+    let next_offset_position = target_offset_position + 2;
+    let packet_counter_position = header_size - 2 * size_of::<u64>();
 
     let mut entries = Vec::new();
     let mut offset = 0;
     while offset < bytes.len() {
         let entry = &bytes[offset..];
-        let target_offset = usize::from(u16::from_ne_bytes(field(entry, ip_size + 4)?));
-        let length = usize::from(u16::from_ne_bytes(field(entry, ip_size + 6)?));
+        let target_offset = usize::from(u16::from_ne_bytes(field(entry, target_offset_position)?));
+        let length = usize::from(u16::from_ne_bytes(field(entry, next_offset_position)?));
 
         offset += length;
         entries.push(Entry {
             end: offset,
             ip: &entry[..ip_size],
-            extensions: entry.get(header..length)?,
+            extensions: entry.get(header_size..length)?,
             // `xt_entry_target` has 32 bytes, and its name follows a 16-bit size.
             target_name: text(entry.get(target_offset + 2..)?)?,
             target_info: entry.get(target_offset + 32..length)?,
-            packets: u64::from_ne_bytes(field(entry, header - 16)?),
+            packets: u64::from_ne_bytes(field(entry, packet_counter_position)?),
         });
     }
     Some(entries)

@@ -6,7 +6,9 @@ use super::{Batch, ConntrackKey, Expression, Family, Filter, Hook, RejectWith, T
 const CHAIN: &str = "probe";
 
 impl Filter {
-    /// The missing ones of the modules that balancing by NAT needs.
+    /// Returns the names of the kernel modules that load balancing with nftables NAT needs, but that this kernel lacks.
+    ///
+    /// Each module is tested by trying out a chain or an expression that needs it.
     pub(crate) fn missing_nat_modules(&self) -> Vec<&'static str> {
         let translate = Expression::Translate { v4: true, address: One, port: Word(4) };
         let hash = Expression::Hash { from: One, length: 4, seed: 1, slots: 2 };
@@ -34,16 +36,24 @@ impl Filter {
         self.lacks(family, None, Some(Expression::Duplicate(One)))
     }
 
-    /// Whether the kernel lacks the module for a hook or for a rule's `last` expression.
+    /// Whether the kernel lacks the module for a chain with `hook`, or for a rule with `expression`.
     ///
     /// Tries them in a table that the same transaction deletes.
-    fn lacks(&self, family: Family, hook: Option<Hook<'_>>, last: Option<Expression<'_>>) -> bool {
+    fn lacks(
+        &self,
+        family: Family,
+        hook: Option<Hook<'_>>,
+        expression: Option<Expression<'_>>,
+    ) -> bool {
         let table = Table { family, name: "kube-vip.probe" };
+        // The kernel may reject a rule that reads a register before writing it. So first fill those that the tested
+        // expressions read: an address in `One`, and a port in `Word(4)`.
         let mut rule = vec![Expression::Put(One, &[0; 16]), Expression::Put(Word(4), &[0; 4])];
-        rule.extend(last);
+        rule.extend(expression);
 
         let mut batch = Batch::new();
-        batch.add_table(table, false);
+        let is_owned = false;
+        batch.add_table(table, is_owned);
         batch.add_chain(table, CHAIN, hook);
         batch.add_rule(table, CHAIN, &rule);
         batch.delete_table(table);

@@ -42,12 +42,15 @@ pub(crate) struct BaseChain {
 }
 
 impl BaseChain {
+    /// Parses the attributes of a chain. Returns `None` if it is not attached to a hook.
     fn read(message: &[u8]) -> Option<Self> {
+        const NF_DROP: u32 = 0;
+
         let hook = attributes::find(message, nfta::CHAIN_HOOK)?;
         Some(Self {
             hook: attributes::number(hook, nfta::HOOK_HOOKNUM)?,
             priority: attributes::number(hook, nfta::HOOK_PRIORITY)?.cast_signed(),
-            drops: attributes::number(message, nfta::CHAIN_POLICY) == Some(0),
+            drops: attributes::number(message, nfta::CHAIN_POLICY) == Some(NF_DROP),
             translates: attributes::text(message, nfta::CHAIN_TYPE) == Some("nat"),
         })
     }
@@ -83,7 +86,8 @@ impl ListedRule<'_> {
         })
     }
 
-    /// Whether it applies to only some packets.
+    /// Whether the rule applies to only some packets, because it has a comparison, a set lookup, a range, or an
+    /// iptables match other than a comment.
     pub(crate) fn is_conditional(&self) -> bool {
         self.parts().any(|(name, data)| match name {
             "match" => attributes::text(data, nfta::MATCH_NAME) != Some("comment"),
@@ -91,10 +95,11 @@ impl ListedRule<'_> {
         })
     }
 
-    /// Whether it compares something with this interface name.
+    /// Whether the rule mentions `interface`, by comparing something with that name.
     pub(crate) fn names(&self, interface: &str) -> bool {
         let compared = self.parts().filter(|(name, _)| *name == "cmp");
         let mut values = compared.filter_map(|(_, data)| attributes::data(data, nfta::CMP_DATA));
+        // A name ends at the first NUL byte.
         values.any(|value| value.split(|byte| *byte == 0).next() == Some(interface.as_bytes()))
     }
 }
@@ -160,7 +165,10 @@ impl Filter {
         })
     }
 
-    /// `None` for a regular chain. A dump would list the chains of all tables, of which kube-proxy has thousands.
+    /// Looks up the hook, priority and policy of one chain. Returns `None` if it is not attached to a hook.
+    ///
+    /// This asks for the single chain, because a dump would list the chains of all tables, of which kube-proxy has
+    /// thousands.
     pub(crate) fn base_chain(
         &self,
         table: &ListedTable,
@@ -191,6 +199,7 @@ impl Filter {
         Some((u64::from_be_bytes(handle?), rules))
     }
 
+    /// Reads the elements of a set or map from the kernel.
     pub(crate) fn set(&self, table: &ListedTable, set: &str) -> Result<ListedSet, NetfilterError> {
         let query = listing(GET_ELEMENTS, table.number, &[&table.name, set]);
         let mut elements = Vec::new();
@@ -199,7 +208,8 @@ impl Filter {
     }
 }
 
-/// A dump request. The table's name is attribute 1, and a set's is 2.
+/// Builds a dump request of type `kind`. `names` optionally restrict it: first to a table, and then to a chain or set
+/// in that table. For rules and set elements, these are the attributes 1 and 2.
 fn listing(kind: u16, family: u8, names: &[&str]) -> Vec<u8> {
     request(kind, libc::NLM_F_DUMP as u16, family, |out: &mut Attributes<'_>| {
         for (attribute, name) in (1..).zip(names) {
@@ -223,6 +233,8 @@ pub(super) fn read_elements(message: &[u8]) -> impl Iterator<Item = ListedElemen
     attributes::all(elements).filter_map(|(_, element)| read_element(element))
 }
 
+/// Parses one element of an nftables set. It may mark the end of an interval instead of being a member, and in a
+/// verdict map it may name a chain to jump to.
 fn read_element(element: &[u8]) -> Option<ListedElement> {
     const INTERVAL_END: u32 = 1;
 
@@ -239,8 +251,10 @@ fn read_element(element: &[u8]) -> Option<ListedElement> {
     })
 }
 
-/// The first and last key of each member of a set. The kernel lists most intervals as two elements: the first key, and
-/// the one behind the last.
+/// Converts the elements of an nftables set into inclusive ranges of keys.
+///
+/// The kernel lists most intervals as two elements: the first key, and a marker that is no member, with the key after
+/// the last. In a set without intervals, each key is a range of its own.
 fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
     elements.sort_unstable();
     let has_intervals = elements.iter().any(|element| !element.is_member);

@@ -45,7 +45,8 @@ impl Filter {
         let mut socket = Socket::new(NETFILTER).map_err(NetfilterError::Reach)?;
         socket.bind_auto().map_err(NetfilterError::Reach)?;
 
-        // A batch is one datagram. In a user namespace, `net.core.wmem_max` limits it.
+        // A batch is one datagram, so it needs a large send buffer. Forcing that fails in a user namespace, where the
+        // buffer can only be raised to `net.core.wmem_max`.
         if setsockopt(&socket, SndBufForce, &MAX_BATCH_BYTES).is_err() {
             let _ = setsockopt(&socket, SndBuf, &MAX_BATCH_BYTES);
         }
@@ -161,8 +162,10 @@ fn is_end(message: &[u8]) -> bool {
     kind.is_some_and(|kind| i32::from(kind) == libc::NLMSG_DONE)
 }
 
-/// The error number in an answer, 0 in an acknowledgement.
+/// Returns the error number of a netlink `NLMSG_ERROR` message, which is 0 for an acknowledgement. Returns `None` for
+/// any other message.
 fn error_code(answer: &[u8]) -> Option<i32> {
+    // The type is at offset 4 of `struct nlmsghdr`, and the error number follows that 16-byte header.
     let kind = u16::from_ne_bytes(answer.get(4..6)?.try_into().ok()?);
     let code = i32::from_ne_bytes(answer.get(16..20)?.try_into().ok()?);
     (i32::from(kind) == libc::NLMSG_ERROR).then_some(code)

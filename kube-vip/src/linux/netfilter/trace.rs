@@ -54,10 +54,11 @@ pub(crate) struct TracedPacket {
 }
 
 impl TraceEvents {
+    /// Subscribes to the events of packets that have `nftrace` set.
     pub(crate) fn open() -> Result<Self, NetfilterError> {
         let filter = Filter::open()?;
         filter.0.add_membership(GROUP).map_err(NetfilterError::Reach)?;
-        // With the default size, an overrun is reported by `receive`.
+        // If this fails, the buffer keeps its default size, and `receive` reports any overrun.
         let _ = setsockopt(&filter.0, RcvBufForce, &BUFFER_BYTES);
         Ok(Self(filter))
     }
@@ -76,6 +77,9 @@ impl TraceEvents {
     }
 }
 
+/// Parses an `nftrace` event, which says that a packet has matched a rule or met a chain's policy.
+///
+/// Returns `None` if the event has no verdict, is malformed, or is from a family that does not filter IP packets.
 fn parse(message: &[u8]) -> Option<TraceEvent> {
     // `struct nlmsghdr`, then `struct nfgenmsg`, which begins with the family.
     let family = *message.get(16)?;
@@ -101,23 +105,40 @@ fn parse(message: &[u8]) -> Option<TraceEvent> {
     })
 }
 
+/// Reads the traced packet's endpoints and TCP flags from the header copies in an `nftrace` event. Only the first event
+/// of each base chain has those.
 fn packet(attributes: &[u8]) -> Option<TracedPacket> {
+    const SOURCE: usize = 0;
+    const DESTINATION: usize = 1;
+    const TCP_FLAGS_OFFSET: usize = 13;
+
     let network = find(attributes, NETWORK_HEADER)?;
     let transport = find(attributes, TRANSPORT_HEADER)?;
     Some(TracedPacket {
-        source: endpoint(network, transport, 0)?,
-        destination: endpoint(network, transport, 1)?,
-        tcp_flags: transport.get(13).copied().unwrap_or(0),
+        source: endpoint(network, transport, SOURCE)?,
+        destination: endpoint(network, transport, DESTINATION)?,
+        tcp_flags: transport.get(TCP_FLAGS_OFFSET).copied().unwrap_or(0),
         output_interface: number(attributes, OUTPUT_INTERFACE).unwrap_or(0),
     })
 }
 
-/// The source in these headers if `index` is 0, and the destination if it is 1.
+/// Reads an address and port from a packet's IP header (`network`) and its TCP or UDP header (`transport`).
+///
+/// Both headers have the source directly before the destination. `index` is 0 for the source, and 1 for the
+/// destination.
 fn endpoint(network: &[u8], transport: &[u8], index: usize) -> Option<SocketAddr> {
-    let address = match network.first()? >> 4 {
-        4 => IpAddr::from(*network.get(12 + 4 * index..)?.first_chunk::<4>()?),
-        _ => IpAddr::from(*network.get(8 + 16 * index..)?.first_chunk::<16>()?),
+    const IPV4_SOURCE_OFFSET: usize = 12;
+    const IPV6_SOURCE_OFFSET: usize = 8;
+
+    let ip_version = network.first()? >> 4;
+    let address = if ip_version == 4 {
+        let offset = IPV4_SOURCE_OFFSET + 4 * index;
+        IpAddr::from(*network.get(offset..)?.first_chunk::<4>()?)
+    } else {
+        let offset = IPV6_SOURCE_OFFSET + 16 * index;
+        IpAddr::from(*network.get(offset..)?.first_chunk::<16>()?)
     };
+
     let port = u16::from_be_bytes(*transport.get(2 * index..)?.first_chunk()?);
     Some(SocketAddr::new(address, port))
 }

@@ -25,12 +25,15 @@ pub(crate) struct Incumbents {
     /// Addresses in use, and when each was last probed.
     in_use: BTreeMap<IpAddr, (ProbeHistory, Instant)>,
     /// When addresses became free.
-    vacated: BTreeMap<IpAddr, Instant>,
+    freed_at: BTreeMap<IpAddr, Instant>,
     last_check: Option<Instant>,
 }
 
 impl Incumbents {
-    /// Records a probe result. Returns the incumbent, until it has been silent for as long as it was seen.
+    /// Records which host, if any, has answered a probe for `address`. Returns the MAC address of the host that counts
+    /// as using the address, or `None` if it is free.
+    ///
+    /// A missing answer does not free the address at once: [`ProbeHistory`] gives the last host time to return.
     pub(crate) fn record_probe(
         &mut self,
         address: IpAddr,
@@ -41,12 +44,14 @@ impl Incumbents {
             Some((history, probed_at)) if now - probed_at < MAX_GAP => history,
             _ => ProbeHistory::default(),
         };
-        let presence = history.presence();
+        // Read this first, because the history is reset when the address becomes free.
+        let time_in_use = history.presence();
         history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
 
         let &ProbeResult::Somebody(mac) = history.answer() else {
-            if presence >= MIN_PRESENCE {
-                self.vacated.insert(address, now);
+            // A host that has used the address for a while may come back, so the address will be probed again.
+            if time_in_use >= MIN_PRESENCE {
+                self.freed_at.insert(address, now);
             }
             return None;
         };
@@ -59,20 +64,22 @@ impl Incumbents {
         self.in_use.remove(address);
     }
 
-    /// The vacated addresses, if a probe for returning hosts is due.
+    /// Returns the addresses that another host has stopped using lately, if it is time to probe whether it has come
+    /// back, and counts that probe as done. Otherwise returns an empty set.
     pub(crate) fn take_due(&mut self, now: Instant) -> BTreeSet<IpAddr> {
+        // Forget outdated entries.
         self.in_use.retain(|_, (_, probed_at)| now - *probed_at < MAX_GAP);
-        self.vacated.retain(|_, vacated_at| now - *vacated_at < WATCH_TIME);
+        self.freed_at.retain(|_, freed_at| now - *freed_at < WATCH_TIME);
 
-        let Some(latest) = self.vacated.values().max() else { return BTreeSet::new() };
+        let Some(last_freed_at) = self.freed_at.values().max() else { return BTreeSet::new() };
         // The longer ago the last host left, the rarer the probes.
-        let interval = ((now - *latest) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        let interval = ((now - *last_freed_at) / 2).clamp(MIN_INTERVAL, MAX_INTERVAL);
         if self.last_check.is_some_and(|last| now < last + interval) {
             return BTreeSet::new();
         }
 
         self.last_check = Some(now);
-        self.vacated.keys().copied().collect()
+        self.freed_at.keys().copied().collect()
     }
 }
 

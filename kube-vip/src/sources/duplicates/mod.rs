@@ -34,7 +34,8 @@ pub struct Segment {
 }
 
 impl Segment {
-    /// `None` if the address is behind a router, or the link is not Ethernet.
+    /// Returns the Ethernet segment on which `link` reaches `address` directly. Returns `None` if the address is in
+    /// none of the link's subnets, or the link is not Ethernet.
     pub(crate) fn of(address: IpAddr, link: &Link) -> Option<Self> {
         if link.mac == Mac::default() {
             return None;
@@ -68,14 +69,16 @@ pub enum ProbeResult {
 /// Probe results. An address has no entry until its first probe completes.
 pub type ProbeResults = BTreeMap<IpAddr, ProbeResult>;
 
-/// Probes addresses until all receivers are dropped. A free address is probed once; one in use is probed until it has
-/// been silent for long enough.
-pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
+/// Spawns a task that uses ARP and NDP probes to detect whether other hosts use the requested addresses, and returns a
+/// channel with the results. The task ends when either channel closes.
+///
+/// A free address is probed once. One that is in use is probed until it has been silent for long enough.
+pub fn follow(mut requests: watch::Receiver<ProbeTargets>) -> watch::Receiver<ProbeResults> {
     let (sender, receiver) = watch::channel(ProbeResults::new());
     tokio::spawn(async move {
         let mut histories: BTreeMap<IpAddr, ProbeHistory> = BTreeMap::new();
         loop {
-            let targets = asked.borrow_and_update().clone();
+            let targets = requests.borrow_and_update().clone();
             histories.retain(|address, _| targets.addresses.contains_key(address));
             let now = Instant::now();
             probe_due(&targets, &mut histories, now).await;
@@ -90,11 +93,11 @@ pub fn follow(mut asked: watch::Receiver<ProbeTargets>) -> watch::Receiver<Probe
                 changed
             });
 
-            let next = histories.values().filter_map(ProbeHistory::due).min();
+            let next_probe = histories.values().filter_map(ProbeHistory::due).min();
             tokio::select! {
                 () = sender.closed() => return,
-                changed = asked.changed() => if changed.is_err() { return },
-                () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
+                changed = requests.changed() => if changed.is_err() { return },
+                () = sleep_until(next_probe.unwrap_or(now)), if next_probe.is_some() => {}
             }
         }
     });

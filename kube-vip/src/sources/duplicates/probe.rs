@@ -75,12 +75,13 @@ fn responders(segment: Segment, addresses: Vec<IpAddr>) -> io::Result<Vec<Mac>> 
     Ok(probe_all(&targets)?.into_values().collect())
 }
 
-/// Random addresses in `network`.
+/// Returns [`PROXY_ARP_SAMPLES`] random addresses in `network`, with which to detect hosts that do proxy ARP.
 fn random_addresses(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     let network = *network;
     let random = RandomState::new();
     let host_bits = u32::from(network.max_prefix_len() - network.prefix_len());
-    let host_mask = !u128::MAX.checked_shl(host_bits).unwrap_or(0);
+    let network_mask = u128::MAX.checked_shl(host_bits).unwrap_or(0);
+    let host_mask = !network_mask;
 
     (0..PROXY_ARP_SAMPLES).map(move |number| {
         let host = u128::from(random.hash_one(number)) & host_mask;
@@ -91,7 +92,8 @@ fn random_addresses(network: &IpNet) -> impl Iterator<Item = IpAddr> + use<> {
     })
 }
 
-/// Returns who answers for each address. Blocks.
+/// Sends ARP or NDP probes for `addresses`, and returns the MAC address of the other host that answers for each.
+/// Unanswered probes are sent up to [`ROUNDS`] times. Blocks until the last round is over.
 pub(crate) fn probe_all(
     addresses: &BTreeMap<IpAddr, Segment>,
 ) -> io::Result<BTreeMap<IpAddr, Mac>> {

@@ -35,7 +35,10 @@ impl Default for ProbeHistory {
 }
 
 impl ProbeHistory {
-    /// Records a probe result and schedules the next probe.
+    /// Records whether some host has answered a probe for this address, and schedules the next probe.
+    ///
+    /// A single missing answer does not free the address. The history is reset, and probing ends, only once the host
+    /// has been silent for too long to be expected back.
     pub(super) fn record_probe(&mut self, answer: ProbeResult, now: Instant) {
         let first_reply = self.replies.map_or(now, |replies| replies.first);
         if answer != ProbeResult::Nobody {
@@ -51,7 +54,8 @@ impl ProbeHistory {
         self.due = Some(now + interval);
     }
 
-    /// A host may return until it has been silent for as long as it was seen.
+    /// Whether the host that last answered for this address is still expected back. It is, until it has been silent for
+    /// as long as it had been answering, or for [`MAX_SILENCE`].
     fn may_return(&self, now: Instant) -> bool {
         let Some(replies) = self.replies else { return false };
         let silence = now - replies.latest;

@@ -62,7 +62,8 @@ pub(crate) async fn resolve_names(source: Source) -> Source {
 }
 
 impl Resolver {
-    /// Passes on the file's changes and those of the DNS records, until either channel closes.
+    /// Forwards the file's `changes` to `sender`, with the backends' DNS names resolved. Also sends the configuration
+    /// again whenever a lookup has a new result. Returns `None` once either channel has closed.
     async fn run(
         mut self,
         mut changes: mpsc::Receiver<Result<Change, ConfigError>>,
@@ -73,36 +74,52 @@ impl Resolver {
         let mut file_error = None;
 
         loop {
-            let must_publish = tokio::select! {
+            tokio::select! {
                 change = changes.recv() => {
                     let change = change?;
                     file_error = change.as_ref().err().cloned();
                     match change {
                         Ok(Change::All(config, _)) => self.loaded = *config,
+                        // Errors and changes of ports have no names to resolve.
                         other => sender.send(other).await.ok()?,
                     }
+
                     self.await_new_names().await;
-                    file_error.is_none()
+                    if file_error.is_none() {
+                        self.publish(&sender, None).await?;
+                    }
                 }
                 _ = ticks.tick(), if !self.loaded.features.host.balancers.is_empty() => {
                     self.start_lookups();
-                    false
                 }
-                Some(Ok((name, result))) = self.lookups.join_next() => self.record(name, result),
-            };
-            if !must_publish {
-                continue;
-            }
-
-            let change = Change::All(Box::new(self.config().await), ServicePorts::default());
-            sender.send(Ok(change)).await.ok()?;
-            // The status must go on showing that the file is invalid.
-            if let Some(error) = &file_error {
-                sender.send(Err(error.clone())).await.ok()?;
+                Some(Ok((name, result))) = self.lookups.join_next() => {
+                    let has_changed = self.record(name, result);
+                    if has_changed {
+                        self.publish(&sender, file_error.as_ref()).await?;
+                    }
+                }
             }
         }
     }
 
+    /// Sends the configuration with the resolved backends. Returns `None` if the channel has closed.
+    async fn publish(
+        &self,
+        sender: &mpsc::Sender<Result<Change, ConfigError>>,
+        file_error: Option<&ConfigError>,
+    ) -> Option<()> {
+        let change = Change::All(Box::new(self.config().await), ServicePorts::default());
+        sender.send(Ok(change)).await.ok()?;
+
+        // The status must go on showing that the file is invalid.
+        if let Some(error) = file_error {
+            sender.send(Err(error.clone())).await.ok()?;
+        }
+        Some(())
+    }
+
+    /// Starts a DNS lookup for each backend that is configured by name, unless one is running already. Forgets the
+    /// results for names that are no longer configured.
     fn start_lookups(&mut self) {
         let balancers = self.loaded.features.host.balancers.values();
         let backends = balancers.flat_map(|balancer| &balancer.names);
@@ -111,7 +128,8 @@ impl Resolver {
         self.errors.retain(|name, _| names.contains(name));
 
         for name in names {
-            if !self.running.insert(name.clone()) {
+            let is_already_running = !self.running.insert(name.clone());
+            if is_already_running {
                 continue;
             }
             self.lookups.spawn(async move {
@@ -168,15 +186,17 @@ impl Resolver {
     /// fails.
     async fn config(&self) -> Config {
         let mut config = self.loaded.clone();
-        let mut own = config.local_peer.addresses.clone();
-        if own.is_empty()
+
+        // This host's addresses replace loopback addresses in DNS answers. By default they are those of its interface.
+        let mut host_addresses = config.local_peer.addresses.clone();
+        if host_addresses.is_empty()
             && !self.addresses.is_empty()
             && let Ok(links) = links::snapshot().await
             && let Some(link) = links.get(&config.interface)
         {
-            own.extend(link.addresses.iter().map(ipnet::IpNet::addr));
+            host_addresses.extend(link.addresses.iter().map(ipnet::IpNet::addr));
         }
-        add_backends(&mut config, &self.addresses, &own);
+        add_backends(&mut config, &self.addresses, &host_addresses);
 
         for (name, error) in &self.errors {
             let effect = if self.addresses.contains_key(name) {
@@ -193,9 +213,10 @@ impl Resolver {
     }
 }
 
-/// Adds a backend to the balancers for each usable address of their DNS names.
+/// Adds a backend to each load balancer for every usable address of the DNS names that it lists.
 ///
-/// `own` stands in for loopback, which the kernel cannot balance to: Debian resolves a host's own name to 127.0.1.1.
+/// `own` has this host's addresses. They replace loopback addresses, which the kernel cannot balance to: Debian
+/// resolves a host's own name to 127.0.1.1. A balancer that proxies its connections needs no such replacement.
 fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, own: &[IpAddr]) {
     for balancer in &mut config.load_balancers {
         let features = Arc::make_mut(&mut config.features);
@@ -203,10 +224,10 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
 
         let mut backends = balancer.backends.to_vec();
         let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
-        let for_loopback = (!options.is_proxied).then_some(own);
+        let loopback_replacements = if options.is_proxied { None } else { Some(own) };
         for named in &options.names {
             let Some(resolved) = addresses.get(&named.name) else { continue };
-            let mut found = usable_addresses(resolved, for_loopback, &config.vips);
+            let mut found = usable_addresses(resolved, loopback_replacements, &config.vips);
             // A dual-stack host would otherwise become two backends.
             if !needs_ipv6 && found.iter().any(IpAddr::is_ipv4) {
                 found.retain(IpAddr::is_ipv4);
@@ -233,16 +254,16 @@ fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, ow
     }
 }
 
-/// The addresses among `resolved` that can be backends. With `for_loopback`, a loopback address is replaced by the
-/// first usable one of its family from that list.
+/// Returns up to [`MAX_ADDRESSES`] of the `resolved` addresses that can be backends. If `loopback_replacements` is
+/// given, a loopback address is replaced by the first usable address of the same IP version from that list.
 fn usable_addresses(
     resolved: &Addresses,
-    for_loopback: Option<&[IpAddr]>,
+    loopback_replacements: Option<&[IpAddr]>,
     vips: &Vips,
 ) -> Vec<IpAddr> {
     let mut usable = Vec::new();
     for address in resolved {
-        let candidate = match for_loopback {
+        let candidate = match loopback_replacements {
             Some(own) if address.is_loopback() => {
                 own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(**own, vips))
             }

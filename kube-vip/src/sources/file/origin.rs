@@ -45,11 +45,13 @@ impl Origin {
         self.parse(&bytes)
     }
 
-    /// Like [`Origin::load`], with `bytes` as the file's content.
+    /// Parses and validates `bytes` as the content of the configuration file, with the overrides from flags and
+    /// environment variables. Also checks the file's permissions, if it contains commands or a secret.
     pub fn parse(&self, bytes: &[u8]) -> Result<Config, ConfigError> {
         let mut config = Config::parse_given(bytes, &self.name(), &host_name(), &self.given)?;
         config.limits.ipv6 = needs_ipv6(&config);
 
+        // Whoever can write the file could otherwise run commands with the agent's privileges.
         if let Some(path) = &self.file
             && config.commands().next().is_some()
             && let Err(error) = root_owned::check(path)
@@ -58,6 +60,7 @@ impl Origin {
             return Err(ConfigError::whole(&self.name(), None, message));
         }
 
+        // Warn if other users can read a secret that is written in the file.
         if let Some(path) = &self.file
             && matches!(config.election.secret(), Some(SecretSource::Text(_)))
         {
@@ -67,11 +70,15 @@ impl Origin {
     }
 }
 
-/// Peers probe each of their addresses, and an interface may gain an IPv6 address at any time.
+/// Whether the eBPF programs must be loaded with support for IPv6.
 fn needs_ipv6(config: &Config) -> bool {
-    config.vips.has_ipv6()
-        || config.peers().flat_map(|peer| &peer.addresses).any(IpAddr::is_ipv6)
-        || config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip)
+    // Peers probe each other at all their addresses, and the programs answer those probes.
+    let has_ipv6_peer = config.peers().flat_map(|peer| &peer.addresses).any(IpAddr::is_ipv6);
+    // A load balancer that is not bound to the VIPs serves the host's own addresses, and the host may gain an IPv6
+    // address at any time.
+    let serves_host_addresses = config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip);
+
+    config.vips.has_ipv6() || has_ipv6_peer || serves_host_addresses
 }
 
 /// Reads a regular file. Pipes and devices are rejected, because reading them could block.

@@ -35,6 +35,8 @@ pub fn watch(origin: Origin, config: Config) -> Source {
     Source { name, config, ports: ServicePorts::default(), changes }
 }
 
+/// Spawns a task that polls the configuration file at each `interval`, and returns the channel on which it reports
+/// changes from `current`. If there is no file, the channel stays open and silent.
 fn watch_every(
     interval: Duration,
     origin: Origin,
@@ -50,7 +52,7 @@ fn watch_every(
         return receiver;
     };
 
-    let watcher = Watcher { path, origin, seen: None, stamp: None, read_failures: 0 };
+    let watcher = Watcher { path, origin, last_reported: None, metadata: None, read_failures: 0 };
     tokio::spawn(watcher.run(interval, current, sender));
     receiver
 }
@@ -59,19 +61,22 @@ struct Watcher {
     path: PathBuf,
     origin: Origin,
     /// The content that was last reported.
-    seen: Option<Content>,
+    last_reported: Option<Fingerprint>,
     /// The file's metadata at the last read; `None` forces a reread.
-    stamp: Option<Stamp>,
+    metadata: Option<FileMetadata>,
     read_failures: u32,
 }
 
+/// Identifies the result of reading the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Content {
-    Bytes(u64),
+enum Fingerprint {
+    Hash(u64),
     Unreadable(io::ErrorKind),
 }
 
 impl Watcher {
+    /// Polls the configuration file at each `interval` and on SIGHUP, and sends each new configuration or error to
+    /// `sender`, until that channel closes. `initial` is the configuration that was loaded at startup.
     async fn run(
         mut self,
         interval: Duration,
@@ -86,10 +91,11 @@ impl Watcher {
         loop {
             if let Some(result) = self.poll().await {
                 // The first poll counts as a change only if the file differs from the one loaded at startup.
-                let is_known = initial.take().is_some_and(|config| result.as_ref() == Ok(&*config));
+                let is_unchanged =
+                    initial.take().is_some_and(|config| result.as_ref() == Ok(&*config));
                 let change =
                     result.map(|config| Change::All(Box::new(config), ServicePorts::default()));
-                if !is_known && sender.send(change).await.is_err() {
+                if !is_unchanged && sender.send(change).await.is_err() {
                     return;
                 }
             }
@@ -105,42 +111,44 @@ impl Watcher {
                 _ = hung_up => {
                     tracing::info!(path = %self.path.display(), "SIGHUP: rereading the configuration");
                     // `kube-vip reload` waits for the result, even if nothing has changed.
-                    self.stamp = None;
-                    self.seen = None;
+                    self.metadata = None;
+                    self.last_reported = None;
                 }
                 () = sender.closed() => return,
             }
         }
     }
 
-    /// Parses the file if its content has changed.
+    /// Parses the file if its content has changed since it was last reported. Returns `None` if there is nothing new.
     async fn poll(&mut self) -> Option<Result<Config, ConfigError>> {
         let path = self.path.clone();
-        let stamp = spawn_blocking(move || Stamp::of(&path)).await.ok().flatten();
-        if stamp.is_some() && stamp == self.stamp {
+        let metadata = spawn_blocking(move || FileMetadata::of(&path)).await.ok().flatten();
+        if metadata.is_some() && metadata == self.metadata {
             return None;
         }
 
-        let (content, bytes) = self.read_until_stable().await;
-        let is_known = self.seen.as_ref() == Some(&content);
+        let (fingerprint, bytes) = self.read_until_stable().await;
+        let is_reported = self.last_reported.as_ref() == Some(&fingerprint);
+
+        // A new read error is reported only if it persists, because an editor may be about to recreate the file.
+        let is_new_failure = bytes.is_err() && self.last_reported.is_some() && !is_reported;
+        if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
+            self.read_failures += 1;
+            return None;
+        }
+
         if bytes.is_ok() {
             self.read_failures = 0;
-            self.stamp = stamp.filter(|stamp| !stamp.is_fresh());
+            // A second write could get the same timestamp as a recent one, so recent metadata cannot spare a read.
+            self.metadata = metadata.filter(|metadata| !metadata.was_just_changed());
         } else {
-            // An editor may be about to recreate the file.
-            let is_new_failure = self.seen.is_some() && !is_known;
-            if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
-                self.read_failures += 1;
-                return None;
-            }
-            self.stamp = None;
+            self.metadata = None;
         }
-
-        if is_known {
+        if is_reported {
             return None;
         }
 
-        self.seen = Some(content);
+        self.last_reported = Some(fingerprint);
         let origin = self.origin.clone();
         let parsing = spawn_blocking(move || match bytes {
             Ok(bytes) => origin.parse(&bytes),
@@ -150,19 +158,21 @@ impl Watcher {
     }
 
     /// Reads the file until two reads agree, or it has the content that was last reported.
-    async fn read_until_stable(&self) -> (Content, io::Result<Vec<u8>>) {
+    async fn read_until_stable(&self) -> (Fingerprint, io::Result<Vec<u8>>) {
         let mut before = None;
         loop {
             let bytes = read(&self.path).await;
-            let content = match &bytes {
-                Ok(bytes) => Content::Bytes(hash(bytes)),
-                Err(error) => Content::Unreadable(error.kind()),
+            let fingerprint = match &bytes {
+                Ok(bytes) => Fingerprint::Hash(hash(bytes)),
+                Err(error) => Fingerprint::Unreadable(error.kind()),
             };
-            if self.seen.as_ref() == Some(&content) || before.as_ref() == Some(&content) {
-                return (content, bytes);
+            if self.last_reported.as_ref() == Some(&fingerprint)
+                || before.as_ref() == Some(&fingerprint)
+            {
+                return (fingerprint, bytes);
             }
 
-            before = Some(content);
+            before = Some(fingerprint);
             tokio::time::sleep(SETTLE).await;
         }
     }
@@ -183,14 +193,14 @@ fn hash(bytes: &[u8]) -> u64 {
 
 /// Changes whenever the file does, except for two changes within the clock's resolution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
+struct FileMetadata {
     file: (u64, u64),
     size: u64,
     modified: (i64, i64),
     changed: (i64, i64),
 }
 
-impl Stamp {
+impl FileMetadata {
     fn of(path: &Path) -> Option<Self> {
         let meta = fs::metadata(path).ok()?;
         Some(Self {
@@ -201,7 +211,8 @@ impl Stamp {
         })
     }
 
-    fn is_fresh(&self) -> bool {
+    /// Whether the file's ctime is at most [`FRESH`] ago, so that another write could still get the same timestamp.
+    fn was_just_changed(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let (changed, _nanoseconds) = self.changed;
         let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(changed);

@@ -75,6 +75,8 @@ pub(crate) struct Planned {
 }
 
 impl Planned {
+    /// Reports the firewall rules, and the route that bans clients if there is one, which the packets of the `balanced`
+    /// frontends bypass.
     fn check(&self, balanced: &Balanced) -> Report {
         let mut report = check(&self.firewall, balanced, &self.policy);
         if let Some(clients) = self.route_ban {
@@ -90,13 +92,15 @@ impl From<Arc<Firewall>> for Planned {
     }
 }
 
-/// Checks the ruleset after it or the frontends have changed, until the sender is gone. All frontends are taken to
-/// use the fast path.
-pub fn follow(balanced: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
-    follow_planned(balanced.clone(), follow_rules_once_needed(balanced))
+/// Spawns a task that checks the host's firewall rules against the `frontends` whenever either changes, and publishes
+/// the findings. The check assumes that the eBPF programs, not netfilter, translate every frontend's packets.
+pub fn follow(frontends: watch::Receiver<Balanced>) -> watch::Receiver<Report> {
+    let rules = follow_rules_once_needed(frontends.clone());
+    follow_planned(frontends, rules)
 }
 
-/// Like [`follow_rules`], but reads nothing before the first frontend.
+/// Returns a channel with the host's current firewall rules. It has no rules, and none are read, until `balanced` has
+/// its first frontend.
 pub(crate) fn follow_rules_once_needed(
     mut balanced: watch::Receiver<Balanced>,
 ) -> watch::Receiver<Arc<Firewall>> {
@@ -109,16 +113,22 @@ pub(crate) fn follow_rules_once_needed(
     receiver
 }
 
-/// Like [`follow`], for the given rules. They may come with the plan's choice of each frontend's delivery.
+/// Spawns a task that checks the firewall `rules` against the `frontends` whenever either changes, and publishes the
+/// findings. The task ends when one of the two senders is gone.
+///
+/// `rules` is either a bare [`Firewall`], or a [`Planned`], which also says for which frontends netfilter translates
+/// the packets.
 pub(crate) fn follow_planned(
-    balanced: watch::Receiver<Balanced>,
-    planned: watch::Receiver<impl Clone + Into<Planned> + Send + Sync + 'static>,
+    frontends: watch::Receiver<Balanced>,
+    rules: watch::Receiver<impl Clone + Into<Planned> + Send + Sync + 'static>,
 ) -> watch::Receiver<Report> {
     let (reports, receiver) = watch::channel(Report::default());
-    tokio::spawn(keep_checking(balanced, planned, reports));
+    tokio::spawn(keep_checking(frontends, rules, reports));
     receiver
 }
 
+/// Checks the firewall rules in `planned` against the `balanced` frontends, and publishes a report. Repeats that
+/// whenever either input changes, until one of them closes.
 async fn keep_checking(
     mut balanced: watch::Receiver<Balanced>,
     mut planned: watch::Receiver<impl Clone + Into<Planned>>,
@@ -129,10 +139,11 @@ async fn keep_checking(
         let planned_now: Planned = planned.borrow_and_update().clone().into();
 
         let work = spawn_blocking(move || timed(|| planned_now.check(&frontends)));
-        let Ok((report, cost)) = work.await else { return };
+        let Ok((report, cpu_time)) = work.await else { return };
         publish(&reports, report);
 
-        beat::sleep(MIN_PAUSE.max(cost * PAUSE_FACTOR)).await;
+        // Pause in proportion to the check's CPU time, to bound the load that a large firewall causes.
+        beat::sleep(MIN_PAUSE.max(cpu_time * PAUSE_FACTOR)).await;
         let change = tokio::select! {
             change = balanced.changed() => change,
             change = planned.changed() => change,

@@ -14,7 +14,7 @@ use super::walk::{add_table, is_alike};
 use crate::linux::beat;
 use crate::linux::cpu_time::timed;
 use crate::linux::netfilter::{Filter, LegacyTable};
-use crate::view::firewall::Firewall;
+use crate::view::firewall::{Firewall, Rule};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -39,6 +39,8 @@ pub(super) struct Version {
 }
 
 impl Version {
+    /// Reads what shows cheaply whether the firewall has changed: the generation number of the nftables ruleset, and
+    /// the list of legacy iptables tables. `filter` is the nftables socket, if there is one.
     pub(super) fn read(filter: Option<&Filter>) -> Self {
         Self {
             generation: filter.and_then(|filter| filter.generation().ok()?),
@@ -68,7 +70,8 @@ pub(crate) fn read() -> Result<Firewall> {
     Ok(firewall)
 }
 
-/// Returns after the first reading, so that the first client already meets the rules.
+/// Returns a channel with the host's current firewall rules. Waits until they have been read once, so that they apply
+/// to the very first client.
 pub(crate) async fn follow_rules() -> watch::Receiver<Arc<Firewall>> {
     let (output, receiver) = watch::channel(Arc::default());
     publish_rules(output).await;
@@ -82,14 +85,15 @@ pub(super) async fn publish_rules(output: watch::Sender<Arc<Firewall>>) {
         output,
         version: None,
         read_at: Instant::now(),
-        shrunk_at: None,
+        rules_missing_since: None,
     };
 
-    let mut cost = reader.update().await;
+    // The pause grows with the CPU time of a reading, to bound the load that a large firewall causes.
+    let mut cpu_time = reader.update().await;
     tokio::spawn(async move {
         while !reader.output.is_closed() {
-            beat::sleep(INTERVAL.max(cost * PAUSE_FACTOR)).await;
-            cost = reader.update().await;
+            beat::sleep(INTERVAL.max(cpu_time * PAUSE_FACTOR)).await;
+            cpu_time = reader.update().await;
         }
     });
 }
@@ -101,14 +105,16 @@ struct Reader {
     version: Option<Version>,
     read_at: Instant,
     /// Since when rules have been missing, or unreadable.
-    shrunk_at: Option<Instant>,
+    rules_missing_since: Option<Instant>,
 }
 
 impl Reader {
     /// Reads and publishes the rules if they may have changed. Returns the CPU time of the reading.
     async fn update(&mut self) -> Duration {
         let version = Version::read(self.filter.as_ref());
-        let is_legacy_due = !version.legacy.is_empty() && self.read_at.elapsed() >= LEGACY_INTERVAL;
+        // The version does not show every change of legacy iptables, so those tables are also read periodically.
+        let has_legacy_tables = !version.legacy.is_empty();
+        let is_legacy_due = has_legacy_tables && self.read_at.elapsed() >= LEGACY_INTERVAL;
         if self.version.as_ref() == Some(&version) && !is_legacy_due {
             return Duration::ZERO;
         }
@@ -117,21 +123,22 @@ impl Reader {
             return Duration::ZERO;
         };
         self.read_at = Instant::now();
-        self.version = None;
 
         let old = Arc::clone(&self.output.borrow());
         firewall.has_kube_proxy |= old.has_kube_proxy;
-        // Lost rules stay in force while the firewall may be reloading. The version then stays
-        // unset, so that the next update reads again.
-        if let Some(merged) = with_lost_rules(&old, &firewall)
-            && self.shrunk_at.get_or_insert(self.read_at).elapsed() < RELOAD_TIME
+
+        // A firewall lacks rules while it reloads, so rules that have disappeared still count for `RELOAD_TIME`.
+        let missing_since = self.rules_missing_since.unwrap_or(self.read_at);
+        if let Some(restored) = restore_missing_rules(&old, &firewall)
+            && missing_since.elapsed() < RELOAD_TIME
         {
-            firewall = merged;
+            firewall = restored;
+            self.rules_missing_since = Some(missing_since);
+            // Without a version, the next update reads the rules again.
+            self.version = None;
         } else {
-            self.shrunk_at = None;
-            if firewall.error.is_none() {
-                self.version = Some(version);
-            }
+            self.rules_missing_since = None;
+            self.version = firewall.error.is_none().then_some(version);
         }
 
         if firewall != *old {
@@ -141,6 +148,8 @@ impl Reader {
     }
 }
 
+/// Reads the host's firewall, trying again because a concurrent change makes a reading fail. If all attempts fail,
+/// returns a firewall that has no rules, but the last error.
 fn read_with_retries() -> Firewall {
     let mut unreadable = Firewall::default();
     for _ in 0..ATTEMPTS {
@@ -155,14 +164,17 @@ fn read_with_retries() -> Firewall {
     unreadable
 }
 
-/// The rules to follow if `new` is only half loaded; `None` if it lacks nothing that matters.
-pub(super) fn with_lost_rules(old: &Firewall, new: &Firewall) -> Option<Firewall> {
-    if has_only_lost_rules(old, new) {
+/// Adds back the rules of `old` that `new` may lack only because the firewall is in the middle of a reload. Returns
+/// `None` if there is nothing to add back.
+pub(super) fn restore_missing_rules(old: &Firewall, new: &Firewall) -> Option<Firewall> {
+    // If rules have only been removed, all of them are restored.
+    if is_proper_subsequence(&new.rules, &old.rules) {
         return Some(old.clone());
     }
 
-    // A new rule counts at once. Only the lost rules that need netfilter are kept: they cannot
-    // overrule it, and their return would cut off the fast path.
+    // Otherwise the new rules apply at once. A missing rule is restored only if it lets a connection pass just when
+    // netfilter has translated it: if kube-vip switched to translating in eBPF meanwhile, the rule would drop those
+    // connections on its return. Restoring such a rule cannot override a new one.
     let mut merged = new.clone();
     for rule in &old.rules {
         let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;
@@ -173,8 +185,10 @@ pub(super) fn with_lost_rules(old: &Firewall, new: &Firewall) -> Option<Firewall
     (merged.rules.len() > new.rules.len()).then_some(merged)
 }
 
-fn has_only_lost_rules(old: &Firewall, new: &Firewall) -> bool {
-    let mut remaining = old.rules.iter();
-    new.rules.len() < old.rules.len()
-        && new.rules.iter().all(|rule| remaining.any(|known| is_alike(known, rule)))
+/// Whether `part` is what remains of `whole` after removing one or more rules.
+fn is_proper_subsequence(part: &[Rule], whole: &[Rule]) -> bool {
+    // Each search continues where the previous one has stopped, so the order must match too.
+    let mut unsearched = whole.iter();
+    part.len() < whole.len()
+        && part.iter().all(|rule| unsearched.any(|candidate| is_alike(candidate, rule)))
 }

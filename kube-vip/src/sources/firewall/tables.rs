@@ -42,8 +42,9 @@ pub(crate) fn is_managed(table: &str, chain: &str) -> bool {
         || MANAGED_CHAINS.iter().any(|prefix| chain.starts_with(prefix))
 }
 
-/// Whether a chain may hold rules of the administrator. Calico's policies for hosts are among those.
-pub(super) fn is_read(table: &str, chain: &str) -> bool {
+/// Whether a chain may hold rules that the administrator wrote. The chains that kube-vip, a service proxy or a network
+/// plugin manages do not, except for those in which Calico puts the administrator's policies for hosts.
+pub(super) fn may_hold_admin_rules(table: &str, chain: &str) -> bool {
     match table {
         "raw" | "mangle" if chain.starts_with("cali-") => true,
         "calico" => chain.starts_with("raw-") || chain.starts_with("mangle-"),
@@ -62,7 +63,8 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     let name = listed.name.clone();
     let mut table = Table { family: listed.family, name, is_ipv4, chains: BTreeMap::new() };
 
-    if is_managed(&table.name, "") && table.name != "calico" {
+    let is_managed_table = is_managed(&table.name, "");
+    if is_managed_table && table.name != "calico" {
         return Ok(table);
     }
 
@@ -71,6 +73,8 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     } else {
         read_rules(filter, listed, None)?
     };
+
+    // Note where each base chain is hooked in, and represent a drop policy as a final rule that denies everything.
     for (name, chain) in &mut table.chains {
         let Some(base) = filter.base_chain(listed, name)? else { continue };
         chain.stage = Some(stage_of(listed.family, &base));
@@ -83,12 +87,13 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     Ok(table)
 }
 
-/// Reads only the chains that prerouting leads to, because `nat` has thousands of kube-proxy's in iptables mode.
+/// Reads the prerouting chain of a NAT table, and all chains that it jumps to. The others are skipped, because
+/// kube-proxy in iptables mode keeps thousands of chains in that table.
 fn read_prerouting(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<String, Chain>> {
     let mut chains = BTreeMap::new();
     let mut pending = vec!["PREROUTING".to_owned(), "prerouting".to_owned()];
     while let Some(name) = pending.pop() {
-        if chains.contains_key(&name) || !is_read(&table.name, &name) {
+        if chains.contains_key(&name) || !may_hold_admin_rules(&table.name, &name) {
             continue;
         }
 
@@ -100,14 +105,15 @@ fn read_prerouting(filter: &Filter, table: &ListedTable) -> Result<BTreeMap<Stri
     Ok(chains)
 }
 
-/// Reads the rules of one chain, or with `None` of the whole table. Fails if a set that they use
-/// cannot be listed.
+/// Reads and parses the nftables rules of one `chain`, or with `None` of the whole table. Skips the chains that cannot
+/// hold the administrator's rules. Fails if a set that the rules use cannot be listed.
 fn read_rules(
     filter: &Filter,
     table: &ListedTable,
     chain: Option<&str>,
 ) -> Result<BTreeMap<String, Chain>> {
-    // A netlink socket runs one dump at a time.
+    // Sets are listed on demand while the rules are being dumped. That needs a second netlink socket, because each runs
+    // one dump at a time. The parser's callback cannot fail, so an error is kept until the end.
     let set_socket = Filter::open()?;
     let mut sets: BTreeMap<String, Rc<ListedSet>> = BTreeMap::new();
     let mut set_error = None;
@@ -125,7 +131,7 @@ fn read_rules(
 
     let mut chains: BTreeMap<String, Chain> = BTreeMap::new();
     filter.rules_in(table, chain, |listed| {
-        if is_read(&table.name, listed.chain) {
+        if may_hold_admin_rules(&table.name, listed.chain) {
             let mut rule = parse_rule(listed.expressions, &mut list_set);
             rule.handle = Some(listed.handle);
             chains.entry(listed.chain.to_owned()).or_default().rules.push(rule);
@@ -138,7 +144,8 @@ fn read_rules(
     }
 }
 
-/// Where on a packet's path a base chain sees it.
+/// Returns where on a packet's path an nftables base chain runs, relative to destination NAT. `family` is that of the
+/// chain's table, which decides what its hook number means.
 fn stage_of(family: &str, chain: &BaseChain) -> Stage {
     // From `enum nf_inet_hooks` and `enum nf_dev_hooks`.
     const PREROUTING: u32 = 0;
@@ -160,13 +167,15 @@ fn stage_of(family: &str, chain: &BaseChain) -> Stage {
     }
 }
 
+/// Reads a table of legacy iptables into the same form as an nftables table. Skips the chains that cannot hold the
+/// administrator's rules.
 pub(super) fn read_legacy(listed: &LegacyTable) -> Result<Table> {
     let family = if listed.is_ipv4 { "iptables-legacy" } else { "ip6tables-legacy" };
     let name = listed.name.to_owned();
     let rules = listed.rules().with_context(|| format!("failed to list {family} table {name}"))?;
 
     let mut chains: BTreeMap<String, Chain> = BTreeMap::new();
-    for entry in rules.into_iter().filter(|entry| is_read(&name, &entry.chain)) {
+    for entry in rules.into_iter().filter(|entry| may_hold_admin_rules(&name, &entry.chain)) {
         let stage = match entry.chain.as_str() {
             "PREROUTING" => Some(Stage::BeforeNat),
             "INPUT" => Some(Stage::Input),

@@ -182,7 +182,7 @@ fn a_half_loaded_ruleset_keeps_the_rules_that_need_netfilter() {
         let loaded = read().unwrap();
 
         nft(&format!("flush ruleset; {chain}; ip saddr 10.0.0.7 drop; }}; }}"));
-        let followed = ruleset::with_lost_rules(&loaded, &read().unwrap()).unwrap();
+        let followed = ruleset::restore_missing_rules(&loaded, &read().unwrap()).unwrap();
         assert!(followed.rules.iter().any(|rule| rule.selector.reads_nat_status));
         assert!(followed.rules.iter().any(|rule| rule.selector.bans_clients()));
     });

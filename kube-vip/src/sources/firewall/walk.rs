@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::tables::{Table, is_managed, is_read};
+use super::tables::{Table, is_managed, may_hold_admin_rules};
 use crate::linux::netfilter::ParsedRule;
 use crate::view::firewall::{Action, Firewall, Position, Rule, Shortcut, Sources, Stage};
 
@@ -25,14 +25,14 @@ pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
         if let Some(stage) = chain.stage {
             let mut position = Position::default();
             position.stage = stage;
-            walk.chain(name, position, 0);
+            walk.visit_chain(name, position, 0);
         }
     }
 
     // Chains that no base chain leads to are added with the default position.
     let reached: BTreeSet<_> = walk.visited.iter().map(|(name, _)| *name).collect();
     for name in table.chains.keys().filter(|name| !reached.contains(name.as_str())) {
-        walk.chain(name, Position::default(), 0);
+        walk.visit_chain(name, Position::default(), 0);
     }
 }
 
@@ -43,62 +43,58 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Adds the rules of a chain that packets enter at `position`, and of the chains that it jumps
-    /// to.
-    fn chain(&mut self, name: &'a str, mut position: Position, depth: usize) {
+    /// Adds the rules of a chain, and of the chains that it jumps to.
+    ///
+    /// `position` describes which packets reach the chain's first rule. It is updated after each rule, to describe
+    /// those that reach the next one.
+    fn visit_chain(&mut self, name: &'a str, mut position: Position, depth: usize) {
         let table = self.table;
         let Some(chain) = table.chains.get(name) else { return };
         if depth > MAX_DEPTH || !self.visited.insert((name, position)) {
             return;
         }
 
-        let title: Arc<str> = format!("{} {} {name}", table.family, table.name).into();
+        let full_name: Arc<str> = format!("{} {} {name}", table.family, table.name).into();
         for parsed in &chain.rules {
             let selector = &parsed.selector;
-            self.add_rule(&title, name, parsed, position);
+            self.add_rule(&full_name, name, parsed, position);
 
             for target in &parsed.targets {
-                let mut inner = position;
-                inner.is_conditional |= selector.is_conditional;
-                self.chain(target, inner, depth + 1);
-                self.note_jump(target, &mut position);
+                let mut target_position = position;
+                target_position.is_conditional |= selector.is_conditional;
+                self.visit_chain(target, target_position, depth + 1);
+
+                self.firewall.has_kube_proxy |= target == PROXY_CHAIN;
+                position = position_after_jump(position, target);
             }
 
+            // After `ct status dnat accept`, translated connections skip the rest of the chain.
             if selector.reads_nat_status && selector.action == Action::Accept {
                 position.shortcut = Some(Shortcut::NatStatus);
             }
             // After a return, the rest of the chain sees only some packets.
-            position.is_conditional |=
-                selector.action == Action::Branch && parsed.targets.is_empty();
+            let is_return = selector.action == Action::Branch && parsed.targets.is_empty();
+            position.is_conditional |= is_return;
         }
     }
 
-    /// Notes what a jump to a chain of kube-proxy or of a network plugin means for the `position` of the later rules.
-    fn note_jump(&mut self, target: &str, position: &mut Position) {
-        // Later rules get no packet of a Service.
-        if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
-            position.stage = Stage::Other;
-        }
-        if target == PROXY_CHAIN {
-            self.firewall.has_kube_proxy = true;
-            position.shortcut = Some(Shortcut::ProxyMark);
-        }
-        // kube-proxy's mark is then not needed, and would skip the plugin's NetworkPolicies.
-        if PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix)) {
-            position.shortcut.take_if(|shortcut| *shortcut == Shortcut::ProxyMark);
-        }
-    }
-
-    /// Keeps a rule if it may matter, unless it jumps to a chain that is not read or repeats the
-    /// last rule.
-    fn add_rule(&mut self, title: &Arc<str>, chain: &str, parsed: &ParsedRule, position: Position) {
+    /// Adds a rule of `chain` to the firewall, unless it is irrelevant to balancing. `full_name` is the chain's name
+    /// with its family and table.
+    fn add_rule(
+        &mut self,
+        full_name: &Arc<str>,
+        chain: &str,
+        parsed: &ParsedRule,
+        position: Position,
+    ) {
+        // Ignore jumps to the chains of kube-vip, service proxies and network plugins.
         let table = &self.table.name;
-        if parsed.targets.iter().any(|target| !is_read(table, target)) {
+        if parsed.targets.iter().any(|target| !may_hold_admin_rules(table, target)) {
             return;
         }
 
         let mut rule = Rule::default();
-        rule.chain = Arc::clone(title);
+        rule.chain = Arc::clone(full_name);
         rule.handle = parsed.handle;
         rule.is_ipv4 = self.table.is_ipv4.or(parsed.is_ipv4);
         rule.position = position;
@@ -106,15 +102,42 @@ impl<'a> Walk<'a> {
 
         self.firewall.drops_input |= drops_input(&rule);
 
-        let is_kept =
-            if is_managed(table, chain) { is_host_policy(chain, &rule) } else { may_matter(&rule) };
+        // Of the rules that such programs manage, only Calico's policies for hosts come from the administrator.
+        let is_relevant = if is_managed(table, chain) {
+            is_calico_host_policy(chain, &rule)
+        } else {
+            may_affect_balancing(&rule)
+        };
 
-        // Thousands of bans look the same here.
+        // A list of thousands of banned clients collapses into one rule, because the parsed rules omit the source
+        // addresses.
         let is_repeated = self.firewall.rules.last().is_some_and(|last| is_alike(last, &rule));
-        if is_kept && !is_repeated {
+        if is_relevant && !is_repeated {
             self.firewall.rules.push(rule);
         }
     }
+}
+
+/// Which packets reach the rules that follow a jump to `target`, given the `position` of the jump itself. Only the
+/// chains of kube-proxy and of network plugins make a difference.
+fn position_after_jump(mut position: Position, target: &str) -> Position {
+    // kube-proxy translates the Services' packets in this chain, so later NAT rules get none of them.
+    if target == PROXY_NAT_CHAIN && position.stage == Stage::Nat {
+        position.stage = Stage::Other;
+    }
+
+    // This chain accepts the packets that have kube-proxy's mark, so marking a packet gets it past the later rules.
+    if target == PROXY_CHAIN {
+        position.shortcut = Some(Shortcut::ProxyMark);
+    }
+
+    // A network plugin's chain accepts the packets of its Pods, so they need no mark. They must not get one either,
+    // because they would then be accepted before the plugin has applied its NetworkPolicies.
+    let is_plugin_chain = PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix));
+    if is_plugin_chain && position.shortcut == Some(Shortcut::ProxyMark) {
+        position.shortcut = None;
+    }
+    position
 }
 
 /// Whether two rules differ at most in their handles, which change when a firewall is reloaded.
@@ -125,6 +148,8 @@ pub(super) fn is_alike(one: &Rule, other: &Rule) -> bool {
         && one.selector == other.selector
 }
 
+/// Whether `rule` drops packets for this host broadly: it is in the input path, and is limited neither to listed
+/// sources nor to certain ports.
 fn drops_input(rule: &Rule) -> bool {
     let selector = &rule.selector;
     rule.position.stage == Stage::Input
@@ -134,28 +159,36 @@ fn drops_input(rule: &Rule) -> bool {
 }
 
 /// Whether a rule may affect balanced packets, or the choice of how they are delivered.
-fn may_matter(rule: &Rule) -> bool {
+fn may_affect_balancing(rule: &Rule) -> bool {
     let selector = &rule.selector;
     if selector.action == Action::None {
         return false;
     }
 
-    let reads_destination = selector.names_port() || selector.is_opaque;
-    let may_stop_clients = selector.action == Action::Deny || selector.sources != Sources::All;
-    selector.names_address()
-        || (reads_destination && rule.sees_vip())
-        || selector.action == Action::AssignHelper
-        || (may_stop_clients && rule.position.stage == Stage::Nat)
+    // Translation changes the destination. A test that the parser did not understand ("opaque") may read it too.
+    let may_test_port = selector.names_port() || selector.is_opaque;
+    let depends_on_destination = selector.names_address() || (may_test_port && rule.sees_vip());
+
+    // These rules work only if netfilter translates the connection.
+    let depends_on_netfilter_nat = selector.action == Action::AssignHelper
         || selector.reads_nat_status
+        || rule.closes_forwarding();
+
+    // These rules are meant to keep some clients out.
+    let may_stop_clients = selector.action == Action::Deny || selector.sources != Sources::All;
+    let filters_clients = selector.bans_clients()
         || selector.reads_source_mac
-        || selector.bans_clients()
-        || rule.closes_forwarding()
+        || (may_stop_clients && rule.position.stage == Stage::Nat);
+
+    depends_on_destination || depends_on_netfilter_nat || filters_clients
 }
 
-/// Whether a rule of Calico comes from a policy with `preDNAT` or `doNotTrack`.
-fn is_host_policy(chain: &str, rule: &Rule) -> bool {
+/// Whether `rule`, from one of Calico's chains, implements a policy for the host that may affect balanced packets. Such
+/// policies have `preDNAT` or `doNotTrack` set, and so run before NAT.
+fn is_calico_host_policy(chain: &str, rule: &Rule) -> bool {
     let selector = &rule.selector;
     let names_destination = selector.names_address() || selector.names_port();
+    // Calico puts each inbound policy in a chain with this prefix.
     let is_policy = chain.contains("cali-pi-") || (selector.has_verdict() && names_destination);
-    rule.position.stage == Stage::BeforeNat && is_policy && may_matter(rule)
+    rule.position.stage == Stage::BeforeNat && is_policy && may_affect_balancing(rule)
 }

@@ -17,7 +17,10 @@ pub(crate) fn use_credentials(access: &Access) {
     CLUSTER.get_or_init(|| access.clone());
 }
 
-/// The default probe. 401 and 403 pass where no credentials work, as while a cluster is created.
+/// Returns the default health probe for a Kubernetes API server: an HTTPS request for `/readyz` that accepts any
+/// certificate.
+///
+/// Statuses 401 and 403 count as healthy, because there may be no working credentials, as while a cluster is created.
 pub(crate) fn readyz() -> HttpProbe {
     HttpProbe {
         path: "/readyz".to_owned(),
@@ -27,16 +30,23 @@ pub(crate) fn readyz() -> HttpProbe {
     }
 }
 
-/// `None` unless this is the default check of an API server.
+/// Returns a client that can repeat `check` with the agent's credentials. Returns `None` if there are no credentials,
+/// or if `check` is not the default check of an API server.
 pub(super) fn readiness(check: &Check) -> Option<Readiness> {
     let access = CLUSTER.get()?;
     let is_default = check.how.probe == Probe::Http(readyz());
     is_default.then(|| Readiness::new(access.clone(), check.address()))
 }
 
-pub(super) async fn confirm(server: &mut Readiness, anonymous_status: u16) -> io::Result<()> {
-    if matches!(anonymous_status, 401 | 403)
-        && let Some(status) = server.status().await
+/// If the API server has turned the anonymous probe away, requests `/readyz` again with the agent's credentials.
+/// Fails only if that second request gets a 5xx status.
+pub(super) async fn recheck_with_credentials(
+    authenticated: &mut Readiness,
+    anonymous_status: u16,
+) -> io::Result<()> {
+    let needs_credentials = matches!(anonymous_status, 401 | 403);
+    if needs_credentials
+        && let Some(status) = authenticated.status().await
         && status.is_server_error()
     {
         return Err(io::Error::other(format!("status {}", status.as_u16())));

@@ -12,19 +12,24 @@ pub(super) async fn open(address: SocketAddr) -> io::Result<TcpStream> {
     connect(socket(address)?, address).await
 }
 
-/// Tests for a listener without the server's noticing. MySQL blocks a host that connects 100 times without a login,
-/// and others log each such connection.
+/// Tests whether a TCP port is open, but resets the connection before the handshake completes, so that the server never
+/// sees it. MySQL blocks a host that connects 100 times without a login, and other servers log each such connection.
 pub(crate) async fn half_open(address: SocketAddr, source: Option<IpAddr>) -> io::Result<()> {
     let socket = socket(address)?;
     if let Some(source) = source {
         socket.bind((source, 0).into())?;
     }
 
-    // The handshake's last ACK is then delayed by 200 ms (`tcp_rcv_synsent_state_process`), and the reset comes first.
+    // Without quick ACKs, Linux delays the handshake's last ACK by 200 ms (`tcp_rcv_synsent_state_process`). Dropping
+    // the stream sends a reset before then.
     SockRef::from(&socket).set_tcp_quickack(false)?;
     connect(socket, address).await.map(drop)
 }
 
+/// Creates the TCP socket for a health probe to `address`.
+///
+/// Its special TTL and priority tell kube-vip's eBPF programs not to load-balance the connection. It closes with a
+/// reset, so that it leaves no TIME-WAIT state.
 fn socket(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4()?,

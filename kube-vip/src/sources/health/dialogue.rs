@@ -32,8 +32,10 @@ pub(super) async fn perform(
     Ok(())
 }
 
-/// Reads until `pattern` matches. A forbidden pattern must instead be absent from the first bytes
-/// that arrive.
+/// Reads into `received` until `pattern` matches. A forbidden pattern must instead be absent from the first bytes that
+/// arrive.
+///
+/// `stage` is set to a description of this step, which the caller puts into the message of an error or a timeout.
 async fn expect(
     stream: &mut Stream,
     pattern: &Pattern,
@@ -44,12 +46,14 @@ async fn expect(
     *stage = format!("{verb} {}", quote(&pattern.regex));
     let regex = compile(pattern)?;
 
+    // Read the start of the answer first, so that a later timeout can quote it. Only its first word is shown, since a
+    // server may go on to repeat a password.
     read_until(stream, received, |bytes| !bytes.is_empty()).await?;
-    // Only a status word is shown, since a server may go on to repeat a password.
     if let Some(word) = String::from_utf8_lossy(received).split_whitespace().next() {
         *stage = format!("{stage}, got {}…", quote(word));
     }
 
+    // An expected pattern may need more of the answer.
     let is_enough =
         |bytes: &[u8]| !bytes.is_empty() && (pattern.is_forbidden || regex.is_match(bytes));
     read_until(stream, received, is_enough).await?;
@@ -57,7 +61,9 @@ async fn expect(
     if received.is_empty() {
         return Err(io::Error::other("no answer"));
     }
-    if regex.is_match(received) == pattern.is_forbidden {
+    let is_match = regex.is_match(received);
+    let has_passed = if pattern.is_forbidden { !is_match } else { is_match };
+    if !has_passed {
         return Err(io::Error::other("wrong answer"));
     }
     Ok(())

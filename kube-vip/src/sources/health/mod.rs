@@ -58,7 +58,7 @@ pub(crate) struct Checks {
     healths: watch::Sender<Healths>,
     /// Changes only while `healths` is locked, whose receivers are notified.
     unreachable: watch::Sender<BTreeSet<Check>>,
-    slots: Arc<Semaphore>,
+    probe_permits: Arc<Semaphore>,
     /// Each probe holds a read lock.
     in_progress: Arc<RwLock<()>>,
     tasks: BTreeMap<Check, AbortHandle>,
@@ -66,11 +66,11 @@ pub(crate) struct Checks {
 
 impl Default for Checks {
     fn default() -> Self {
-        let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
+        let probe_permits = Arc::new(Semaphore::new(MAX_CONCURRENT_PROBES));
         Self {
             healths: watch::Sender::default(),
             unreachable: watch::Sender::default(),
-            slots,
+            probe_permits,
             in_progress: Arc::default(),
             tasks: BTreeMap::new(),
         }
@@ -87,6 +87,8 @@ impl Checks {
         self.unreachable.borrow().clone()
     }
 
+    /// Spawns a task that keeps exactly the `wanted` health checks running, and returns a channel with their results.
+    /// The task ends when either channel closes.
     fn follow(mut self, mut wanted: watch::Receiver<BTreeSet<Check>>) -> watch::Receiver<Healths> {
         let receiver = self.subscribe();
         tokio::spawn(async move {
@@ -101,39 +103,43 @@ impl Checks {
         receiver
     }
 
-    /// Stops after the probes in progress, because servers log a connection that breaks off.
+    /// Stops all health checks. First waits up to [`FINISH_TIMEOUT`] for the probes in progress, which each hold a read
+    /// lock, because servers log a connection that breaks off.
     pub(crate) async fn finish(self) {
         let in_progress = Arc::clone(&self.in_progress);
         let _blocks_new_probes = timeout(FINISH_TIMEOUT, in_progress.write()).await;
         drop(self);
     }
 
-    /// Starts and stops tasks to match `wanted`. On return, each check has a state.
+    /// Starts and stops tasks so that exactly the `wanted` checks run. On return, each of them has a state. `saved` has
+    /// the results that the previous agent left behind.
     pub(crate) fn set(&mut self, wanted: &BTreeSet<Check>, saved: &Verdicts) {
         let now = Instant::now();
         for (_, task) in self.tasks.extract_if(.., |check, _| !wanted.contains(check)) {
             task.abort();
         }
 
-        // Receivers are not notified here, but by the tasks.
+        // The closure returns false, so that the map is edited without waking its receivers; the tasks do that when
+        // they have a result. The map stays locked meanwhile, so a new task cannot publish before its entry exists.
         self.healths.send_if_modified(|healths| {
             let ended: Healths =
                 healths.extract_if(.., |check, _| !wanted.contains(check)).collect();
-            let history = History::new(&ended, saved);
+            let earlier_results = EarlierResults::new(&ended, saved);
 
             let added: Vec<_> =
                 wanted.iter().filter(|check| !self.tasks.contains_key(check)).collect();
-            self.unreachable.send_modify(|checks| carry_over(checks, wanted, &added));
+            self.unreachable.send_modify(|checks| update_unreachable(checks, wanted, &added));
 
-            for (position, check) in (0..).zip(added) {
-                let health = history.initial_health(check, now);
+            // The index staggers the first probes of the new checks.
+            for (start_index, check) in (0..).zip(added) {
+                let health = earlier_results.initial_health(check, now);
                 let task = task::run(
                     check.clone(),
                     health.clone(),
-                    position,
+                    start_index,
                     self.healths.clone(),
                     self.unreachable.clone(),
-                    Arc::clone(&self.slots),
+                    Arc::clone(&self.probe_permits),
                     Arc::clone(&self.in_progress),
                 );
                 self.tasks.insert(check.clone(), tokio::spawn(task).abort_handle());
@@ -145,7 +151,7 @@ impl Checks {
 }
 
 /// The earlier results from which new checks start.
-struct History<'a> {
+struct EarlierResults<'a> {
     /// The checks that have just ended, by [`Check::question`].
     ended: BTreeMap<String, &'a Health>,
     /// Whether each backend has passed all of its checks that have just ended.
@@ -153,50 +159,61 @@ struct History<'a> {
     saved: &'a Verdicts,
 }
 
-impl<'a> History<'a> {
+impl<'a> EarlierResults<'a> {
+    /// Indexes the last results of the checks that have just `ended`, by what they probed and by their backend.
     fn new(ended: &'a Healths, saved: &'a Verdicts) -> Self {
-        let mut history = Self { ended: BTreeMap::new(), was_up: BTreeMap::new(), saved };
+        let mut results = Self { ended: BTreeMap::new(), was_up: BTreeMap::new(), saved };
         for (check, health) in ended {
-            history.ended.insert(check.question(), health);
-            *history.was_up.entry(check.backend).or_insert(true) &= health.up;
+            let probe_key = check.question();
+            results.ended.insert(probe_key, health);
+
+            // A backend was up only if all of its checks passed.
+            let was_up = results.was_up.entry(check.backend).or_insert(true);
+            *was_up &= health.up;
         }
-        history
+        results
     }
 
     /// The state in which a new check starts: that of the check it replaces, or else the previous
     /// agent's verdict.
     fn initial_health(&self, check: &Check, now: Instant) -> Health {
-        let question = check.question();
-        if let Some(health) = self.ended.get(&question) {
-            // Only the timing or thresholds have changed.
+        // The key identifies what is probed, so a match means that only the timing or thresholds have changed.
+        let probe_key = check.question();
+        if let Some(health) = self.ended.get(&probe_key) {
             return Health::clone(health);
         }
 
-        let unknown = Health::unknown(now);
+        // Only the checks of API servers hold their connection open. Those servers count as up until a probe fails.
+        let presumed_up = Health::unknown(now);
         if check.how.held {
-            return unknown;
+            return presumed_up;
         }
 
-        match self.saved.get(&question) {
-            Some(Some(error)) => {
-                Health { up: false, sure: true, error: Some(error.clone()), ..unknown }
-            }
-            // A saved verdict without an error means that the backend was up.
-            Some(None) => Health { sure: true, ..unknown },
-            // A backend whose check is edited stays in use until the first result, unless some old check failed it.
-            None => Health { up: self.was_up.get(&check.backend) == Some(&true), ..unknown },
+        // The previous agent saved only reliable (`sure`) verdicts, with an error if the backend was down.
+        if let Some(error) = self.saved.get(&probe_key) {
+            return Health { up: error.is_none(), sure: true, error: error.clone(), ..presumed_up };
         }
+
+        // A backend whose check is edited stays in use until the first result, unless some old check failed it.
+        Health { up: self.was_up.get(&check.backend) == Some(&true), ..presumed_up }
     }
 }
 
-/// Removes the checks that have ended. A new check replaces one that differs only in timing or thresholds.
-fn carry_over(checks: &mut BTreeSet<Check>, wanted: &BTreeSet<Check>, new: &[&Check]) {
-    let ended = checks.extract_if(.., |check| !wanted.contains(check));
-    let questions: BTreeSet<String> = ended.map(|check| check.question()).collect();
+/// Updates the set of checks whose backend is `unreachable`, after the configured checks have changed to `wanted`.
+///
+/// Checks that are no longer wanted leave the set. An `added` check takes the place of one of them if it probes the
+/// same thing, which is what [`Check::question`] identifies.
+fn update_unreachable(
+    unreachable: &mut BTreeSet<Check>,
+    wanted: &BTreeSet<Check>,
+    added: &[&Check],
+) {
+    let ended = unreachable.extract_if(.., |check| !wanted.contains(check));
+    let ended_probe_keys: BTreeSet<String> = ended.map(|check| check.question()).collect();
 
-    for &check in new {
-        if questions.contains(&check.question()) {
-            checks.insert(check.clone());
+    for &check in added {
+        if ended_probe_keys.contains(&check.question()) {
+            unreachable.insert(check.clone());
         }
     }
 }

@@ -60,12 +60,14 @@ struct Progress {
 }
 
 impl Prober {
+    /// Prepares to run the probes of `check`.
     pub(crate) fn new(check: &Check) -> Self {
-        let has_choice = is_database(check) && check.how.trust().is_none();
+        // Unless TLS is configured for a database, the prober finds out by trial whether the server wants it.
+        let is_tls_optional = is_database(check) && check.how.trust().is_none();
         Self {
             check: check.clone(),
             tls: tls_settings(check),
-            tls_choice: has_choice.then(TlsChoice::default),
+            tls_choice: is_tls_optional.then(TlsChoice::default),
             mysql_user: databases::mysql::UnknownUser::default(),
             held: None,
             closing: None,
@@ -98,6 +100,7 @@ impl Prober {
         });
     }
 
+    /// Runs the check once: it executes a command, looks for a process, or probes a server over the network.
     pub(crate) async fn probe(&mut self) -> Outcome {
         match self.check.how.test() {
             Some(Test::Command(command)) => match command::run(command).await {
@@ -122,10 +125,10 @@ impl Prober {
         let mut progress = Progress { stage: String::new(), is_connected: false, stream: None };
         let result = timeout(limit, self.attempts(tls.as_ref(), &mut progress)).await;
 
+        // The previous probe's connection is no longer needed. After a timeout, the new one is simply dropped too.
         self.held = None;
-        if result.is_ok()
-            && let Some(stream) = progress.stream.take()
-        {
+        let has_timed_out = result.is_err();
+        if !has_timed_out && let Some(stream) = progress.stream.take() {
             self.release(stream);
         }
 
@@ -171,9 +174,12 @@ impl Prober {
 
         *stage = Health::CONNECT.into();
         *is_connected = false;
+
+        // A check that sends nothing, and does not keep its connection open, need not complete the TCP handshake.
         let has_payload =
             how.probe != Probe::Tcp || how.test().is_some() || proxy_protocol.is_some();
-        if !has_payload && tls.is_none() && !how.held {
+        let keeps_connection = how.held;
+        if !has_payload && tls.is_none() && !keeps_connection {
             return connect::half_open(address, None).await;
         }
 
@@ -233,19 +239,23 @@ impl Prober {
         }
     }
 
-    /// Keeps the connection of a held check, and closes any other in the background.
+    /// Disposes of a finished probe's connection: keeps it open if the check is configured to hold it, and otherwise
+    /// closes it in the background.
     fn release(&mut self, stream: Stream) {
-        let how = &self.check.how;
-        if how.held {
+        let settings = &self.check.how;
+        if settings.held {
             self.held = Some(stream);
             return;
         }
 
-        // A web server closes first, and may take a half-close for an abort.
-        let says_goodbye = how.probe == Probe::Tcp && self.tls.is_some();
-        self.closing = Some(tokio::spawn(stream::close(stream, says_goodbye)));
+        // This end closes first only for a TLS check without HTTP. A web server closes by itself, and might take our
+        // half-close for an aborted request.
+        let closes_first = settings.probe == Probe::Tcp && self.tls.is_some();
+        self.closing = Some(tokio::spawn(stream::close(stream, closes_first)));
     }
 
+    /// Converts a probe's `error` into an outcome whose message names the step that failed. If this host has run out of
+    /// resources such as file descriptors, the backend is not to blame, so the probe counts as not run.
     fn failure(&self, progress: &Progress, error: &io::Error) -> Outcome {
         if descriptors::is_shortage(error) {
             return Outcome::CouldNotRun(error_text(error));
@@ -267,21 +277,25 @@ fn is_database(check: &Check) -> bool {
     matches!(check.how.test(), Some(Test::MySql { .. } | Test::PostgreSql { .. }))
 }
 
-/// The TLS settings of a check; `None` if it never uses TLS.
+/// Returns how a health check verifies the server's certificate, or `None` if it never uses TLS.
 fn tls_settings(check: &Check) -> Option<tls::Settings> {
     let how = &check.how;
     let Some(trust) = how.trust() else {
+        // These checks can use TLS although it is not configured, and then accept any certificate.
         let may_use_tls = is_database(check) || how.test() == Some(&Test::TlsHello);
         return may_use_tls.then(|| tls::Settings::new(Trust::Anybody));
     };
 
     let settings = tls::Settings::new(trust.clone());
+    // A TCP check without a server name verifies the certificate, but not the name in it.
     if how.probe == Probe::Tcp && how.server_name().is_none() {
         return Some(settings.for_any_name());
     }
     Some(settings)
 }
 
+/// Performs an HTTP health check on `stream`. `api_server` is given if the backend is a Kubernetes API server, which is
+/// asked again with credentials if it rejects the anonymous request.
 async fn request(
     check: &Check,
     probe: &HttpProbe,
@@ -296,7 +310,7 @@ async fn request(
     let status = http::perform(stream, request, probe, test).await?;
 
     match api_server {
-        Some(server) => Box::pin(api_server::confirm(server, status)).await,
+        Some(server) => Box::pin(api_server::recheck_with_credentials(server, status)).await,
         None => Ok(()),
     }
 }

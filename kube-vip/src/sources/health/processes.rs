@@ -9,6 +9,7 @@ use crate::linux::descriptors::is_shortage;
 /// `TASK_COMM_LEN`, less the NUL.
 const MAX_NAME_BYTES: usize = 15;
 
+/// Passes if at least `wanted` processes that match `name` run on this host.
 pub(super) async fn check(name: String, wanted: u32) -> Outcome {
     let search = tokio::task::spawn_blocking(move || count(&name, wanted));
     match search.await.unwrap_or_else(|error| Err(error.into())) {
@@ -54,6 +55,9 @@ fn matches(process: &Path, wanted: &str) -> io::Result<bool> {
     // The format is `PID (NAME) STATE ...`, and the name may contain parentheses.
     let fields = stat.split_once('(').and_then(|(_, rest)| rest.rsplit_once(") "));
     let Some((name, state)) = fields else { return Ok(false) };
+
+    // The states are "zombie" and "dead". The kernel truncates long names.
     let has_exited = state.starts_with(['Z', 'X']);
-    Ok(name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES)) && !has_exited)
+    let has_wanted_name = name.bytes().eq(wanted.bytes().take(MAX_NAME_BYTES));
+    Ok(has_wanted_name && !has_exited)
 }

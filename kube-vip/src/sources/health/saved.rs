@@ -19,6 +19,7 @@ pub(crate) struct SavedVerdicts {
 }
 
 impl SavedVerdicts {
+    /// Returns the store in which the agent called `instance` keeps its health check results across restarts.
     pub(crate) fn of(instance: &str) -> Self {
         Self {
             file: StateFile::new(&run_dir(), instance, "health", ""),
@@ -39,13 +40,16 @@ impl SavedVerdicts {
     pub(crate) fn update(&mut self, healths: &Healths) {
         let mut verdicts = Verdicts::new();
         for (check, health) in healths {
-            if health.sure && !check.how.held {
+            // A check that holds its connection open always starts as up, so its verdict is of no use to a new agent.
+            let is_settled = health.sure;
+            if is_settled && !check.how.held {
                 let error = if health.up {
                     None
                 } else {
                     Some(health.error.clone().unwrap_or("recovering".into()))
                 };
-                verdicts.insert(check.question(), error);
+                let probe_key = check.question();
+                verdicts.insert(probe_key, error);
             }
         }
 

@@ -48,7 +48,7 @@ impl Schedule {
     }
 
     /// Schedules the probe after the one that began at `started`. `is_gone` means that the server has stopped or is
-    /// stopping.
+    /// stopping. It is then probed faster for a while, to notice its restart early.
     pub(super) fn probed(&mut self, started: Instant, is_gone: bool) {
         if is_gone {
             self.fast_until = Some(started + FAST_DURATION);

@@ -33,6 +33,7 @@ pub(super) struct Tls {
 }
 
 impl Tls {
+    /// Prepares the TLS client of a health check. The server's name defaults to its IP address.
     pub(super) fn new(check: &Check, config: Arc<ClientConfig>) -> Self {
         let name = check.how.server_name().and_then(|name| name.to_owned().try_into().ok());
         Self {
@@ -56,15 +57,16 @@ pub(super) fn is_tls_answer(error: &io::Error) -> bool {
     cause.is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_)))
 }
 
-/// Gives the server time to finish and close, since it would log a reset. `says_goodbye`: closes this end first.
-pub(super) async fn close(mut stream: Stream, says_goodbye: bool) {
+/// Gives the server time to finish and close, since it would log a reset. With `closes_first`, shuts down this end
+/// before it waits.
+pub(super) async fn close(mut stream: Stream, closes_first: bool) {
     let closed = async {
-        if says_goodbye {
+        if closes_first {
             stream.shutdown().await?;
         }
         read_until(&mut stream, &mut Vec::new(), |_| false).await
     };
 
-    let limit = if says_goodbye { CLOSE_TIMEOUT } else { IDLE_TIMEOUT };
+    let limit = if closes_first { CLOSE_TIMEOUT } else { IDLE_TIMEOUT };
     let _ = timeout(limit, closed).await;
 }

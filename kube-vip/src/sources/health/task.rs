@@ -22,35 +22,40 @@ const STAGGER: Duration = Duration::from_micros(500);
 const PROBATION: Duration = Duration::from_secs(5);
 const PROBATION_PERIOD: Duration = Duration::from_millis(500);
 
-/// Probes one backend and publishes its health, until the task is aborted. `position` is this
+/// Probes one backend and publishes its health, until the task is aborted. `start_index` is this
 /// check's index among those that start together.
 pub(super) async fn run(
     check: Check,
     health: Health,
-    position: u32,
+    start_index: u32,
     healths: watch::Sender<Healths>,
     unreachable: watch::Sender<BTreeSet<Check>>,
-    slots: Arc<Semaphore>,
+    probe_permits: Arc<Semaphore>,
     in_progress: Arc<RwLock<()>>,
 ) {
     let how = &check.how;
+    // The check of an API server holds its connection open between probes, to notice at once when the server stops.
+    let holds_connection = how.held;
     let mut prober = Prober::new(&check);
-    let mut state = State::new(how, health, position);
+    let mut state = State::new(how, health, start_index);
 
     loop {
         let was_closed_while_idle = wait_for_turn(&mut state.schedule, &mut prober).await;
-        let Ok(_permit) = slots.acquire().await else { return };
+        let Ok(_permit) = probe_permits.acquire().await else { return };
 
-        // A shutdown waits only for the probes that are expected to end soon.
-        let delays_shutdown = state.health.sure && state.health.error.is_none() && !how.held;
-        let shutdown_guard = delays_shutdown.then_some(Arc::clone(&in_progress).read_owned().await);
+        // When the agent exits, it waits for the read locks on `in_progress`. A probe keeps its lock until its
+        // connection is closed, but only if that is expected to happen soon.
+        let is_known_healthy = state.health.sure && state.health.error.is_none();
+        let delays_exit = is_known_healthy && !holds_connection;
+        let exit_guard = delays_exit.then_some(Arc::clone(&in_progress).read_owned().await);
 
         let started = Instant::now();
         let had_connection = prober.has_open_connection();
         let outcome = prober.probe().await;
-        prober.hold_until_closed(shutdown_guard);
+        prober.hold_until_closed(exit_guard);
 
-        let is_refused = how.held && matches!(outcome, Outcome::Failed { is_refused: true, .. });
+        let is_refused =
+            holds_connection && matches!(outcome, Outcome::Failed { is_refused: true, .. });
         let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
         let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
 
@@ -59,8 +64,8 @@ pub(super) async fn run(
         let was_closed_during_probe =
             had_connection && !prober.has_open_connection() && started.elapsed() < how.timeout;
         let was_closed = was_closed_while_idle || was_closed_during_probe;
-        let is_shutting_down = was_closed && failed_without_refusal;
-        state.schedule.probed(started, is_refused || is_shutting_down);
+        let is_server_stopping = was_closed && failed_without_refusal;
+        state.schedule.probed(started, is_refused || is_server_stopping);
 
         let before = state.health.clone();
         let is_conclusive = state.record_error(&check, outcome);
@@ -83,7 +88,8 @@ struct Transition<'a> {
     failed_to_connect: bool,
 }
 
-/// Stores the new health and reachability of `check`, and wakes the receivers only for a change that matters.
+/// Stores the new health of `check` in `healths`, and lists the check in `unreachable` while its backend is down and
+/// accepts no connections. Wakes the receivers only for a change that matters.
 fn publish(
     check: &Check,
     transition: &Transition<'_>,
@@ -103,24 +109,25 @@ fn publish(
                 checks.remove(check)
             }
         });
-        has_new_reachability || has_new_state(check, before, after)
+        has_new_reachability || is_significant_change(check, before, after)
     });
 }
 
-/// Waits until the next probe is due. Returns whether the server has closed the held connection.
+/// Waits until the next probe is due. If the prober keeps a connection open and the server closes it, the probe is
+/// brought forward. Returns whether that has happened.
 async fn wait_for_turn(schedule: &mut Schedule, prober: &mut Prober) -> bool {
-    let is_lost = tokio::select! {
+    let was_closed = tokio::select! {
         () = sleep_until(schedule.next()) => false,
         () = prober.wait_for_close() => true,
     };
 
-    if is_lost {
+    if was_closed {
         schedule.on_connection_closed(Instant::now());
         sleep_until(schedule.next()).await;
     } else {
         schedule.reset_backoff();
     }
-    is_lost
+    was_closed
 }
 
 /// What a task keeps between its probes.
@@ -134,8 +141,10 @@ struct State {
 }
 
 impl State {
-    fn new(how: &HealthCheck, health: Health, position: u32) -> Self {
-        let delay = if how.held { phase(how.period) } else { STAGGER * position };
+    /// Schedules the first probe. `start_index` is the check's index among those that start together.
+    fn new(how: &HealthCheck, health: Health, start_index: u32) -> Self {
+        // A check that holds its connection open is for an API server, which all nodes should not probe together.
+        let delay = if how.held { random_delay_within(how.period) } else { STAGGER * start_index };
         let first_probe = Instant::now() + delay;
         Self {
             threshold: Threshold::new(health.up, how.fall, how.rise),
@@ -146,7 +155,10 @@ impl State {
         }
     }
 
-    /// Stores a probe's error, or clears the last one. Returns false if the outcome does not count.
+    /// Stores a probe's error, or clears the last one if the probe has passed.
+    ///
+    /// Returns false if the outcome must be ignored: a problem on this host has prevented the probe, and there is an
+    /// earlier result to keep.
     fn record_error(&mut self, check: &Check, outcome: Outcome) -> bool {
         self.health.error = match outcome {
             Outcome::Passed => None,
@@ -164,17 +176,21 @@ impl State {
         true
     }
 
-    /// Marks the backend up or down after the probe that began at `started`.
+    /// Marks the backend up or down after the probe that began at `started`. Also sets `health.sure` once there are
+    /// enough results to rely on.
     fn update_health(&mut self, how: &HealthCheck, started: Instant, is_refused: bool) {
         let passed = self.health.error.is_none();
-        // During probation, each result applies at once, without the thresholds.
-        if !self.health.sure && !how.held {
+
+        // The thresholds do not apply to a new backend, which may still be starting. That ends with its first success,
+        // or when it still fails after `PROBATION`.
+        if is_on_probation(how, &self.health) {
             self.threshold = Threshold::new(passed, how.fall, how.rise);
             self.health.up = passed;
             self.health.sure = passed || started > self.first_probe + PROBATION;
             return;
         }
 
+        // From here on, the state is reliable after any success, or once it has changed.
         self.health.sure |= passed;
         let change =
             if is_refused { self.threshold.force_down() } else { self.threshold.record(passed) };
@@ -188,7 +204,8 @@ impl State {
         }
     }
 
-    /// Applies the period for the backend's new state. A held check keeps its schedule.
+    /// Schedules the next probe with the period that suits the backend's new state. A check that holds its connection
+    /// open between probes keeps its schedule.
     fn reschedule(&mut self, check: &Check, started: Instant) {
         let how = &check.how;
         if how.held {
@@ -201,12 +218,23 @@ impl State {
     }
 }
 
-fn has_new_state(check: &Check, before: &Health, after: &Health) -> bool {
-    before.up != after.up
-        || before.is_pending() != after.is_pending()
-        || (before.sure != after.sure && !check.how.held)
+/// Whether a backend is so new that each probe result applies at once, without the `rise` and `fall` thresholds.
+///
+/// That lasts until its state is reliable (`sure`). A check that holds its connection open starts as up instead, and
+/// always applies the thresholds.
+fn is_on_probation(how: &HealthCheck, health: &Health) -> bool {
+    !health.sure && !how.held
 }
 
+/// Whether the receivers must be woken: the backend has gone up or down, has got its first result, or has ended its
+/// probation, so that the thresholds now apply.
+fn is_significant_change(check: &Check, before: &Health, after: &Health) -> bool {
+    before.up != after.up
+        || before.is_pending() != after.is_pending()
+        || is_on_probation(&check.how, before) != is_on_probation(&check.how, after)
+}
+
+/// Returns the time until the next probe. It is capped while there are too few results to rely on (`!health.sure`).
 fn period(check: &Check, health: &Health) -> Duration {
     let period = period_after(&check.how, health.up, health.error.is_none());
     if health.sure { period } else { period.min(PROBATION_PERIOD) }
@@ -221,28 +249,34 @@ pub(crate) fn period_after(how: &HealthCheck, is_up: bool, has_passed: bool) -> 
     match (is_up, has_passed) {
         (true, true) => how.period,
         (false, false) => options.down_period.unwrap_or(how.period),
+        // The last result contradicts the state, so the backend may be about to go up or down.
         _ => options.fast_period.unwrap_or(how.period),
     }
 }
 
+/// Logs that the backend has gone up or down. A new backend whose first probe passes is not logged.
 fn log_change(check: &Check, before: &Health, health: &Health, is_refused: bool) {
     let was_up = before.up || before.is_pending();
     if health.up == was_up {
         return;
     }
 
-    let is_first = !before.sure && !check.how.held;
+    // During a new backend's probation, one result is enough to change its state.
+    let took_one_probe = is_on_probation(&check.how, before);
     match &health.error {
         Some(error) if is_refused => warn!(%error, "backend is down: {check} was refused"),
-        Some(error) if is_first => warn!(%error, "backend is down: {check} failed"),
+        Some(error) if took_one_probe => warn!(%error, "backend is down: {check} failed"),
         Some(error) => warn!(%error, "backend is down: {check} failed {} times", check.how.fall),
-        None if is_first => info!("backend is up: {check} succeeded"),
+        None if took_one_probe => info!("backend is up: {check} succeeded"),
         None => info!("backend is up: {check} succeeded {} times", check.how.rise),
     }
 }
 
-/// A random part of the period, so that all nodes do not probe an API server together.
-fn phase(period: Duration) -> Duration {
-    let random = RandomState::new().hash_one(0) >> 40;
-    period.mul_f64(random as f64 / f64::from(1 << 24))
+/// Returns a random duration that is shorter than `period`.
+fn random_delay_within(period: Duration) -> Duration {
+    const RANDOM_BITS: u32 = 24;
+
+    let random = RandomState::new().hash_one(0) >> (u64::BITS - RANDOM_BITS);
+    let fraction = random as f64 / f64::from(1_u32 << RANDOM_BITS);
+    period.mul_f64(fraction)
 }

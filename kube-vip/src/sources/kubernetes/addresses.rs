@@ -96,7 +96,8 @@ pub(super) fn join(addresses: &[IpAddr]) -> String {
     words.join(",")
 }
 
-/// The status of an admitted Service that waits for endpoints. `None` if other Services hold all its ports.
+/// Builds the load balancer status for a Service that has been granted `vips`, but has no endpoints yet. Returns `None`
+/// if it has no ports left, because other Services hold them all.
 pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
     if service.ports.is_empty() {
         return None;
@@ -114,8 +115,10 @@ pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<
     Some(status)
 }
 
-/// Whether the Service already has this status. Another load balancer's entries, which list no ports, count: it may
-/// still be running, and would revert a change.
+/// Whether the Service already has this load balancer status.
+///
+/// An existing entry without ports matches any ports. It comes from another load balancer, which may still be running
+/// and would revert a change.
 pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
     if service.ingress.len() != status.len() {
         return false;
@@ -127,8 +130,10 @@ pub(super) fn is_published(service: &Service, status: &[Ingress]) -> bool {
     })
 }
 
-/// The status to write for a refused Service: only the addresses that are recorded nowhere else. `None` if nothing
-/// would be removed, or if another controller wrote the status.
+/// Returns the status to write for a Service that kube-vip refuses to serve. It keeps only the addresses that would
+/// otherwise be lost, because neither an annotation nor the spec records them.
+///
+/// Returns `None` if nothing would be removed, or if another controller wrote the status.
 pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
     if !has_kube_vip_status(service) {
         return None;
@@ -150,12 +155,13 @@ pub(super) fn corrected_status(service: &Service) -> Option<Vec<Ingress>> {
     Some(kept)
 }
 
+/// Whether the Service's status appears to be written by kube-vip, and not by another load balancer.
 fn has_kube_vip_status(service: &Service) -> bool {
     if service.annotations.get("vipHost").is_some() {
         return true;
     }
 
-    // A Service that never had an owner has no `vipHost`, but unlike other load balancers, kube-vip lists ports.
+    // That annotation is missing if no node has ever announced the Service. But only kube-vip lists ports in a status.
     service.ingress.iter().all(|entry| entry.address().is_some() && !entry.ports.is_empty())
 }
 
@@ -189,9 +195,11 @@ fn refused(why: String) -> ServiceCondition {
     ServiceCondition::new("AddressRefused", why)
 }
 
-fn not_found(name: &str, why: Option<String>) -> ServiceCondition {
-    let waits = why.is_none();
-    let why = why.unwrap_or_else(|| {
+/// Builds the condition for a Service whose DNS `name` has no addresses. Without an `error`, the first lookup is still
+/// pending, so the Service is only waiting.
+fn not_found(name: &str, error: Option<String>) -> ServiceCondition {
+    let waits = error.is_none();
+    let why = error.unwrap_or_else(|| {
         format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved")
     });
 

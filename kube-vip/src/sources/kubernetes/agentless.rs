@@ -12,7 +12,10 @@ const SMALL_CLUSTER: usize = 32;
 /// Replaces [`SMALL_CLUSTER`] while no agent has annotated its Node, which suggests that none is permitted to.
 const UNANNOTATED_CLUSTER: usize = 250;
 
-/// `published` has every node with an annotation, even while its agent restarts.
+/// Returns the nodes that are assumed to run no kube-vip agent, and so need not be probed. `own` is this node.
+///
+/// An agent annotates its Node, and the annotation outlasts a restart. `published` lists the annotated nodes. In a
+/// small cluster all nodes are probed anyway, which also finds agents that may not write the annotation.
 pub(super) fn nodes(own: &str, nodes: &Nodes, published: &LinkAddresses) -> BTreeSet<String> {
     let max_probed = if published.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER };
     if nodes.len() <= max_probed {

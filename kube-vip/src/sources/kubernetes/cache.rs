@@ -39,7 +39,8 @@ impl Cache {
         self.services.get(name)
     }
 
-    /// Stores the `changed` entries and the `spare` backend capacity, and evicts Services that are not in `ours`.
+    /// Stores the results of the Services that have `changed`, and evicts those that are not among `ours`, the Services
+    /// that this agent now serves. `spare` is the number of backends that still fit into the eBPF maps.
     pub(super) fn store(
         &mut self,
         changed: Vec<(Name, CacheEntry)>,
@@ -72,8 +73,11 @@ impl Cache {
         self.spare = self.spare.and_then(|spare| spare.checked_sub(backends));
     }
 
-    /// Applies new endpoint slices to a Service and returns its changed ports. `None` if more than backends would
-    /// change, for example because the last endpoint is gone.
+    /// Updates the backends of one cached Service from its new EndpointSlices, and returns the ports whose backends
+    /// have changed.
+    ///
+    /// This is the fast path for endpoint changes. It returns `None`, and changes nothing, if the Service needs a full
+    /// evaluation, for example because its last endpoint is gone.
     pub(super) fn apply_slices(
         &mut self,
         name: &Name,
@@ -104,7 +108,9 @@ impl Cache {
             }
 
             // Backends that no longer fit need a full evaluation.
-            spare = (spare + balancer.backends.len()).checked_sub(backends.len())?;
+            let available = spare + balancer.backends.len();
+            spare = available.checked_sub(backends.len())?;
+
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
             for vip in &evaluated.vips {
                 let address = (*vip, balancer.port, balancer.protocol);
@@ -119,6 +125,8 @@ impl Cache {
     }
 }
 
+/// Whether a Service's new EndpointSlices can be applied by just replacing the backends of its `balancers`. That is not
+/// so if it has no serving endpoint left, has an SCTP port, or has a slice that was rejected.
 fn affects_only_backends(slices: &[Arc<Slice>], balancers: &[Arc<LoadBalancer>]) -> bool {
     if !slices.iter().any(|slice| slice.serves()) {
         return false;

@@ -50,7 +50,8 @@ pub(super) fn slots(balancer: &LoadBalancer) -> usize {
     extra_slots(balancer.table_size) * balancer.vips.as_ref().map_or(0, Vec::len)
 }
 
-/// The default limits, used before any Service is known.
+/// Raises the sizes of the eBPF maps in `limits` to the defaults for an agent that serves Services. Each frontend gets
+/// one extra backend entry, which is reserved for the service proxy.
 pub(super) fn default_limits(limits: &Limits) -> Limits {
     Limits {
         frontends: limits.frontends.max(DEFAULT_FRONTENDS),
@@ -65,7 +66,8 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
     limits.backends.saturating_sub(limits.frontends) as usize
 }
 
-/// The limits for an agent that serves no Services.
+/// Returns small eBPF map sizes for an agent that serves no Services. `balances` says whether it load-balances the API
+/// servers; if not, its maps are hardly used.
 pub(super) fn for_api_servers(limits: &Limits, balances: bool) -> Limits {
     let flows = if balances { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
     let limits = Limits { flows, half_open: flows, nat: flows, grows: true, ..limits.clone() };
@@ -81,7 +83,8 @@ pub(crate) fn with_max_flows(limits: &Limits, max_flows: u32) -> Limits {
     Limits { flows: limits.flows.max(max_flows), nat: limits.nat.max(max_flows), ..limits.clone() }
 }
 
-/// Like [`default_limits`], but raised to twice the known Services' demand if that exceeds three quarters of a limit.
+/// Returns the eBPF map sizes for an agent that serves Services. They start from [`default_limits`], and grow to twice
+/// the demand of the `known` Services if that exceeds three quarters of a map.
 pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>) -> Limits {
     let limits = default_limits(limits);
     let Some((services, slices)) = known else { return limits };
@@ -89,10 +92,13 @@ pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>)
     let demand = total_demand(services, slices);
     let frontends = map_size(limits.frontends, demand.frontends);
     let pod_backends = map_size(for_pods(&limits) as u32, demand.backends);
+
+    // Each frontend has one more backend entry, for the service proxy.
     Limits { frontends, backends: pod_backends.saturating_add(frontends), ..limits }
 }
 
-/// Predicts whether [`for_services`] will raise the limits, long before all Services are listed.
+/// Predicts whether the cluster has so many Service ports that [`for_services`] will enlarge the eBPF maps. It uses a
+/// quick estimate, long before all Services are listed, and returns false if there is none in time.
 pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> bool {
     const TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -101,7 +107,10 @@ pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> 
 
     let estimate = timeout(TIMEOUT, estimate_ports(server, rules.namespace.as_deref())).await;
     let Ok(Some(ports)) = estimate else { return false };
-    map_size(DEFAULT_FRONTENDS, 2 * ports) > DEFAULT_FRONTENDS
+
+    // Assume dual-stack.
+    let frontends = 2 * ports;
+    map_size(DEFAULT_FRONTENDS, frontends) > DEFAULT_FRONTENDS
 }
 
 #[derive(Default)]
@@ -130,6 +139,8 @@ fn total_demand(services: &Services, slices: &Slices) -> Demand {
     total
 }
 
+/// Returns the size of an eBPF map for `needed` entries: the `default` if they fill at most three quarters of it, and
+/// otherwise twice their number, rounded up to a power of two.
 fn map_size(default: u32, needed: usize) -> u32 {
     let threshold = default as usize / 4 * 3;
     if needed <= threshold {
@@ -169,8 +180,10 @@ impl Backends {
         if self.distinct.is_some() { 0 } else { capacity.saturating_sub(self.total + 1) }
     }
 
-    /// Reserves a port's backends, or returns false if they do not fit. `others` are the ports of Services already
-    /// added.
+    /// Reserves room for a port's backends in an eBPF map with `capacity` entries. Returns false if they do not fit.
+    /// The reservation is pending until [`Self::commit_or_roll_back`].
+    ///
+    /// A backend that several ports share needs only one entry. `others` has the ports of the Services added before.
     pub(super) fn reserve(
         &mut self,
         port: &LoadBalancer,
@@ -180,8 +193,9 @@ impl Backends {
         let count = port.backends.len();
         let total = self.total + count;
 
-        // Deduplication is put off for as long as the plain sum fits.
-        if self.distinct.is_none() && total < capacity {
+        // Finding the shared backends is costly, so it is put off for as long as all fit even without sharing.
+        let fits_without_sharing = self.distinct.is_none() && total < capacity;
+        if fits_without_sharing {
             self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
         } else {
             let fits = total < MAX_SHARING_FACTOR * capacity
@@ -196,7 +210,8 @@ impl Backends {
         true
     }
 
-    /// Reserves the backends that no other port has, or returns false if they do not fit.
+    /// Reserves entries for those backends of `port` that have none yet. Returns false if they do not fit into
+    /// `capacity`. The first call builds the set of all backends in use, from the ports in `others`.
     fn reserve_distinct(
         &mut self,
         port: &LoadBalancer,
@@ -233,7 +248,8 @@ impl Backends {
 }
 
 impl Pending {
-    /// Returns all backends in use, and records which of them only the current Service has.
+    /// Returns the set of all backends in use: those of the `others` ports, and those of the Service that is being
+    /// added. Notes in `self.distinct` which ones only that Service has, so that they can be rolled back.
     fn deduplicate(
         &mut self,
         others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,

@@ -52,8 +52,10 @@ pub(super) fn resolved_vips(manager: &Manager, names: &Names) -> Vec<IpAddr> {
     vips.into_iter().collect()
 }
 
-/// Builds and validates the configuration without Services. `nodes` may be empty, because the VIP must work while the
-/// first node bootstraps the cluster.
+/// Builds and validates the base configuration, which has no Services yet: the control plane's `vips` with their
+/// election and load balancer, and the other nodes as peers.
+///
+/// `nodes` may be empty, because the VIP must work while the first node bootstraps the cluster.
 pub(super) fn config(
     manager: &Manager,
     vips: &[IpAddr],
@@ -65,6 +67,7 @@ pub(super) fn config(
     let nodes = &deduplicate_addresses(nodes, manager, vips, host);
     let balancer = load_balancer(manager, host, nodes);
 
+    // Agents talk to each other only if they balance traffic.
     let has_peers = balancer.is_some() || manager.services.is_some();
     let local_peer = Peer {
         id: manager.node.clone(),
@@ -73,6 +76,7 @@ pub(super) fn config(
         pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
     };
 
+    // A VRRP election takes over the health check of the local API server, as a tracker.
     let mut local_server = local_server(manager, host);
     let election = match plane.map(|plane| &plane.agreement) {
         Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
@@ -102,28 +106,36 @@ pub(super) fn config(
 
     let mut config = config.checked(NAME)?;
     if raft.is_some() {
-        config.notices.extend(even_number(config.remote_peers.len() + 1));
+        // Warn if the Raft cluster has an even number of members.
+        let members = config.remote_peers.len() + 1;
+        config.notices.extend(even_number(members));
     }
     Ok(config)
 }
 
+/// Builds the settings of one control-plane VIP: which nodes own it, and how they announce it.
 fn vip_record(manager: &Manager, host: &Host, election: &Election, address: &IpAddr) -> Vip {
     let plane = manager.control_plane.as_ref();
+
+    // Without an election, every node announces the VIP for as long as its own API server is healthy.
     let needs_local_server = plane.is_some_and(|plane| !plane.elected);
     let owner = if needs_local_server { Owner::Everyone } else { Owner::by(election) };
+    let is_from_dns_name = plane.is_some_and(|plane| !plane.vips.contains(address));
 
     Vip {
         announce: plane.map(|plane| plane.announce).unwrap_or_default(),
-        named: plane.is_some_and(|plane| !plane.vips.contains(address)),
+        named: is_from_dns_name,
         holding: routing::control_plane_vip_device(manager, host.device.as_ref()),
         needs_local_server,
         ..Vip::new(owner)
     }
 }
 
-/// The VRRP election for `vips`, which tracks the local API server.
+/// Builds the VRRP election for the control plane's `vips`. It tracks `local_server`, the address and health check of
+/// this node's API server.
 ///
-/// With preemption, a node whose API server is down gets the lowest priority. Without, weight 0 makes it ineligible.
+/// With preemption, a node whose API server is down gets the lowest priority. Without preemption that would not move
+/// the VIP, so the tracker has weight 0, which makes the node ineligible.
 fn vrrp(
     group: &Group,
     vips: &[IpAddr],
@@ -164,7 +176,10 @@ fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<
     peers
 }
 
-/// The local API server's health check. Needed if the VIP is not balanced, or if this node's route depends on it.
+/// Returns the address and health check of this node's own API server, on which its announcement of the VIP depends.
+///
+/// Returns `None` if the VIP is both elected and load-balanced, because its owner can then forward to other nodes'
+/// servers.
 fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthCheck)> {
     let plane = manager.control_plane.as_ref()?;
     if plane.balancer.is_some() && plane.elected {
@@ -176,11 +191,13 @@ fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthChe
         return configured_check(plane, node_address);
     }
 
-    let check = http_check(readyz(), PERIOD, PERIOD / 2, FALL);
+    let timeout = PERIOD / 2;
+    let check = http_check(readyz(), PERIOD, timeout, FALL);
     Some((SocketAddr::new(node_address, plane.port), check))
 }
 
-/// The health check from the settings; `None` if its URL is unusable.
+/// Converts the health check URL from the control plane's settings into an address to probe and an HTTP check. Returns
+/// `None` if there is no URL, or it is unusable.
 fn configured_check(
     plane: &ControlPlane,
     node_address: IpAddr,
@@ -197,7 +214,8 @@ fn configured_check(
     let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
     let ip = match url.host()?.trim_matches(['[', ']']) {
         "localhost" => Ipv4Addr::LOCALHOST.into(),
-        // A host name may resolve to another node. For a routed VIP, probe this node with that name as `Host`.
+        // Without an election, each node needs the health of its own server. A host name may resolve to another node,
+        // so it is only sent as the `Host` header.
         name if !plane.elected && name.parse::<IpAddr>().is_err() => {
             probe.host = Some(name.to_owned());
             node_address
@@ -209,6 +227,8 @@ fn configured_check(
     Some((SocketAddr::new(ip, port), check))
 }
 
+/// Builds the HTTP health check of an API server. It fails after `fall` failures in a row, and holds its connection
+/// open between probes, to notice at once when the server stops.
 fn http_check(probe: HttpProbe, period: Duration, timeout: Duration, fall: u32) -> HealthCheck {
     HealthCheck {
         probe: Probe::Http(probe),
@@ -275,7 +295,8 @@ fn reachable_addresses(node: &Node, host: &Host) -> Vec<IpAddr> {
         .collect()
 }
 
-/// The API servers as backends. Those on nodes that are not Ready are drained.
+/// Returns the API servers on the control-plane nodes as backends. Those on nodes that are not Ready get weight 0, and
+/// so no new connections.
 fn api_servers(manager: &Manager, port: u16, host: &Host, nodes: &Nodes) -> Vec<Backend> {
     // During bootstrap no node is Ready, because the CNI plugin is installed later.
     let any_ready = nodes.values().any(|node| node.control_plane && node.ready);
@@ -290,6 +311,7 @@ fn api_servers(manager: &Manager, port: u16, host: &Host, nodes: &Nodes) -> Vec<
         }
     }
 
+    // This node counts as an API server even if its Node object is missing, or not marked as control plane.
     let includes_this_node = nodes.get(&manager.node).is_some_and(|node| node.control_plane);
     if !includes_this_node {
         for &address in &host.addresses {
@@ -317,7 +339,8 @@ fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBa
     Some(LoadBalancer {
         forwarding: balancer.forwarding,
         health_check: Some(Box::new(check)),
-        // The API server may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
+        // If the two ports differ and all backends are down, this host's own listener gets the traffic: the API server
+        // may listen on `lb_port` itself while `port` is unset, as in MicroK8s' values.
         all_down: if balancer.port == plane.port { AllDown::Keep } else { AllDown::Local },
         ..LoadBalancer::new("control plane".into(), Protocol::Tcp, balancer.port, backends)
     })

@@ -31,7 +31,8 @@ pub(super) fn totals(limits: &Limits) -> Amounts {
     [LEASES, limits.frontends as usize, capacity::for_pods(limits), RANGES, MAX_EXTRA_SLOTS]
 }
 
-/// The share of the capacity that a Service with `vips` addresses needs.
+/// Returns the share of each limited resource, such as ports and backends, that a Service with `vips` addresses needs.
+/// The unit is millionths of the resource's capacity.
 pub(super) fn required_share(
     service: &Service,
     vips: usize,
@@ -58,8 +59,11 @@ pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> A
     [vips, ports, backends, ranges, slots]
 }
 
-/// Sorts Services by their namespace's cumulative share of its dominant resource. The order within a namespace is
-/// preserved.
+/// Returns the order in which Services get capacity, so that namespaces share it fairly (dominant resource fairness).
+/// `need` gives the share of each resource that a Service needs.
+///
+/// A Service's rank is the largest share of any resource that its namespace has used up to and including it. The order
+/// within a namespace is preserved.
 pub(super) fn fair_order<'a>(
     ours: &[(&'a Name, &'a Arc<Service>)],
     need: impl Fn(&Name, &Service) -> Need,

@@ -21,7 +21,8 @@ pub(crate) struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the current value, and each later one. Values are kept by type, so `T` must be the feature's own.
+    /// Copies the current value of `values`, and each later one, into the data that the Kubernetes source receives from
+    /// optional features. That data has one slot for each type, so no other feature may use `T`.
     pub(crate) fn publish<T>(&self, mut values: watch::Receiver<T>)
     where
         T: FeatureValue + Clone + Default + Eq,
@@ -54,7 +55,9 @@ pub(super) struct FeatureSteps {
 }
 
 impl FeatureSteps {
-    /// Prepares the Services for the catalog. Placeholders are put in the agent's `namespace`.
+    /// Prepares all Services for evaluation. Reverts edits that are evidently mistakes, resolves the requests for
+    /// network features such as DHCP, and adds placeholder Services in the agent's `namespace`, with which optional
+    /// features request addresses.
     pub(super) fn resolve(
         &mut self,
         all: &Services,
@@ -89,7 +92,8 @@ impl FeatureSteps {
         resolved
     }
 
-    /// Completes the catalog's output.
+    /// Completes `config` after the Services have been evaluated: removes the placeholder Services that
+    /// [`Self::resolve`] has added, and adds the settings and warnings of optional features.
     pub(super) fn apply(
         &mut self,
         config: &mut Config,
@@ -97,6 +101,7 @@ impl FeatureSteps {
         context: Context<'_>,
         inputs: Inputs<'_>,
     ) {
+        // The next incremental evaluation starts from this state.
         self.last = Some((resolved.services.clone(), config.clone()));
 
         for name in &self.placeholders {
@@ -107,6 +112,7 @@ impl FeatureSteps {
     }
 }
 
+/// Copies the latest of `values` into its slot in the features' shared data, and notifies the receivers if it differs.
 fn forward<T>(values: &mut watch::Receiver<T>, sender: &watch::Sender<FeatureData>)
 where
     T: FeatureValue + Clone + Default + Eq,

@@ -40,7 +40,8 @@ static MANAGER: LazyLock<Manager> = LazyLock::new(|| {
 /// The configuration before any Node is known.
 static ALONE: LazyLock<Config> = LazyLock::new(|| without_services(&Nodes::new()));
 
-/// Applies one API object per line, and checks that cached and uncached evaluation agree.
+/// Fuzz target. Applies each line of `bytes` to a model cluster as a Kubernetes API object, and asserts after each that
+/// evaluating the Services with and without the cache gives the same result.
 pub fn cluster(bytes: &[u8]) {
     let mut cluster = Cluster::default();
     let mut cache = Cache::default();
@@ -50,7 +51,8 @@ pub fn cluster(bytes: &[u8]) {
 
     for object in bytes.split(|byte| *byte == b'\n') {
         let slice_counter = cluster.slices.changes();
-        if !cluster.hear(object) {
+        let was_applied = cluster.hear(object);
+        if !was_applied {
             continue;
         }
         if cluster.nodes != nodes {
@@ -58,6 +60,7 @@ pub fn cluster(bytes: &[u8]) {
             base = without_services(&nodes);
         }
 
+        // Update the cached result, by the fast path for endpoint changes if possible.
         if let Some(changed) = apply_endpoint_changes(&cluster, &mut cache, slice_counter) {
             let (_, cached_ports) = &mut cached;
             cached_ports.extend(changed);
@@ -65,6 +68,7 @@ pub fn cluster(bytes: &[u8]) {
             cached = evaluate(&cluster, base.clone(), &mut cache);
         }
 
+        // Compare it with an evaluation from scratch.
         let (cached_config, cached_ports) = &cached;
         let (config, ports) = evaluate(&cluster, base.clone(), &mut Cache::default());
         assert_eq!(*cached_config, config);
@@ -73,7 +77,8 @@ pub fn cluster(bytes: &[u8]) {
     }
 }
 
-/// The updated ports, if only endpoints have changed since the slice counter was `changes`.
+/// Applies the EndpointSlices that have changed since their change counter was at `changes` to `cache`, and returns the
+/// updated ports. Returns `None` if none has changed, or if a full evaluation is needed.
 fn apply_endpoint_changes(
     cluster: &Cluster,
     cache: &mut Cache,
@@ -103,6 +108,7 @@ fn without_services(nodes: &Nodes) -> Config {
     config
 }
 
+/// Adds the cluster's Services to the base `config`, using `cache`. Returns the result and the Services' ports.
 fn evaluate(cluster: &Cluster, mut config: Config, cache: &mut Cache) -> (Config, ServicePorts) {
     let Cluster { nodes, services, slices } = cluster;
     let names = Names::new();
@@ -113,11 +119,13 @@ fn evaluate(cluster: &Cluster, mut config: Config, cache: &mut Cache) -> (Config
     (config, ports)
 }
 
-/// Checks that no port uses a node's address, and that each skipped Service has a printable error.
+/// Asserts the invariants of an evaluated configuration, for fuzzing.
 fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
+    // Only existing nodes have published addresses.
     let published = link_addresses::published(&cluster.nodes, &BTreeMap::new());
     assert!(published.keys().all(|name| cluster.nodes.contains_key(name)));
 
+    // Each port is on a VIP that its load balancer lists, and never on a node's address.
     let node_addresses: BTreeSet<&IpAddr> =
         cluster.nodes.values().flat_map(|node| &node.addresses).collect();
     for ((vip, ..), balancer) in ports.iter() {
@@ -125,6 +133,7 @@ fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
         assert!(balancer.vips.iter().flatten().any(|address| address == vip), "{vip}");
     }
 
+    // Error messages are printable, and a Service without addresses has one.
     for service in config.services.values() {
         let is_printable =
             service.troubles.iter().all(|condition| !condition.text.contains(char::is_control));

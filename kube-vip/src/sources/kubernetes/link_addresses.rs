@@ -15,7 +15,8 @@ use crate::sources::peer_annotation;
 /// Maximum number of addresses that a node publishes.
 const MAX_ADDRESSES: usize = 16;
 
-/// The addresses that this node publishes. An interface for Services may be added while the agent runs.
+/// Returns a channel with this node's addresses on additional interfaces, which it publishes to its peers. It follows
+/// `links`, because an interface for Services may be added while the agent runs.
 pub(super) fn watch_own(
     local: Peer,
     mut links: watch::Receiver<Links>,
@@ -32,6 +33,8 @@ pub(super) fn watch_own(
     receiver
 }
 
+/// Returns this node's additional addresses: those with a subnet that are neither its main addresses nor in its Pod
+/// CIDRs.
 fn own_addresses(local: &Peer, links: &Links) -> Vec<IpAddr> {
     subnets(links)
         .map(IpNet::addr)

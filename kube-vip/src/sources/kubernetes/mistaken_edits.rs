@@ -42,7 +42,8 @@ pub(super) struct Interfaces<'a> {
 }
 
 impl MistakenEdits {
-    /// Remembers the previous version of each served Service whose [`ANNOTATIONS`] were edited.
+    /// Remembers the previous version of each served Service in which one of the [`ANNOTATIONS`] has been edited since
+    /// the last call. After several edits, the oldest version is kept.
     fn record_edits(&mut self, services: &Services) {
         for Change { key: name, old, new } in self.seen.changes(services) {
             let Some((old, new)) = old.zip(new) else { continue };
@@ -56,7 +57,8 @@ impl MistakenEdits {
         self.seen = services.clone();
     }
 
-    /// Reverts the mistakes in `services`, and returns a warning for each.
+    /// Undoes the edits that have made a served Service's interface, VLAN, DHCP or node annotations unusable, so that a
+    /// typo does not take it offline. Changes only the agent's copy in `services`, and returns a warning for each.
     pub(super) fn revert(
         &mut self,
         services: &mut Services,
@@ -87,6 +89,8 @@ impl MistakenEdits {
     }
 }
 
+/// Returns a copy of `service` in which the [`ANNOTATIONS`] have their `previous` values. One that was absent becomes
+/// empty.
 fn with_annotations_of(previous: &Service, service: &Service) -> Service {
     let mut reverted = service.clone();
     for key in ANNOTATIONS {
@@ -116,7 +120,8 @@ fn check(name: &Name, service: &Service, host: &Interfaces<'_>) -> Result<(), Se
     Ok(())
 }
 
-/// Other nodes may have the interface. So its absence is a mistake only if this node is on the Service's subnet.
+/// Fails if this node lacks the `interface` that a Service requests, although it is on the subnet of one of the
+/// Service's addresses. On any other node the absence is no mistake, because other nodes may have the interface.
 fn check_exists(interface: &str, service: &Service, links: &Links) -> Result<(), ServiceCondition> {
     if links.contains_key(interface) || primary_name(interface, links).is_some() {
         return Ok(());

@@ -22,7 +22,8 @@ pub(super) struct LocalNode {
     pub(super) links: watch::Receiver<Links>,
 }
 
-/// Passes the Nodes on with their own addresses.
+/// Spawns a task that republishes `nodes` with their addresses corrected: where a kubelet reports a Service's VIP as
+/// the node's address, the node's real address is put in its place.
 pub(super) fn follow(
     mut nodes: watch::Receiver<Option<Nodes>>,
     mut services: watch::Receiver<Option<Services>>,
@@ -33,10 +34,10 @@ pub(super) fn follow(
 
     tokio::spawn(async move {
         loop {
-            let known = services.borrow_and_update().clone();
+            let listed_services = services.borrow_and_update().clone();
             let mut current = nodes.borrow_and_update().clone();
             if let Some(nodes) = &mut current {
-                corrector.correct(nodes, known.as_ref());
+                corrector.correct(nodes, listed_services.as_ref());
             }
             if *sender.borrow() != current {
                 sender.send_replace(current);
@@ -45,7 +46,8 @@ pub(super) fn follow(
             tokio::select! {
                 () = sender.closed() => return,
                 Ok(()) = nodes.changed() => {}
-                Ok(()) = services.changed(), if known.is_none() => {}
+                // Of the Services' changes, only their first list triggers a correction.
+                Ok(()) = services.changed(), if listed_services.is_none() => {}
             }
         }
     });
@@ -59,13 +61,14 @@ struct Corrector {
 }
 
 impl Corrector {
-    /// Replaces each node address that is really a Service's with the node's own. `services` is
-    /// `None` until they are listed.
+    /// Replaces each address in `nodes` that is really a Service's VIP with the node's own address. `services` is
+    /// `None` until they have been listed.
     fn correct(&mut self, nodes: &mut Nodes, services: Option<&Services>) {
         let replaced_before = std::mem::take(&mut self.replaced);
         for (name, node) in nodes {
             for (index, reported) in node.addresses.clone().into_iter().enumerate() {
                 let key = (name.clone(), reported);
+                // An earlier replacement stays, because a kubelet may report a VIP for longer than its Service exists.
                 if let Some(own) = replaced_before.get(&key) {
                     node.addresses[index] = *own;
                     self.replaced.insert(key, *own);
@@ -89,7 +92,8 @@ impl Corrector {
         }
     }
 
-    /// The address by which the node's agent is known, if that is not the `reported` one.
+    /// Returns the address that the node's agent says it has, in the IP version of `reported`, which is the kubelet's
+    /// claim. Returns `None` if the two agree, or the agent's address is unknown.
     fn other_address(&self, name: &str, node: &Node, reported: IpAddr) -> Option<IpAddr> {
         let mut known = peer_annotation::node_addresses(node);
         if known.is_empty() && name == self.local.name {
@@ -104,7 +108,9 @@ impl Corrector {
 }
 
 impl LocalNode {
-    /// The uplink's addresses, if this host no longer has the reported one. A stopped agent has handed its VIPs over.
+    /// Returns the uplink's addresses as replacements for the address that the kubelet has `reported`, or nothing if
+    /// this host still has that address. It may have been a VIP, which a stopping agent has handed over to another
+    /// node.
     fn addresses_instead_of(&self, reported: IpAddr) -> Vec<IpAddr> {
         let links = self.links.borrow();
         let mut all = links.values().flat_map(|link| &link.addresses);

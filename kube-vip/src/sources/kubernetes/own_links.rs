@@ -11,7 +11,8 @@ use crate::sources::links::Links;
 /// The /32 and /128 addresses of each interface.
 type HostPrefixes = BTreeMap<String, BTreeSet<IpNet>>;
 
-/// Publishes `links` without VIPs and link state.
+/// Spawns a task that republishes this node's interfaces without their VIPs and up/down state, so that receivers are
+/// not woken by changes to those.
 pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links> {
     let all = links.borrow_and_update().clone();
     let at_startup = host_prefixes(&all);
@@ -31,7 +32,8 @@ pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links
     receiver
 }
 
-/// Removes /32 and /128 addresses as VIPs, except those present at startup, which may be the node's own.
+/// Returns a copy of `links` in which all are up and have no VIPs. Every /32 or /128 address counts as a VIP, except
+/// those that were present `at_startup`, which may be the node's own.
 fn without_vips(links: &Links, at_startup: &HostPrefixes) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {

@@ -8,7 +8,8 @@ use kube_vip_kubernetes::services::{Name, Service};
 use crate::config::{Announce, VipInterface};
 use crate::settings::Services;
 
-/// The shared Lease for `vip`. It depends only on the address, so nodes agree even while they see different Services.
+/// Picks the Lease for `vip` among the `leases` that all Services share; `None` means the agent's default Lease. The
+/// choice depends only on the address, so nodes agree even while they see different Services.
 pub(super) fn common_lease(leases: &[Option<LeaseName>], vip: &IpAddr) -> Option<LeaseName> {
     let count = u32::try_from(leases.len()).unwrap_or(u32::MAX);
     let index = lease::index_of(vip, count) as usize;
@@ -25,6 +26,7 @@ pub(super) fn own_lease(rules: &Services, name: &Name, service: &Service) -> Opt
     Some(lease)
 }
 
+/// Whether the Service's addresses are elected with a Lease of their own, instead of one that all Services share.
 pub(super) fn has_own_election(rules: &Services, service: &Service) -> bool {
     let is_requested =
         rules.elect_on_demand && service.annotations.is_on("forcePerServiceElection");

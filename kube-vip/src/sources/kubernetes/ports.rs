@@ -18,7 +18,8 @@ use crate::text::quote;
 /// memory counts against the Pod's limit.
 pub(super) const TABLE_SIZE: TableSize = TableSize::S953;
 
-/// The Service's table size, and an error message if its annotation is invalid.
+/// Returns the size of the Service's Maglev hash table, from its `table-size` annotation. If that is invalid, returns
+/// the default size and an error message.
 pub(super) fn table_size(service: &Service) -> (TableSize, Option<String>) {
     let Some(text) = service.annotations.get("table-size") else { return (TABLE_SIZE, None) };
     if let Ok(slots) = text.trim().parse()
@@ -65,11 +66,13 @@ pub(super) fn inverts_source_ranges(service: &Service) -> bool {
         == Some("service.cilium.io/src-ranges-policy")
 }
 
-/// The note for a Service whose endpoints only the service proxy can use.
+/// Returns the condition that leaves a Service to the service proxy (such as kube-proxy), if it has endpoints that
+/// kube-vip cannot balance to. Otherwise returns `None`.
 pub(super) fn unusable_endpoints(
     service: &Service,
     slices: &[Arc<Slice>],
 ) -> Option<ServiceCondition> {
+    // A "converted" slice was made from the legacy Endpoints API, which has only one IP family.
     let is_dual_stack = service.families.ipv4 && service.families.ipv6;
     if is_dual_stack && slices.iter().any(|slice| slice.is_converted() && slice.serves()) {
         let text = "it is left to the service proxy, because Endpoints have only one IP family; \
@@ -81,7 +84,8 @@ pub(super) fn unusable_endpoints(
         return None;
     }
 
-    // Cilium's Ingress and Gateway make such a placeholder, and take the packets on each node.
+    // Cilium's Ingress and Gateway create a dummy endpoint for a Service without a selector, and intercept its packets
+    // on each node.
     let has_placeholder =
         service.selector.is_empty() && slices.iter().any(|slice| slice.lacks_service_ports());
     let cause = if has_placeholder {
@@ -164,8 +168,10 @@ pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<ServiceCondition> {
     Some(ServiceCondition::new(ServiceCondition::DELEGATED, text))
 }
 
-/// The backends of a port. As in kube-proxy, UDP flows stay on unready endpoints while their address family has no
-/// other. TCP connections need no backend to continue.
+/// Returns the backends of a Service port, from its EndpointSlices.
+///
+/// For UDP, unready endpoints are included while their address family has no serving one, so that existing flows stay
+/// on them, as in kube-proxy. TCP connections continue even if their backend is no longer listed.
 pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     let serving = serving_backends(port, slices);
     if port.protocol != "UDP" {
@@ -174,7 +180,7 @@ pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
 
     let mut lists = Vec::new();
     for unready in slices.iter().filter_map(|slice| slice.unready(port)) {
-        // A slice has only one address family.
+        // A slice has only one address family, so its first backend stands for all.
         let is_family_served =
             serving.iter().any(|backend| backend.address.is_ipv4() == unready[0].address.is_ipv4());
         if !is_family_served {
@@ -189,8 +195,8 @@ pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     merged(&lists)
 }
 
-/// As in kube-proxy, terminating endpoints keep their connections, and get new ones only if
-/// their address family has no ready endpoint.
+/// Returns the ready and terminating endpoints of a port as backends. As in kube-proxy, terminating ones keep their
+/// connections, but have weight 0 unless their address family has no ready endpoint.
 fn serving_backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
     let served: Vec<Arc<[Backend]>> = slices.iter().filter_map(|slice| slice.of(port)).collect();
     let all = match &served[..] {

@@ -29,7 +29,8 @@ pub(crate) struct Admitted {
     pub(crate) reserved: BTreeSet<IpAddr>,
 }
 
-/// Runs admission as far as it needs no node's interfaces.
+/// Predicts which `services` an agent would refuse and why, and which addresses are reserved for nodes and control
+/// planes. This is for commands that run outside the cluster, so checks that need a node's interfaces are left out.
 pub(crate) async fn preview_admission(
     server: &Access,
     manager: &Manager,
@@ -63,6 +64,7 @@ pub(crate) async fn preview_admission(
     };
 
     for service in claims.admit(services, &Slices::default(), &inputs, None).refused {
+        // A condition that `waits` is only temporary.
         if let Some(refusal) = service.troubles.into_iter().find(|condition| !condition.waits) {
             admitted.refusals.insert(service.name, refusal.text);
         }

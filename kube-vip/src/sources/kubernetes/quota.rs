@@ -19,15 +19,16 @@ fn entries(service: &Service) -> impl Iterator<Item = &str> {
     words::list(service.annotations.get("loadbalancerIPs").unwrap_or_default())
 }
 
-/// The `loadbalancerIPs` entries that are within the quota.
+/// Returns the entries of the Service's `loadbalancerIPs` annotation that are within the quota: the first
+/// [`MAX_ENTRIES`], of which at most [`MAX_NAMES_PER_SERVICE`] may be DNS names.
 pub(super) fn annotated(service: &Service) -> impl Iterator<Item = &str> {
-    let mut names = 0;
+    let mut dns_names_seen = 0;
     entries(service).take(MAX_ENTRIES).filter(move |word| {
         if !is_name(word) {
             return true;
         }
-        names += 1;
-        names <= MAX_NAMES_PER_SERVICE
+        dns_names_seen += 1;
+        dns_names_seen <= MAX_NAMES_PER_SERVICE
     })
 }
 

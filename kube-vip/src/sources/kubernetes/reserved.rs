@@ -23,7 +23,9 @@ pub struct Reserved {
 }
 
 impl Reserved {
-    /// The currently reserved addresses.
+    /// Returns the addresses that no pool may allocate, besides those in the Nodes' status: the control planes' VIPs,
+    /// the API server's address, the network and broadcast addresses of this node's subnets, and the nodes' addresses
+    /// on additional interfaces.
     pub fn addresses(&self, nodes: &watch::Receiver<Option<Nodes>>) -> Vec<IpAddr> {
         let mut reserved = control_plane::resolved_vips(&self.manager, &self.names.borrow());
         if let Some(plane) = &self.manager.control_plane {
@@ -35,6 +37,7 @@ impl Reserved {
         for link in self.links.borrow().values() {
             for subnet in &link.addresses {
                 let host_bits = subnet.max_prefix_len() - subnet.prefix_len();
+                // Point-to-point subnets and single addresses reserve nothing.
                 if host_bits > 1 {
                     reserved.extend([subnet.network(), subnet.broadcast()]);
                 }

@@ -13,8 +13,8 @@ use crate::settings::{Bgp, router_address, system};
 use crate::sources::links::Links;
 use crate::text::{quote, words};
 
-/// This node's BGP sessions, and a notice if an annotation is missing or invalid. `secret` holds the routers from the
-/// Secret.
+/// Returns this node's BGP sessions: with the routers in its Node's annotations, in `secret`, and in the settings. If a
+/// router occurs twice, the first wins. Also returns a notice if an annotation is missing or invalid.
 pub(super) fn peerings(
     bgp: &Bgp,
     speaker: &Speaker,
@@ -106,6 +106,8 @@ struct Annotations<'a> {
 }
 
 impl Annotations<'_> {
+    /// Builds the BGP sessions that the Node's annotations describe. Each `peer-ip` annotation starts a group of
+    /// annotations with a common prefix. `usual` supplies the local settings that a group does not override.
     fn peerings(&self, bgp: &Bgp, usual: &Speaker) -> Result<Vec<Peering>, String> {
         let mut peerings = Vec::new();
         for group in self.all.keys().filter_map(|key| self.group_of(key)) {
@@ -122,7 +124,8 @@ impl Annotations<'_> {
         Ok(peerings)
     }
 
-    /// The group of a `peer-ip` annotation: `bgp-peers-N-`, or empty.
+    /// If `key` is a `peer-ip` annotation, returns the name prefix that it shares with the other annotations for the
+    /// same BGP peers. That is either `bgp-peers-N-` or empty.
     fn group_of<'k>(&self, key: &'k str) -> Option<&'k str> {
         let name = key.strip_prefix(self.prefix)?.strip_prefix('/')?;
         let group = name.strip_suffix("peer-ip")?;
@@ -131,6 +134,8 @@ impl Annotations<'_> {
         is_valid.then_some(group)
     }
 
+    /// Returns the local BGP settings for one `group` of Node annotations: `usual`, with the annotated AS number and
+    /// source address. An IPv4 source address is also the router ID.
     fn speaker(&self, group: &str, usual: &Speaker) -> Result<Speaker, String> {
         let source = self.read(group, "src-ip", router_address)?;
         Ok(Speaker {
@@ -141,6 +146,7 @@ impl Annotations<'_> {
         })
     }
 
+    /// Builds a BGP router for each address in the `peer-ip` annotation of one `group` of Node annotations.
     fn routers(&self, group: &str) -> Result<Vec<Router>, String> {
         let remote_as = self.required(group, "peer-asn", system)?;
         let password = self.read(group, "bgp-pass", parse_password)?.flatten();
@@ -155,7 +161,8 @@ impl Annotations<'_> {
         Ok(routers.collect())
     }
 
-    /// A group's own value, else the first group's, else the one without a group.
+    /// Parses the Node annotation `name` of a `group` of BGP peers. If the group lacks it, the value of the first group
+    /// applies, and then the one without a group. Returns `None` if none exists.
     fn read<T>(
         &self,
         group: &str,

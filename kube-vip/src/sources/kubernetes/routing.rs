@@ -34,7 +34,8 @@ pub(super) struct SecretRouters {
     last: Mutex<Vec<Router>>,
 }
 
-/// Adds the routing configuration, if there are routes. `device` is `vip_interface` if that is not an uplink.
+/// Adds the BGP sessions and routing table settings to `config`, if this agent announces any routes. `device` is
+/// `vip_interface` if that only holds addresses, as `lo` does.
 ///
 /// # Errors
 /// `bgp_routerinterface` has no IPv4 address.
@@ -46,6 +47,7 @@ pub(super) fn add(
     links: &Links,
     secret: &SecretRouters,
 ) -> Result<(), ConfigError> {
+    // In ARP mode, some addresses may be announced by routes all the same.
     Arc::make_mut(&mut config.features).is_mixed = manager.mode == Mode::Arp && may_route(manager);
 
     let has_routes = manager.mode.is_routed()
@@ -55,6 +57,7 @@ pub(super) fn add(
         return Ok(());
     }
 
+    // The sessions from kube-vip's settings take precedence over those from MetalLB's resources.
     let mut peerings = match &manager.bgp {
         Some(bgp) => configured_peerings(config, bgp, snapshot, links, secret)?,
         None => Vec::new(),
@@ -70,6 +73,8 @@ pub(super) fn add(
         awaits_hosts: snapshot.awaits_nodes,
         global_scope: manager.global_scope,
     });
+
+    // The ranges differ because a node often runs one agent for the control plane and one for Services.
     config.nat_ports =
         Some(if manager.services.is_some() { SERVICES_PORTS } else { CONTROL_PLANE_PORTS });
     Ok(())
@@ -140,6 +145,7 @@ impl SecretRouters {
     }
 }
 
+/// Parses the list of BGP routers in a Secret. `secret` is `None` if it does not exist. The error lists all problems.
 fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<String>> {
     let Some(bytes) = secret.and_then(|Values(values)| values.get(PEERS)) else {
         return Err(vec![format!("not found, or has no key {PEERS}")]);

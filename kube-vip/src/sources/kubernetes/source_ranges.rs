@@ -4,7 +4,8 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
 use crate::text::quote;
 
-/// Returns the allowed networks (`None` if unrestricted) and an error for each invalid entry.
+/// Parses a Service's `loadBalancerSourceRanges`. Returns the allowed client networks (`None` if unrestricted) and an
+/// error for each invalid entry.
 ///
 /// An address family without a range is unrestricted, unless an entry is invalid and so may have been meant for that
 /// family. The API server normally rejects invalid entries.
@@ -25,6 +26,7 @@ pub(super) fn read(words: &[String]) -> (Option<Vec<IpNet>>, Vec<String>) {
         }
     }
 
+    // The default networks are `0.0.0.0/0` and `::/0`.
     if errors.is_empty() {
         if !ranges.iter().any(|range| range.addr().is_ipv4()) {
             ranges.push(IpNet::V4(Ipv4Net::default()));

@@ -18,9 +18,13 @@ pub(super) struct Throttle {
 }
 
 impl Throttle {
-    /// Records an `idle` period followed by an evaluation, and returns how long to pause.
+    /// Returns how long to pause after an evaluation that followed an `idle` period, and took `elapsed` wall time and
+    /// `cpu` time.
+    ///
+    /// This is a leaky bucket: working time adds to a debt, which idle time pays off. There is no pause while the debt
+    /// is below [`BURST`], so isolated changes are handled at once.
     pub(super) fn pause(&mut self, idle: Duration, elapsed: Duration, cpu: Duration) -> Duration {
-        // On a busy host, the wait for a CPU has delayed the change enough.
+        // Time spent waiting for a CPU does not count, because it has delayed the change enough.
         let busy = elapsed.min(cpu);
         self.debt = self.debt.saturating_sub(idle / PAUSE_FACTOR) + busy;
         let pause = self.debt.saturating_sub(BURST) * PAUSE_FACTOR;

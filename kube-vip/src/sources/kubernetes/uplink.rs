@@ -29,7 +29,8 @@ pub(super) struct Uplinks {
     pub(super) default_route: Option<String>,
 }
 
-/// Selects the uplinks from the settings, and otherwise from the routes.
+/// Selects the uplinks, which are the interfaces that carry VIP traffic, from the settings or else from the routing
+/// table.
 pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Uplinks> {
     if !manager.mode.is_routed() {
         return Ok(Uplinks {
@@ -39,6 +40,7 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
         });
     }
 
+    // In routed modes, `vip_interface` may name a device such as `lo` that only holds the addresses.
     let named = match manager.interface {
         Some(_) => Some(interface(manager, links).await?),
         None => None,
@@ -96,6 +98,7 @@ pub(super) fn router_interfaces<'a>(
         .map(|(name, _)| name.clone())
 }
 
+/// Whether the interface `name` is the source of a BGP session, or has a BGP router on its link.
 fn has_peering(config: &Config, name: &str, link: &Link) -> bool {
     let Some(routing) = &config.routing else { return false };
 
@@ -114,6 +117,7 @@ pub(super) fn carries_traffic(link: &Link) -> bool {
     link.mac != Mac::default() && link.kind != "dummy"
 }
 
+/// Whether a BGP `router` is directly connected to the interface `name`: in one of its subnets, or unnumbered on it.
 fn reaches(name: &str, link: &Link, router: &Router) -> bool {
     match &router.address {
         RouterAddress::Numbered(address) => {
@@ -199,6 +203,8 @@ pub(super) async fn wait_for_addresses(
     let _ = timeout(ADDRESS_TIMEOUT, ready).await;
 }
 
+/// Whether `interface` has an address other than a link-local one, and has such an address in the IP version of each of
+/// `vips`.
 fn has_addresses_for(links: &Links, interface: &str, vips: &[IpAddr]) -> bool {
     let Some(link) = links.get(interface) else { return false };
 

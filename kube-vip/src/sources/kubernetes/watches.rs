@@ -96,7 +96,8 @@ pub(super) struct Delta<'a> {
 }
 
 impl<'a> Delta<'a> {
-    /// `previous` has the Services and the slice change counter of the last snapshot.
+    /// Returns what is needed to evaluate only the changes since the last snapshot. `previous` has that snapshot's
+    /// Services and its EndpointSlice change counter. Returns `None` if the changes cannot be determined.
     fn since(previous: Option<(Services, u64)>, slices: Option<&'a Slices>) -> Option<Self> {
         let (services, counter) = previous?;
         let changed = slices?.changed_since(counter)?;
@@ -163,7 +164,8 @@ impl OwnedSnapshot {
 }
 
 impl ClusterWatches {
-    /// Starts the watches that the settings need.
+    /// Starts the watches of Nodes, Services, EndpointSlices, address pools, the BGP Secret and DNS names, as far as
+    /// the settings need them. With an `identity`, also starts the detection of other load balancers.
     pub(super) fn start(
         server: &Access,
         manager: &Manager,
@@ -182,8 +184,9 @@ impl ClusterWatches {
         let mut slices = None;
         if let Some(rules) = &manager.services {
             let namespace = rules.namespace.as_deref();
-            let receiver =
-                services::follow_with(server.clone(), namespace, pool_sources.metallb.is_none());
+            // With MetalLB's pools, `spec.loadBalancerIP` is only a request to the allocator.
+            let reads_spec_address = pool_sources.metallb.is_none();
+            let receiver = services::follow_with(server.clone(), namespace, reads_spec_address);
             slices = Some(services::follow_slices(server.clone(), namespace, receiver.clone()));
             services = Some(receiver);
         }
@@ -254,16 +257,19 @@ impl ClusterWatches {
         let _ = timeout(STARTUP_TIMEOUT, resolved).await;
     }
 
-    /// Waits for the initial lists if Services are enabled or state was saved, and restores that state if they are
-    /// late. Without it, an agent with a control-plane VIP proceeds, since the API server may depend on it. Others keep
-    /// waiting: the previous agent's data plane serves meanwhile, whereas an empty configuration would remove its
-    /// Services.
+    /// Waits at startup for the API server to list the watched objects, if Services are enabled or an earlier agent has
+    /// saved state. If the lists are late, falls back on that saved state.
+    ///
+    /// Without usable saved state, an agent with a control-plane VIP proceeds anyway, since the API server may depend
+    /// on that VIP. Others keep waiting: the previous agent's data plane serves meanwhile, whereas an empty
+    /// configuration would remove its Services.
     pub(super) async fn wait_for_lists(&mut self, server: &Access) {
         if self.services.is_none() && !server.saved().exists() {
             return;
         }
 
         let mut is_listed = timeout(STARTUP_TIMEOUT, self.all_listed()).await.is_ok();
+        // An API server that does answer gets more time, because a large cluster is slow to list.
         if !is_listed && !self.starts_without_lists && server.requests().has_succeeded() {
             is_listed = timeout(SLOW_LIST_TIMEOUT, self.all_listed()).await.is_ok();
         }
@@ -294,13 +300,14 @@ impl ClusterWatches {
         }
     }
 
-    /// Waits until the watches that derive from the restored state have caught up with it.
+    /// After saved state has been restored from disk, waits until the watches that are derived from it have a value:
+    /// the corrected Nodes, and the address pools' policy.
     async fn wait_for_restored_state(&mut self, server: &Access) {
         if has_value(&self.reported_nodes) {
             listed(&mut self.nodes).await;
         }
 
-        // Earlier versions saved no policy.
+        // Earlier versions saved no policy, so it cannot be required while the agent runs from their state.
         let has_policy = timeout(STARTUP_TIMEOUT, self.policy_listed()).await.is_ok();
         if !has_policy && server.saved().is_in_use() {
             self.needs_policy = false;
@@ -311,6 +318,8 @@ impl ClusterWatches {
         }
     }
 
+    /// Waits until the Nodes, Services, EndpointSlices and address pools have been listed, as far as they are watched.
+    /// An agent without Services also waits for its own Node and the BGP Secret.
     async fn all_listed(&mut self) {
         tokio::join!(
             listed(&mut self.nodes),
@@ -347,7 +356,7 @@ impl ClusterWatches {
         has_value(&self.listed_services) && has_value(&self.slices)
     }
 
-    /// Waits until any watch changes.
+    /// Waits until any watch changes. The change stays flagged, so that the next snapshot sees it.
     pub(super) async fn changed(&mut self) {
         tokio::select! {
             () = changed(&mut self.nodes) => {}
@@ -360,7 +369,8 @@ impl ClusterWatches {
         }
     }
 
-    /// Calls the closure with a snapshot and, if an incremental update is possible, the changes since the last one.
+    /// Calls `evaluate` with a snapshot of all watches, and marks them as seen. It also gets the changes since the last
+    /// snapshot, unless they require a full evaluation. The watches stay locked during the call.
     pub(super) fn evaluate<T>(
         &mut self,
         evaluate: impl FnOnce(&Snapshot<'_>, Option<Delta<'_>>) -> T,
@@ -373,9 +383,11 @@ impl ClusterWatches {
         let secret = self.secret.as_mut().map(watch::Receiver::borrow_and_update);
         let policy = self.pools.policy.borrow_and_update();
 
+        // Services are withheld until the address pools are known, because those may limit how they are announced.
         let awaits_policy = self.needs_policy && policy.is_none();
         let services = if awaits_policy { None } else { value(&services).zip(value(&slices)) };
 
+        // Only changes of Nodes, Services and EndpointSlices can be evaluated incrementally.
         let seen = services.map(|(services, slices)| (services.clone(), slices.changes()));
         let previous = std::mem::replace(&mut self.seen, seen);
         let affects_all = names.has_changed()
@@ -396,8 +408,10 @@ impl ClusterWatches {
         evaluate(&snapshot, delta)
     }
 
-    /// Like [`Self::evaluate`], for work that grows with the cluster. Meanwhile it holds no watch's lock and no thread
-    /// of the runtime: a watch event would block the other thread, and with it the elections.
+    /// Calls `evaluate` with a copy of the current snapshot, for work that grows with the cluster.
+    ///
+    /// Unlike [`Self::evaluate`], this holds no watch's lock meanwhile, and for a large cluster no worker thread of the
+    /// runtime. Otherwise a watch event would block the runtime's other thread, and with it the elections.
     pub(super) fn evaluate_all<T>(&mut self, evaluate: impl FnOnce(&Snapshot<'_>) -> T) -> T {
         let owned = self.evaluate(|snapshot, _| OwnedSnapshot::new(snapshot));
         let snapshot = owned.as_snapshot();
@@ -422,6 +436,8 @@ fn node_filter(manager: &Manager) -> Option<NodeFilter> {
     if plane.balancer.is_some() { Some(NodeFilter::ControlPlane) } else { None }
 }
 
+/// Starts watching the Secret that lists BGP routers, if one is configured. Its name may have the form
+/// `NAMESPACE/NAME`.
 fn follow_bgp_secret(server: &Access, manager: &Manager) -> OptionalWatch<Option<Values>> {
     let bgp = manager.bgp.as_ref()?;
     let secret = bgp.secret.as_ref()?;
@@ -442,7 +458,9 @@ fn has_result(names: &Names, name: &str) -> bool {
     names.get(name).is_some_and(|resolution| *resolution != Resolution::default())
 }
 
-/// With `vip_ddns`, a node without a record must find each leased address in DNS.
+/// Returns which addresses of a DNS name to use. That is the configured mode, except that both IP versions are needed
+/// if the control plane leases IPv6 addresses for its name (`vip_ddns`): a node that has no record of a lease must find
+/// each leased address in DNS.
 fn dns_mode(manager: &Manager) -> DnsMode {
     let has_ddns = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
     if has_ddns && manager.services.is_none() && manager.dhcp.families.ipv6 {
@@ -452,6 +470,8 @@ fn dns_mode(manager: &Manager) -> DnsMode {
     }
 }
 
+/// Waits until the watch changes, and leaves it marked as changed. Never returns if there is no watch, or it has
+/// closed.
 async fn changed<T>(receiver: &mut OptionalWatch<T>) {
     if let Some(receiver) = receiver
         && receiver.changed().await.is_ok()
@@ -467,6 +487,7 @@ fn has_value<T>(receiver: &OptionalWatch<T>) -> bool {
     receiver.as_ref().is_some_and(|receiver| receiver.borrow().is_some())
 }
 
+/// Waits until the watch has its initial list. Returns at once if there is no watch.
 async fn listed<T>(receiver: &mut OptionalWatch<T>) {
     if let Some(receiver) = receiver {
         let _ = receiver.wait_for(Option::is_some).await;

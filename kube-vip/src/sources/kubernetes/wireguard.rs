@@ -57,7 +57,8 @@ pub(super) struct SavedTunnels {
     api_servers: Vec<SocketAddr>,
 }
 
-/// Makes the tunnels a required part of the saved state, since no Service is served without them.
+/// In WireGuard mode, registers the tunnels as a required part of the state that the agent saves on disk, because no
+/// Service can be served without them. Returns the handle of that part.
 pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunnels>> {
     if manager.wireguard_namespace.is_some() {
         Some(Part::required(server.saved(), "wireguard"))
@@ -66,8 +67,11 @@ pub(super) fn saved(server: &Access, manager: &Manager) -> Option<Part<SavedTunn
     }
 }
 
-/// Polls the tunnels' Secret. Returns with the restored tunnels, or after the first attempt, so
-/// that the first configuration usually has them.
+/// Spawns a task that polls the Secret with the WireGuard tunnels, and returns a channel with the result. In other
+/// modes the channel stays empty.
+///
+/// First restores the `saved` tunnels, or else tries once to read the Secret, so that the first configuration usually
+/// has them.
 pub(super) async fn follow(
     server: &Access,
     manager: &Manager,
@@ -105,9 +109,11 @@ impl Input {
         self.wireguard.as_ref().is_some_and(|wireguard| wireguard.tunnels.is_empty())
     }
 
-    /// Completes a configuration that has no Services yet.
+    /// In WireGuard mode, adds the tunnels and their errors to `config`, which has no Services yet.
     pub(super) fn apply(&self, config: &mut Config) {
         let Some(mut wireguard) = self.wireguard.clone() else { return };
+
+        // Report a control-plane VIP that has no tunnel, unless there is already an error.
         if wireguard.errors.is_empty()
             && let Err(missing) = check(&wireguard, config.vips.addresses())
         {
@@ -119,7 +125,7 @@ impl Input {
         Arc::make_mut(&mut config.features).tunnels.clone_from(&self.options);
         config.wireguard = Some(wireguard);
 
-        // Tunnels need TC. With it from the start, no failover changes the hook.
+        // Tunnels need the TC hook instead of XDP. Using it from the start spares a failover the switch.
         if config.xdp_mode != XdpMode::None {
             config.xdp_mode = XdpMode::Tc;
         }
@@ -127,8 +133,9 @@ impl Input {
         self.replace_api_servers(config);
     }
 
-    /// Makes the published API servers the backends, since they need not run on nodes. They publish only one IP
-    /// family, so the backends of the other stay.
+    /// Replaces the backends of the control plane's load balancer with the API servers from the `kubernetes`
+    /// EndpointSlice, since those need not run on nodes. It lists only one IP family, so the backends of the other
+    /// stay.
     fn replace_api_servers(&self, config: &mut Config) {
         let Some(first) = self.api_servers.first() else { return };
         let [balancer] = &mut config.load_balancers[..] else { return };
@@ -193,7 +200,8 @@ impl Reader {
         }
     }
 
-    /// Adopts the saved configuration, and returns whether there was one.
+    /// Loads the tunnels, their resolved endpoints and the API servers from the state saved on disk. Returns false if
+    /// none was saved.
     fn restore(&mut self) -> bool {
         let Some(SavedTunnels { secret, endpoints, api_servers }) = self.saved.get() else {
             return false;
@@ -216,8 +224,8 @@ impl Reader {
         true
     }
 
-    /// Reads the Secret and the API servers, resolves the hubs, and saves the result. Returns
-    /// whether the API server has answered.
+    /// Reads the Secret with the WireGuard tunnels, resolves each tunnel's remote endpoint, lists the API servers, and
+    /// saves the result. Returns whether the API server has answered the request for the Secret.
     async fn read(&mut self) -> bool {
         let secret = self.api.secret(&self.namespace, SECRET, TUNNELS).await;
         let is_answered = secret.is_ok();
@@ -258,6 +266,8 @@ impl Reader {
         self.errors = errors;
     }
 
+    /// Saves the Secret's value, the tunnels' resolved endpoints and the API servers, so that the agent can restart
+    /// without the API server.
     fn save(&self) {
         let mut endpoints = BTreeMap::new();
         for tunnel in &self.tunnels {
@@ -273,6 +283,8 @@ impl Reader {
         });
     }
 
+    /// Returns the current tunnels by VIP, with their options, errors and warnings, in the form that the configuration
+    /// needs.
     fn input(&self) -> Input {
         let tunnels = self
             .tunnels
@@ -302,7 +314,7 @@ impl Reader {
         self.warnings = warnings;
 
         if errors.is_empty() || self.tunnels.is_empty() {
-            // A hub keeps its last address until its name is resolved again.
+            // A tunnel keeps its remote endpoint's last address until the name is resolved again.
             for new in &mut tunnels {
                 if new.endpoint.is_none()
                     && let Some(old) = self.tunnels.iter().find(|old| old.name == new.name)
@@ -319,8 +331,10 @@ impl Reader {
     }
 }
 
-/// Resolves the tunnel's hub. Keeps the endpoint while it is among the answers, or if there are
-/// none. IPv4 comes first, as in Go kube-vip.
+/// Resolves the host name of the tunnel's remote peer, and updates its endpoint.
+///
+/// The current endpoint stays while it is among the answers, or if the lookup fails. Otherwise IPv4 is preferred, as in
+/// Go kube-vip. Addresses inside the tunnel's own network are unusable.
 async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
     let (host, port) = &tunnel.peer;
     let addresses = match timeout(DNS_TIMEOUT, nss::host_addresses(host)).await {
@@ -334,6 +348,7 @@ async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
         .filter(|address| !address.is_unspecified() && !tunnel.vip.contains(address))
         .map(|address| SocketAddr::new(address, *port))
         .min_by_key(|endpoint| {
+            // False sorts before true, and IPv4 before IPv6.
             let is_new = Some(*endpoint) != tunnel.endpoint;
             (is_new, *endpoint)
         });
@@ -356,8 +371,11 @@ fn resolve_error(tunnel: &Tunnel, cause: &str) -> String {
 }
 
 impl Networks {
-    /// The networks that no tunnel may capture, each with a description. Devices without Ethernet
-    /// are exempt: a node may itself be a member of the hub's network.
+    /// Returns the networks that no WireGuard tunnel's route may overlap, each with a description: this host's subnets,
+    /// the nodes' addresses, and the Pod and Service networks.
+    ///
+    /// The subnets of devices without Ethernet are exempt, because a node may itself be a member of the tunnel's
+    /// network.
     fn reserved(&self) -> Vec<(IpNet, String)> {
         let mut reserved = Vec::new();
         for (name, link) in self.links.borrow().iter().filter(|(_, link)| !link.lacks_ethernet) {

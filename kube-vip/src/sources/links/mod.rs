@@ -62,6 +62,7 @@ pub async fn snapshot() -> Result<Links, NetlinkError> {
     let addresses = requests.dump("list the addresses", query).await?;
 
     let mut links = assemble(links, addresses);
+    // Only virtual interfaces have a kind. For physical ones, look up the driver.
     for (name, link) in links.iter_mut().filter(|(_, link)| link.kind.is_empty()) {
         link.driver = driver(name).unwrap_or_default();
     }
@@ -78,6 +79,8 @@ pub async fn follow() -> Result<watch::Receiver<Links>, NetlinkError> {
     follow_with(EVENT_BUFFER).await
 }
 
+/// Spawns a task that tracks this host's interfaces over netlink, and returns a channel with their current state.
+/// `buffer` is the size of the buffer for netlink events.
 async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkError> {
     // Subscribe first, so that no change during the initial dump is missed.
     let events = Events::open(&GROUPS, buffer)?;
@@ -86,18 +89,24 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
     Ok(receiver)
 }
 
-/// Keeps `links` current until all receivers are dropped. VIP events are applied directly; anything
-/// else triggers a full dump.
+/// Keeps `links` up to date from netlink `events`, until all receivers are dropped.
+///
+/// Added and removed VIPs are applied directly, because there may be thousands. Any other event, and a periodic timer,
+/// causes a full dump of the interfaces.
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
     let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
     loop {
-        let (is_open, first_event) = tokio::select! {
+        let mut is_stream_closed = false;
+        let first_event = tokio::select! {
             biased;
             () = links.closed() => return,
-            () = sleep_until(refresh_at) => (true, None),
-            event = events.next() => (event.is_some(), event),
+            () = sleep_until(refresh_at) => None,
+            event = events.next() => {
+                is_stream_closed = event.is_none();
+                event
+            }
         };
-        if !is_open {
+        if is_stream_closed {
             warn!("netlink link event stream closed; resubscribing");
             sleep(RETRY).await;
             match Events::open(&GROUPS, buffer) {
@@ -108,7 +117,8 @@ async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
 
         if let Some(vips) = drain_vip_events(first_event, &mut events) {
             publish_vip_events(&links, &vips);
-            sleep(throttle::pause_after(Duration::ZERO, 0)).await;
+            let shortest_pause = throttle::pause_after(Duration::ZERO, 0);
+            sleep(shortest_pause).await;
             continue;
         }
 
@@ -149,7 +159,10 @@ fn publish_dump(links: &watch::Sender<Links>, current: Links) {
     });
 }
 
-/// Consumes all queued events. Returns them, with `first`, if they can be applied without a full dump.
+/// Consumes `first` and all queued netlink events. Returns them if they are just a few added or removed VIPs, which can
+/// be applied directly.
+///
+/// Returns `None` if a full dump of the interfaces is needed, which is also the case without a `first` event.
 fn drain_vip_events(first: Option<Event>, events: &mut Events) -> Option<Vec<VipEvent>> {
     let mut vips = Vec::new();
     let mut needs_dump = first.is_none();
@@ -177,7 +190,8 @@ struct VipEvent {
 }
 
 impl VipEvent {
-    /// Recognises a VIP as a deprecated /32 or /128 address with a metric (see `drivers/addresses/entry.rs`).
+    /// Parses a netlink event that adds or removes a VIP; `None` for any other event. Agents assign each VIP as a
+    /// deprecated /32 or /128 address with a metric (see `drivers/addresses/entry.rs`), which identifies it.
     fn read(event: &Event) -> Option<Self> {
         let (message, is_added) = match event {
             Event::Message(RouteNetlinkMessage::NewAddress(message)) => (message, true),
@@ -196,7 +210,7 @@ impl VipEvent {
         is_vip.then_some(Self { interface: message.header.index, address, is_added })
     }
 
-    /// Returns whether `links` changed.
+    /// Adds the VIP to its interface in `links`, or removes it. Returns whether that has changed anything.
     fn apply(&self, links: &mut Links) -> bool {
         let Some(link) = links.values_mut().find(|link| link.index == self.interface) else {
             return false;
@@ -257,6 +271,7 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
     };
 
     let mut name = None;
+    // A parent's index means nothing here if the parent is in another network namespace.
     let is_in_other_netns = message
         .attributes
         .iter()

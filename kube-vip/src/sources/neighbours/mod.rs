@@ -46,7 +46,7 @@ const GROUPS: [MulticastGroup; 8] = [
 /// 15 s), and detects a dead neighbour after three solicitations (`ucast_solicit`, 1 s apart).
 const CONFIRM_INTERVAL: Duration = rounds(2.0);
 /// A neighbour that answers heartbeats is probed this many times less often, just to keep its entries reachable.
-const HEARTBEAT_FACTOR: u32 = 5;
+const SLOWDOWN_WITH_HEARTBEATS: u32 = 5;
 /// Retry interval for unresolved neighbours; equal to the kernel's `retrans_time`.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Unresolved neighbours retried per round; the others follow in later rounds.
@@ -71,6 +71,7 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
+    /// Returns the inputs for a tracker that runs without a failure detector. They keep their default values for ever.
     fn none() -> Self {
         Self {
             pace: watch::Sender::default().subscribe(),
@@ -99,7 +100,8 @@ pub async fn follow(
     follow_at(wanted, Peers::none()).await
 }
 
-/// Like [`follow`], but confirms next hops at a cluster's pace.
+/// Like [`follow`], but probes neighbours less often where `peers` allows it: in a large cluster, and for the hosts
+/// that answer heartbeats anyway.
 pub(crate) async fn follow_at(
     wanted: watch::Receiver<BTreeSet<IpAddr>>,
     peers: Peers,
@@ -107,6 +109,11 @@ pub(crate) async fn follow_at(
     follow_with(wanted, peers, EVENT_BUFFER, CONFIRM_INTERVAL).await
 }
 
+/// Spawns a task that tracks the next hop and MAC address of each `wanted` address, and returns a channel with the
+/// results once all have been looked up.
+///
+/// `buffer` is the size of the buffer for netlink events, and `confirm` the interval at which known neighbours are
+/// probed.
 async fn follow_with(
     mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
     peers: Peers,
@@ -141,7 +148,9 @@ struct Tracker {
 }
 
 impl Tracker {
-    /// Applies events and runs the periodic lookups and probes, until all receivers are dropped.
+    /// Keeps the published next hops up to date, until all receivers are dropped. Applies netlink events, looks up the
+    /// entries that those have made outdated ("dirty"), and periodically retries unresolved neighbours and probes known
+    /// ones.
     async fn run(
         mut self,
         mut events: Events,
@@ -155,6 +164,7 @@ impl Tracker {
         let mut mtu_round = 0;
 
         loop {
+            // The pace says how much less often to probe in a large cluster.
             let pace = self.peers.pace.borrow().clone();
             tokio::select! {
                 () = self.hops.closed() => return,
@@ -174,6 +184,7 @@ impl Tracker {
                 }
                 _ = resync_timer.tick() => self.table.mark_all_dirty(),
                 _ = mtu_timer.tick() => {
+                    // Path MTU changes raise no event, so routed addresses are polled.
                     mtu_round += 1;
                     self.table.mark_routed_dirty(|target| {
                         is_due(target, mtu_round, pace.factor(&target.address))
@@ -215,8 +226,11 @@ impl Tracker {
         if !vanished.is_empty()
             && let Ok(query) = Query::open()
         {
-            for target in vanished.into_iter().filter(|target| !self.table.is_crowded(*target)) {
-                resolve(&query, &self.table, target).await;
+            for target in vanished {
+                // If the kernel's table is full, restoring one entry at once would only evict another.
+                if !self.table.is_under_eviction_pressure(target) {
+                    resolve(&query, &self.table, target).await;
+                }
             }
         }
     }
@@ -235,6 +249,8 @@ impl Tracker {
         }
     }
 
+    /// Looks up the outdated entries of the table, and sets the earliest time for the next lookup, so as to limit the
+    /// CPU load.
     async fn refresh(&mut self) {
         let started = Instant::now();
         self.refresh_at = match refresh(&mut self.table).await {
@@ -246,19 +262,25 @@ impl Tracker {
         };
     }
 
-    /// Retries the next batch of unresolved neighbours.
+    /// Retries ARP or NDP resolution for up to [`MAX_RESOLVE_BATCH`] unresolved neighbours. Successive calls go round
+    /// robin through all of them.
     async fn resolve(&mut self) {
         let unresolved = self.table.unresolved();
+
+        // The list is sorted, so continue where the last batch has stopped, and wrap around at its end.
         let start = self.next.map_or(0, |next| unresolved.partition_point(|target| *target < next));
         let count = unresolved.len().min(MAX_RESOLVE_BATCH);
         let batch = unresolved.iter().cycle().skip(start).take(count).copied().collect();
-        self.next = unresolved.get((start + count) % unresolved.len().max(1)).copied();
+        let next_start = (start + count) % unresolved.len().max(1);
+        self.next = unresolved.get(next_start).copied();
 
         if let Err(error) = self.resolve_batch(batch).await {
             debug!(%error, "failed to query unresolved neighbours");
         }
     }
 
+    /// Reads the kernel's neighbour entry of each on-link target, and starts ARP or NDP resolution for those that need
+    /// it.
     async fn resolve_batch(&mut self, targets: Vec<Target>) -> Result<(), NetlinkError> {
         let query = Query::open()?;
         for target in targets {
@@ -272,23 +294,28 @@ impl Tracker {
         Ok(())
     }
 
-    /// Has the kernel probe the neighbours that are known.
+    /// Has the kernel probe the known neighbours, and resolve again those whose entries it has evicted from a full
+    /// table.
+    ///
+    /// `round` counts the calls. A neighbour has its turn only in every n-th round, where n grows with the size of the
+    /// cluster, and is higher for a neighbour that answers heartbeats anyway.
     async fn confirm(&mut self, pace: &Pace, round: u64) {
-        let mut deferred = self.table.deferred();
-        deferred.retain(|target| is_due(*target, round, pace.factor(&target.address)));
+        let mut evicted = self.table.evicted();
+        evicted.retain(|target| is_due(*target, round, pace.factor(&target.address)));
 
         let answering = self.answering();
         let mut known = self.table.confirmable();
         known.retain(|(target, _)| {
-            let min_factor = if answering.contains(&target.address) { HEARTBEAT_FACTOR } else { 1 };
-            is_due(*target, round, pace.factor(&target.address).max(min_factor))
+            let min_slowdown =
+                if answering.contains(&target.address) { SLOWDOWN_WITH_HEARTBEATS } else { 1 };
+            is_due(*target, round, pace.factor(&target.address).max(min_slowdown))
         });
-        if deferred.is_empty() && known.is_empty() {
+        if evicted.is_empty() && known.is_empty() {
             return;
         }
 
         let Ok(query) = Query::open() else { return };
-        for target in deferred {
+        for target in evicted {
             resolve(&query, &self.table, target).await;
         }
         for (target, interface) in known {
@@ -300,7 +327,8 @@ impl Tracker {
         }
     }
 
-    /// All addresses of the neighbours that answer heartbeats at any address on the same link.
+    /// Returns the addresses of the neighbours that are known to be alive from heartbeats. Addresses with the same
+    /// interface and MAC address belong to one host, so an answer at one of them counts for all.
     fn answering(&self) -> BTreeSet<IpAddr> {
         let mut neighbours = BTreeMap::<_, Vec<IpAddr>>::new();
         for (address, hop) in self.hops.borrow().iter() {
@@ -316,6 +344,7 @@ impl Tracker {
         neighbours.into_values().flatten().collect()
     }
 
+    /// Publishes the table's next hops, if they differ from the published ones.
     fn publish(&self) {
         if !self.table.has_hops(&self.hops.borrow()) {
             self.hops.send_replace(self.table.hops());
@@ -329,7 +358,8 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
     let mut resolutions = 0;
 
     for target in table.dirty_targets() {
-        let path = match target.router_on {
+        // A router is on the link of the route that names it, so it needs no route lookup.
+        let path = match target.router_interface {
             Some(interface) => Route::OnLink { interface },
             None => query.path(target.address).await?,
         };
@@ -338,18 +368,20 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
             continue;
         };
 
-        let mut neighbour = query.neighbour(interface, target.address).await?;
-        let needs_resolution = neighbour.needs_resolution();
-        // A deleted entry keeps its last MAC address while it is being resolved again.
-        if matches!(neighbour, Neighbour::Incomplete | Neighbour::Missing)
-            && let Some(vanished) = table.vanished(target, interface)
-        {
-            neighbour = vanished;
-        }
+        let in_kernel = query.neighbour(interface, target.address).await?;
+        // If the kernel has deleted the entry, its last MAC address stays in use while it is being resolved again.
+        let neighbour = match in_kernel {
+            Neighbour::Incomplete | Neighbour::Missing => {
+                table.vanished(target, interface).unwrap_or(in_kernel)
+            }
+            _ => in_kernel,
+        };
         table.record_lookup(target, path, neighbour);
 
-        let is_deferred = matches!(neighbour, Neighbour::Vanished(_)) && table.is_crowded(target);
-        if needs_resolution && !is_deferred && resolutions < MAX_RESOLVE_BURST {
+        // Restoring an entry that was evicted from a full table would evict another, so that is left for later.
+        let was_evicted =
+            matches!(neighbour, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
+        if in_kernel.needs_resolution() && !was_evicted && resolutions < MAX_RESOLVE_BURST {
             resolutions += 1;
             resolve(&query, table, target).await;
         }
@@ -362,7 +394,7 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
 /// Whether a target that is checked every `factor` rounds has its turn. Routers always have.
 fn is_due(target: Target, round: u64, factor: u32) -> bool {
     let offset = BuildHasherDefault::<DefaultHasher>::new().hash_one(target.address) >> 32;
-    target.router_on.is_some() || (round + offset).is_multiple_of(factor.into())
+    target.is_router() || (round + offset).is_multiple_of(factor.into())
 }
 
 /// Triggers ARP or NDP resolution of a neighbour.
@@ -375,6 +407,7 @@ async fn resolve(query: &Query, table: &Table, target: Target) {
     }
 }
 
+/// Returns a periodic timer whose first tick comes after about one `period`, instead of at once.
 fn delayed_interval(period: Duration) -> Interval {
     let mut interval = beat::interval(period);
     interval.reset_at(beat::after(Instant::now(), period));

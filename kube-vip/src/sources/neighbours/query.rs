@@ -43,7 +43,8 @@ pub(crate) async fn gateways() -> Result<Vec<Entry>, NetlinkError> {
 
 /// Whether the route to `address` leads to a gateway that does not answer ARP or ND.
 pub(crate) async fn has_dead_gateway(address: IpAddr) -> Result<bool, NetlinkError> {
-    /// Each packet restarts a failed resolution, so the entry is mostly incomplete. A live gateway answers sooner.
+    /// How long a live gateway may take to answer. A dead one's entry is mostly incomplete instead of failed, because
+    /// each packet restarts the resolution.
     const ANSWER_TIME: Duration = Duration::from_millis(500);
 
     let query = Query::open()?;
@@ -58,7 +59,8 @@ pub(crate) async fn has_dead_gateway(address: IpAddr) -> Result<bool, NetlinkErr
     Ok(matches!(neighbour, Neighbour::Incomplete | Neighbour::Failed))
 }
 
-/// The default router on an interface, with its other addresses. IPv6 routers are often known by a link-local one.
+/// Returns the addresses of the default router on `interface`, for the IP version of `like`; empty if there is none. An
+/// IPv6 router is often known by a link-local address, so its other addresses are included.
 pub(crate) async fn default_router(
     interface: u32,
     like: IpAddr,
@@ -201,6 +203,7 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
+/// Parses a netlink route message into where the route leads: to this host, onto a link, or through a gateway.
 pub(super) fn read_route(route: &RouteMessage) -> Route {
     let mut oif = None;
     let mut gateway = None;

@@ -11,11 +11,18 @@ use crate::view::{Link, Mac};
 
 type Links = BTreeMap<String, Link>;
 
-/// Makes the interfaces that lead to backends uplinks, with NAT from their own address: such
-/// backends may have a route to no other. Returns whether a later attempt could give a different
-/// result.
+/// A subnet with at most this many host bits connects only two ends.
+const POINT_TO_POINT_HOST_BITS: u8 = 2;
+
+/// Finds the interfaces through which backends are reached, and adds them to the configuration's uplinks. The load
+/// balancers of those backends then use the host's own address for NAT, since it may be the only address to which the
+/// backends have a route.
+///
+/// Returns whether the result depends on the host's links and routes, so that a later call could give another one.
 pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     let distant = distant_backends(config, links);
+
+    // Only an interface that leads to other hosts, and is no uplink yet, can be added.
     let mut candidates = Vec::new();
     for (name, link) in links {
         let is_uplink = config.interfaces().any(|uplink| uplink == name);
@@ -41,6 +48,8 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
         config.nat_ports = Some(auto_range());
         Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
     }
+
+    // Only the backends outside the uplinks' subnets were looked up in the routing table.
     !distant.is_empty()
 }
 
@@ -53,9 +62,10 @@ fn distant_backends(config: &Config, links: &Links) -> Vec<(usize, IpAddr)> {
         }
 
         for backend in balancer.backends.iter() {
-            // Kubernetes names each backend's node, or has the host's API server.
-            let is_placed = backend.node.is_some() || config.local_server.is_some();
-            if !is_placed && !is_near(backend.address, config, links) {
+            // Backends in Kubernetes are reached over the uplinks. A Service's backend names its node. A configuration
+            // with a local API server is that of a control plane, whose backends are nodes too.
+            let is_in_kubernetes = backend.node.is_some() || config.local_server.is_some();
+            if !is_in_kubernetes && !is_near(backend.address, config, links) {
                 distant.push((index, backend.address));
             }
         }
@@ -75,7 +85,11 @@ fn is_near(address: IpAddr, config: &Config, links: &Links) -> bool {
     })
 }
 
-/// Retains what [`add_backend_links`] has added to the previous file, since removed backends keep their connections.
+/// Carries the uplinks that [`add_backend_links`] has added automatically over to a new `config`, because backends that
+/// were removed from the file still have connections through them.
+///
+/// `active` is the configuration in force, and `previous_file` is the same as the user wrote it. The uplinks that only
+/// `active` has are thus the automatic ones.
 pub(crate) fn keep_backend_links(
     config: &mut Config,
     previous_file: &Config,
@@ -83,14 +97,15 @@ pub(crate) fn keep_backend_links(
     links: &Links,
 ) {
     for name in active.uplinks.iter().filter(|name| links.contains_key(*name)) {
-        let was_listed = previous_file
+        let was_listed_by_user = previous_file
             .interfaces()
             .any(|listed| primary_name(listed, links).unwrap_or(listed) == name);
-        if was_listed || config.interfaces().any(|uplink| uplink == name) {
+        if was_listed_by_user || config.interfaces().any(|uplink| uplink == name) {
             continue;
         }
 
         config.uplinks.push(name.clone());
+        // The connections through that uplink use NAT, so an automatically chosen port range must stay too.
         if config.nat_ports.is_none() && active.features.host.has_auto_nat_ports {
             config.nat_ports.clone_from(&active.nat_ports);
             Arc::make_mut(&mut config.features).host.has_auto_nat_ports = true;
@@ -98,7 +113,7 @@ pub(crate) fn keep_backend_links(
     }
 }
 
-/// The name of the link that leads to a backend, or will when it is up again.
+/// Returns the name of the one among `links` through which `backend` is reached, or will be when that link is up again.
 fn link_to<'a>(backend: IpAddr, links: &[(&'a String, &Link)]) -> Option<&'a String> {
     let source = source_for(backend);
     // The backend is an address of this host.
@@ -106,13 +121,14 @@ fn link_to<'a>(backend: IpAddr, links: &[(&'a String, &Link)]) -> Option<&'a Str
         return None;
     }
 
+    // The route's source address identifies the link.
     for (name, link) in links {
         if link.addresses.iter().any(|net| Some(net.addr()) == source) {
             return Some(name);
         }
     }
 
-    // A link that is down has lost its routes, but its open connections still need the programs.
+    // A link that is down has lost its routes, but its open connections still need the eBPF programs.
     for (name, link) in links {
         if !link.carrier && link.addresses.iter().any(|net| net.contains(&backend)) {
             return Some(name);
@@ -126,22 +142,27 @@ fn leaves_host(link: &Link, links: &Links) -> bool {
     let mut ports = links.values().filter(|port| port.controller == Some(link.index));
     match link.kind.as_str() {
         "bridge" => ports.any(|port| !["veth", "tun", "dummy"].contains(&port.kind.as_str())),
-        // A host that is a container has a subnet on its veth.
+        // A veth usually leads to one local container. But if this host is itself a container, a veth is its way out,
+        // and has a subnet that is larger than a point-to-point one (/30 in IPv4).
         "veth" => link.addresses.iter().any(|net| {
-            !crate::config::is_link_local(net.addr()) && net.prefix_len() + 2 < net.max_prefix_len()
+            let host_bits = net.max_prefix_len() - net.prefix_len();
+            !crate::config::is_link_local(net.addr()) && host_bits > POINT_TO_POINT_HOST_BITS
         }),
         _ => link.mac != Mac::default() && link.kind != "dummy",
     }
 }
 
-/// Connecting a UDP socket asks the routing table, and sends nothing.
+/// Returns the source address that the kernel would use to reach `destination`, or `None` if there is no route. It
+/// connects a UDP socket, which consults the routing table but sends nothing.
 fn source_for(destination: IpAddr) -> Option<IpAddr> {
+    const DISCARD_PORT: u16 = 9;
+
     let any: IpAddr = if destination.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let socket = UdpSocket::bind((any, 0)).ok()?;
-    socket.connect((destination, 9)).ok()?;
+    socket.connect((destination, DISCARD_PORT)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }

@@ -42,7 +42,7 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
-        // `limits` are twice the required capacity.
+        // A configuration's limits are twice what it needs, so the old eBPF maps suffice if half the new limit fits.
         anyhow::ensure!(
             new / 2 <= old,
             "limits.{what}: the file needs {new}, but {old} were allocated at startup; \

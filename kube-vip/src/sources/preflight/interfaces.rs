@@ -24,16 +24,19 @@ pub(crate) fn use_primary_names(config: &mut Config, links: &BTreeMap<String, Li
 /// eBPF programs on the others.
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
     // A VLAN link that this agent has created is deleted with its last Service.
-    let created = LinkGroups::of(&config.instance).vlan;
+    let own_vlan_group = LinkGroups::of(&config.instance).vlan;
     for name in &before.uplinks {
-        let is_lasting = links.get(name).is_some_and(|link| link.group != created);
+        let is_lasting = links.get(name).is_some_and(|link| link.group != own_vlan_group);
         if is_lasting && !config.uplinks.contains(name) {
             config.uplinks.push(name.clone());
         }
     }
 }
 
-/// Resolves the interfaces of Service VIPs and adds them to the uplinks. Failures are recorded on the Service.
+/// Replaces the interface that each Service VIP requests (by name, as a VLAN or automatically) with an actual interface
+/// of this host, and adds that to the uplinks.
+///
+/// If there is none, the VIP's interface is marked as missing, and its Services get an error condition.
 pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, Link>) {
     let macvlan_group = LinkGroups::of(&config.instance).macvlan;
     config.vips.set_interfaces(|vip, wanted| {
@@ -134,7 +137,8 @@ fn by_name(
     }
 }
 
-/// The allowed interface with the longest prefix that contains `vip`.
+/// Returns the interface whose subnet contains `vip`, preferring the longest prefix. If `allowed` is given, only those
+/// interfaces count. The error lists the subnets that are available.
 fn by_network(
     vip: IpAddr,
     links: &BTreeMap<String, Link>,

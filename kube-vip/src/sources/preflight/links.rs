@@ -57,13 +57,14 @@ impl Validator<'_> {
         if let Some(message) = interface_error(name, link, links) {
             self.refuse("interface", message);
         }
-        for (address, _) in config.vips.iter().filter(|(_, vip)| is_on_first_uplink(vip)) {
+        for (address, _) in config.vips.iter().filter(|(_, vip)| uses_default_interface(vip)) {
             if let Some(message) = vip_on_interface(*address, name, config, link) {
                 self.refuse("vip", message);
             }
         }
     }
 
+    /// Checks that each additional uplink exists, and has a MAC address unless it is a device without Ethernet headers.
     fn check_uplinks(&mut self) {
         let Self { config, links, .. } = *self;
         for name in &config.uplinks {
@@ -82,7 +83,7 @@ impl Validator<'_> {
     fn check_vips(&mut self) {
         let Self { config, links, .. } = *self;
         for (address, vip) in config.vips.iter() {
-            if is_on_first_uplink(vip)
+            if uses_default_interface(vip)
                 && vip.macvlan.is_none()
                 && let Some(message) = vip_elsewhere(*address, &config.interface, links)
             {
@@ -97,6 +98,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks that this host has all the addresses that the configuration gives for it.
     fn check_local_peer(&mut self) {
         let Self { config, links, .. } = *self;
         for address in &config.local_peer.addresses {
@@ -131,6 +133,7 @@ impl Validator<'_> {
         }
     }
 
+    /// Checks that the interfaces which the configured routes name exist.
     fn check_routes(&mut self) {
         let Self { config, links, .. } = *self;
         for name in config.features.host.routes.iter().filter_map(|route| route.interface.as_ref())
@@ -142,8 +145,9 @@ impl Validator<'_> {
     }
 }
 
-/// VIPs with their own interface belong to Services, which are validated individually.
-fn is_on_first_uplink(vip: &Vip) -> bool {
+/// Whether a VIP lives on the configuration's main interface, because it names no other one and is not routed. Only the
+/// VIPs of Services name their own interface, and those are validated with their Service.
+fn uses_default_interface(vip: &Vip) -> bool {
     vip.interface.is_none() && !vip.is_routed()
 }
 
@@ -227,6 +231,8 @@ fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Op
     ))
 }
 
+/// Whether `net` is a regular address of the host: not loopback, not IPv4 link-local, and not one of the configured
+/// VIPs.
 fn is_own_address(net: &IpNet, config: &Config) -> bool {
     let address = net.addr();
     let is_ipv4_link_local = matches!(address, IpAddr::V4(v4) if v4.is_link_local());
@@ -247,6 +253,8 @@ fn host_address_conflict(
     links.find_map(|(name, link)| host_address_conflict_on(vip, name, link))
 }
 
+/// Returns an error message if `link` has `vip` as an ordinary address with a subnet. A /32 or /128 is no conflict,
+/// because that is how VIPs are assigned.
 fn host_address_conflict_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
     let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
     Some(format!(
@@ -259,6 +267,8 @@ fn is_host_net(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 
+/// Returns an error message if `vip` is already assigned to an interface other than `interface`. The device of
+/// kube-proxy's IPVS mode is exempt, because it has every Service's address.
 fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -> Option<String> {
     let (name, _) = links
         .iter()
@@ -269,6 +279,8 @@ fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -
     ))
 }
 
+/// Builds the error message for a `localPeer` address that this host does not have. It lists the addresses that the
+/// host does have.
 fn non_local_address_error(
     address: IpAddr,
     config: &Config,

@@ -21,7 +21,8 @@ pub(super) fn auto_range() -> PortRange {
     ephemeral_ports().map_or(DYNAMIC_PORTS, choose_range)
 }
 
-/// The widest range that the kernel does not use for connections, or else one that the data plane will reserve.
+/// Chooses the source ports for NAT: the larger of the unprivileged ranges below and above the kernel's `ephemeral`
+/// ports. If that is too small, returns the dynamic port range, which the data plane then reserves.
 fn choose_range(ephemeral: PortRange) -> PortRange {
     let below = PortRange { first: 1024, last: ephemeral.first.saturating_sub(1) };
     let above = PortRange { first: ephemeral.last.saturating_add(1), last: u16::MAX };

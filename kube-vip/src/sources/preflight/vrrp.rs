@@ -28,6 +28,7 @@ pub(super) fn errors(config: &Config, links: &BTreeMap<String, Link>) -> Vec<Str
 
         for vip in &group.vips {
             let is_on_first_uplink = config.interface_of(vip) == Some(&config.interface);
+            // The VIPs on the first uplink are checked together with that interface.
             if !is_on_first_uplink {
                 errors.extend(vip_error(*vip, config, links));
             }

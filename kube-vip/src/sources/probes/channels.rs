@@ -25,16 +25,17 @@ pub(super) struct Channels {
     /// For IPv6 and IPv4, opened on first use.
     pings: [Option<EchoSocket>; 2],
     solicitor: Solicitor,
-    /// Hides a question's time of sending in its nonce.
-    token: u64,
+    /// A random value that hides a heartbeat's time of sending in its nonce.
+    nonce_mask: u64,
 }
 
 impl Channels {
     pub(super) fn new(links: watch::Receiver<Links>, hops: watch::Receiver<Hops>) -> Self {
-        let token = RandomState::new().hash_one(());
-        Self { links, hops, pings: [None, None], solicitor: Solicitor::default(), token }
+        let nonce_mask = RandomState::new().hash_one(());
+        Self { links, hops, pings: [None, None], solicitor: Solicitor::default(), nonce_mask }
     }
 
+    /// Opens the ICMP socket for one IP version, unless it is open already. A failure is only logged.
     pub(super) fn open_ping(&mut self, is_ipv4: bool) {
         let slot = &mut self.pings[usize::from(is_ipv4)];
         if slot.is_some() {
@@ -68,18 +69,25 @@ impl Channels {
         self.pings.iter().flatten().find_map(EchoSocket::receive)
     }
 
-    /// A heartbeat for the eBPF programs, which answer ahead of the host's firewall.
-    pub(super) fn question(&self) -> Message {
-        message(Kind::Question, self.token ^ boot_time())
+    /// A heartbeat for a peer's eBPF programs, which answer ahead of the host's firewall.
+    ///
+    /// Its nonce is the time of sending, masked with a random value. The answer echoes the nonce, so the round-trip
+    /// time can be computed without keeping any state.
+    pub(super) fn heartbeat_message(&self) -> Message {
+        let sent_at = boot_time();
+        message(Kind::Question, self.nonce_mask ^ sent_at)
     }
 
-    /// `None` if the answer belongs to no recent [question](Self::question).
+    /// The round-trip time of the heartbeat that `answer` belongs to; `None` if it belongs to no recent heartbeat.
     pub(super) fn round_trip(&self, answer: &Message) -> Option<Duration> {
-        let age = Duration::from_nanos(boot_time().wrapping_sub(self.token ^ answer.nonce));
+        // A heartbeat's nonce is its masked time of sending. Any other nonce unmasks to an implausible time.
+        let sent_at = self.nonce_mask ^ answer.nonce;
+        let age = Duration::from_nanos(boot_time().wrapping_sub(sent_at));
         (age < RESET_AFTER).then_some(age)
     }
 
-    /// Returns whether the host is a neighbour, and was asked.
+    /// Sends an ARP request or neighbour solicitation to the host at `address`, to see whether it is alive. Returns
+    /// whether it was sent, which requires the host to be on a local link with a known MAC address.
     pub(super) fn solicit(&mut self, address: IpAddr, now: Instant) -> bool {
         let Some(&Hop::Neighbour { mac, interface }) = self.hops.borrow().get(&address) else {
             return false;
@@ -89,7 +97,8 @@ impl Channels {
         link.is_some_and(|link| self.solicitor.ask(link, address, mac, now))
     }
 
-    /// The addresses of a frame to a host, or to its router.
+    /// Returns the interface and the MAC addresses for an Ethernet frame to `address`, directly or through its router.
+    /// Returns `None` if the next hop is unresolved, or its link is not Ethernet.
     pub(super) fn next_hop(&self, address: IpAddr) -> Option<ProbeHop> {
         let (Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) =
             *self.hops.borrow().get(&address)?
@@ -102,12 +111,16 @@ impl Channels {
         Some(ProbeHop { interface, source: link.mac, destination: mac })
     }
 
-    /// The neighbours that have answered from their known MAC address.
-    pub(super) fn take_confirmed(&mut self, now: Instant) -> Vec<IpAddr> {
+    /// Reads the queued ARP replies and neighbour advertisements, and returns the addresses that have answered from
+    /// their known MAC address.
+    pub(super) fn take_arp_replies(&mut self, now: Instant) -> Vec<IpAddr> {
         let mut confirmed = Vec::new();
         while let Some((address, sender)) = self.solicitor.receive() {
-            if matches!(self.hops.borrow().get(&address), Some(Hop::Neighbour { mac, .. }) if *mac == sender)
-            {
+            let known_mac = match self.hops.borrow().get(&address) {
+                Some(Hop::Neighbour { mac, .. }) => Some(*mac),
+                _ => None,
+            };
+            if known_mac == Some(sender) {
                 confirmed.push(address);
             }
         }

@@ -31,6 +31,7 @@ pub(super) struct EchoSocket {
 }
 
 impl EchoSocket {
+    /// Opens a raw ICMP or ICMPv6 socket that receives only echo replies.
     pub(super) fn open(is_ipv4: bool) -> io::Result<Self> {
         let (domain, protocol) = if is_ipv4 {
             (Domain::IPV4, Protocol::ICMPV4)
@@ -40,14 +41,18 @@ impl EchoSocket {
         let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
         socket.attach_filter(&reply_filter(is_ipv4))?;
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
+
+        // Each request carries this random token, which identifies the replies to it.
         let token = RandomState::new().hash_one(()).to_ne_bytes();
         Ok(Self { socket: poll(socket)?, is_ipv4, token })
     }
 
-    /// A send error shows up as an unanswered probe.
+    /// Sends an ICMP echo request that carries this socket's token and the current time. A send error is ignored,
+    /// because it shows up as an unanswered probe.
     pub(super) fn send(&self, to: IpAddr) {
         let [id_high, id_low, ..] = self.token;
         let kind = if self.is_ipv4 { ECHO_REQUEST_V4 } else { ECHO_REQUEST_V6 };
+        // The zeros are the code, the checksum and the sequence number.
         let header = [kind, 0, 0, 0, id_high, id_low, 0, 0];
         let mut request = [header, self.token, boot_time().to_be_bytes()].concat();
 
@@ -66,7 +71,8 @@ impl EchoSocket {
         }
     }
 
-    /// The sender and round-trip time of the next queued reply.
+    /// Returns the sender and round-trip time of the next queued echo reply, or `None` if the queue is empty. Replies
+    /// without this socket's token are skipped.
     pub(super) fn receive(&self) -> Option<(IpAddr, Duration)> {
         let mut buffer = [0; 128];
         loop {

@@ -13,10 +13,10 @@ use crate::linux::beat;
 
 /// Unanswered probes are counted instead of time, so that a pause of this process accuses no host.
 const LATE_AFTER: u32 = 2;
-const CONFIRM_AFTER: [u32; 2] = [4, 6];
+const ARP_CHECK_AFTER: [u32; 2] = [4, 6];
 
 /// A switch may answer ARP for a dead host, which is then down after this many rounds.
-const SUPPRESSED_AFTER: u32 = 4;
+const MAX_ARP_ONLY_ROUNDS: u32 = 4;
 
 /// How long pings are distrusted once they seem to be limited.
 const DISTRUST_TIME: Duration = rounds(30.0);
@@ -33,28 +33,28 @@ pub(super) enum Channel {
 pub(super) struct Probes {
     pub(super) channels: &'static [Channel],
     /// ARP or neighbour discovery, which no host firewall stops.
-    pub(super) needs_confirmation: bool,
+    pub(super) needs_arp_check: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     NeverAnswered,
     /// It has never answered, and ignores ARP too. That is enough to avoid it, but not to succeed it.
-    Missing,
+    AbsentFromStart,
     Up,
     Late,
     /// It answers nothing but ARP.
-    Doubtful,
+    AnswersOnlyArp,
     /// It lives, and its probes are filtered or limited.
-    Filtered {
+    ProbesFiltered {
         until: Instant,
     },
     Down,
 }
 
 /// The outcome of ARP or neighbour discovery since the last answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Confirmation {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ArpCheck {
     NotAsked,
     Asked,
     Answered,
@@ -65,14 +65,16 @@ pub(super) enum Confirmation {
 pub(super) struct Rate {
     pub(super) interval: Duration,
     /// The verdict is recent enough for an election, in which it can veto a takeover.
-    pub(super) is_fresh: bool,
+    pub(super) is_used_by_election: bool,
     /// Heartbeats leave on the [`beat`]. In a large cluster they would be a burst.
     pub(super) is_aligned: bool,
 }
 
 impl Rate {
+    /// Whether a host that was probed at the rate `before` should get its next heartbeat early, because the interval
+    /// has shrunk to less than half. A host whose results the election already used was probed often enough.
     pub(super) fn is_much_faster(self, before: Self) -> bool {
-        !before.is_fresh && self.interval < before.interval / 2
+        !before.is_used_by_election && self.interval < before.interval / 2
     }
 }
 
@@ -84,11 +86,11 @@ pub(super) struct Heartbeat {
     /// The one that answered last. Only it is used until an answer is missing.
     channel: Channel,
     unanswered: u32,
-    confirmation: Confirmation,
-    /// When the state last became doubtful or down.
-    suspected: Instant,
-    /// When it last returned from a short silence that could not be confirmed.
-    last_return: Option<Instant>,
+    arp_check: ArpCheck,
+    /// When the host last reached the limit of unanswered heartbeats.
+    suspected_at: Instant,
+    /// When it last returned from a short silence during which it could not be asked by ARP.
+    last_short_outage: Option<Instant>,
     /// A decaying maximum of the round-trip time.
     round_trip: Duration,
 }
@@ -101,9 +103,9 @@ impl Heartbeat {
             state: State::NeverAnswered,
             channel: Channel::Ping,
             unanswered: 0,
-            confirmation: Confirmation::NotAsked,
-            suspected: due,
-            last_return: None,
+            arp_check: ArpCheck::NotAsked,
+            suspected_at: due,
+            last_short_outage: None,
             round_trip: Duration::ZERO,
         }
     }
@@ -113,14 +115,15 @@ impl Heartbeat {
             State::Up => Liveness::Up,
             State::Late => Liveness::Late,
             State::Down => Liveness::Down,
-            State::NeverAnswered | State::Missing | State::Doubtful | State::Filtered { .. } => {
-                Liveness::Unknown
-            }
+            State::NeverAnswered
+            | State::AbsentFromStart
+            | State::AnswersOnlyArp
+            | State::ProbesFiltered { .. } => Liveness::Unknown,
         }
     }
 
     pub(super) fn is_silent(&self) -> bool {
-        matches!(self.state, State::Down | State::Missing)
+        matches!(self.state, State::Down | State::AbsentFromStart)
     }
 
     /// Whether the host is up, and has answered its last heartbeat.
@@ -132,90 +135,113 @@ impl Heartbeat {
         self.due = self.due.min(time);
     }
 
-    /// Updates the verdict when a probe is due, and returns what to send. `last_message` is when
-    /// the host's agent was last heard.
+    /// Updates the host's state when a heartbeat is due, and returns which probes to send. `last_message` is when the
+    /// host's agent was last heard.
     pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
         self.update_state(now, last_message);
         self.due = now + self.timeout();
 
+        // While no answer is outstanding, one channel is enough: the one that answered last, or ping for a new host.
+        // Otherwise both are tried.
         let channels: &[Channel] = match (self.state, self.unanswered, self.channel) {
             (State::Up | State::NeverAnswered, 0, Channel::Ping) => &[Channel::Ping],
             (State::Up, 0, Channel::DataPlane) => &[Channel::DataPlane],
             _ => &[Channel::Ping, Channel::DataPlane],
         };
+        // A host that misses heartbeats is also asked by ARP, which no firewall on it stops. That happens after certain
+        // numbers of misses, or each time if it has never answered anything.
         let is_suspect = match self.state {
-            State::Late | State::NeverAnswered => CONFIRM_AFTER.contains(&self.unanswered),
-            State::Missing => true,
+            State::Late | State::NeverAnswered => ARP_CHECK_AFTER.contains(&self.unanswered),
+            State::AbsentFromStart => true,
             _ => false,
         };
-        let needs_confirmation = is_suspect && self.confirmation != Confirmation::Answered;
+        let needs_arp_check = is_suspect && self.arp_check != ArpCheck::Answered;
 
         self.unanswered = self.unanswered.saturating_add(1);
-        Probes { channels, needs_confirmation }
+        Probes { channels, needs_arp_check }
     }
 
-    /// Advances the state according to the unanswered probes and the outcome of ARP.
+    /// Advances the state according to the number of unanswered heartbeats, and to whether the host has answered ARP.
+    /// `last_message` is when the host's agent was last heard.
     fn update_state(&mut self, now: Instant, last_message: Option<Instant>) {
+        let has_missed_all = self.unanswered >= MISSED_BEATS;
+        let ignores_arp = self.arp_check == ArpCheck::Asked;
+        let answers_arp = self.arp_check == ArpCheck::Answered;
         match self.state {
-            State::NeverAnswered
-                if self.unanswered >= MISSED_BEATS && self.confirmation == Confirmation::Asked =>
-            {
-                self.state = State::Missing;
+            State::NeverAnswered if has_missed_all && ignores_arp => {
+                self.state = State::AbsentFromStart;
             }
-            State::Missing if self.confirmation == Confirmation::Answered => {
-                self.state = State::NeverAnswered;
-            }
+            State::AbsentFromStart if answers_arp => self.state = State::NeverAnswered,
             State::Up if self.unanswered >= LATE_AFTER => self.state = State::Late,
-            State::Late if self.unanswered >= MISSED_BEATS => {
-                let answers_arp = self.confirmation == Confirmation::Answered;
-                self.state = if answers_arp { State::Doubtful } else { State::Down };
-                self.suspected = now;
+            State::Late if has_missed_all => {
+                self.state = if answers_arp { State::AnswersOnlyArp } else { State::Down };
+                self.suspected_at = now;
             }
-            // A host that has not answered ping before may merely have lost its programs.
-            State::Doubtful
-                if last_message > Some(self.suspected) || self.channel != Channel::Ping =>
-            {
-                self.state = State::Filtered { until: now + DISTRUST_TIME };
-            }
-            State::Doubtful if self.unanswered >= MISSED_BEATS + SUPPRESSED_AFTER => {
-                self.state = State::Down;
+            State::AnswersOnlyArp => {
+                let is_agent_alive = last_message > Some(self.suspected_at);
+                // A host that answered only through its eBPF programs may merely have had them removed.
+                let may_block_pings = self.channel != Channel::Ping;
+                if is_agent_alive || may_block_pings {
+                    self.state = State::ProbesFiltered { until: now + DISTRUST_TIME };
+                } else if self.unanswered >= MISSED_BEATS + MAX_ARP_ONLY_ROUNDS {
+                    // The ARP replies may come from a switch.
+                    self.state = State::Down;
+                }
             }
             _ => {}
         }
     }
 
+    /// How long to wait for an answer before the next probe.
     fn timeout(&self) -> Duration {
         match self.state {
+            // The usual heartbeat interval, so that the host's return is noticed soon.
             State::Down => BEAT,
-            State::Missing | State::Doubtful | State::Filtered { .. } => ROUND,
+            // Heartbeats do not work for these hosts, so they get only one per second, or per two.
+            State::AbsentFromStart | State::AnswersOnlyArp | State::ProbesFiltered { .. } => ROUND,
             State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * ROUND,
+            // Quick retries show within a fraction of a second whether the host has died.
             State::NeverAnswered | State::Up | State::Late => RETRY.max(self.round_trip / 2),
         }
     }
 
-    /// Postpones the next probe, unless it is a quick retry.
+    /// Postpones the next probe to `until`, except during the quick retries that decide whether a host has died.
     pub(super) fn back_off(&mut self, until: Instant) {
-        if self.state == State::Down || self.timeout() >= ROUND {
+        let is_retrying_quickly = self.state != State::Down && self.timeout() < ROUND;
+        if !is_retrying_quickly {
             self.due = self.due.max(until);
         }
     }
 
-    pub(super) fn confirm(&mut self, outcome: Confirmation) {
-        // An unsolicited frame does not show that the host receives.
-        if outcome == Confirmation::Asked || self.confirmation == Confirmation::Asked {
-            self.confirmation = self.confirmation.max(outcome);
+    /// Records that the host has been asked by ARP or neighbour discovery.
+    pub(super) fn record_arp_request(&mut self) {
+        if self.arp_check == ArpCheck::NotAsked {
+            self.arp_check = ArpCheck::Asked;
         }
     }
 
-    /// Notes an answer, and schedules the next heartbeat.
+    /// Records an ARP reply or neighbour advertisement from the host. It counts only after a request, because an
+    /// unsolicited one does not show that the host can receive.
+    pub(super) fn record_arp_reply(&mut self) {
+        if self.arp_check == ArpCheck::Asked {
+            self.arp_check = ArpCheck::Answered;
+        }
+    }
+
+    /// Records that the host has answered a heartbeat on `channel`, which is either ping or a probe of its eBPF
+    /// programs. Updates its state, and schedules the next heartbeat.
     pub(super) fn answered(&mut self, now: Instant, channel: Channel, round_trip: Duration) {
-        // Probes that waited for address resolution say nothing about the path.
+        // Track a decaying maximum of the round-trip time. The answer of a host that was down is left out, because
+        // the probe may have been queued until ARP succeeded.
         if !self.is_silent() {
-            self.round_trip = round_trip.min(2 * DETECTION_TIME).max(self.round_trip * 7 / 8);
+            let capped_sample = round_trip.min(2 * DETECTION_TIME);
+            let decayed_maximum = self.round_trip * 7 / 8;
+            self.round_trip = capped_sample.max(decayed_maximum);
         }
 
-        // Of two answers, the first chooses the channel.
-        if self.unanswered > 0 || self.state != State::Up {
+        // A host that was probed on both channels may answer twice. The channel that answers first is used from now on.
+        let is_first_answer = !self.is_answered();
+        if is_first_answer {
             self.channel = channel;
         }
         self.state = if channel == Channel::Ping { self.state_after_ping(now) } else { State::Up };
@@ -229,13 +255,16 @@ impl Heartbeat {
         }
     }
 
+    /// Resets the count of missed heartbeats after an answer, and schedules the next heartbeat. A host that does not
+    /// count as up gets at most one per [`ROUND`].
     fn schedule_next(&mut self, now: Instant) {
         self.unanswered = 0;
-        self.confirmation = Confirmation::NotAsked;
+        self.arp_check = ArpCheck::NotAsked;
 
         let Rate { interval, is_aligned, .. } = self.rate;
         let interval = if self.state == State::Up { interval } else { interval.max(ROUND) };
         self.due = now + interval;
+        // Rounding down lets the heartbeat share a wakeup with the process's other periodic work.
         if is_aligned {
             self.due = beat::floor(self.due);
         }
@@ -244,16 +273,21 @@ impl Heartbeat {
     /// The state after an answered ping: up, unless the host's pings seem to be filtered or
     /// rate-limited.
     fn state_after_ping(&mut self, now: Instant) -> State {
-        let filtered = State::Filtered { until: now + DISTRUST_TIME };
+        let filtered = State::ProbesFiltered { until: now + DISTRUST_TIME };
         match self.state {
-            State::Filtered { until } if now < until => self.state,
-            State::Doubtful => filtered,
-            // Behind a router, a rate limit shows only as one short silence after another.
-            State::Down
-                if self.confirmation == Confirmation::NotAsked
-                    && now < self.suspected + 2 * ROUND =>
-            {
-                let previous = self.last_return.replace(now);
+            State::ProbesFiltered { until } if now < until => self.state,
+            // The host answered ARP while it ignored the earlier pings, so it was alive all along.
+            State::AnswersOnlyArp => filtered,
+            State::Down => {
+                // A host behind a router cannot be asked by ARP. If it limits its ping rate, it seems to go down
+                // briefly again and again, so a second short outage is taken for a rate limit.
+                let was_asked_by_arp = self.arp_check != ArpCheck::NotAsked;
+                let was_short_outage = now < self.suspected_at + 2 * ROUND;
+                if was_asked_by_arp || !was_short_outage {
+                    return State::Up;
+                }
+
+                let previous = self.last_short_outage.replace(now);
                 let is_repeated = previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME);
                 if is_repeated { filtered } else { State::Up }
             }
@@ -266,7 +300,7 @@ impl Heartbeat {
 mod tests {
     use super::*;
 
-    const RATE: Rate = Rate { interval: BEAT, is_fresh: true, is_aligned: false };
+    const RATE: Rate = Rate { interval: BEAT, is_used_by_election: true, is_aligned: false };
 
     /// What a host answers after its first ping.
     #[derive(Clone, Copy, Default)]
@@ -293,10 +327,10 @@ mod tests {
                 deaths.push(now - start);
             }
 
-            if probes.needs_confirmation && !host.is_routed {
-                heartbeat.confirm(Confirmation::Asked);
+            if probes.needs_arp_check && !host.is_routed {
+                heartbeat.record_arp_request();
                 if host.answers_arp {
-                    heartbeat.confirm(Confirmation::Answered);
+                    heartbeat.record_arp_reply();
                 }
             }
             let admits_ping = (now - last_ping) * host.pings_per_second >= Duration::from_secs(1);
@@ -375,15 +409,15 @@ mod tests {
         let start = Instant::now();
         let mut heartbeat = Heartbeat::new(start, RATE);
         while heartbeat.due <= start + DETECTION_TIME {
-            if heartbeat.poll(heartbeat.due, None).needs_confirmation {
-                heartbeat.confirm(Confirmation::Asked);
+            if heartbeat.poll(heartbeat.due, None).needs_arp_check {
+                heartbeat.record_arp_request();
             }
         }
         assert!(heartbeat.is_silent());
         assert_eq!(heartbeat.liveness(), Liveness::Unknown);
 
-        assert!(heartbeat.poll(heartbeat.due, None).needs_confirmation);
-        heartbeat.confirm(Confirmation::Answered);
+        assert!(heartbeat.poll(heartbeat.due, None).needs_arp_check);
+        heartbeat.record_arp_reply();
         heartbeat.poll(heartbeat.due, None);
         assert!(!heartbeat.is_silent());
     }

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use crate::view::PathState;
 
-/// Consecutive losses that block a path. A round loses its probe but not its control with a probability of at most
-/// 1/4 at any rate of random loss, so chance does this once in a million rounds at worst.
+/// Consecutive losses that block a path. A round loses its probe but not its baseline probe with a probability of at
+/// most 1/4 at any rate of random loss, so chance does this once in a million rounds at worst.
 pub(super) const MAX_LOSSES: u32 = 10;
 /// A blocked path must work this long before it is used again. Each relapse doubles the time.
 pub(super) const MIN_HOLD: Duration = Duration::from_secs(10);
@@ -42,6 +42,8 @@ impl Hysteresis {
         self.state == PathState::Blocked || self.reopened.is_some_and(|at| now - at < MIN_HOLD)
     }
 
+    /// Records a probe that got through, which opens the path. A blocked path reopens only after probes have kept
+    /// getting through for the hold time.
     pub(super) fn passed(&mut self, now: Instant) {
         self.losses = 0;
         let since = *self.passing_since.get_or_insert(now);
@@ -56,6 +58,9 @@ impl Hysteresis {
     }
 
     /// Records a lost probe, and blocks the path after `limit` losses in a row.
+    ///
+    /// A blocked path must then work for a hold time before it reopens. That time doubles if the path had reopened only
+    /// recently.
     pub(super) fn lost(&mut self, now: Instant, limit: u32) {
         self.losses = self.losses.saturating_add(1);
         // Tolerate a single loss, or random loss would keep a long hold from ever ending.
@@ -72,12 +77,12 @@ impl Hysteresis {
     }
 
     /// A probe that counted as lost was answered after all, so the next success reopens the path.
-    pub(super) fn was_only_slow(&mut self) {
+    pub(super) fn record_late_answer(&mut self) {
         self.losses = 0;
         self.hold = Duration::ZERO;
     }
 
-    /// The control probe was lost, so the losses so far may have nothing to do with this path.
+    /// The baseline probe was lost, so the losses so far may have nothing to do with this path.
     pub(super) fn inconclusive(&mut self) {
         self.losses = 0;
     }

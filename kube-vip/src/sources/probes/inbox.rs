@@ -53,16 +53,20 @@ impl Inbox {
         self.lock().sockets = sockets.map(Arc::downgrade).collect();
     }
 
-    /// Replaces any earlier subscriber.
+    /// Subscribes to the datagrams at the peer port that are not probe messages, such as the election's. This replaces
+    /// any earlier subscriber.
     pub(super) fn subscribe(&self) -> Datagrams {
         let (sender, queue) = mpsc::channel(QUEUE_LEN);
         self.lock().others = Some(sender);
         Datagrams { inbox: self.clone(), queue }
     }
 
-    /// Receives the next valid probe message.
+    /// Polls the UDP sockets of the peer port for the next valid probe message. Any other datagram is passed on to the
+    /// subscriber, which is the election.
     pub(super) fn poll(&self, context: &mut Context<'_>) -> Poll<Received> {
         let mut state = self.lock();
+
+        // The election sometimes reads the sockets itself, and queues the probe messages that it finds.
         if let Some(received) = state.messages.pop_front() {
             return Poll::Ready(received);
         }
@@ -107,7 +111,8 @@ impl Datagrams {
         self.queue.recv().await
     }
 
-    /// Takes all that have reached this host, whether or not the prober or the runtime has noticed them.
+    /// Returns all datagrams other than probe messages that have reached this host, including those still in the
+    /// sockets' buffers. Probe messages found there are queued for the prober, which is woken.
     pub(crate) fn take_backlog(&mut self) -> Vec<Vec<u8>> {
         let mut state = self.inbox.lock();
         let mut datagrams: Vec<_> = std::iter::from_fn(|| self.queue.try_recv().ok()).collect();
@@ -123,7 +128,8 @@ impl Datagrams {
 }
 
 impl State {
-    /// Queues the probe messages, and returns the other datagrams.
+    /// Reads what is waiting in the sockets, without blocking. Queues the probe messages, dropping those that do not
+    /// fit, and returns all other datagrams.
     fn drain_sockets(&mut self) -> Vec<Vec<u8>> {
         let mut datagrams = Vec::new();
         let mut buffer = [0; MAX_DATAGRAM];
@@ -159,11 +165,13 @@ pub(super) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
     }
 }
 
+/// Parses a datagram as a probe message, which has a fixed number of 32-bit words and then an optional payload. Returns
+/// `None` if it is anything else.
 fn read(from: IpAddr, bytes: &[u8]) -> Option<Received> {
-    let (message, more) = bytes.split_first_chunk::<LENGTH>()?;
-    let (words, _) = message.as_chunks::<4>();
+    let (header, payload) = bytes.split_first_chunk::<LENGTH>()?;
+    let (words, _) = header.as_chunks::<4>();
     let message = Message::read(words.try_into().ok()?)?;
-    Some((from, message, Payload::decode(more)))
+    Some((from, message, Payload::decode(payload)))
 }
 
 #[cfg(test)]

@@ -132,7 +132,8 @@ impl Notifier {
         self.notify(Kind::Goodbye).await;
     }
 
-    /// Like [`Self::goodbye`], but returns only when the peers have stopped forwarding to this host.
+    /// Tells the peers that this host's data plane is stopping, and repeats that until they have stopped forwarding to
+    /// it, or for at most [`GOODBYE_TIMEOUT`].
     pub(crate) async fn leave(&self) {
         let deadline = Instant::now() + GOODBYE_TIMEOUT;
         while self.notify(Kind::Goodbye).await && Instant::now() < deadline {
@@ -154,7 +155,8 @@ pub fn follow(targets: watch::Receiver<Targets>) -> (watch::Receiver<Probes>, No
     start(Inputs::new(targets), Results::default(), links, hops)
 }
 
-/// Runs the detector until all receivers of the probes are dropped.
+/// Spawns the failure detector, which probes the peers until all receivers of its results are dropped. Returns a
+/// channel with those results, and a handle for telling the peers that this host starts or stops.
 pub(crate) fn start(
     inputs: Inputs,
     results: Results,

@@ -6,7 +6,7 @@ use kube_vip_common::mark::{self, DEFAULT_TTL};
 use kube_vip_common::probe::{Message, NEEDS_TUNNEL, REPLIES_BLOCKED, REPORTED};
 use tracing::{debug, warn};
 
-use super::verifier::{PathProbe, Shape};
+use super::verifier::{PathProbe, Traffic};
 use crate::linux::frames::{self, UDP};
 use crate::linux::{PacketSocket, Wire as _};
 use crate::view::PathReport;
@@ -27,6 +27,7 @@ pub(super) struct PathSocket {
 }
 
 impl PathSocket {
+    /// Sends a raw Ethernet `frame` on `interface`, opening the packet socket on first use. Errors are only logged.
     pub(super) fn send(&mut self, interface: u32, frame: &[u8]) {
         if self.socket.is_none() {
             match PacketSocket::open() {
@@ -47,30 +48,35 @@ impl PathSocket {
     }
 }
 
-/// Builds the Ethernet frame of a path probe, which imitates the traffic that its shape stands for.
+/// Builds the Ethernet frame of a path probe, which tests whether the network delivers one kind of balanced traffic to
+/// a peer. It is a UDP datagram with the source address, TTL and encapsulation of that traffic.
 pub(super) fn frame(
     probe: &PathProbe,
     from: SocketAddr,
     to: SocketAddr,
     message: &Message,
 ) -> Vec<u8> {
+    // A forwarded packet has a client's source address, for which a reserved one stands in, and a special TTL.
     let (client, encapsulation) =
         if to.is_ipv4() { (CLIENT4, IPV4_IN_IP) } else { (CLIENT6, IPV6_IN_IP) };
-    let (source, ttl) = match probe.shape {
-        Shape::Control => (from.ip(), DEFAULT_TTL),
-        Shape::Direct | Shape::OtherLink | Shape::Tunnel => (client, mark::ttl(0)),
-        Shape::Reply(vip) | Shape::ServiceReply(vip) => (vip, DEFAULT_TTL),
+    let (source, ttl) = match probe.traffic {
+        Traffic::Baseline => (from.ip(), DEFAULT_TTL),
+        Traffic::Direct | Traffic::OtherLink | Traffic::Tunnel => (client, mark::ttl(0)),
+        Traffic::FromVip(vip) | Traffic::FromServiceVip(vip) => (vip, DEFAULT_TTL),
     };
 
+    // The sender's real address follows the message, because the source address may be another.
     let payload = [message.words().concat(), frames::octets(from.ip())].concat();
     let datagram = frames::udp((source, from.port()).into(), to, &payload);
     let mut packet = frames::ip(source, to.ip(), UDP, ttl, &datagram);
-    if probe.shape == Shape::Tunnel {
+    if probe.traffic == Traffic::Tunnel {
         packet = frames::ip(from.ip(), to.ip(), encapsulation, DEFAULT_TTL, &packet);
     }
     frames::ethernet(probe.hop.source, probe.hop.destination, to.is_ipv4(), &packet)
 }
 
+/// Encodes what this host has found out about the network path to a peer as the flags of a probe message. Zero means no
+/// report.
 pub(super) fn encode_report(report: Option<PathReport>) -> u32 {
     let Some(report) = report else { return 0 };
 
@@ -84,6 +90,8 @@ pub(super) fn encode_report(report: Option<PathReport>) -> u32 {
     flags
 }
 
+/// Decodes from a message's `flags` what a peer has found out about the network path to this host; `None` if it reports
+/// nothing.
 pub(super) fn decode_report(flags: u32) -> Option<PathReport> {
     (flags & REPORTED != 0).then_some(PathReport {
         needs_tunnel: flags & NEEDS_TUNNEL != 0,

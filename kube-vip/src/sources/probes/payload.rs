@@ -23,6 +23,8 @@ pub(crate) struct EndpointDigests {
 }
 
 impl Payload {
+    /// Encodes what follows the header of a message between agents: the sender's VIPs, and then the optional digest of
+    /// its endpoints. The digest is located by its position, so it is sent only with the VIPs.
     pub(super) fn encode(self) -> Vec<u8> {
         let Some(served) = self.served else { return Vec::new() };
         let mut bytes = served.bytes().to_vec();
@@ -32,6 +34,8 @@ impl Payload {
         bytes
     }
 
+    /// Decodes what follows the header of a message between agents: the sender's VIPs, and then the digest of its
+    /// endpoints. Either may be missing; earlier releases send only the VIPs.
     pub(super) fn decode(bytes: &[u8]) -> Self {
         let Some((served, rest)) = bytes.split_first_chunk() else { return Self::default() };
         Self {

@@ -41,15 +41,15 @@ pub(super) struct PeerState {
     pub(super) verifier: Verifier,
     /// `None` on a host that forwards nothing.
     pub(super) tcp: Option<TcpTest>,
-    /// What [`Self::probe`] keeps saying until the first TCP test has ended.
-    before_answer: Option<Probe>,
+    /// What [`Self::status`] keeps saying until the first TCP test has ended.
+    status_before_first_reply: Option<Probe>,
     /// When the peer appeared or returned.
     since: Instant,
     due: Instant,
     /// Multiplies the intervals while the peer answers; see [`Pace`](crate::plan::Pace).
-    factor: u32,
+    slowdown: u32,
     /// Silence counts from here: the last reply, or the end of the longer interval after it.
-    expected_since: Instant,
+    silence_start: Instant,
     /// When the last probe was sent.
     sent: Instant,
     /// The peer is not declared silent before this time.
@@ -60,12 +60,12 @@ pub(super) struct PeerState {
     full_size_losses: u32,
     state: State,
     /// The VIPs that the peer serves, and when it reported them.
-    served: Option<(Instant, Served)>,
+    peer_vips: Option<(Instant, Served)>,
     /// Whether a `Hello` has arrived since the last reply.
-    greeted: bool,
+    has_handled_hello: bool,
     challenge: Challenge,
     /// Something has happened since the last regular notice.
-    has_news: bool,
+    is_notice_requested: bool,
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
     proved: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
@@ -87,7 +87,7 @@ struct Challenge {
 }
 
 impl Challenge {
-    /// No notice can echo it.
+    /// The state without a challenge. The value 0 means "none" in messages, and is never accepted as a proof.
     fn none(now: Instant) -> Self {
         Self { since: now, current: 0, previous: 0 }
     }
@@ -107,20 +107,20 @@ impl PeerState {
         Self {
             verifier: Verifier::new(now),
             tcp: None,
-            before_answer: None,
+            status_before_first_reply: None,
             since: now,
             due: now,
-            factor: 1,
-            expected_since: now,
+            slowdown: 1,
+            silence_start: now,
             sent: now,
             grace_until: now + INITIAL_TIMEOUT,
             outstanding: VecDeque::new(),
             answer: None,
             full_size_losses: 0,
             state: State::Pending,
-            served: None,
-            greeted: false,
-            has_news: true,
+            peer_vips: None,
+            has_handled_hello: false,
+            is_notice_requested: true,
             challenge: Challenge::none(now),
             proved: None,
             peer_challenge: 0,
@@ -129,18 +129,23 @@ impl PeerState {
         }
     }
 
-    pub(super) fn set_tests_tcp(&mut self, now: Instant, is_wanted: bool) {
-        if !is_wanted {
+    /// Starts or stops the periodic test for a stateful firewall between this host and the peer.
+    pub(super) fn enable_tcp_test(&mut self, now: Instant, is_enabled: bool) {
+        if !is_enabled {
             self.tcp = None;
         } else if self.tcp.is_none() {
             self.tcp = Some(TcpTest::new(now));
-            self.before_answer = None;
+            // A peer that has answered already must not fall back to its earlier status while the test runs.
+            self.status_before_first_reply = None;
         }
     }
 
+    /// Starts from the blocked paths that the previous agent on this host has saved for the peer.
     pub(super) fn inherit(&mut self, now: Instant, blockages: &[Blockage]) {
         self.verifier.inherit(now, blockages);
 
+        // Each host tests whether its own TCP packets pass when the replies take another way. `OneWayTcp` means that
+        // this host's test has failed, and `PeerOneWayTcp` that the peer's has.
         let Some(tcp) = &mut self.tcp else { return };
         tcp.is_peer_blocked = blockages.contains(&Blockage::PeerOneWayTcp);
         if blockages.contains(&Blockage::OneWayTcp) {
@@ -148,20 +153,23 @@ impl PeerState {
         }
     }
 
-    /// Returns the segments of the TCP test to send now.
+    /// Advances the test for a stateful firewall between this host and the peer, and returns the TCP segments to send
+    /// now.
     pub(super) fn poll_tcp(&mut self, now: Instant) -> Vec<Segment> {
         let Some(tcp) = &mut self.tcp else { return Vec::new() };
         let was_blocked = tcp.is_blocked();
-        let segments = tcp.poll(now, self.factor);
+        let segments = tcp.poll(now, self.slowdown);
 
-        // The peer learns the result from a notice.
+        // The peer learns a new result from the message that accompanies the next probe.
         if tcp.is_blocked() != was_blocked {
             self.probe_now(now);
         }
         segments
     }
 
-    pub(super) fn stateful_sides(&self) -> StatefulSides {
+    /// Which ends of the path to the peer have a stateful firewall. A host has one if its TCP test is blocked, since
+    /// that test sends only one direction of a connection.
+    pub(super) fn stateful_firewalls(&self) -> StatefulSides {
         let mut sides = StatefulSides::default();
         if let Some(tcp) = &self.tcp {
             sides.here = tcp.is_blocked();
@@ -170,12 +178,13 @@ impl PeerState {
         sides
     }
 
-    /// Returns whether the intervals have become much shorter, so that the next checks start at `soon`.
-    pub(super) fn set_factor(&mut self, soon: Instant, factor: u32) -> bool {
-        self.verifier.set_factor(factor);
+    /// Sets the factor by which the intervals between probes are multiplied. If that at least halves them, moves the
+    /// next checks to `soon` and returns true.
+    pub(super) fn set_slowdown(&mut self, soon: Instant, slowdown: u32) -> bool {
+        self.verifier.set_slowdown(slowdown);
 
-        let is_sooner = 2 * factor <= self.factor;
-        self.factor = factor;
+        let is_sooner = 2 * slowdown <= self.slowdown;
+        self.slowdown = slowdown;
         if is_sooner {
             self.probe_now(soon);
             self.verifier.verify_at(soon);
@@ -191,19 +200,24 @@ impl PeerState {
         self.due
     }
 
-    /// Applies the silence timeout, and returns the due probes as (nonce, is full-size).
+    /// If a probe is due, updates the peer's state and returns the probes to send, as (nonce, is full-size).
+    ///
+    /// The update drops information that has grown too old, and marks the peer as silent if it has not answered in
+    /// time.
     pub(super) fn poll_probes(&mut self, now: Instant, tests_mtu: bool) -> Vec<(u64, bool)> {
         if now < self.due {
             return Vec::new();
         }
+
+        // Forget the previous agent's results, and the VIPs that the peer has reported, once they have expired.
         self.verifier.expire_inherited(now);
-        if let Some((reported_at, _)) = self.served
-            && now - reported_at >= NOTICE_LIFETIME * self.factor
+        if let Some((reported_at, _)) = self.peer_vips
+            && now - reported_at >= NOTICE_LIFETIME * self.slowdown
         {
-            self.served = None;
+            self.peer_vips = None;
         }
 
-        let silence = now - self.expected_since;
+        let silence = now - self.silence_start;
         if self.has_timed_out(silence) && now >= self.grace_until {
             self.state = State::Silent;
         }
@@ -216,13 +230,21 @@ impl PeerState {
     /// Whether a peer that has been silent for this long counts as gone.
     fn has_timed_out(&self, silence: Duration) -> bool {
         match self.state {
-            State::Pending => self.factor == 1 || silence >= SLOW_INITIAL_TIMEOUT,
-            // After a pause of this process, the peer has not been asked.
+            // At the full rate, a new peer gets only the grace period that the caller applies.
+            State::Pending => !self.is_slowed_down() || silence >= SLOW_INITIAL_TIMEOUT,
+            // `LAPSE` is the time of three lost probes. If this process was paused, it may have passed without any
+            // probe being sent, so the peer must also have left one unanswered.
             State::Answered => {
-                silence >= LAPSE && self.answer.is_none_or(|last| last.at < self.sent)
+                let has_unanswered_probe = self.answer.is_none_or(|last| last.at < self.sent);
+                silence >= LAPSE && has_unanswered_probe
             }
             State::Silent | State::Left => false,
         }
+    }
+
+    /// Whether the peer is probed less often than usual, as in a large cluster.
+    fn is_slowed_down(&self) -> bool {
+        self.slowdown > 1
     }
 
     /// The time until the next probe: short for a new peer, and growing with the `silence` of one
@@ -230,24 +252,30 @@ impl PeerState {
     fn next_interval(&mut self, now: Instant, silence: Duration) -> Duration {
         if self.state == State::Answered {
             self.period()
-        } else if self.factor == 1 && now - self.since < FAST_DURATION {
+        } else if !self.is_slowed_down() && now - self.since < FAST_DURATION {
             FAST_INTERVAL
         } else {
-            // The interval grows gradually, so that the end of a short outage is noticed soon.
-            self.period() * (silence.as_secs() as u32 / 4).clamp(1, self.factor)
+            // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon, but no
+            // longer than for a peer that answers.
+            let periods = (silence.as_secs() as u32 / 4).clamp(1, self.slowdown);
+            self.period() * periods
         }
     }
 
-    /// Returns new probes as (nonce, is full-size), and records them as outstanding.
+    /// Creates the next probes, as pairs of a nonce and whether the probe is full-size, and records them as
+    /// outstanding.
+    ///
+    /// There is always a small probe. With `tests_mtu`, one of the full MTU is added, whose repeated loss reveals a
+    /// path MTU black hole.
     fn create_probes(&mut self, tests_mtu: bool) -> Vec<(u64, bool)> {
         let mut probes = vec![(self.next_random(), false)];
         if !tests_mtu {
             self.full_size_losses = 0;
         } else if self.state == State::Answered {
             // Full-size probes are only informative once the peer answers small ones.
-            let is_lost = self.outstanding.iter().any(|probe| probe.is_full_size);
+            let was_previous_lost = self.outstanding.iter().any(|probe| probe.is_full_size);
             self.full_size_losses =
-                if is_lost { self.full_size_losses.saturating_add(1) } else { 0 };
+                if was_previous_lost { self.full_size_losses.saturating_add(1) } else { 0 };
             self.outstanding.retain(|probe| !probe.is_full_size);
             probes.push((self.next_random(), true));
         }
@@ -261,19 +289,21 @@ impl PeerState {
         probes
     }
 
-    /// Moves the routine probes onto the beat.
+    /// Rounds the times of the next probes to the tick that all periodic work of this process shares, so that an idle
+    /// agent wakes less often.
     pub(super) fn align(&mut self, now: Instant) {
-        align_to_beat(&mut self.due, now);
-        align_to_beat(&mut self.verifier.due, now);
+        round_to_shared_tick(&mut self.due, now);
+        round_to_shared_tick(&mut self.verifier.due, now);
         if let Some(tcp) = &mut self.tcp {
-            align_to_beat(&mut tcp.due, now);
+            round_to_shared_tick(&mut tcp.due, now);
         }
     }
 
-    /// Records a probe reply. Returns whether it was expected.
+    /// Records the reply of the peer's eBPF programs to a probe, marks the peer as answering, and reschedules the next
+    /// probe if probing is slowed down. Returns false, and ignores the reply, if its nonce belongs to no outstanding
+    /// probe.
     pub(super) fn answered(&mut self, now: Instant, message: &Message) -> bool {
         let position = self.outstanding.iter().position(|probe| probe.nonce == message.nonce);
-        // Ignore unknown and expired nonces.
         let Some(probe) = position.and_then(|index| self.outstanding.remove(index)) else {
             return false;
         };
@@ -294,40 +324,46 @@ impl PeerState {
             served: None,
         };
 
-        self.expected_since = now;
-        // A peer that answers is probed at its slower pace, unless another probe has been
-        // requested for very soon.
-        if self.factor > 1 && self.due > now + FAST_INTERVAL {
-            self.due = self.sent + self.period() * self.factor;
-            self.expected_since = self.due - ROUND;
+        self.silence_start = now;
+        // In a large cluster, a peer that answers is probed less often, unless a probe has been requested for very
+        // soon. The extra wait is not the peer's silence, which therefore starts one usual interval before that probe.
+        let is_probe_imminent = self.due <= now + FAST_INTERVAL;
+        if self.is_slowed_down() && !is_probe_imminent {
+            self.due = self.sent + self.period() * self.slowdown;
+            self.silence_start = self.due - ROUND;
         }
 
+        // After the first reply, the old status is still reported until the TCP test has a result.
         if self.answer.is_none() {
-            self.before_answer = Some(self.probe());
+            self.status_before_first_reply = Some(self.status());
         }
         self.answer = Some(answer);
         self.state = State::Answered;
-        self.greeted = false;
+        // The peer's next `Hello` may trigger an immediate probe again.
+        self.has_handled_hello = false;
         true
     }
 
-    /// Handles `Hello`: probes immediately and restarts the grace period. `Hello` is unauthenticated, so it counts
-    /// only once until the peer replies.
+    /// Handles the `Hello` with which a peer announces that its data plane is up: probes it at once, and restarts the
+    /// grace period before it can count as silent.
+    ///
+    /// `Hello` is unauthenticated, so it counts only once until the peer replies to a probe.
     pub(super) fn handle_hello(&mut self, now: Instant) {
-        if self.greeted {
+        if self.has_handled_hello {
             return;
         }
-        self.greeted = true;
-        self.make_due(now);
+        self.has_handled_hello = true;
+        self.schedule_probe_with_notice(now);
         self.grace_until = now + INITIAL_TIMEOUT;
 
-        // The peer may have been upgraded to a release that answers the test.
+        // The peer may have been upgraded to a release that answers the test for stateful firewalls.
         if let Some(tcp) = &mut self.tcp {
             tcp.start_at(now);
         }
     }
 
-    /// Handles the return of a host that was silent at `silent_at`. It may have rebooted, so earlier replies are void.
+    /// Handles a peer whose host answers heartbeats again after it was silent at `silent_at`. It may have rebooted, so
+    /// unless it has replied to a probe since then, it counts as silent and is probed at once.
     pub(super) fn handle_return(&mut self, now: Instant, silent_at: Instant) {
         if self.answer.is_some_and(|answer| answer.at > silent_at) {
             return;
@@ -340,35 +376,41 @@ impl PeerState {
         self.probe_now(now);
     }
 
-    /// Handles `Serves`. If the peer's VIPs changed, ours are sent immediately. Returns true if the peer must be
-    /// challenged first.
+    /// Handles a `Serves` message, in which the peer lists the VIPs that it serves.
+    ///
+    /// The source address may be spoofed, so we send the peer a random challenge, and `proof` is its echo of that.
+    /// Returns true if the message reports a change but lacks a valid proof, so that the caller must challenge the
+    /// peer.
     pub(super) fn handle_serves(
         &mut self,
         now: Instant,
         served: Option<Served>,
         proof: u64,
     ) -> bool {
-        let has_changed = self.served.map(|(_, known)| known) != served;
+        let has_changed = self.peer_vips.map(|(_, known)| known) != served;
         let is_proven = self.verify_proof(now, proof);
-        // An unproven notice may be spoofed, so a change in it only earns a challenge.
-        if !is_proven && self.can_prove(now) {
+        // Older versions never send a proof, so only their messages are accepted without one.
+        if !is_proven && self.sends_proofs(now) {
             return has_changed;
         }
 
         if is_proven && self.state == State::Left {
-            // The `Goodbye` was spoofed.
+            // The peer still serves, so the `Goodbye` that marked it as stopped was spoofed.
             self.due = now;
         }
         if has_changed {
+            // The probe takes our own list of VIPs along.
             self.probe_now(now);
-        } else if self.state == State::Silent && self.factor > 1 {
+        } else if self.state == State::Silent && self.is_slowed_down() {
+            // The peer is alive after all, so cut the long wait short: probe one usual interval after the last time.
             self.probe_now(self.sent + ROUND);
         }
-        self.served = served.map(|served| (now, served));
+        self.peer_vips = served.map(|served| (now, served));
         false
     }
 
-    /// The current challenge for the peer, rotated if due.
+    /// Returns the random number that the peer must echo to prove that its messages are not spoofed. A new one is drawn
+    /// if there is none yet (0), or after [`CHALLENGE_INTERVAL`].
     pub(super) fn challenge(&mut self, now: Instant) -> u64 {
         let Challenge { since, current, .. } = self.challenge;
         if current == 0 || now - since >= CHALLENGE_INTERVAL {
@@ -383,17 +425,19 @@ impl PeerState {
         self.peer_challenge = nonce;
     }
 
-    /// The proof to include in notices to the peer.
-    pub(super) fn proof(&self) -> u64 {
+    /// The random number that the peer last sent as a challenge; 0 if none. Our messages echo it, to prove that their
+    /// source address is not spoofed.
+    pub(super) fn peer_challenge(&self) -> u64 {
         self.peer_challenge
     }
 
-    /// Whether a notice with this proof is authentic. If so, the time is recorded.
+    /// Whether `proof`, from a message of the peer, echoes our current or previous random challenge, and that has not
+    /// expired. This shows that the source address is not spoofed. If so, the time is recorded.
     pub(super) fn verify_proof(&mut self, now: Instant, proof: u64) -> bool {
         let Challenge { since, current, previous } = self.challenge;
         let is_valid = proof != 0
             && (proof == current || proof == previous)
-            && now - since < 2 * CHALLENGE_INTERVAL * self.factor;
+            && now - since < 2 * CHALLENGE_INTERVAL * self.slowdown;
         if is_valid {
             self.proved = Some(now);
         }
@@ -401,53 +445,67 @@ impl PeerState {
     }
 
     /// Whether the peer has recently sent a valid proof. Older versions never do.
-    fn can_prove(&self, now: Instant) -> bool {
-        self.proved.is_some_and(|at| now - at < NOTICE_LIFETIME * self.factor)
+    fn sends_proofs(&self, now: Instant) -> bool {
+        self.proved.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown)
     }
 
-    /// Makes the next probe and `Serves` notice due now.
+    /// Brings the next probe forward to `now`, and has it accompanied by a message with this host's current state.
     pub(super) fn probe_now(&mut self, now: Instant) {
-        // A departing peer's programs would still answer.
+        // A peer that has said goodbye is not probed early. Its eBPF programs answer until they are detached, and such
+        // an answer would bring it back into use.
         if self.state != State::Left {
-            self.make_due(self.due.min(now));
+            self.schedule_probe_with_notice(self.due.min(now));
         }
     }
 
-    /// Whether a notice goes with the next probe. At rest, only a new challenge needs one.
-    pub(super) fn take_notice(&mut self, now: Instant) -> bool {
-        std::mem::take(&mut self.has_news)
-            || self.state != State::Answered
-            || !self.can_prove(now)
-            || now - self.challenge.since >= CHALLENGE_INTERVAL
+    /// Whether the next probe must be accompanied by a notice: the message with this host's VIPs and a challenge.
+    /// Clears any pending request for one.
+    pub(super) fn take_notice_request(&mut self, now: Instant) -> bool {
+        let was_requested = std::mem::take(&mut self.is_notice_requested);
+        // A peer that answers and echoes our challenges needs a notice only when the challenge changes.
+        let is_established = self.state == State::Answered && self.sends_proofs(now);
+        was_requested || !is_established || now - self.challenge.since >= CHALLENGE_INTERVAL
     }
 
-    fn make_due(&mut self, due: Instant) {
-        self.has_news = true;
+    /// Schedules the next probe for `due`, together with a message about this host's state. If the peer does not
+    /// answer, its silence counts from that time at the latest.
+    fn schedule_probe_with_notice(&mut self, due: Instant) {
+        self.is_notice_requested = true;
         self.due = due;
-        self.expected_since = self.expected_since.min(due);
+        self.silence_start = self.silence_start.min(due);
     }
 
-    /// Handles `Goodbye`. Outstanding probes are discarded, because the peer's programs answer until they are
-    /// detached. Returns true if the notice is unproven and the peer must be challenged.
+    /// Handles the `Goodbye` of a peer that is stopping. `proof` is its echo of our challenge.
+    ///
+    /// Returns true if the proof is invalid, so that the caller must challenge the peer. The caller does so even if the
+    /// message was accepted on trust: a proven reply would reveal that it was spoofed.
     pub(super) fn handle_goodbye(&mut self, now: Instant, proof: u64) -> bool {
         let is_proven = self.verify_proof(now, proof);
         // Older versions never send a proof, so their notices are taken on trust.
-        if is_proven || !self.can_prove(now) {
-            if self.state != State::Left {
-                self.due = now + GOODBYE_DELAY;
-                self.expected_since = now;
-            }
-            self.state = State::Left;
-            self.outstanding.clear();
-            // Invalidate earlier proofs; the peer may also return as an older version.
-            self.challenge = Challenge::none(now);
-            self.proved = None;
+        if is_proven || !self.sends_proofs(now) {
+            self.mark_as_left(now);
         }
         !is_proven
     }
 
+    /// Marks the peer as stopped, and pauses the probes.
+    fn mark_as_left(&mut self, now: Instant) {
+        if self.state != State::Left {
+            self.due = now + GOODBYE_DELAY;
+            self.silence_start = now;
+        }
+        self.state = State::Left;
+
+        // The peer's eBPF programs answer until they are detached. Such answers must not bring it back into use.
+        self.outstanding.clear();
+
+        // Invalidate earlier proofs; the peer may also return as an older version.
+        self.challenge = Challenge::none(now);
+        self.proved = None;
+    }
+
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.
-    pub(super) fn digest(&self) -> Option<u64> {
+    pub(super) fn digest_if_answering(&self) -> Option<u64> {
         if self.state != State::Answered {
             return None;
         }
@@ -461,7 +519,7 @@ impl PeerState {
 
     /// When a liveness probe or a round of path probes is next due.
     pub(super) fn next_timer(&self) -> Instant {
-        if self.digest().is_none() {
+        if self.digest_if_answering().is_none() {
             return self.due();
         }
 
@@ -476,11 +534,11 @@ impl PeerState {
     }
 
     /// The peer's current status.
-    pub(super) fn probe(&self) -> Probe {
+    pub(super) fn status(&self) -> Probe {
         // The first reply is withheld until the first TCP test has shown how the peer can be used.
         if self.state == State::Answered
-            && self.tcp.as_ref().is_some_and(TcpTest::is_awaited)
-            && let Some(earlier) = self.before_answer
+            && self.tcp.as_ref().is_some_and(TcpTest::awaits_first_result)
+            && let Some(earlier) = self.status_before_first_reply
         {
             return earlier;
         }
@@ -488,10 +546,14 @@ impl PeerState {
         match (self.state, self.answer) {
             (State::Pending, _) => Probe::Pending,
             (State::Answered, Some(answer)) => {
-                let served = self.served.map(|(_, served)| served);
-                let narrow = self.full_size_losses >= MAX_FULL_SIZE_LOSSES;
-                let paths = self.verifier.paths();
-                Probe::Answered(ProbeReply { narrow, paths, served, ..answer })
+                let peer_vips = self.peer_vips.map(|(_, vips)| vips);
+                let has_mtu_black_hole = self.full_size_losses >= MAX_FULL_SIZE_LOSSES;
+                Probe::Answered(ProbeReply {
+                    narrow: has_mtu_black_hole,
+                    paths: self.verifier.paths(),
+                    served: peer_vips,
+                    ..answer
+                })
             }
             (State::Left, _) => Probe::Left,
             _ => Probe::Silent,
@@ -511,8 +573,11 @@ impl PeerState {
     }
 }
 
-fn align_to_beat(due: &mut Instant, now: Instant) {
-    if *due > now + ROUND / 2 {
+/// Rounds `due` to the nearest tick that all periodic work of this process shares. A time within half the usual probe
+/// interval is left alone, because it belongs to a retry or a timeout rather than to a routine probe.
+fn round_to_shared_tick(due: &mut Instant, now: Instant) {
+    let is_routine = *due > now + ROUND / 2;
+    if is_routine {
         *due = beat::nearest(*due);
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct SavedPaths {
 }
 
 impl SavedPaths {
+    /// Loads the blocked network paths that the previous agent of this `instance` has saved; none if there is no valid
+    /// file.
     pub(crate) fn read(instance: &str) -> Self {
         let file = StateFile::new(&run_dir(), instance, "paths", "");
         let (blockages, _age) = file.read().unwrap_or_default();
@@ -44,7 +46,8 @@ impl SavedPaths {
         &self.blockages
     }
 
-    /// A peer that does not answer keeps its entry.
+    /// Saves which network paths to each peer are blocked, if that has changed, so that the next agent need not find
+    /// out again. A peer that does not answer at present keeps its saved entry.
     pub(crate) fn update(&mut self, probes: &Probes, stateful: &StatefulPaths) {
         if probes.is_empty() {
             return;
@@ -72,6 +75,8 @@ impl SavedPaths {
     }
 }
 
+/// Lists what the network blocks between this host and one peer, in the form that is saved. `paths` has the results of
+/// both hosts' path probes, and `sides` says which of them is behind a stateful firewall.
 fn list(paths: &Paths, sides: StatefulSides) -> Vec<Blockage> {
     let report = paths.report.unwrap_or_default();
 

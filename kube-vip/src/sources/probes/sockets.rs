@@ -36,7 +36,8 @@ impl Sockets {
         self.bind_missing();
     }
 
-    /// Retries the addresses that failed to bind.
+    /// Opens a socket for each wanted address that has none yet. A failure is logged once, and retried at the next
+    /// call.
     pub(super) fn bind_missing(&mut self) {
         for address in &self.wanted {
             if self.open.iter().any(|(open, _)| open == address) {
@@ -66,9 +67,10 @@ impl Sockets {
     pub(super) fn send(&self, to: SocketAddr, message: &Message, size: Option<u16>) {
         let mut bytes = message.words().concat();
         if let Some(size) = size {
-            // The headers of IP and UDP.
-            let headers = if to.is_ipv4() { 20 + 8 } else { 40 + 8 };
-            bytes.resize(usize::from(size).saturating_sub(headers).max(LENGTH), 0);
+            let ip_header = if to.is_ipv4() { 20 } else { 40 };
+            let udp_header = 8;
+            let padded_length = usize::from(size).saturating_sub(ip_header + udp_header);
+            bytes.resize(padded_length.max(LENGTH), 0);
         }
         self.send_bytes(to, &bytes);
     }
@@ -101,6 +103,7 @@ fn open(address: SocketAddr) -> io::Result<UdpSocket> {
     }
     socket.bind(&SockAddr::from(address))?;
     socket.set_nonblocking(true)?;
+    // Probes to dead hosts wait in the send buffer for address resolution, and must leave room for the others.
     let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
     UdpSocket::from_std(socket.into())
 }

@@ -23,8 +23,8 @@ pub(super) struct Solicitor {
 }
 
 impl Solicitor {
-    /// Asks `mac` whether it still has `address`, within the rate limit. Returns whether the
-    /// request has left.
+    /// Sends a unicast ARP request or neighbour solicitation for `address` to the host with this `mac`. Returns whether
+    /// it was sent, which a rate limit may prevent.
     pub(super) fn ask(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
         if self.sent.len() >= MAX_FRAMES {
             return false;
@@ -37,8 +37,8 @@ impl Solicitor {
                 socket.inspect_err(|error| debug!(%error, "failed to listen for ARP")).ok();
         }
 
-        let own = link.addresses.iter().find(|network| network.contains(&address));
-        let mut frame = frames::request(link.mac, own.map(ipnet::IpNet::addr), address);
+        let source = link.addresses.iter().find(|network| network.contains(&address));
+        let mut frame = frames::request(link.mac, source.map(ipnet::IpNet::addr), address);
         // Overwrite the Ethernet destination, so that the request is unicast.
         frame[..mac.0.len()].copy_from_slice(&mac.0);
         self.socket.as_ref().is_some_and(|socket| socket.send(link.index, &frame).is_ok())
@@ -55,10 +55,12 @@ impl Solicitor {
         }
     }
 
+    /// Forgets the requests that no longer count towards the rate limit. Closes the socket once none is left, because
+    /// its filter runs on every frame that the host receives.
     pub(super) fn expire(&mut self, now: Instant) {
         self.sent.retain(|time| now < *time + WINDOW);
         if let Some(socket) = self.socket.take_if(|_| self.sent.is_empty()) {
-            // Closing a packet socket waits for an RCU grace period.
+            // Closing a packet socket blocks for an RCU grace period.
             tokio::task::spawn_blocking(|| drop(socket));
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::Results;
 use super::heartbeat::Heartbeat;
 use super::peer_state::PeerState;
-use crate::view::{Probes, StatefulPaths, StatefulSides, Target};
+use crate::view::{Probes, StatefulPaths, Target};
 
 #[derive(Default)]
 pub(super) struct Table {
@@ -39,6 +39,7 @@ impl Table {
         self.peers.entry(address).or_default()
     }
 
+    /// Returns a peer's entry, and notes that it may change, so that the next [`Self::commit`] covers it.
     pub(super) fn get_mut(&mut self, address: IpAddr) -> Option<&mut Peer> {
         let peer = self.peers.get_mut(&address)?;
         self.touched.insert(address);
@@ -70,20 +71,26 @@ impl Table {
         self.queue.iter().take_while(|(due, _)| *due <= now).map(|(_, address)| *address).collect()
     }
 
-    /// Reschedules and publishes the rows that may have changed.
+    /// For each peer whose entry may have changed since the last call, updates the time of its next probe and publishes
+    /// its state to `results`.
     pub(super) fn commit(&mut self, results: &Results, now: Instant) {
         let touched = std::mem::take(&mut self.touched);
         for address in &touched {
             self.reschedule(*address);
         }
 
-        // First, so that no reader sees a new peer without its firewall.
-        results.stateful_paths.send_if_modified(|paths| self.update_stateful(&touched, paths));
+        // Publish the stateful firewalls before the probe results. Otherwise a reader could see that a new peer
+        // answers, and use it without knowing that a firewall is in the way.
+        results
+            .stateful_paths
+            .send_if_modified(|paths| self.update_stateful_paths(&touched, paths));
         results.probes.send_if_modified(|probes| self.update_probes(&touched, probes));
         results.liveness.send_if_modified(|all| self.update_liveness(&touched, all));
         results.down.send_if_modified(|down| self.update_down(&touched, down, now));
     }
 
+    /// Moves a peer to its place in the queue, which is sorted by the time of the next heartbeat or probe. A peer that
+    /// gets neither is removed from the table.
     fn reschedule(&mut self, address: IpAddr) {
         let Some(peer) = self.peers.get_mut(&address) else { return };
         if let Some(due) = peer.due {
@@ -101,11 +108,13 @@ impl Table {
         }
     }
 
+    /// Copies the probe status of the peers at `addresses` into `probes`, and removes those that are no longer probed.
+    /// Returns whether anything has changed that receivers need to know.
     fn update_probes(&self, addresses: &BTreeSet<IpAddr>, probes: &mut Probes) -> bool {
         let mut has_changed = false;
         for address in addresses {
             let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
-            has_changed |= match data_plane.map(|data_plane| data_plane.state.probe()) {
+            has_changed |= match data_plane.map(|data_plane| data_plane.state.status()) {
                 Some(new) => probes.insert(*address, new).is_none_or(|old| !old.says(&new)),
                 None => probes.remove(address).is_some(),
             };
@@ -113,19 +122,31 @@ impl Table {
         has_changed
     }
 
-    fn update_stateful(&self, addresses: &BTreeSet<IpAddr>, paths: &mut StatefulPaths) -> bool {
+    /// Updates the entries for `addresses` in `paths`, which lists the peers with a stateful firewall at either end of
+    /// the path to them. Returns whether anything has changed.
+    fn update_stateful_paths(
+        &self,
+        addresses: &BTreeSet<IpAddr>,
+        paths: &mut StatefulPaths,
+    ) -> bool {
         let mut has_changed = false;
         for address in addresses {
             let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
-            let sides = data_plane.map(|data_plane| data_plane.state.stateful_sides());
-            has_changed |= match sides.filter(|sides| *sides != StatefulSides::default()) {
-                Some(new) => paths.insert(*address, new) != Some(new),
-                None => paths.remove(address).is_some(),
-            };
+            let firewalls = data_plane
+                .map(|data_plane| data_plane.state.stateful_firewalls())
+                .unwrap_or_default();
+
+            if firewalls.here || firewalls.at_peer {
+                has_changed |= paths.insert(*address, firewalls) != Some(firewalls);
+            } else {
+                has_changed |= paths.remove(address).is_some();
+            }
         }
         has_changed
     }
 
+    /// Copies the liveness of the hosts at `addresses` into `all`. Hosts whose heartbeats are too rare for an election
+    /// are removed instead. Returns whether anything has changed.
     fn update_liveness(
         &self,
         addresses: &BTreeSet<IpAddr>,
@@ -133,7 +154,8 @@ impl Table {
     ) -> bool {
         let mut has_changed = false;
         for address in addresses {
-            let heartbeat = self.heartbeat(address).filter(|heartbeat| heartbeat.rate.is_fresh);
+            let heartbeat =
+                self.heartbeat(address).filter(|heartbeat| heartbeat.rate.is_used_by_election);
             has_changed |= match heartbeat.map(Heartbeat::liveness) {
                 Some(new) => all.insert(*address, new) != Some(new),
                 None => all.remove(address).is_some(),
@@ -142,6 +164,8 @@ impl Table {
         has_changed
     }
 
+    /// Updates the entries for `addresses` in `down`, which lists the hosts that answer no heartbeats, and since when.
+    /// Returns whether anything has changed.
     fn update_down(
         &self,
         addresses: &BTreeSet<IpAddr>,

@@ -43,11 +43,11 @@ fn first_probes_are_quick_and_peers_are_pending_until_then() {
     while state.due() < start + INITIAL_TIMEOUT {
         let now = state.due();
         count += state.poll_probes(now, true).len();
-        assert_eq!(state.probe(), Probe::Pending);
+        assert_eq!(state.status(), Probe::Pending);
     }
     assert_eq!(count, 5);
     state.poll_probes(state.due(), true);
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
     // Fast probing ends after a while.
     while state.due() < start + Duration::from_secs(10) {
         state.poll_probes(state.due(), true);
@@ -92,14 +92,14 @@ fn run_until(state: &mut PeerState, end: Instant, answers: bool) -> usize {
 #[test]
 fn a_rarely_probed_peer_is_silent_only_after_three_quick_retries() {
     let (mut state, start) = answered();
-    state.set_factor(start, 50);
+    state.set_slowdown(start, 50);
     let count = run_until(&mut state, start + Duration::from_secs(1000), true);
     assert!((19..=23).contains(&count), "{count} probes");
     let first_loss = state.due();
     assert_eq!(run_until(&mut state, first_loss + Duration::from_millis(2400), false), 3);
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
     run_until(&mut state, first_loss + Duration::from_secs(4), false);
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
     let count = run_until(&mut state, first_loss + Duration::from_secs(1000), false);
     assert!((25..60).contains(&count), "{count} probes");
 }
@@ -107,14 +107,14 @@ fn a_rarely_probed_peer_is_silent_only_after_three_quick_retries() {
 #[test]
 fn a_new_owner_probes_at_once_without_blaming_its_peers_for_the_pause() {
     let (mut state, start) = answered();
-    state.set_factor(start, 50);
+    state.set_slowdown(start, 50);
     run_until(&mut state, start + Duration::from_millis(1), true);
     let takeover = start + Duration::from_secs(30);
-    assert!(state.set_factor(takeover, 1));
+    assert!(state.set_slowdown(takeover, 1));
     assert_eq!(run_until(&mut state, takeover + Duration::from_millis(1), false), 1);
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
     run_until(&mut state, takeover + Duration::from_secs(5), false);
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
 }
 
 #[test]
@@ -123,16 +123,17 @@ fn unsolicited_replies_are_ignored() {
     let mut state = PeerState::new(now);
     let [(nonce, false)] = state.poll_probes(now, true)[..] else { panic!("one short question") };
     state.answered(now, &answer_to(nonce ^ 1));
-    assert_eq!(state.probe(), Probe::Pending);
+    assert_eq!(state.status(), Probe::Pending);
     state.answered(now, &answer_to(nonce));
-    let Probe::Answered(ProbeReply { at, version, digest, age, narrow, .. }) = state.probe() else {
-        panic!("{:?}", state.probe());
+    let Probe::Answered(ProbeReply { at, version, digest, age, narrow, .. }) = state.status()
+    else {
+        panic!("{:?}", state.status());
     };
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
     // A replayed reply is ignored.
     state.handle_goodbye(now, 0);
     state.answered(now, &answer_to(nonce));
-    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.status(), Probe::Left);
 }
 
 #[test]
@@ -142,15 +143,15 @@ fn a_peer_is_silent_after_three_unanswered_probes() {
     state.answered(now, &answer_to(last));
     let end = now + LAPSE;
     while now < end {
-        assert!(matches!(state.probe(), Probe::Answered(_)));
+        assert!(matches!(state.status(), Probe::Answered(_)));
         now = state.due();
         state.poll_probes(now, false);
     }
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
     // A late answer counts, and so does the next one.
     let nonce = state.poll_probes(state.due(), false)[0].0;
     state.answered(state.due(), &answer_to(nonce));
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
 }
 
 #[test]
@@ -158,17 +159,17 @@ fn a_departed_peer_is_unused_until_it_answers_again() {
     let (mut state, now) = answered();
     let earlier = state.poll_probes(now, false)[0].0;
     state.handle_goodbye(now, 0);
-    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.status(), Probe::Left);
     // A late reply from the departing peer's programs is ignored.
     state.answered(now, &answer_to(earlier));
-    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.status(), Probe::Left);
     assert_eq!(state.due(), now + GOODBYE_DELAY);
     // The peer restarts.
     state.handle_hello(now + Duration::from_millis(10));
     assert_eq!(state.due(), now + Duration::from_millis(10));
     let nonce = state.poll_probes(state.due(), false)[0].0;
     state.answered(state.due(), &answer_to(nonce));
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
 }
 
 #[test]
@@ -178,22 +179,22 @@ fn a_peer_that_returns_in_time_stays_up() {
     state.handle_hello(back);
     assert_eq!(state.due(), back);
     let nonce = state.poll_probes(back, false)[0].0;
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
     state.answered(back, &answer_to(nonce));
-    assert!(matches!(state.probe(), Probe::Answered(ProbeReply { at, .. }) if at == back));
+    assert!(matches!(state.status(), Probe::Answered(ProbeReply { at, .. }) if at == back));
     // A `Hello` without a probe reply does not keep the peer alive.
     let later = back + LAPSE;
     state.handle_hello(later);
     state.poll_probes(later, false);
     state.poll_probes(later + INITIAL_TIMEOUT + Duration::from_secs(1), false);
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
 }
 
 #[test]
 fn loss_of_full_size_probes_is_detected() {
     let (mut state, mut now) = answered();
     let narrow = |state: &PeerState| {
-        matches!(state.probe(), Probe::Answered(ProbeReply { narrow: true, .. }))
+        matches!(state.status(), Probe::Answered(ProbeReply { narrow: true, .. }))
     };
     let mut turn = |state: &mut PeerState, answer: fn(bool) -> bool| {
         for (nonce, wide) in state.poll_probes(now, true) {
@@ -218,7 +219,7 @@ fn a_peer_with_changed_vips_gets_an_immediate_update() {
     let (mut state, now) = answered();
     let nonce = state.poll_probes(now, false)[0].0;
     state.answered(now, &answer_to(nonce));
-    let known = |state: &PeerState| match state.probe() {
+    let known = |state: &PeerState| match state.status() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
     };
@@ -242,7 +243,7 @@ fn a_peer_with_changed_vips_gets_an_immediate_update() {
 fn forged_messages_are_ignored_after_authentication() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
     let (mut state, mut now) = answered();
-    let known = |state: &PeerState| match state.probe() {
+    let known = |state: &PeerState| match state.status() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
     };
@@ -266,10 +267,10 @@ fn forged_messages_are_ignored_after_authentication() {
         state.answered(now, &answer_to(nonce));
     }
     assert!(state.handle_goodbye(now, proof));
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
     let proof = state.challenge(now);
     assert!(!state.handle_goodbye(now, proof));
-    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.status(), Probe::Left);
     // A replayed notice does not revive the peer.
     state.handle_serves(now, None, proof);
     assert_eq!(state.due(), now + GOODBYE_DELAY);
@@ -279,7 +280,7 @@ fn forged_messages_are_ignored_after_authentication() {
 fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     let (mut state, now) = answered();
     assert!(state.handle_goodbye(now, 0));
-    assert_eq!(state.probe(), Probe::Left);
+    assert_eq!(state.status(), Probe::Left);
     let again = now + GOODBYE_DELAY / 2;
     state.handle_goodbye(again, 0);
     assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
@@ -289,7 +290,7 @@ fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     assert_eq!(state.due(), again);
     let nonce = state.poll_probes(again, false)[0].0;
     state.answered(again, &answer_to(nonce));
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
 }
 
 #[test]
@@ -301,7 +302,7 @@ fn forged_hellos_do_not_keep_a_dead_host_alive() {
         now += Duration::from_millis(100);
         state.poll_probes(now, false);
     }
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
 }
 
 /// Two loopback addresses that act as hosts, and a port that is free on the first.
@@ -440,8 +441,8 @@ async fn a_peer_is_let_go_once_the_tables_lack_it() {
 fn a_pause_of_this_agent_makes_no_peer_silent() {
     let (mut state, now) = answered();
     state.poll_probes(now + 3 * LAPSE, false);
-    assert!(matches!(state.probe(), Probe::Answered(_)));
+    assert!(matches!(state.status(), Probe::Answered(_)));
 
     state.poll_probes(state.due(), false);
-    assert_eq!(state.probe(), Probe::Silent);
+    assert_eq!(state.status(), Probe::Silent);
 }

@@ -20,26 +20,29 @@ const SETTLE: Duration = Duration::from_secs(3);
 const EVENT_WINDOW: Duration = Duration::from_secs(15);
 
 /// Failures with shorter gaps are reported once.
-const EPISODE_GAP: Duration = Duration::from_secs(60);
+const MAX_FAILURE_GAP: Duration = Duration::from_secs(60);
 
 /// Stands in for a frontend name where the fault is the node's own.
 const THIS_NODE: &str = "";
 
 /// A period in which one Service fails for one reason.
-struct Episode {
+struct FailurePeriod {
     since: Instant,
-    last: Instant,
+    last_seen: Instant,
     has_event: bool,
 }
 
-impl Episode {
+impl FailurePeriod {
     fn is_event_due(&self, now: Instant) -> bool {
         !self.has_event && (SETTLE..EVENT_WINDOW).contains(&(now - self.since))
     }
 
-    /// A reported episode outlives its failure, so that a quick relapse gets no second event.
+    /// Whether to keep this record. It is kept while the failure lasts, and for a while afterwards if an event was
+    /// sent, so that a failure that soon returns causes no second event.
     fn is_current(&self, now: Instant) -> bool {
-        self.last == now || (self.has_event && now < self.last + EPISODE_GAP)
+        // The caller has set `last_seen` to this same `now` for every failure that it has just seen.
+        let is_still_failing = self.last_seen == now;
+        is_still_failing || (self.has_event && now < self.last_seen + MAX_FAILURE_GAP)
     }
 }
 
@@ -55,13 +58,14 @@ struct Failure {
 #[derive(Default)]
 pub(crate) struct ConnectionEvents {
     /// By the Service's UID and the event's reason.
-    episodes: BTreeMap<(Arc<str>, &'static str), Episode>,
+    periods: BTreeMap<(Arc<str>, &'static str), FailurePeriod>,
     /// The last logged message, by frontend name or [`THIS_NODE`].
     logged: BTreeMap<String, String>,
 }
 
 impl ConnectionEvents {
-    /// Logs changes, and returns the events that are due.
+    /// Looks for Services whose connections fail, and logs the failures that have begun, changed or ended. Returns the
+    /// Kubernetes events that this node must send now.
     ///
     /// `is_off_link` tells whether this node is outside the network of a VIP.
     pub(crate) fn due_events(
@@ -77,38 +81,53 @@ impl ConnectionEvents {
             messages.insert(THIS_NODE.to_owned(), fault.summary());
         }
 
-        let failures = all_failures(monitor, &inputs, is_off_link);
         let mut events = Vec::new();
-        for (name, Failure { port, reason, note, is_local }) in failures {
-            messages.insert(name.to_owned(), note.clone());
-            let Some(service) = inputs.service(port) else { continue };
-
-            let episode = self.extend_episode(&service.uid, reason, now);
-            let is_reporter = is_local || desired.news.contains_key(&service.name);
-            if episode.is_event_due(now) && is_reporter {
-                episode.has_event = true;
-                let about =
-                    Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
-                events.push(Event { about, warning: true, reason, action: "Forward", note });
-            }
+        for (name, failure) in all_failures(monitor, &inputs, is_off_link) {
+            messages.insert(name.to_owned(), failure.note.clone());
+            events.extend(self.event_if_due(failure, &inputs, desired, now));
         }
 
-        self.episodes.retain(|_, episode| episode.is_current(now));
+        self.periods.retain(|_, period| period.is_current(now));
         self.log_changes(messages);
         events
     }
 
-    /// Records that the Service with `uid` fails for `reason` at `now`, and returns that failure's episode.
-    fn extend_episode(
+    /// Records a failure of a Service, and returns its event if that is due and this node is the one to send it.
+    fn event_if_due(
+        &mut self,
+        failure: Failure,
+        inputs: &Inputs,
+        desired: &Desired,
+        now: Instant,
+    ) -> Option<Event> {
+        let Failure { port, reason, note, is_local } = failure;
+        let service = inputs.service(port)?;
+        let period = self.record_failure(&service.uid, reason, now);
+
+        // One node sends a Service's events, except for a failure that only this node knows of.
+        let services_to_report = &desired.news;
+        let is_reporter = is_local || services_to_report.contains_key(&service.name);
+        if !is_reporter || !period.is_event_due(now) {
+            return None;
+        }
+
+        period.has_event = true;
+        let about = Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) };
+        Some(Event { about, warning: true, reason, action: "Forward", note })
+    }
+
+    /// Records that the Service with `uid` fails for `reason` at `now`, and returns that failure's period.
+    fn record_failure(
         &mut self,
         uid: &Arc<str>,
         reason: &'static str,
         now: Instant,
-    ) -> &mut Episode {
-        let entry = self.episodes.entry((Arc::clone(uid), reason));
-        let episode = entry.or_insert(Episode { since: now, last: now, has_event: false });
-        episode.last = now;
-        episode
+    ) -> &mut FailurePeriod {
+        let entry = self.periods.entry((Arc::clone(uid), reason));
+        let period =
+            entry.or_insert(FailurePeriod { since: now, last_seen: now, has_event: false });
+        period.last_seen = now;
+        period
     }
 
     /// Logs the failures that are new or have changed, and those that have ended.
@@ -130,18 +149,20 @@ impl ConnectionEvents {
     }
 }
 
-/// The [`failures`], and lost replies for the Services that have no other failure.
+/// The [`failures`], plus one for each other Service whose clients do not complete their TCP handshakes, which
+/// suggests that this node's replies do not reach them.
 fn all_failures<'a>(
     monitor: &Monitor,
     inputs: &'a Inputs,
     is_off_link: impl Fn(IpAddr) -> bool,
 ) -> BTreeMap<&'a str, Failure> {
     let mut failures = failures(inputs, &monitor.verdicts());
-    for (port, has_retries) in monitor.incomplete_ports() {
-        let is_off_link = is_off_link(port.address().ip());
-        // On the address's own network, a scan is the likelier cause unless clients retry.
-        let is_likely_scan = !is_off_link && !has_retries;
-        if !is_likely_scan && let Some(failure) = lost_replies(inputs, port, is_off_link) {
+    for (port, clients_retry) in monitor.incomplete_ports() {
+        // A port scan leaves handshakes incomplete too. Blame the replies only if the clients retry, which a scanner
+        // does not, or if this node is outside the VIP's network.
+        let is_outside_network = is_off_link(port.address().ip());
+        let suspects_replies = clients_retry || is_outside_network;
+        if suspects_replies && let Some(failure) = lost_replies(inputs, port, is_outside_network) {
             failures.entry(inputs.name(port)).or_insert(failure);
         }
     }
@@ -152,6 +173,8 @@ fn all_failures<'a>(
 /// The most important failure of each Service or load balancer, by name.
 fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
     let mut all = BTreeMap::new();
+
+    // These ports are left to kube-proxy, because a firewall rule would not work with kube-vip's balancing.
     for (port, note) in inputs.left_for_firewall() {
         all.entry(inputs.name(port)).or_insert(Failure {
             port,
@@ -161,12 +184,13 @@ fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Fa
         });
     }
 
-    // A backend's failure replaces the fallback to the service proxy.
+    // Ports whose clients' connections fail matter more, so they overwrite the entries above.
     let mut failing_ports = BTreeMap::<_, Vec<_>>::new();
-    for (port, _) in verdicts.alarms() {
+    for (port, _needs_trace) in verdicts.alarms() {
         failing_ports.entry(inputs.name(port)).or_default().push(port);
     }
     for (name, ports) in failing_ports {
+        // One event reason and one message sum up all failing ports of a Service.
         if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
             all.insert(name, Failure { port: ports[0], reason, note, is_local: false });
         }
@@ -174,7 +198,10 @@ fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Fa
     all
 }
 
-/// The failure of a Service whose Pods on this node answer clients that never complete the handshake.
+/// Describes the failure of a Service whose Pods on this node answer clients that never complete the TCP handshake.
+/// `is_off_link` says that this node is outside the VIP's network, which is then named as the cause.
+///
+/// Returns `None` if the port is not a Service's.
 fn lost_replies(inputs: &Inputs, port: Port, is_off_link: bool) -> Option<Failure> {
     let name = &inputs.service(port)?.name;
     let cause = if is_off_link {

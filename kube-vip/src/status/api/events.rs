@@ -42,8 +42,11 @@ impl EventState {
         }
     }
 
-    /// Emits events for changes. `leaving` means that VIPs are being released for shutdown. If `emit` returns `false`
-    /// for a Service problem, it is retried later.
+    /// Compares the plan with that of the last call, and passes the resulting Kubernetes events to `emit`: for VIPs
+    /// that this node has taken or lost, and for the Services' problems.
+    ///
+    /// `leaving` means that VIPs are being released for shutdown. If `emit` returns `false` for a Service's problem,
+    /// that event is retried later.
     pub(super) fn emit_changes(
         &mut self,
         desired: &Desired,
@@ -52,6 +55,7 @@ impl EventState {
         mut emit: impl FnMut(Event) -> bool,
     ) {
         let vips = &desired.dataplane.vips;
+        // These are the Services for which this node is the one to emit events.
         let services = &desired.news;
         let old_vips = std::mem::replace(&mut self.vips, vips.clone());
         let old_services = std::mem::replace(&mut self.services, services.clone());
@@ -62,34 +66,48 @@ impl EventState {
         }
 
         for name in self.affected_services(&old_services, &taken) {
-            let old_service = old_services.get(&name);
-            let old_problems = self.problems.remove(&name);
-            let Some(service) = services.get(&name) else {
-                // This node no longer reports on the Service.
-                if leaving
-                    && let Some(old_service) = old_service
-                    && let Some(event) = self.release_event(old_service, &old_vips)
-                {
-                    emit(event);
-                }
+            let previous = old_services.get(&name);
+            if let Some(service) = services.get(&name) {
+                self.emit_for_service(name, service, previous, &old_vips, now, &mut emit);
                 continue;
-            };
+            }
 
-            // A recreated Service has no history.
-            let old_service = old_service.filter(|old| old.uid == service.uid);
-            if let Some(event) = self.takeover_event(service, old_service, &old_vips) {
+            // This node no longer reports on the Service.
+            self.problems.remove(&name);
+            if leaving
+                && let Some(previous) = previous
+                && let Some(event) = self.release_event(previous, &old_vips)
+            {
                 emit(event);
             }
+        }
+    }
 
-            let known_problems = if old_service.is_some() {
-                old_problems.unwrap_or_default()
-            } else {
-                Problems::new()
-            };
-            let problems = report_problems(known_problems, service, now, &mut emit);
-            if !problems.is_empty() {
-                self.problems.insert(name, problems);
-            }
+    /// Emits the events for a Service's takeover and its problems. `previous` is the Service of that name at the last
+    /// call.
+    fn emit_for_service(
+        &mut self,
+        name: Name,
+        service: &Service,
+        previous: Option<&Arc<Service>>,
+        old_vips: &CowMap<IpAddr, Vip>,
+        now: Instant,
+        emit: &mut impl FnMut(Event) -> bool,
+    ) {
+        // A Service that was recreated under the same name has no history.
+        let same_service = previous.filter(|previous| previous.uid == service.uid);
+        let mut known_problems = self.problems.remove(&name).unwrap_or_default();
+        if same_service.is_none() {
+            known_problems.clear();
+        }
+
+        if let Some(event) = self.takeover_event(service, same_service, old_vips) {
+            emit(event);
+        }
+
+        let problems = report_problems(known_problems, service, now, emit);
+        if !problems.is_empty() {
+            self.problems.insert(name, problems);
         }
     }
 
@@ -112,7 +130,8 @@ impl EventState {
         names
     }
 
-    /// The takeover event for a Service, if this node owns a VIP that it has not reported for that Service.
+    /// The event that says that this node now owns a Service's VIPs. Returns `None` if it owned them all at the last
+    /// call, when the Service was `old_service` and the VIPs' state was `old_vips`.
     fn takeover_event(
         &self,
         service: &Service,
@@ -158,7 +177,8 @@ impl EventState {
         pending.map(|since| (*since + GRACE_PERIOD).duration_since(now)).min()
     }
 
-    /// Events for an address conflict; empty unless this node owns the VIP.
+    /// Builds the warning events for another host's `claim` to a VIP that this node owns: one for the Node, and one for
+    /// each Service with that VIP. There are none if this node is not the owner.
     pub(super) fn conflict(&self, claim: &Claim) -> Vec<Event> {
         let Claim { address, mac, interface, by } = claim;
         if !owns(&self.vips, address) {
@@ -189,12 +209,19 @@ fn taken_and_lost(
     old_vips: &CowMap<IpAddr, Vip>,
     vips: &CowMap<IpAddr, Vip>,
 ) -> (BTreeSet<IpAddr>, BTreeSet<IpAddr>) {
-    old_vips
-        .changes(vips)
-        .filter(|change| change.new.is_some())
-        .map(|change| *change.key)
-        .filter(|vip| owns(old_vips, vip) != owns(vips, vip))
-        .partition(|vip| owns(vips, vip))
+    let mut taken = BTreeSet::new();
+    let mut lost = BTreeSet::new();
+    for change in old_vips.changes(vips).filter(|change| change.new.is_some()) {
+        let vip = *change.key;
+        let was_owned = owns(old_vips, &vip);
+        let is_owned = owns(vips, &vip);
+        if is_owned && !was_owned {
+            taken.insert(vip);
+        } else if was_owned && !is_owned {
+            lost.insert(vip);
+        }
+    }
+    (taken, lost)
 }
 
 fn owns(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
@@ -205,7 +232,10 @@ fn subject_of(service: &Service) -> Subject {
     Subject::Service { name: service.name.clone(), uid: Arc::clone(&service.uid) }
 }
 
-/// Emits events for problems that outlast the grace period. Returns the Service's current problems.
+/// Emits an event for each of a Service's problems that has lasted for [`GRACE_PERIOD`] and has not had one. `emit`
+/// returns whether it has accepted the event.
+///
+/// `known` maps each problem to when it was first seen, or to `None` once it is reported. The updated map is returned.
 fn report_problems(
     mut known: Problems,
     service: &Service,
@@ -237,6 +267,7 @@ fn report_problems(
     known
 }
 
+/// Joins addresses with commas for an event's text. Beyond [`MAX_LISTED_ADDRESSES`], only their number is given.
 fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let mut addresses = addresses.into_iter();
     let all: Vec<String> =
@@ -247,7 +278,8 @@ fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> Stri
     }
 }
 
-/// The Node's events for the VIPs that are only in `before`, and for those that are only in `now`.
+/// The Node's events for a change of the VIPs that it owns: one for those lost, which are only in `before`, and one for
+/// those taken, which are only in `now`. With `leaving`, the loss is a planned release for shutdown.
 fn node_events(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
     let mut events = Vec::new();
 

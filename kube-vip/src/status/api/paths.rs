@@ -24,13 +24,14 @@ pub struct PathEvents {
 }
 
 impl PathEvents {
-    /// Logs changes, and returns an event if one is due.
+    /// Finds the peers to which forwarding uses a fallback path, and logs each change. Returns an event for the Node if
+    /// a new such path, or the recovery of all, has lasted long enough.
     pub(crate) fn due_event(&mut self, view: &View, now: Instant) -> Option<Event> {
         let mut degraded = BTreeMap::new();
         for peer in &view.config.remote_peers {
             let before = self.degraded.get(&peer.id);
             let mut current = degradation(view, peer);
-            // Keep a path degraded while its peer is down.
+            // While the peer is down, nothing shows that its path has recovered, so the last state is kept.
             if current.is_none() && !answers_all_probes(view, peer) {
                 current = before.cloned();
             }

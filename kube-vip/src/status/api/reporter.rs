@@ -29,28 +29,34 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    /// Starts the writers. `services` is the Service watch, if Services are enabled.
+    /// Starts the tasks that write to the Kubernetes API: events, and if they are enabled, Node labels and Service
+    /// statuses. `service_watch` is `None` unless Services are enabled.
     pub fn start(
         manager: &Manager,
         server: &Access,
-        services: Option<watch::Receiver<Option<Services>>>,
+        service_watch: Option<watch::Receiver<Option<Services>>>,
     ) -> Self {
         let node = &manager.node;
-        let settings = manager.services.as_ref();
+        let service_settings = manager.services.as_ref();
 
-        let service_labels = match &services {
-            Some(services) if manager.label_node => {
-                let namespace = settings.and_then(|settings| settings.namespace.clone());
-                Some(ServiceLabels::start(server.clone(), node, namespace, services.clone()))
+        let service_labels = match &service_watch {
+            Some(receiver) if manager.label_node => {
+                let namespace = service_settings.and_then(|settings| settings.namespace.clone());
+                Some(ServiceLabels::start(server.clone(), node, namespace, receiver.clone()))
             }
             _ => None,
         };
         let events = Events::start(server.clone(), node);
         let label = manager.label_node.then(|| Label::start(server.clone(), node));
-        let statuses = match (services, settings) {
-            (Some(services), Some(settings)) if settings.writes => {
-                let is_record = settings.metallb.is_some();
-                Some(Statuses::start_with(server.clone(), node, services, is_record))
+
+        let writes_statuses = service_settings.is_some_and(|settings| settings.writes);
+        // With MetalLB's pools, a Service's status is the allocator's record of its address, and must not be
+        // overwritten.
+        let allocator_owns_status =
+            service_settings.is_some_and(|settings| settings.metallb.is_some());
+        let statuses = match service_watch {
+            Some(receiver) if writes_statuses => {
+                Some(Statuses::start_with(server.clone(), node, receiver, allocator_owns_status))
             }
             _ => None,
         };
@@ -65,7 +71,8 @@ impl Reporter {
         }
     }
 
-    /// Reports a plan's changes. `leaving` means that VIPs are being released for shutdown.
+    /// Passes a new plan to the tasks that write Node labels, Service statuses and events. `leaving` means that VIPs
+    /// are being released for shutdown.
     pub(crate) fn apply(&mut self, view: &View, desired: &Desired, leaving: bool) {
         if let Some(labels) = &self.service_labels {
             labels.set(plan::service_labels(view, desired));

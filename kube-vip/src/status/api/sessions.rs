@@ -18,7 +18,8 @@ pub(super) struct SessionEvents {
 }
 
 impl SessionEvents {
-    /// Returns an event for each session that went up or down.
+    /// Returns an event for each BGP session that has come up or gone down since it was last reported. A session that
+    /// has never been up is reported as down only after [`STARTUP_GRACE_PERIOD`].
     pub(super) fn transition_events(&mut self, reports: &[SessionReport]) -> Vec<Event> {
         self.reported.retain(|router, _| reports.iter().any(|report| report.router == *router));
 

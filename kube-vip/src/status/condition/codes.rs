@@ -56,7 +56,8 @@ impl Code {
         definition.map_or(Self::Unknown, |definition| definition.code)
     }
 
-    /// Whether a host with this condition is not ready. No Service can cause one.
+    /// Whether this kind of problem makes the host report that it is not ready. None of these can be caused by a single
+    /// Service.
     pub(crate) fn blocks_readiness(self) -> bool {
         matches!(
             self,

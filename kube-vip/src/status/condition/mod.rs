@@ -78,6 +78,8 @@ impl Code {
         self.condition(subject, message, self.remedy())
     }
 
+    /// Builds a condition of this kind about `subject`. Its topic, severity and effect on clients are the defaults for
+    /// the code.
     pub(crate) fn condition(
         self,
         subject: impl Display,
@@ -105,11 +107,13 @@ impl<'de> Deserialize<'de> for Code {
 }
 
 impl Condition {
-    /// The effect on clients follows a changed severity.
+    /// Changes the condition's severity, and adjusts its effect on clients to match: an error makes them fail, a
+    /// warning means at worst that they may fail, and a note has no effect.
     pub(crate) fn with_severity(self, severity: Severity) -> Self {
         let effect = match severity {
             _ if severity == self.severity => self.effect,
             Severity::Error => Effect::Fail,
+            // Effects are ordered from the worst to the mildest.
             Severity::Warning => self.effect.max(Effect::MayFail),
             Severity::Note => Effect::None,
         };
@@ -136,7 +140,10 @@ impl Condition {
         Self { message: self.summary(), ..self }
     }
 
+    /// Formats the condition for the terminal: a line with its severity, topic, message and code, and one with the
+    /// remedy.
     pub(crate) fn render(&self, style: Style) -> String {
+        // The topic is printed under its name in JSON.
         let topic = serde_json::json!(self.topic);
         format!(
             "{}  {}: {} [{}]\n         fix: {}\n",

@@ -9,34 +9,47 @@ use crate::status::Topic;
 const MAX_PER_TOPIC: usize = 10;
 
 impl Condition {
-    /// Sorts by severity and cause, and shortens long runs. A common code does not displace a rare one.
+    /// Orders conditions for display: the most severe first, and causes before their symptoms. Drops duplicates, and
+    /// lists at most [`MAX_PER_TOPIC`] of each topic, with a note at the end if there were more.
     pub(crate) fn rank(mut conditions: Vec<Self>) -> Vec<Self> {
+        // Conditions compare by severity, then topic, then message.
         conditions.sort();
         conditions.dedup();
 
         let mut kept = Vec::new();
         let mut notes = Vec::new();
-        for (topic, mut numbered) in number_by_topic(conditions) {
+        for (topic, numbered) in group_by_topic(conditions) {
             if numbered.len() > MAX_PER_TOPIC {
                 let message = format!("only {MAX_PER_TOPIC} are listed, some of each kind");
                 notes.push(Code::NotAllListed.about(HOST, message).under(topic));
             }
-
-            // The first of every code precedes the second of any.
-            numbered.sort();
-            kept.extend(numbered.into_iter().take(MAX_PER_TOPIC).map(|(_, condition)| condition));
+            kept.extend(take_some_of_each_code(numbered));
         }
 
-        kept.sort();
-        // The outage of a port follows the failures of its backends, which name the cause.
-        kept.sort_by_key(|each| (each.severity, each.topic, each.code == Code::AllBackendsDown));
+        sort_for_display(&mut kept);
         kept.extend(notes);
         kept
     }
 }
 
-/// Groups conditions by topic, each after its ordinal number among those with the same code.
-fn number_by_topic(conditions: Vec<Condition>) -> BTreeMap<Topic, Vec<(u32, Condition)>> {
+/// Takes up to [`MAX_PER_TOPIC`] conditions: the first of each code, then the second of each, and so on, so that a
+/// common code cannot displace a rare one. Each condition comes with its position among those of its code.
+fn take_some_of_each_code(mut numbered: Vec<(u32, Condition)>) -> impl Iterator<Item = Condition> {
+    numbered.sort();
+    numbered.into_iter().take(MAX_PER_TOPIC).map(|(_, condition)| condition)
+}
+
+/// Sorts by severity, topic and message, except that the outage of a port comes last in its topic: the failures of its
+/// backends name the cause.
+fn sort_for_display(conditions: &mut [Condition]) {
+    conditions.sort();
+    // This sort is stable, so it only moves the outages.
+    conditions.sort_by_key(|each| (each.severity, each.topic, each.code == Code::AllBackendsDown));
+}
+
+/// Groups conditions by topic. Each is paired with its position among the conditions with the same code, counted from
+/// 1.
+fn group_by_topic(conditions: Vec<Condition>) -> BTreeMap<Topic, Vec<(u32, Condition)>> {
     let mut counts_by_code = BTreeMap::new();
     let mut by_topic = BTreeMap::<_, Vec<_>>::new();
     for condition in conditions {

@@ -44,8 +44,10 @@ pub struct Conflicts {
 }
 
 impl Conflicts {
-    /// Records a claim and returns whether to defend the VIP with an announcement (RFC 5227 §2.4 (c)). A peer's claim
-    /// (`of_ours`) is never answered, because the election settles it.
+    /// Records that another host has claimed a VIP, and returns whether to defend the VIP with an announcement (RFC
+    /// 5227 §2.4 (c)). A VIP is defended at most once per `DEFEND_INTERVAL`.
+    ///
+    /// `of_ours` says that the claim comes from a peer. That is never answered, because the election settles it.
     pub fn note(&mut self, claim: Claim, of_ours: bool, now: Instant) -> bool {
         self.expire(now);
 

@@ -38,7 +38,8 @@ struct OwnerRecord {
 }
 
 impl Owners {
-    /// Updates the counts from the current VIPs and owners.
+    /// Compares `vips` with those of the last call, and updates each VIP's history: how often its owner has changed,
+    /// how often this host has taken it over, and the list of recent failovers.
     pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
         for Change { key: address, new, .. } in self.vips.changes(vips) {
             let Some(vip) = new.filter(|vip| !vip.host_address) else {
@@ -75,7 +76,7 @@ impl Owners {
     }
 }
 
-/// Puts a failover that happens now first, and drops the oldest if the list is full.
+/// Adds a failover with the current time to the front of the list, and drops the oldest if the list is full.
 fn add_failover(
     failovers: &mut VecDeque<FailoverStatus>,
     address: IpAddr,

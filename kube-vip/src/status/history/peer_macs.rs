@@ -12,7 +12,8 @@ use crate::view::{Hop, Mac};
 pub(crate) struct PeerMacs(BTreeMap<IpAddr, (Mac, String)>);
 
 impl PeerMacs {
-    /// Records the peer behind each resolved neighbour. Any other hop keeps its last known entry.
+    /// Remembers the MAC address and id of the peer at each address in `hops`. `senders` maps MAC addresses to peer
+    /// ids. An address that is not resolved at the moment keeps its last known entry.
     pub(crate) fn update(&mut self, hops: &BTreeMap<IpAddr, Hop>, senders: &BTreeMap<Mac, String>) {
         let mut last_known = std::mem::take(&mut self.0);
         for (address, hop) in hops {

@@ -34,6 +34,7 @@ pub fn page(status: &Status, details: bool) -> prometheus::Result<String> {
     render(status, &[], &ServerReport::default(), details)
 }
 
+/// Renders all metrics in Prometheus text format; only the public ones unless `details` is set.
 pub(super) fn render(
     status: &Status,
     conditions: &[Condition],
@@ -42,24 +43,24 @@ pub(super) fn render(
 ) -> prometheus::Result<String> {
     let page = Page { registry: Registry::default(), details };
 
-    condition_kinds(&page, conditions)?;
-    agent(&page, status)?;
-    vips(&page, status)?;
-    services(&page, status)?;
-    routers(&page, status)?;
+    add_condition_metrics(&page, conditions)?;
+    add_agent_metrics(&page, status)?;
+    add_vip_metrics(&page, status)?;
+    add_service_metrics(&page, status)?;
+    add_bgp_metrics(&page, status)?;
 
     let has_counters = !uses_data_plane(status, DataPlaneKind::Nftables);
-    frontends(&page, &status.frontends, has_counters)?;
-    backends(&page, if has_counters { &status.frontends } else { &[] })?;
-    data_plane(&page, status)?;
+    add_frontend_metrics(&page, &status.frontends, has_counters)?;
+    add_backend_metrics(&page, if has_counters { &status.frontends } else { &[] })?;
+    add_data_plane_metrics(&page, status)?;
 
-    peers(&page, status)?;
-    optional_features(&page, status)?;
-    hosts(&page, status)?;
-    proxies(&page, &status.proxies)?;
-    servers(&page, server_report)?;
-    api(&page, status)?;
-    process(&page, status)?;
+    add_peer_metrics(&page, status)?;
+    add_feature_metrics(&page, status)?;
+    add_cluster_metrics(&page, status)?;
+    add_proxy_metrics(&page, &status.proxies)?;
+    add_server_metrics(&page, server_report)?;
+    add_api_server_metrics(&page, status)?;
+    add_process_metrics(&page, status)?;
 
     TextEncoder::new().encode_to_string(&page.registry.gather())
 }
@@ -72,7 +73,7 @@ struct Page {
 }
 
 impl Page {
-    /// Adds a metric with all its series: labels and value of each.
+    /// Adds a metric to the page. Each of its `series` is given as its label values and its value.
     fn put<const N: usize, L: AsRef<str>>(
         &self,
         metric: impl Into<Definition>,
@@ -122,7 +123,8 @@ fn bool_to_f64(value: bool) -> f64 {
     f64::from(u8::from(value))
 }
 
-fn condition_kinds(page: &Page, conditions: &[Condition]) -> prometheus::Result<()> {
+/// Adds a series for each combination of code, severity and effect that occurs among the conditions.
+fn add_condition_metrics(page: &Page, conditions: &[Condition]) -> prometheus::Result<()> {
     let mut kinds = BTreeSet::new();
     for Condition { code, severity, effect, .. } in conditions {
         kinds.insert([code.name(), severity.name(), effect.name()]);
@@ -130,7 +132,8 @@ fn condition_kinds(page: &Page, conditions: &[Condition]) -> prometheus::Result<
     page.put(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))
 }
 
-fn agent(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds the agent's build information and whether it is ready.
+fn add_agent_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let node = status.host.as_str();
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };
     let (version, commit) = super::version::split(&status.version);
@@ -139,7 +142,8 @@ fn agent(page: &Page, status: &Status) -> prometheus::Result<()> {
     page.put_value(Metric::Ready, bool_to_f64(status.ready))
 }
 
-fn data_plane(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds the data plane's packet counters, each uplink's hooks, the kind of data plane, and how full each eBPF table is.
+fn add_data_plane_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let packets =
         Reason::ALL.iter().map(|reason| ([reason.name()], counter(status, reason.name())));
     page.put(Metric::Packets, packets)?;
@@ -166,6 +170,7 @@ fn counter(status: &Status, name: &str) -> f64 {
     status.counters.get(name).copied().unwrap_or(0) as f64
 }
 
+/// An uplink's label values: its name, its ingress hook and its egress hook.
 fn uplink_labels(uplink: &UplinkStatus) -> [&str; 3] {
     let xdp = match uplink.xdp {
         XdpMode::Native => "native",
@@ -181,7 +186,8 @@ fn uplink_labels(uplink: &UplinkStatus) -> [&str; 3] {
     [&uplink.name, xdp, egress]
 }
 
-fn peers(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds whether the path to each peer is degraded, and the priority of each VRRP group.
+fn add_peer_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let paths = status.peers.iter().map(|peer| {
         ([peer.id.clone(), peer.address.to_string()], bool_to_f64(peer.degraded.is_some()))
     });
@@ -194,7 +200,8 @@ fn peers(page: &Page, status: &Status) -> prometheus::Result<()> {
     page.put(Metric::VrrpPriority, priorities)
 }
 
-fn optional_features(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds the number of problems of each optional feature that has any, and the features' own gauges.
+fn add_feature_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let problems = features::ALL
         .iter()
         .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
@@ -206,8 +213,9 @@ fn optional_features(page: &Page, status: &Status) -> prometheus::Result<()> {
     Ok(())
 }
 
-fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
-    leases(page, status)?;
+/// Adds the metrics of the VIPs: their leases, takeovers, ownership and address conflicts.
+fn add_vip_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
+    add_lease_metrics(page, status)?;
 
     let takeovers = status.vips.iter().map(|vip| ([vip.address.to_string()], vip.takeovers as f64));
     page.put(Metric::Takeovers, takeovers)?;
@@ -227,7 +235,9 @@ fn vips(page: &Page, status: &Status) -> prometheus::Result<()> {
 
     let conflicts = status.vips.iter().flat_map(|vip| {
         vip.conflicts.iter().map(move |conflict| {
-            ([vip.address.to_string(), conflict.mac.clone(), conflict.interface.clone()], 1.0)
+            let labels =
+                [vip.address.to_string(), conflict.mac.clone(), conflict.interface.clone()];
+            (labels, 1.0)
         })
     });
     page.put(Metric::AddressConflict, conflicts)
@@ -244,8 +254,9 @@ struct LeaseSummary {
     transitions: u64,
 }
 
-/// All VIPs of a Kubernetes Lease have one owner; elsewhere each VIP has a lease of its own.
-fn leases(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds, for each lease, whether this host holds it and how often its holder has changed. All VIPs of a Kubernetes
+/// Lease share one series; elsewhere each VIP has a lease of its own.
+fn add_lease_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let mut leases: BTreeMap<String, LeaseSummary> = BTreeMap::new();
     for vip in elected_vips(status) {
         let lease = leases.entry(lease_label(vip)).or_default();
@@ -267,7 +278,9 @@ fn lease_label(vip: &VipStatus) -> String {
     lease.rsplit('/').next().unwrap_or(lease).to_owned()
 }
 
-fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds the number of Services that this host owns or announces in each namespace, and a series for each problem of a
+/// Service.
+fn add_service_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let mut active: BTreeMap<&str, u32> = BTreeMap::new();
     for service in &status.services {
         let is_here = service.announced.unwrap_or(service.owner.as_ref() == Some(&status.host));
@@ -285,7 +298,8 @@ fn services(page: &Page, status: &Status) -> prometheus::Result<()> {
     page.put(Metric::ServiceTrouble, problems)
 }
 
-fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds each BGP peer's session state, number of announced routes and BFD state.
+fn add_bgp_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let Some(routing) = &status.routing else { return Ok(()) };
 
     let states = routing.routers.iter().flat_map(|router| {
@@ -308,6 +322,7 @@ fn routers(page: &Page, status: &Status) -> prometheus::Result<()> {
     page.put(Metric::BfdUp, bfd)
 }
 
+/// The label value for a BGP peer: its address and port, or its name if it has no address.
 fn peer_label(router: &RouterStatus) -> String {
     match router.address {
         Some(address) => SocketAddr::new(address, router.port).to_string(),
@@ -315,7 +330,9 @@ fn peer_label(router: &RouterStatus) -> String {
     }
 }
 
-fn frontends(
+/// Adds each frontend's numbers of backends: in all, failing, healthy and ready. Its packets and bytes are added only
+/// if the data plane `has_counters`.
+fn add_frontend_metrics(
     page: &Page,
     frontends: &[FrontendStatus],
     has_counters: bool,
@@ -340,6 +357,7 @@ fn frontends(
     page.put(Metric::BackendsReady, ready)
 }
 
+/// One series for each frontend, labelled with its name, address, port and protocol, and with the result of `value`.
 fn frontend_series(
     frontends: &[FrontendStatus],
     value: fn(&FrontendStatus) -> u64,
@@ -370,7 +388,8 @@ fn is_failing(backend: &BackendStatus) -> bool {
 /// Backends by address and protocol.
 type Backends<'a> = BTreeMap<[String; 2], &'a BackendStatus>;
 
-fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()> {
+/// Adds each backend's handshakes, packets and bytes.
+fn add_backend_metrics(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()> {
     // A backend shared by several frontends is counted once.
     let mut backends = BTreeMap::new();
     for frontend in frontends {
@@ -380,7 +399,7 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
         }
     }
 
-    handshakes(page, &backends)?;
+    add_handshake_metrics(page, &backends)?;
 
     page.put(Metric::BackendPackets, backend_series(&backends, |backend| backend.packets))?;
     page.put(Metric::BackendBytes, backend_series(&backends, |backend| backend.bytes))?;
@@ -388,8 +407,9 @@ fn backends(page: &Page, frontends: &[FrontendStatus]) -> prometheus::Result<()>
     page.put(Metric::ReplyBytes, backend_series(&backends, |backend| backend.reply_bytes))
 }
 
-/// Adds the counts of the backends whose handshakes are counted.
-fn handshakes(page: &Page, backends: &Backends<'_>) -> prometheus::Result<()> {
+/// Adds the outcomes of TCP handshakes, and the number of refusals withheld from clients, for each backend whose
+/// handshakes are counted.
+fn add_handshake_metrics(page: &Page, backends: &Backends<'_>) -> prometheus::Result<()> {
     let counted = backends.iter().filter_map(|([name, protocol], backend)| {
         let counts = backend.connections.handshakes?;
         let node = backend.node.as_deref().unwrap_or_default();
@@ -405,6 +425,7 @@ fn handshakes(page: &Page, backends: &Backends<'_>) -> prometheus::Result<()> {
     page.put(REFUSALS_WITHHELD, withheld)
 }
 
+/// One series for each backend, labelled with its address, protocol and node, and with the result of `value`.
 fn backend_series<'a>(
     backends: &'a Backends<'a>,
     value: fn(&BackendStatus) -> u64,
@@ -415,7 +436,8 @@ fn backend_series<'a>(
     })
 }
 
-fn hosts(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds this host's Raft role and term, and the state of flow replication to each peer.
+fn add_cluster_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     if let Some(quorum) = &status.quorum {
         let roles = [
             ("outside", QuorumRole::Outside),
@@ -438,12 +460,14 @@ fn hosts(page: &Page, status: &Status) -> prometheus::Result<()> {
     Ok(())
 }
 
-fn proxies(page: &Page, proxies: &[ProxyStatus]) -> prometheus::Result<()> {
+/// Adds each proxy's connections, requests and failures.
+fn add_proxy_metrics(page: &Page, proxies: &[ProxyStatus]) -> prometheus::Result<()> {
     page.put(Metric::ProxyConnections, proxy_series(proxies, |proxy| proxy.connections))?;
     page.put(Metric::ProxyRequests, proxy_series(proxies, |proxy| proxy.requests))?;
     page.put(Metric::ProxyFailed, proxy_series(proxies, |proxy| proxy.failed))
 }
 
+/// One series for each proxy, labelled with its name and listening address, and with the result of `value`.
 fn proxy_series(
     proxies: &[ProxyStatus],
     value: fn(&ProxyStatus) -> u64,
@@ -454,18 +478,21 @@ fn proxy_series(
     })
 }
 
-fn servers(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
+/// Adds each backend server's state and open connections, and each proxy's queue length. The number of lost log lines
+/// is added only if there is a proxy.
+fn add_server_metrics(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
     let mut states = Vec::new();
     let mut connections = Vec::new();
     for server in &report.servers {
         let address = server.address.to_string();
-        let labels =
+        let state_labels =
             [&*server.balancer, &address, &server.protocol, server.state.name()].map(str::to_owned);
+        states.push((state_labels, 1.0));
+
         if let Some(count) = server.connections {
-            connections
-                .push(([server.balancer.clone(), address, server.protocol.clone()], count as f64));
+            let labels = [server.balancer.clone(), address, server.protocol.clone()];
+            connections.push((labels, count as f64));
         }
-        states.push((labels, 1.0));
     }
     page.put(definitions::SERVER_STATE, states)?;
     page.put(definitions::SERVER_CONNECTIONS, connections)?;
@@ -479,7 +506,8 @@ fn servers(page: &Page, report: &ServerReport) -> prometheus::Result<()> {
     Ok(())
 }
 
-fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
+/// Adds the requests to the Kubernetes API server, the length of its current outage, and how stale each watch is.
+fn add_api_server_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let Some(kubernetes) = &status.kubernetes else { return Ok(()) };
 
     let requests = kubernetes.requests.iter().map(|request| {
@@ -497,7 +525,7 @@ fn api(page: &Page, status: &Status) -> prometheus::Result<()> {
 }
 
 /// Adds the standard Prometheus process metrics, which Go kube-vip also exports.
-fn process(page: &Page, status: &Status) -> prometheus::Result<()> {
+fn add_process_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let Some(process) = &status.process else { return Ok(()) };
     for (metric, value) in [
         (Metric::CpuSeconds, process.cpu_seconds),

@@ -10,6 +10,8 @@ use crate::status::{
     ReplicationHostStatus, ReplicationStatus, Status, XdpMode,
 };
 
+/// Writes the lines at the top of `kube-vip status`: the agent's identity and readiness, its data plane, its cluster,
+/// and any rejected configuration.
 pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     let Status { instance, version, host, pid, .. } = status;
     let state = if status.ready { ready("ready") } else { not_ready("not ready") };
@@ -17,22 +19,23 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     let _ = writeln!(out, "{host}: {state} (instance {instance}, pid {pid}, version {version})");
 
     if let Some(status) = &status.data_plane {
-        data_plane(out, status);
+        write_data_plane(out, status);
     }
-    hooks(out, status);
+    write_hooks(out, status);
     if let Some(status) = &status.kubernetes {
-        kubernetes(out, status);
+        write_kubernetes(out, status);
     }
     if let Some(status) = &status.quorum {
-        quorum(out, status, style);
+        write_quorum(out, status, style);
     }
 
+    // Only the eBPF data plane has flows to replicate.
     let has_flows =
         status.data_plane.as_ref().is_none_or(|plane| plane.kind == DataPlaneKind::Programs);
     if let Some(progress) = &status.replication
         && (has_flows || progress.trouble.is_some())
     {
-        replication(out, progress, style);
+        write_replication(out, progress, style);
     }
 
     if let Some(reason) = &status.config.refused {
@@ -42,33 +45,40 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     out.push('\n');
 }
 
-/// Renders a line for each interface, the fence and the local clients.
-fn hooks(out: &mut String, status: &Status) {
+/// Writes a line for each interface with its eBPF hooks, one for the fence, which stops a former owner from using a
+/// VIP, and one for how clients on this host are served.
+fn write_hooks(out: &mut String, status: &Status) {
     for uplink in &status.uplinks {
-        let summary = format!("{}, {}", ingress(uplink.xdp), egress(uplink.egress));
-        line(out, &uplink.name, &summary, own_reason(status, uplink.reason.as_deref()));
+        let summary =
+            format!("{}, {}", describe_ingress(uplink.xdp), describe_egress(uplink.egress));
+        write_line(out, &uplink.name, &summary, own_reason(status, uplink.reason.as_deref()));
     }
 
     if let Some(FenceStatus { strength, reason }) = &status.fence {
-        line(out, "fence", fence(*strength), reason.as_deref());
+        write_line(out, "fence", describe_fence(*strength), reason.as_deref());
     }
 
     for device in &status.reply_devices {
-        let summary = format!("replies only, {}", egress(device.egress));
-        line(out, &device.name, &summary, own_reason(status, device.reason.as_deref()));
+        let summary = format!("replies only, {}", describe_egress(device.egress));
+        write_line(out, &device.name, &summary, own_reason(status, device.reason.as_deref()));
     }
 
     let reason = own_reason(status, status.clients.reason.as_deref());
-    line(out, "clients on this host", clients_path(&status.clients), reason);
+    write_line(out, "clients on this host", describe_clients_path(&status.clients), reason);
 }
 
-/// Omits the data plane's reason, which would repeat on every line.
+/// Returns `reason`, unless it is the data plane's own, which would otherwise be repeated on every line.
 fn own_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
     let data_plane_reason = status.data_plane.as_ref().and_then(|plane| plane.reason.as_deref());
     if reason == data_plane_reason { None } else { reason }
 }
 
-fn kubernetes(out: &mut String, KubernetesStatus { server, lease, outage, .. }: &KubernetesStatus) {
+/// Writes the API server's address and the Lease's name, followed by the current outage of the API server, or else by
+/// what one would do to the VIPs.
+fn write_kubernetes(
+    out: &mut String,
+    KubernetesStatus { server, lease, outage, .. }: &KubernetesStatus,
+) {
     let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
     let server = server.as_deref().unwrap_or("API server address unknown");
     let _ = writeln!(out, "Kubernetes: {server}{lease}");
@@ -80,24 +90,25 @@ fn kubernetes(out: &mut String, KubernetesStatus { server, lease, outage, .. }: 
         let _ = writeln!(out, "without the API server, {effect}{reason}");
     }
 
-    failover_delays(out, &outage.failover_delays);
+    write_failover_delays(out, &outage.failover_delays);
 }
 
 /// Describes the data plane, unless it is eBPF.
-fn data_plane(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
+fn write_data_plane(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
     let summary = match kind {
         DataPlaneKind::Programs => return,
         DataPlaneKind::Nftables => "nftables NAT",
         DataPlaneKind::None => "no load balancing",
     };
-    line(out, "data plane", summary, reason.as_deref());
+    write_line(out, "data plane", summary, reason.as_deref());
     if let Some(remedy) = remedy {
         let _ = writeln!(out, "data plane: to enable eBPF, {remedy}");
     }
 }
 
-/// Describes the fencing mechanism and when it takes effect.
-fn fence(strength: FenceStrength) -> &'static str {
+/// Describes the fence, the mechanism that stops this host from using a VIP after its lease has expired, and when it
+/// takes effect.
+fn describe_fence(strength: FenceStrength) -> &'static str {
     match strength {
         FenceStrength::Programs => "eBPF, at lease expiry",
         FenceStrength::Nftables => "nftables, at lease expiry",
@@ -106,7 +117,8 @@ fn fence(strength: FenceStrength) -> &'static str {
     }
 }
 
-fn line(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
+/// Writes the line `name: summary (reason)`. The reason is optional.
+fn write_line(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
     let _ = write!(out, "{name}: {summary}");
     if let Some(reason) = reason {
         let _ = write!(out, " ({reason})");
@@ -114,7 +126,9 @@ fn line(out: &mut String, name: &str, summary: &str, reason: Option<&str>) {
     out.push('\n');
 }
 
-fn clients_path(clients: &ClientsStatus) -> &'static str {
+/// Describes how connections from this host's own processes reach a VIP: redirected straight to a backend, or through
+/// the VIP's owner.
+fn describe_clients_path(clients: &ClientsStatus) -> &'static str {
     match (clients.way, clients.processes.as_str()) {
         (ClientsPath::Led, "all") => "redirected to backends, in all network namespaces",
         (ClientsPath::Led, _) => "redirected to backends",
@@ -123,7 +137,7 @@ fn clients_path(clients: &ClientsStatus) -> &'static str {
 }
 
 /// Renders a line with the leader and members, then a line for each problem.
-fn quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
+fn write_quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
     let summary = match quorum.role {
         QuorumRole::Leader => "this host is the leader".to_owned(),
         QuorumRole::Outside => not_ready("this host is not a member yet").paint(style),
@@ -134,12 +148,12 @@ fn quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
     };
     let _ = write!(out, "quorum: {summary}");
 
-    members(out, quorum, "voters", |host| {
+    write_members(out, quorum, "voters", |host| {
         matches!(host.role, QuorumRole::Voter | QuorumRole::Leader)
     });
-    members(out, quorum, "learners", |host| host.role == QuorumRole::Learner);
-    members(out, quorum, "witness", |host| host.witness);
-    members(out, quorum, "drained", |host| host.drained);
+    write_members(out, quorum, "learners", |host| host.role == QuorumRole::Learner);
+    write_members(out, quorum, "witness", |host| host.witness);
+    write_members(out, quorum, "drained", |host| host.drained);
     if quorum.changing {
         out.push_str("; membership change in progress");
     }
@@ -159,7 +173,7 @@ fn quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
 }
 
 /// Appends `label` and the IDs of the selected hosts, if there are any.
-fn members(
+fn write_members(
     out: &mut String,
     quorum: &QuorumStatus,
     label: &str,
@@ -173,7 +187,7 @@ fn members(
 }
 
 /// Renders the flow replication lag for each peer.
-fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
+fn write_replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
     const MAX_HOSTS: usize = 10;
 
     if let Some(error) = &progress.trouble {
@@ -199,11 +213,12 @@ fn replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
     }
 
     let hosts: Vec<_> =
-        hosts.into_iter().map(|host| replication_lag(host, style)).chain(others).collect();
+        hosts.into_iter().map(|host| describe_replication_lag(host, style)).chain(others).collect();
     let _ = writeln!(out, "flow replication: {}", hosts.join(", "));
 }
 
-fn replication_lag(host: &ReplicationHostStatus, style: Style) -> String {
+/// Describes how far flow replication to one peer lags: the number of updates that wait, if any, and the delay.
+fn describe_replication_lag(host: &ReplicationHostStatus, style: Style) -> String {
     let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
     match (reached, behind) {
         (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
@@ -212,7 +227,7 @@ fn replication_lag(host: &ReplicationHostStatus, style: Style) -> String {
     }
 }
 
-fn ingress(mode: XdpMode) -> &'static str {
+fn describe_ingress(mode: XdpMode) -> &'static str {
     match mode {
         XdpMode::Native => "native XDP",
         XdpMode::Generic => "generic XDP",
@@ -221,7 +236,7 @@ fn ingress(mode: XdpMode) -> &'static str {
     }
 }
 
-fn egress(mode: EgressMode) -> &'static str {
+fn describe_egress(mode: EgressMode) -> &'static str {
     match mode {
         EgressMode::Tcx => "tcx",
         EgressMode::Clsact => "clsact",
@@ -229,7 +244,8 @@ fn egress(mode: EgressMode) -> &'static str {
     }
 }
 
-fn failover_delays(out: &mut String, delays: &[FailoverDelay]) {
+/// Writes a line for each of the first few Leases whose failover is delayed, and says where to find the rest.
+fn write_failover_delays(out: &mut String, delays: &[FailoverDelay]) {
     const MAX_LINES: usize = 3;
     for delay in delays.iter().take(MAX_LINES) {
         let _ = writeln!(out, "{delay}");

@@ -24,9 +24,9 @@ pub fn render(status: &Status, style: Style) -> String {
     render_brief(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 
-/// Like [`render`], for a status from which the agent has left out the `omitted` rows.
+/// Renders the whole output of `kube-vip status`, for a status from which the agent has left out the `omitted` rows.
 ///
-/// `conditions` are those behind the status's warnings, which are only texts.
+/// `conditions`, if known, give the severity of the status's warnings, which are only texts.
 pub(crate) fn render_brief(
     status: &Status,
     omitted: Omitted,
@@ -41,29 +41,30 @@ pub(crate) fn render_brief(
     }
     super::vrrp::render(&mut out, &status.vrrp, style);
 
-    vips(&mut out, status, style);
-    conflicts(&mut out, status, style);
-    peers(&mut out, status, style);
-    services(&mut out, status, omitted.services, style);
+    write_vips(&mut out, status, style);
+    write_conflicts(&mut out, status, style);
+    write_peers(&mut out, status, style);
+    write_services(&mut out, status, omitted.services, style);
     for feature in features::ALL {
         (feature.render)(&mut out, status, style);
     }
-    frontends(&mut out, status, omitted.frontends, servers, style);
+    write_frontends(&mut out, status, omitted.frontends, servers, style);
     super::handshakes::render(&mut out, &status.frontends, style);
-    proxies(&mut out, status, servers, style);
+    write_proxies(&mut out, status, servers, style);
 
-    warnings(&mut out, status, conditions, style);
+    write_warnings(&mut out, status, conditions, style);
     if style.wide {
-        counters(&mut out, status, style);
+        write_counters(&mut out, status, style);
     }
-    notices(&mut out, status, style);
+    write_notices(&mut out, status, style);
 
     out.truncate(out.trim_end().len());
     out.push('\n');
     out
 }
 
-fn notices(out: &mut String, status: &Status, style: Style) {
+/// Writes the notices that are not already warnings. Unless the style is wide, only their number is given.
+fn write_notices(out: &mut String, status: &Status, style: Style) {
     let mut notices = Vec::from_iter(&status.notices);
     notices.retain(|notice| !status.warnings.contains(notice));
 
@@ -78,10 +79,17 @@ fn notices(out: &mut String, status: &Status, style: Style) {
     }
 }
 
-fn warnings(out: &mut String, status: &Status, conditions: Option<&[Condition]>, style: Style) {
+/// Writes a line for each warning, which is labelled as an error if its condition is one. Without `conditions`, the
+/// status's warning texts are used, which have no severity.
+fn write_warnings(
+    out: &mut String,
+    status: &Status,
+    conditions: Option<&[Condition]>,
+    style: Style,
+) {
     let Some(conditions) = conditions else {
         for text in &status.warnings {
-            warning(out, Severity::Warning, text, style);
+            write_warning(out, Severity::Warning, text, style);
         }
         return;
     };
@@ -91,15 +99,16 @@ fn warnings(out: &mut String, status: &Status, conditions: Option<&[Condition]>,
             Severity::Error => Severity::Error,
             Severity::Warning | Severity::Note => Severity::Warning,
         };
-        warning(out, severity, &condition.message, style);
+        write_warning(out, severity, &condition.message, style);
     }
 }
 
-fn warning(out: &mut String, severity: Severity, text: &str, style: Style) {
+fn write_warning(out: &mut String, severity: Severity, text: &str, style: Style) {
     let _ = writeln!(out, "{}: {}", not_ready(severity.name()).paint(style), printable(text));
 }
 
-fn vips(out: &mut String, status: &Status, style: Style) {
+/// Writes the table of VIPs, with each one's owner, its state on this host and its lease.
+fn write_vips(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["VIP", "OWNER", "HERE", "INTERFACE", "LEASE"]);
     for vip in &status.vips {
         let ownerless = if is_on_every_node(vip) { "any node" } else { "unknown" };
@@ -118,6 +127,9 @@ fn is_on_every_node(vip: &VipStatus) -> bool {
     vip.route.as_ref().is_some_and(|route| route.everyone)
 }
 
+/// The cell that shows a VIP's state on this host. It is red if ownership (`owned`) and the address's presence on an
+/// interface (`held`) disagree, unless the VIP is deliberately `unassigned`. A routed VIP shows whether it is announced
+/// instead.
 fn ownership_cell(vip: &VipStatus) -> Cell {
     if let Some(route) = &vip.route {
         return route.cell();
@@ -144,7 +156,8 @@ fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }
 
-fn conflicts(out: &mut String, status: &Status, style: Style) {
+/// Writes a line for each other host that claims one of the VIPs.
+fn write_conflicts(out: &mut String, status: &Status, style: Style) {
     if status.vips.iter().all(|vip| vip.conflicts.is_empty()) {
         return;
     }
@@ -163,7 +176,8 @@ fn conflicts(out: &mut String, status: &Status, style: Style) {
     out.push('\n');
 }
 
-fn peers(out: &mut String, status: &Status, style: Style) {
+/// Writes the table of peers, with the path to each and the result of probing it.
+fn write_peers(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["PEER", "ADDRESS", "PATH", "MTU", "VERSION", "ANSWERED", ""]);
     for peer in &status.peers {
         let path = match peer.way {
@@ -191,7 +205,7 @@ fn peers(out: &mut String, status: &Status, style: Style) {
 }
 
 /// Renders a row per Service. Further addresses and problems go on continuation rows.
-fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) {
+fn write_services(out: &mut String, status: &Status, omitted: RowCount, style: Style) {
     let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
     let mut table = Table::new(&columns);
     table.omitted = omitted;
@@ -225,6 +239,8 @@ fn services(out: &mut String, status: &Status, omitted: RowCount, style: Style) 
     table.print(out, style);
 }
 
+/// The cell with the number of a Service's Pods on each node. Unless the style is wide, only the first few nodes are
+/// listed.
 fn pods_cell(service: &ServiceStatus, style: Style) -> Cell {
     let max_nodes = if style.wide { usize::MAX } else { 5 };
     let pods: Vec<_> =
@@ -232,11 +248,13 @@ fn pods_cell(service: &ServiceStatus, style: Style) -> Cell {
     text_or_dash(&abridge(&pods, max_nodes))
 }
 
+/// The red cell for a Service's problem, or a blank one if it has none.
 fn problem_cell(problem: Option<&ServiceProblem>, style: Style) -> Cell {
     let Some(problem) = problem else { return blank() };
 
     // This remedy would repeat in most rows. `doctor` gives it once.
     let omit_remedy = !style.wide && problem.reason == Code::LeftToOtherBalancer.name();
+    // The text has the form `fact; remedy`.
     match problem.text.split_once("; ") {
         Some((fact, _)) if omit_remedy => not_ready(fact),
         _ => not_ready(&problem.text),
@@ -252,7 +270,7 @@ fn text_or_dash(text: &str) -> Cell {
 }
 
 /// Renders a row for each frontend, followed by an indented row for each of its backends.
-fn frontends(
+fn write_frontends(
     out: &mut String,
     status: &Status,
     omitted: RowCount,
@@ -327,6 +345,8 @@ fn state_cell(state: BackendState, server: Option<&ServerStatus>) -> Cell {
     }
 }
 
+/// A backend's row in the table of frontends. `server` is its entry in the server report, if it has one, and
+/// `count_cell` formats its packet and byte counts.
 fn backend_row(
     backend: &BackendStatus,
     server: Option<&ServerStatus>,
@@ -378,7 +398,8 @@ fn backend_remark(backend: &BackendStatus) -> &str {
     if backend.connections.shared { "counts shared with other frontends" } else { "" }
 }
 
-fn proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Style) {
+/// Writes a row for each HTTP or TCP proxy, followed by an indented row for each of its backends.
+fn write_proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Style) {
     let columns =
         ["PROXY", "ADDRESS", "STATE", "HEALTH", "SHARE", "OPEN", "REQUESTS", "FAILED", ""];
     let mut table = Table::new(&columns);
@@ -407,6 +428,8 @@ fn proxies(out: &mut String, status: &Status, servers: &ServerReport, style: Sty
     table.print(out, style);
 }
 
+/// A proxy's own row, which leaves the columns of backends blank. Its state is `elsewhere` if this host is not the one
+/// that should listen.
 fn proxy_row(proxy: &ProxyStatus, status: &Status, servers: &ServerReport) -> [Cell; 9] {
     let address = SocketAddr::new(proxy.address, proxy.port);
     let is_http = proxy.backends.iter().any(|backend| backend.url.starts_with("http"));
@@ -434,7 +457,8 @@ fn proxy_row(proxy: &ProxyStatus, status: &Status, servers: &ServerReport) -> [C
     ]
 }
 
-/// Renders the shared health verdict, and the local result if it differs.
+/// The cell for a backend's health. If the cluster's verdict (`agreed`) differs from this host's own check, it shows
+/// both.
 fn shared_health_cell(backend: &BackendStatus) -> Cell {
     match (backend.agreed, backend.health.as_ref()) {
         (Some(agreed), Some(local)) if local.up != agreed => {
@@ -458,6 +482,7 @@ fn health_cell(health: Option<&HealthStatus>) -> Cell {
     }
 }
 
+/// Formats a health state and how long it has lasted in its largest whole unit, such as `up 3h`.
 fn format_health_duration(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
     let units = [(86_400, "d"), (3600, "h"), (60, "m")];
     let (unit_seconds, unit) =
@@ -466,7 +491,8 @@ fn format_health_duration(HealthStatus { up, for_seconds, .. }: &HealthStatus) -
     format!("{state} {}{unit}", for_seconds / unit_seconds)
 }
 
-fn counters(out: &mut String, status: &Status, style: Style) {
+/// Writes the table of the data plane's packet counters that are not zero.
+fn write_counters(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["COUNTER", "PACKETS"]);
     for (name, count) in status.counters.iter().filter(|(_, count)| **count > 0) {
         table.row([Cell::plain(name.as_str()), Cell::right(count)]);

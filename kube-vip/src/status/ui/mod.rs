@@ -31,7 +31,7 @@ pub struct Overview {
     pub(crate) total_frontends: usize,
 }
 
-/// A file's content type and content.
+/// The content type and content of the status page's static file at this URL path, if there is one.
 pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
     match path {
         "/ui" | "/ui/" => Some(("text/html; charset=utf-8", include_str!("index.html"))),
@@ -41,7 +41,8 @@ pub(super) fn file(path: &str) -> Option<(&'static str, &'static str)> {
     }
 }
 
-/// Accepts only addresses and `localhost`. Any other name could have been rebound to this host by a web site.
+/// Whether the request's `Host` header is an IP address or `localhost`. Any other name is refused, because a web site
+/// could have rebound it to this host (DNS rebinding).
 pub(super) fn has_safe_host(headers: &HeaderMap) -> bool {
     let Some(header) = headers.get(HOST) else { return false };
     let Ok(authority) = Authority::try_from(header.as_bytes()) else { return false };
@@ -51,6 +52,8 @@ pub(super) fn has_safe_host(headers: &HeaderMap) -> bool {
         || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
+/// Adds the security headers of the status page to a response: a content security policy, no content sniffing and no
+/// caching.
 pub(super) fn protect(headers: &mut HeaderMap) {
     for (name, value) in [
         (CONTENT_SECURITY_POLICY, POLICY),

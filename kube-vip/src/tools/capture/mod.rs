@@ -48,9 +48,11 @@ impl<'a> Decoded<'a> {
         &self.frames[0].text
     }
 
-    /// What the data plane did, and the counters that say why.
+    /// Describes what the data plane did with a captured packet: dropped, delivered or forwarded it, how it rewrote it,
+    /// and which counters it raised.
     pub(crate) fn verdict(&self) -> String {
         let [before, after] = &self.frames;
+        // An Ethernet frame starts with its destination, and the second frame is the one after rewriting.
         let next_hop = Mac(self.packet.frames[1].bytes.first_chunk().copied().unwrap_or_default());
 
         let mut words = vec![match self.packet.action {

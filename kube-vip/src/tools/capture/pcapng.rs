@@ -46,8 +46,13 @@ fn pad_to_32_bits(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len().next_multiple_of(4), 0);
 }
 
+/// Encodes a pcapng block: its type, its total length, the 32-bit `fields`, `rest`, and the length again. `rest` must
+/// already be padded to 32 bits.
 fn block(kind: u32, fields: &[u32], rest: &[u8]) -> Vec<u8> {
-    let length = (12 + 4 * fields.len() + rest.len()) as u32;
+    /// The type and the two lengths.
+    const FRAMING_BYTES: usize = 12;
+
+    let length = (FRAMING_BYTES + 4 * fields.len() + rest.len()) as u32;
     let mut block: Vec<u8> =
         [kind, length].iter().chain(fields).flat_map(|word| word.to_le_bytes()).collect();
     block.put_slice(rest);

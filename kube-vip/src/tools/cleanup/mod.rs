@@ -53,7 +53,8 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
     }
     let links = links::snapshot().await.context("failed to list network interfaces")?;
 
-    // Without the programs, the kernel would answer for an address that another host owns.
+    // Remove the addresses before the eBPF programs. Without those, the kernel would answer for an address that another
+    // host owns.
     let addresses = Addresses::new(instance).clear().await;
     remove_programs(instance, &links, &mut cleaned).await;
     for held in addresses.removed {
@@ -65,7 +66,7 @@ pub async fn run(run_dir: &Path, instance: &str) -> anyhow::Result<Cleaned> {
 
     remove_features(instance, &links, &mut cleaned).await;
 
-    // Remove the rules only after the addresses that they fence.
+    // The rules block VIPs that this host does not own, so they too must outlast the addresses.
     remove_rules(instance, &mut cleaned);
     cleaned.removed.extend(dataplane::Sysctls::new(run_dir, instance).close());
     cleaned.removed.extend(dataplane::PortReservation::new(run_dir, instance).release());
@@ -111,6 +112,7 @@ async fn remove_programs(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     }
 }
 
+/// Runs each optional feature's cleanup, and records in `cleaned` what it has removed or failed to remove.
 async fn remove_features(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     for feature in features::ALL {
         let Some((what, removal)) = (feature.clean_up)(instance, links) else { continue };
@@ -122,6 +124,7 @@ async fn remove_features(instance: &str, links: &Links, cleaned: &mut Cleaned) {
     }
 }
 
+/// Removes the instance's nftables rules, and records the results in `cleaned`.
 fn remove_rules(instance: &str, cleaned: &mut Cleaned) {
     match dataplane::remove_rules(instance) {
         Ok(false) => {}
@@ -136,6 +139,7 @@ fn remove_rules(instance: &str, cleaned: &mut Cleaned) {
     }
 }
 
+/// Removes the instance's sockets, locks and saved state from `run_dir`, and records each result in `cleaned`.
 fn remove_files(run_dir: &Path, instance: &str, cleaned: &mut Cleaned) -> anyhow::Result<()> {
     let mut results =
         status::remove_left(run_dir, instance).context("failed to list sockets and locks")?;

@@ -23,14 +23,17 @@ const MIN_OUTAGE: Duration = Duration::from_secs(30);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Cleans up at SIGTERM, or when `api_server` is gone, so that the kubelet cannot learn of the deletion.
+/// Waits until the DaemonSet is deleted, and then cleans up this node.
+///
+/// The kubelet normally signals the deletion with SIGTERM. It cannot if the API server has gone away with the VIP, so
+/// an outage of `api_server` triggers the cleanup too.
 pub(crate) async fn run(
     run_dir: &Path,
     instance: &str,
     api_server: Option<&str>,
 ) -> Result<Cleaned> {
     let mut deletion = signal(SignalKind::terminate()).context("failed to handle SIGTERM")?;
-    let first_agent = agent_start(run_dir, instance);
+    let original_start_time = agent_start_time(run_dir, instance);
 
     let expiry = Instant::now() + LIFETIME;
     loop {
@@ -44,45 +47,47 @@ pub(crate) async fn run(
 
         // The API server is gone. If the agent still runs, the wait begins again.
         let result = super::run(run_dir, instance).await;
-        if !is_running(&result) {
+        if !failed_because_agent_runs(&result) {
             return result;
         }
     }
 
     // This Pod is being deleted, so the agent should exit soon.
-    clean_after_exit(run_dir, instance, first_agent).await
+    clean_after_exit(run_dir, instance, original_start_time).await
 }
 
-/// Cleans up once the agent that started at `first_agent` has exited. Gives up after the grace period.
+/// Cleans up once the agent that started at `original_start_time` has exited. Gives up after the grace period.
 async fn clean_after_exit(
     run_dir: &Path,
     instance: &str,
-    first_agent: Option<SystemTime>,
+    original_start_time: Option<SystemTime>,
 ) -> Result<Cleaned> {
     let deadline = Instant::now() + STANDBY_GRACE_PERIOD;
     loop {
         let result = super::run(run_dir, instance).await;
 
         // A later agent may belong to a reinstallation, so its exit is not awaited.
-        let agent = agent_start(run_dir, instance);
-        let is_replaced = agent.is_some() && agent != first_agent;
-        if !is_running(&result) || is_replaced || Instant::now() >= deadline {
+        let start_time = agent_start_time(run_dir, instance);
+        let is_replaced = start_time.is_some() && start_time != original_start_time;
+        if !failed_because_agent_runs(&result) || is_replaced || Instant::now() >= deadline {
             return result;
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-fn is_running(result: &Result<Cleaned>) -> bool {
+fn failed_because_agent_runs(result: &Result<Cleaned>) -> bool {
     result.as_ref().is_err_and(anyhow::Error::is::<Running>)
 }
 
-/// An agent writes its lock file once.
-fn agent_start(run_dir: &Path, instance: &str) -> Option<SystemTime> {
+/// When the instance's agent started; `None` if it has no lock file. This is the modification time of that file, which
+/// an agent writes only at startup.
+fn agent_start_time(run_dir: &Path, instance: &str) -> Option<SystemTime> {
     run_dir.join(format!("{instance}.lock")).metadata().ok()?.modified().ok()
 }
 
-/// Returns when the server has accepted no connection for [`MIN_OUTAGE`].
+/// Returns once the API server, having accepted connections before, has accepted none for [`MIN_OUTAGE`]. Never returns
+/// without an address.
 async fn outage(api_server: Option<&str>) {
     let Some(address) = api_server else { return pending().await };
 
@@ -92,7 +97,7 @@ async fn outage(api_server: Option<&str>) {
             last_answer = Some(Instant::now());
         }
 
-        // An address that never answered is not the kubelet's.
+        // An address that has never answered cannot be the one at which the kubelet reaches the API server.
         if last_answer.is_some_and(|time| time.elapsed() >= MIN_OUTAGE) {
             return;
         }

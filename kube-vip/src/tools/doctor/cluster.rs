@@ -53,18 +53,21 @@ pub(super) async fn check(
     }
 
     let mut found = Vec::new();
-    let is_other_balancers_lease =
-        manager.control_plane.is_none() && TakenLeases::of(config).services;
+    // If another load balancer uses the Lease for Services, it is not kube-vip's fault that the Lease has no holder.
+    let is_services_lease_taken = TakenLeases::of(config).services;
+    let is_other_balancers_lease = manager.control_plane.is_none() && is_services_lease_taken;
     if !is_other_balancers_lease {
         found.extend(vacant_leases(&client, &leases, is_running).await?);
     }
     found.extend(nodes_with_vip(&client, manager).await?);
 
+    // If these agents write Service statuses, and do not share that work with MetalLB, nothing else may write them.
     if let Some(services) = &manager.services
         && services.writes
         && services.metallb.is_none()
     {
         if is_running {
+            // Look for load balancers that take the class of a Service that these agents already serve.
             found.extend(find_latecomers(&client, access.installation(), config).await?);
         }
         found.extend(other_status_writers(&client, services, config).await?);
@@ -72,6 +75,8 @@ pub(super) async fn check(
     Ok(found)
 }
 
+/// The finding for an API server that cannot be reached, with the likeliest remedy. `is_running` tells whether the
+/// agent runs. It is an error only if the API server should be up by now.
 fn api_unreachable(
     error: &anyhow::Error,
     manager: &Manager,
@@ -127,6 +132,8 @@ async fn missing_permissions(
     Ok(Some(Code::PermissionDenied.condition(HOST, evidence, fix)))
 }
 
+/// A finding for each of the `leases`, given as namespace and name, that has no live holder. It is an error only if the
+/// agent is running.
 async fn vacant_leases(
     client: &Client,
     leases: &[(String, String)],
@@ -146,6 +153,7 @@ async fn vacant_leases(
     Ok(found)
 }
 
+/// A finding for each control plane Node that has registered the VIP as its own address.
 async fn nodes_with_vip(client: &Client, manager: &Manager) -> Result<Vec<Condition>> {
     let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let nodes = inspect::control_plane_addresses(client).await?;
@@ -191,6 +199,7 @@ fn is_left(config: &Config, service: &str) -> bool {
     config.services.get(&Name::new(namespace, name)).is_some_and(|service| service.is_left())
 }
 
+/// Connects to the API server, and verifies within [`API_TIMEOUT`] that it answers.
 pub(in crate::tools) async fn client(access: &Access) -> Result<Client> {
     let attempt = async {
         let client = access.client(access.look().await?)?;
@@ -214,7 +223,8 @@ fn leases(manager: &Manager) -> Result<Vec<(String, String)>> {
     Ok(vec![(lease.namespace, lease.name)])
 }
 
-/// Whether the permission is granted, or one that the agent uses in its place.
+/// Whether these credentials have a permission. For EndpointSlices, the same permission on Endpoints is enough, because
+/// the agent falls back to those.
 async fn is_covered(permission: &Permission, client: &Client) -> Result<bool> {
     let is_granted = permission.is_granted(client).await?;
     if is_granted || permission.resource != "endpointslices" {
@@ -231,7 +241,8 @@ async fn is_covered(permission: &Permission, client: &Client) -> Result<bool> {
     Ok(endpoints.is_granted(client).await?)
 }
 
-/// The permissions for which the agent has no fallback.
+/// The RBAC permissions without which the agent cannot work with these settings. `leases` has the namespace and name of
+/// each Lease that it competes for.
 fn permissions(manager: &Manager, leases: &[(String, String)]) -> Vec<Permission> {
     let mut all = Vec::new();
     for (namespace, name) in leases {
@@ -284,7 +295,10 @@ fn require(
     }));
 }
 
-/// Compares the local API server's certificate with the VIPs and their DNS names.
+/// Checks that the local API server's certificate is valid for each VIP and its DNS names.
+///
+/// The findings become errors if it is valid for none of them, and has no other DNS name by which clients could reach
+/// the VIP.
 pub(super) async fn certificate(manager: &Manager, config: &Config) -> Result<Vec<Condition>> {
     let Some(plane) = &manager.control_plane else { return Ok(Vec::new()) };
     let own_address =

@@ -54,7 +54,7 @@ struct PortResults {
     untraced: Vec<String>,
 }
 
-/// Examines a sample of all frontends, and returns what fails.
+/// Probes the VIPs and backends of up to [`MAX_TARGETS`] balanced ports, and returns a finding for each problem.
 pub(super) async fn check(subject: &Subject, running: &Running) -> anyhow::Result<Vec<Condition>> {
     let inputs = running.connections.inputs();
     let ports = ports_by_priority(&inputs);
@@ -101,7 +101,8 @@ fn ports_by_priority(inputs: &Inputs) -> Vec<Port> {
     first_ports
 }
 
-/// A proxy's backends are known only from their health checks.
+/// The diagnostic steps to show for a userspace proxy: its problems, or else whether it listens. Its backends are not
+/// probed, and are judged only by their health checks.
 fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
     let mut outcomes =
         Vec::from_iter(diagnosis::proxy(status, proxy).into_iter().map(Outcome::Finding));
@@ -116,33 +117,36 @@ fn proxy_steps(status: &Status, proxy: &ProxyStatus) -> Vec<Step> {
 }
 
 impl Examination {
-    /// Has the agents probe the ports' backends, probes those that no agent can, and asks the link for peers' VIPs.
+    /// Runs three kinds of probes for `ports` at the same time. Each agent probes the backends that it is responsible
+    /// for. This host probes the backends that no agent covers. It also checks by ARP or NDP that the VIPs of other
+    /// hosts are answered.
     async fn run(
         subject: &Subject,
         running: &Running,
         mut ports: Vec<Port>,
     ) -> anyhow::Result<Self> {
+        // Nothing listens behind the placeholder port of an address that only serves as a source for egress.
         ports.retain(|port| !is_egress_placeholder(subject, *port));
         ports.truncate(MAX_TARGETS);
 
         let inputs = running.connections.inputs();
         let Probers { peers, remote_backends } = Probers::of(&ports, &inputs, running);
 
-        let segments = foreign_vip_segments(subject, running, &ports);
-        let foreign_vips = Vec::from_iter(segments.keys().copied());
+        let segments = segments_of_peer_vips(subject, running, &ports);
+        let peer_vips = Vec::from_iter(segments.keys().copied());
         let probes: Vec<_> = remote_backends
             .iter()
             .map(|(port, backend)| probe_remotely(&inputs, *port, *backend))
             .collect();
-        let (verdicts, remote_findings, link_probe) = tokio::join!(
+        let (verdicts, remote_findings, neighbour_replies) = tokio::join!(
             running.connections.examine(ports.clone(), peers),
             join_all(probes),
             spawn_blocking(move || duplicates::probe_all(&segments)),
         );
 
-        let macs_by_vip = link_probe??;
+        let macs_by_vip = neighbour_replies??;
         let mut vip_answers = BTreeMap::new();
-        for vip in foreign_vips {
+        for vip in peer_vips {
             vip_answers.insert(vip, macs_by_vip.get(&vip).copied());
         }
 
@@ -162,15 +166,24 @@ impl Examination {
         tokio::try_join!(Self::run(subject, running, ports), duplicates(subject))
     }
 
+    /// What the probes have found wrong with a backend, if anything.
     fn finding(&self, port: Port, backend: SocketAddr) -> Option<Condition> {
-        // Many networks have no router.
-        let is_routerless = self.verdicts.verdict(port, backend)
-            == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
-        let finding = self.verdicts.finding(&self.inputs, port, backend);
-        finding.filter(|finding| !is_routerless || finding.severity != Severity::Note)
+        let finding = self.verdicts.finding(&self.inputs, port, backend)?;
+
+        // Without a default route, a backend can reply only to clients on its own link. That is normal in a network
+        // without a router, so it is not worth a mere note.
+        let verdict = self.verdicts.verdict(port, backend);
+        let lacks_default_route = verdict == Some(&Verdict::OnLinkOnly(Fault::NoDefaultRoute));
+        if lacks_default_route && finding.severity == Severity::Note {
+            return None;
+        }
+        Some(finding)
     }
 
-    /// The steps for what `status` lists. An address or backend is followed until it fails.
+    /// Builds the list of diagnostic steps for the Services, VIPs, ports and proxies in `status`, in the order that a
+    /// connection passes them. A VIP's ports are left out if the VIP itself fails.
+    ///
+    /// `duplicates` has the findings about other hosts that answer for a VIP.
     pub(crate) fn steps(
         &self,
         subject: &Subject,
@@ -268,7 +281,8 @@ impl Examination {
         }
     }
 
-    /// The steps for one port, from the verdicts on its backends and from their health checks.
+    /// The diagnostic steps for one port, such as forwarding, firewall and listener. They combine the probe results of
+    /// its backends with their health checks.
     fn port_steps(&self, running: &Running, status: &Status, port: Port) -> Vec<Step> {
         let mut results = PortResults::default();
         for backend in self.inputs.backends(port).into_values() {
@@ -294,7 +308,8 @@ impl Examination {
         results.into_steps(port)
     }
 
-    /// Lists a backend under each step that it has passed, and its finding under the step that it has reached.
+    /// Adds an agent's probe result for one backend to `results`. The backend is listed under each of the
+    /// [`HOST_STEPS`] that it has passed, and its finding, if any, under the step at which it has stopped.
     fn add_verdict(
         &self,
         results: &mut PortResults,
@@ -322,7 +337,8 @@ impl Examination {
         }
     }
 
-    /// Adds a backend for which no agent has a verdict.
+    /// Adds a backend that no agent has probed to `results`. If this host has connected to it instead, that tells only
+    /// whether it listens.
     fn add_remote_probe(&self, results: &mut PortResults, port: Port, backend: &Backend) {
         let label = self.label(port, backend);
         // An entry means that this host has probed the backend, and holds a finding if that has failed.
@@ -338,6 +354,7 @@ impl Examination {
         }
     }
 
+    /// Names a backend in the doctor's output. One that only stands for a host's NAT rules is named after those.
     fn label(&self, port: Port, backend: &Backend) -> String {
         match (backend.route, backend.node) {
             (Route::Proxy, _) => {
@@ -364,6 +381,7 @@ struct Probers {
 }
 
 impl Probers {
+    /// Decides who probes each backend of `ports`, apart from those that this host's agent probes anyway.
     fn of(ports: &[Port], inputs: &Inputs, running: &Running) -> Self {
         let mut peers = BTreeSet::new();
         let mut remote_backends = Vec::new();
@@ -372,7 +390,14 @@ impl Probers {
                 let prober = inputs.prober(*port, &backend);
                 if running.peers.contains(prober) {
                     peers.insert(prober.to_owned());
-                } else if prober != inputs.host() && backend.route != Route::Proxy {
+                    continue;
+                }
+
+                // No agent can be asked on the responsible host, so this host connects to the backend itself. That is
+                // pointless if the "backend" only stands for that host's NAT rules.
+                let is_on_other_host = prober != inputs.host();
+                let stands_for_nat_rules = backend.route == Route::Proxy;
+                if is_on_other_host && !stands_for_nat_rules {
                     remote_backends.push((*port, backend));
                 }
             }
@@ -406,8 +431,8 @@ impl PortResults {
     }
 }
 
-/// The segment of each address among `ports` that a peer should answer for.
-fn foreign_vip_segments(
+/// The network segment on which to probe each address among `ports` that another host owns.
+fn segments_of_peer_vips(
     subject: &Subject,
     running: &Running,
     ports: &[Port],
@@ -448,7 +473,8 @@ fn service_steps(status: &Status) -> Vec<Step> {
     steps
 }
 
-/// The index in [`HOST_STEPS`] of the first step that a backend has not passed; their number if it has passed all.
+/// Maps a backend's probe result to the index in [`HOST_STEPS`] of the first step that it has not passed, or to the
+/// number of steps if it has passed all. Replies are not traced for UDP.
 fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> usize {
     match verdict {
         Verdict::Listens | Verdict::AllowList(_) | Verdict::MayBlockProxy(_) => FIREWALL,
@@ -472,6 +498,8 @@ fn first_step_not_passed(port: Port, backend: &Backend, verdict: &Verdict) -> us
     }
 }
 
+/// The finding for a VIP that no host answers for by ARP or NDP. Without an election, the host that should own it is
+/// probably not running.
 fn no_answer(subject: &Subject, address: IpAddr) -> Condition {
     let interface = subject.config.interface_of(&address).map_or("", String::as_str);
     if !subject.config.election.fails_over() {

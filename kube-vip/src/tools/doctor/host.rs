@@ -45,6 +45,8 @@ pub(super) fn settings(subject: &Subject) -> Vec<Condition> {
     found
 }
 
+/// A finding for each file system that the eBPF data plane lacks: bpffs for pinning, and cgroup2 for balancing local
+/// clients.
 fn missing_mounts(config: &Config) -> Vec<Condition> {
     let mut found = Vec::new();
     if !can_pin() {
@@ -138,7 +140,8 @@ fn filtered_tags(subject: &Subject) -> Option<Condition> {
     })
 }
 
-/// The finding for kube-proxy in IPVS mode without `strictARP`.
+/// The finding for kube-proxy in IPVS mode without `strictARP`. It assigns each Service's VIP to a device on every
+/// node, so all of them would answer ARP for it.
 fn strict_arp(subject: &Subject) -> Option<Condition> {
     let (manager, _) = subject.kubernetes.as_ref()?;
     let shares_arp_with_ipvs = manager.services.is_some()
@@ -169,6 +172,7 @@ fn uplinks(subject: &Subject) -> impl Iterator<Item = (&String, &Link, XdpMode)>
     })
 }
 
+/// A finding for each uplink on which an XDP program of other software is attached.
 pub(super) async fn foreign_xdp(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let occupied = netlink::links_with_xdp().await?;
 

@@ -10,7 +10,8 @@ use crate::connections::{Inputs, Port, trace_servers};
 use crate::linux::socket_table::tcp_listeners;
 use crate::status::{Condition, Severity};
 
-/// Traces connections to this host's servers at the unbalanced VIPs that it owns, and reports what stops them.
+/// Checks the VIPs that this host owns and that have no load balancer, so that clients reach this host's own servers.
+/// Traces a connection to each such server, and reports what would stop it.
 pub(super) fn check(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Some(running) = &subject.running else { return Ok(Vec::new()) };
     let config = &subject.config;

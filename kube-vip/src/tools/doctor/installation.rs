@@ -12,7 +12,8 @@ use crate::sources::firewall::{self, Balanced};
 use crate::status::{Code, Condition, HOST, diagnosis};
 use crate::view::View;
 
-/// Passes the programs through this kernel's verifier, without attaching or pinning them.
+/// Checks that this kernel's verifier accepts the eBPF programs, and returns a finding if it does not. They are loaded
+/// with small maps, and neither attached nor pinned.
 pub(super) fn programs(subject: &Subject) -> Option<Condition> {
     if let Err(error) = capabilities::check() {
         return Some(Code::MissingCapability.condition(
@@ -31,6 +32,8 @@ pub(super) fn programs(subject: &Subject) -> Option<Condition> {
     Some(diagnosis::no_ebpf(evidence, dataplane::remedy().as_deref()))
 }
 
+/// A finding for each firewall rule of this host that balanced traffic would bypass. It plans the frontends from the
+/// configuration, so the agent need not run.
 pub(super) fn firewall(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let view = View::beginning(
         Arc::clone(&subject.config),

@@ -14,6 +14,8 @@ use crate::status::{Code, Condition, Topic};
 
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
+/// Checks MetalLB's objects in `namespace`: whether their conversion webhook is dead, and, unless the agent is running,
+/// what kube-vip would do differently with them.
 pub(in crate::tools) async fn check(
     namespace: &str,
     access: &Access,
@@ -48,14 +50,16 @@ async fn differences(client: &Client, namespace: &str, access: &Access) -> Resul
     Ok(findings)
 }
 
-/// Finds the addresses of a node that lie in a pool, and that Services could no longer use.
+/// Finds the addresses of a node that lie in a pool. MetalLB gives such an address to a Service. kube-vip refuses to,
+/// unless the pool is declared to consist of node addresses, so a Service that has one would lose it.
 fn node_addresses(policy: &Policy, node: &Value) -> Vec<Condition> {
     let mut findings = Vec::new();
     for entry in items(&node["status"]["addresses"]) {
         let Ok(address) = text(&entry["address"]).parse::<IpAddr>() else { continue };
         let Some((pool, _)) = policy.pool_of(address) else { continue };
 
-        if policy.node_ports(address).is_none() {
+        let pool_allows_node_addresses = policy.node_ports(address).is_some();
+        if !pool_allows_node_addresses {
             let node = text(&node["metadata"]["name"]);
             findings.push(Code::WouldDiffer.condition(
                 pool,

@@ -16,7 +16,8 @@ use crate::sources::firewall::{self, helper_reason};
 use crate::status::condition::announce_only_command;
 use crate::status::{Code, Condition, HOST, Topic};
 
-/// Finds the NetworkPolicies, traffic distributions and firewall rules that would work differently.
+/// Before kube-vip takes over the LoadBalancer Services, finds what would then work differently: NetworkPolicies,
+/// traffic distributions and this node's firewall rules.
 pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condition>> {
     // Another check reports an API server that does not answer.
     let Ok(client) = client(access).await else { return Ok(Vec::new()) };
@@ -50,6 +51,8 @@ pub(super) async fn check(rules: &Services, access: &Access) -> Result<Vec<Condi
     Ok(findings)
 }
 
+/// The finding for a Service whose NetworkPolicy admits the nodes but not all clients. That works while the nodes
+/// masquerade connections, but kube-vip preserves the clients' addresses.
 pub(in crate::tools) async fn blocking_policy(
     policies: &NetworkPolicies,
     client: &Client,
@@ -62,6 +65,8 @@ pub(in crate::tools) async fn blocking_policy(
     Ok(Some(warning(service, &cause, "admit the clients")))
 }
 
+/// Whether kube-vip would balance this Service: it is of type LoadBalancer, has a class that kube-vip serves, and no
+/// annotation exempts it.
 fn would_balance(rules: &Services, service: &Value) -> bool {
     let annotations = &service["metadata"]["annotations"];
     let is_exempt = ["kube-vip.io/ignore", "kube-vip.io/announce-only"]
@@ -73,14 +78,17 @@ fn would_balance(rules: &Services, service: &Value) -> bool {
         && !is_exempt
 }
 
-/// Finds the firewall rules that affect the Services. Reading the rules blocks the thread.
+/// Finds this node's firewall rules that would affect the Services once kube-vip balances them. Reading the rules
+/// blocks the thread.
 fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
     let ports_by_service: Vec<_> = services.iter().map(frontend_ports).collect();
 
     let mut findings = Vec::new();
     for rule in &firewall::read()?.rules {
         for (service, ports) in services.iter().zip(&ports_by_service) {
-            if let Some(cause) = ports.iter().find_map(|port| helper_reason(rule, port)) {
+            // A port with a conntrack helper, as for FTP, cannot be balanced by kube-vip.
+            let conntrack_helper = ports.iter().find_map(|port| helper_reason(rule, port));
+            if let Some(cause) = conntrack_helper {
                 let evidence = format!(
                     "{}: this node would leave it to kube-proxy, because {cause}",
                     name(service)
@@ -91,6 +99,8 @@ fn firewall_rules(services: &[Value]) -> Result<Vec<Condition>> {
                     "keep kube-proxy running",
                 ));
             } else if rule.selector.names_address() && ports.iter().any(|port| rule.matches(port)) {
+                // The rule matches the Service's address. kube-vip forwards connections to other nodes before this
+                // node's firewall sees them, so the rule would miss those.
                 let cause = format!(
                     "a rule in chain `{}` names its address, but would see only the connections to this node's Pods",
                     rule.chain
@@ -125,6 +135,8 @@ fn name(service: &Value) -> String {
     format!("{}/{}", text(&service["metadata"]["namespace"]), text(&service["metadata"]["name"]))
 }
 
+/// The finding that a Service would behave differently under kube-vip. Besides `remedy`, it offers the command that
+/// leaves its balancing to kube-proxy.
 fn warning(service: &Value, cause: &str, remedy: &str) -> Condition {
     let metadata = &service["metadata"];
     let command = announce_only_command(text(&metadata["namespace"]), text(&metadata["name"]));

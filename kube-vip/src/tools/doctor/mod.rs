@@ -58,7 +58,7 @@ pub(crate) struct Running {
 
 type Check<'a> = BoxFuture<'a, anyhow::Result<Vec<Condition>>>;
 
-/// Returns the findings, unranked.
+/// Runs all of the doctor's checks concurrently, each with a timeout, and returns their findings unsorted.
 pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
     let subject = Arc::new(subject);
     let mut checks = host_checks(&subject);
@@ -71,6 +71,8 @@ pub(crate) async fn examine(subject: Subject) -> Vec<Condition> {
     join_all(bounded).await.into_iter().flatten().chain(host::settings(&subject)).collect()
 }
 
+/// The checks of this host and its network, not yet started, each with the topic under which a failure to run it is
+/// reported. Some need a running agent, and others apply only before one is started.
 fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
     let mut checks = vec![
         (Topic::ForeignProgram, host::foreign_xdp(subject).boxed()),
@@ -93,6 +95,8 @@ fn host_checks(subject: &Arc<Subject>) -> Vec<(Topic, Check<'_>)> {
     checks
 }
 
+/// The checks of the Kubernetes cluster, not yet started, each with the topic under which a failure to run it is
+/// reported. There are none outside Kubernetes.
 fn cluster_checks(subject: &Subject) -> Vec<(Topic, Check<'_>)> {
     let Some((manager, access)) = &subject.kubernetes else { return Vec::new() };
     let is_running = subject.running.is_some();

@@ -23,6 +23,8 @@ const ROUNDS: usize = 3;
 const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
 const ECHO_ID: u16 = u16::from_be_bytes(*b"kv");
 
+/// Pings up to [`MAX_TARGETS`] peers with packets as large as the interface's MTU, and reports the paths that silently
+/// drop them.
 pub(super) async fn check(subject: &Subject) -> Vec<Condition> {
     let config = &subject.config;
     let interface = &config.interface;
@@ -38,6 +40,8 @@ pub(super) async fn check(subject: &Subject) -> Vec<Condition> {
     found
 }
 
+/// Pings `address` with several packet sizes. Returns a finding if it answers small packets but not those of size
+/// `mtu`, or if the test could not run.
 async fn probe(address: IpAddr, interface: &str, mtu: u16) -> Option<Condition> {
     match largest_echo(address, mtu).await {
         Ok(Some(largest)) if largest < mtu => Some(Code::MtuBlackHole.condition(
@@ -55,7 +59,8 @@ async fn probe(address: IpAddr, interface: &str, mtu: u16) -> Option<Condition> 
     }
 }
 
-/// Hosts with an agent come first, since most traffic is forwarded to them.
+/// The peer addresses whose path MTU is tested. Hosts with an agent come first, since most traffic is forwarded to
+/// them.
 fn targets(config: &Config) -> Vec<IpAddr> {
     let agentless = config.remote_peers.iter().filter(|peer| !config.may_have_agent(&peer.id));
     let peers = config.probed_peers().chain(agentless);
@@ -93,14 +98,17 @@ async fn largest_echo(address: IpAddr, mtu: u16) -> io::Result<Option<u16>> {
 
 /// An echo request to `target`, for an IP packet of `size` bytes. Its sequence number is the size.
 fn echo_request(target: IpAddr, size: u16) -> Vec<u8> {
+    const IPV4_HEADER_LENGTH: usize = 20;
+    const IPV6_HEADER_LENGTH: usize = 40;
+
     let echo = IcmpEchoHeader { id: ECHO_ID, seq: size };
     // Zero padding does not change the checksum, and the kernel computes that of ICMPv6 (RFC 3542 §3.1).
     let (mut message, ip_header_length) = if target.is_ipv4() {
         let header = Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]);
-        (header.to_bytes().to_vec(), 20)
+        (header.to_bytes().to_vec(), IPV4_HEADER_LENGTH)
     } else {
         let header = Icmpv6Header::new(Icmpv6Type::EchoRequest(echo));
-        (header.to_bytes().to_vec(), 40)
+        (header.to_bytes().to_vec(), IPV6_HEADER_LENGTH)
     };
 
     message.resize(usize::from(size).saturating_sub(ip_header_length), 0);

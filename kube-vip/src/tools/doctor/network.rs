@@ -29,7 +29,8 @@ async fn probe_listener(address: SocketAddr) -> io::Result<()> {
     timeout(CONNECT_TIMEOUT, half_open(address, None)).await?
 }
 
-/// Says so if a check covers only some of its targets.
+/// A finding that tells the user that a check has probed only [`MAX_TARGETS`] of its `total` addresses; `None` if it
+/// has probed all.
 pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
     (total > MAX_TARGETS).then(|| {
         Code::NotChecked
@@ -38,9 +39,11 @@ pub(super) fn truncation(topic: Topic, total: usize) -> Option<Condition> {
     })
 }
 
-/// Asks the link for VIPs that only this host or a peer may use.
+/// Probes by ARP or NDP for other devices that use one of the VIPs, and returns a finding for each.
 pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Condition>> {
     let Subject { config, links, running, .. } = subject;
+
+    // A running agent checks the VIPs that it owns. Without an agent, the owners are unknown, so all are checked.
     let mut targets = Vec::new();
     for vip in config.vips.addresses() {
         let may_be_owner = running.as_ref().is_none_or(|running| running.owned.contains(vip));
@@ -48,10 +51,13 @@ pub(super) async fn duplicates(subject: &Subject) -> anyhow::Result<Vec<Conditio
             targets.push((*vip, segment));
         }
     }
-    let mut found = Vec::from_iter(truncation(Topic::DuplicateAddress, targets.len()));
+
+    let note_on_skipped_vips = truncation(Topic::DuplicateAddress, targets.len());
+    let mut found = Vec::from_iter(note_on_skipped_vips);
     let targets = targets.into_iter().take(MAX_TARGETS).collect();
 
-    // A peer that answers for a VIP of this host is a second owner, unless VIPs are routed.
+    // A peer that answers for a VIP of this host is a second owner. Its answer is fine if no agent runs here, since it
+    // may then be the only owner, or if VIPs are routed, since several hosts then have them.
     let peers_may_answer = running.is_none() || config.routing.is_some();
     let allowed_peers = if peers_may_answer { &config.remote_peers[..] } else { &[] };
     let allowed = allowed_peers.iter().flat_map(|peer| peer.addresses.clone()).collect();
@@ -159,7 +165,8 @@ fn unplugged_interface(subject: &Subject) -> Option<&str> {
     None
 }
 
-/// Whether a host on the link ignores ARP or NDP. A connection's error cannot tell, since firewalls cause the same.
+/// Whether the neighbour table shows that a host on the link does not answer ARP or NDP. The error of a connection
+/// cannot tell that, because a firewall can cause the same one.
 async fn is_absent(address: IpAddr) -> bool {
     let mut entries = neighbours::list().await.unwrap_or_default();
     entries.retain(|entry| entry.address == address);

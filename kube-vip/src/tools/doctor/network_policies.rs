@@ -16,7 +16,8 @@ pub(in crate::tools) struct NetworkPolicies {
 }
 
 impl NetworkPolicies {
-    /// `scope` is empty, or `namespaces/NAME/`.
+    /// Fetches the ingress NetworkPolicies, and the nodes' addresses and Pod networks to compare them with. `scope` is
+    /// empty for all namespaces, or else `namespaces/NAME/`.
     pub(in crate::tools) async fn read(client: &Client, scope: &str) -> Result<Self> {
         let path = format!("/apis/networking.k8s.io/v1/{scope}networkpolicies");
         let mut policies = list(client, &path, Query::All).await?;
@@ -91,16 +92,22 @@ async fn pod_labels(client: &Client, service: &Value) -> Result<Option<Value>> {
     }))
 }
 
-/// Whether an ingress rule may apply to a Service's port. A named port may be any.
+/// Whether a NetworkPolicy's ingress rule may apply to a Service's port. Port names are not resolved, so a named port
+/// on either side counts as a match.
 fn may_cover(rule: &Value, port: &Value) -> bool {
+    // A rule without ports applies to all.
+    if rule["ports"].is_null() {
+        return true;
+    }
+
     let mut entries = items(&rule["ports"]).filter(|entry| entry["protocol"] == port["protocol"]);
-    rule["ports"].is_null()
-        || entries.any(|entry| match (entry["port"].as_u64(), port["targetPort"].as_u64()) {
-            (Some(first), Some(target)) => {
-                (first..=entry["endPort"].as_u64().unwrap_or(first)).contains(&target)
-            }
-            _ => true,
-        })
+    entries.any(|entry| match (entry["port"].as_u64(), port["targetPort"].as_u64()) {
+        (Some(first), Some(target)) => {
+            let last = entry["endPort"].as_u64().unwrap_or(first);
+            (first..=last).contains(&target)
+        }
+        _ => true,
+    })
 }
 
 fn network(value: &Value) -> Option<IpNet> {

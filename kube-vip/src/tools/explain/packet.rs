@@ -52,18 +52,25 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 pub(super) const SENDER: Mac = Mac([0x02, 0, 0, 0, 0, 0]);
 
 impl Packet {
+    /// The packet's addresses, ports and IP protocol number, as the data plane identifies its connection.
     pub fn flow(&self) -> Flow {
-        let protocol = match (self.protocol, self.client.is_ipv4()) {
-            (Protocol::Tcp, _) => 6,
-            (Protocol::Udp, _) => 17,
-            (Protocol::Sctp, _) => 132,
-            (Protocol::Icmp, true) => 1,
-            (Protocol::Icmp, false) => 58,
+        const IPPROTO_ICMP: u8 = 1;
+        const IPPROTO_TCP: u8 = 6;
+        const IPPROTO_UDP: u8 = 17;
+        const IPPROTO_ICMPV6: u8 = 58;
+        const IPPROTO_SCTP: u8 = 132;
+
+        let protocol = match self.protocol {
+            Protocol::Tcp => IPPROTO_TCP,
+            Protocol::Udp => IPPROTO_UDP,
+            Protocol::Sctp => IPPROTO_SCTP,
+            Protocol::Icmp if self.client.is_ipv4() => IPPROTO_ICMP,
+            Protocol::Icmp => IPPROTO_ICMPV6,
         };
         Flow { client: self.client, vip: self.destination, protocol }
     }
 
-    /// The packet type, for display.
+    /// The packet type, for display. `goes_on` is set if the packet continues a connection instead of opening one.
     pub fn name(&self) -> &'static str {
         match (self.protocol, self.goes_on) {
             (Protocol::Tcp, false) => "a SYN",
@@ -91,12 +98,14 @@ impl Packet {
                 // Version 4, and a header of five words.
                 frame.extend([0x45, 0]);
                 frame.extend((20 + length).to_be_bytes());
+                // Identification and fragment offset, TTL, protocol and checksum.
                 frame.extend([0, 0, 0, 0, TTL, protocol, 0, 0]);
                 frame.extend(client.octets());
                 frame.extend(destination.octets());
             }
             (client, destination) => {
                 frame.extend(IPV6);
+                // Version 6, without traffic class or flow label.
                 frame.extend([0x60, 0, 0, 0]);
                 frame.extend(length.to_be_bytes());
                 frame.extend([protocol, TTL]);
@@ -109,7 +118,8 @@ impl Packet {
         frame
     }
 
-    /// The shortest header of the packet's protocol: the ports and the fields that follow them, or an echo request.
+    /// Builds the shortest transport header: the ports and the fields that follow them, or an ICMP echo request.
+    /// With `goes_on`, it continues a connection instead of opening one.
     fn transport(&self) -> Vec<u8> {
         const SYN: u8 = 2;
         const ACK: u8 = 16;
@@ -155,10 +165,12 @@ pub(super) struct Headers {
 }
 
 impl Headers {
-    /// Returns `None` if the Ethernet or IP header is truncated.
+    /// Reads the MAC addresses, IP addresses and ports of an Ethernet frame, assuming that it has no IP options or
+    /// extension headers. Returns `None` if the Ethernet or IP header is truncated.
     pub(super) fn parse(frame: &[u8]) -> Option<Self> {
         let packet = frame.get(ETHERNET_HEADER..)?;
         let is_ipv4 = frame[ETHER_TYPE_OFFSET..ETHERNET_HEADER] == IPV4;
+        // The numbers are the offsets of the two addresses in the IP header, and its length.
         let (source, destination, ip_header_length) = if is_ipv4 {
             (ipv4_at(packet, 12)?, ipv4_at(packet, 16)?, 20)
         } else {

@@ -84,6 +84,7 @@ fn owner(vip: &VipStatus) -> Owner {
     Owner { host: vip.owner.clone(), here: vip.owned, everyone, remaining_ms }
 }
 
+/// Describes the backend at `address`, with its host and forwarding method if the status lists it among `backends`.
 fn describe_backend(backends: &[BackendStatus], address: SocketAddr) -> Backend {
     let known =
         backends.iter().find(|backend| SocketAddr::new(backend.address, backend.port) == address);
@@ -99,6 +100,7 @@ struct Names<'a> {
 }
 
 impl Names<'_> {
+    /// Describes the result of the data plane's lookup in a frontend's hash table, with names from the agent's status.
     fn frontend(&self, TableLookup { slot, slots, backend, stays }: TableLookup) -> Frontend {
         // A frontend added since the status was fetched has no name.
         let known = self.status.frontends.iter().find(|frontend| {
@@ -132,27 +134,28 @@ impl Names<'_> {
         peer.map_or_else(|| address.to_string(), |peer| peer.id.clone())
     }
 
-    /// Derives the decision from the program's action and output frame.
+    /// Works out what the eBPF program has done with the simulated packet, by comparing its output frame with the
+    /// input. `arrived` is the interface on which the packet came in.
     fn decision(&self, outcome: &Outcome, arrived: &str) -> anyhow::Result<Decision> {
         let Packet { client, destination, .. } = self.packet;
         if outcome.action == Action::Drop {
             return Ok(Decision::Dropped);
         }
-        let Some(seen) = Headers::parse(&outcome.frame) else { return Ok(Decision::Dropped) };
+        let Some(output) = Headers::parse(&outcome.frame) else { return Ok(Decision::Dropped) };
 
         if outcome.action == Action::Pass {
-            if seen.destination == destination {
+            if output.destination == destination {
                 return Ok(Decision::Passed);
             }
-            let client = (seen.source != client).then_some(seen.source);
-            return Ok(Decision::Delivered { backend: seen.destination, client });
+            let client = (output.source != client).then_some(output.source);
+            return Ok(Decision::Delivered { backend: output.destination, client });
         }
         // The frame goes back to the simulated client.
-        if seen.to == SENDER {
+        if output.to == SENDER {
             return Ok(Decision::Answered);
         }
 
-        let hop = self.live.next_hop(seen.from, seen.to, client.is_ipv4())?;
+        let hop = self.live.next_hop(output.from, output.to, client.is_ipv4())?;
         let interface = match hop {
             Some(hop) if outcome.action == Action::Redirect => {
                 if_indextoname(hop.interface)?.into_string()?
@@ -161,14 +164,15 @@ impl Names<'_> {
         };
 
         let tunnel = outcome.counted.contains(&Reason::Tunnelled);
-        if !tunnel && seen.destination != destination {
-            let Headers { source, destination, .. } = seen;
+        if !tunnel && output.destination != destination {
+            let Headers { source, destination, .. } = output;
             return Ok(Decision::Translated { source, destination, interface });
         }
 
         // With a tunnel, the next hop may be a router, so use the outer destination.
-        let host = if tunnel { Some(seen.destination.ip()) } else { hop.and_then(|hop| hop.host) };
+        let host =
+            if tunnel { Some(output.destination.ip()) } else { hop.and_then(|hop| hop.host) };
         let host = host.map(|address| self.host(address));
-        Ok(Decision::Forwarded { host, mac: seen.to.to_string(), interface, tunnel })
+        Ok(Decision::Forwarded { host, mac: output.to.to_string(), interface, tunnel })
     }
 }

@@ -42,6 +42,7 @@ impl Explanation {
         if self.protocol == Protocol::Icmp { end.ip().to_string() } else { end.to_string() }
     }
 
+    /// The text of the `owner` line: which host answers for the packet's destination address.
     fn owner(&self) -> String {
         let vip = self.destination.ip();
         match &self.owner {
@@ -60,6 +61,8 @@ impl Explanation {
         }
     }
 
+    /// The text of the `frontend` line: the load balancer that matches the packet, or that its port is not balanced.
+    /// `None` omits the line, for ICMP and for an address that is not a VIP.
     fn frontend(&self) -> Option<String> {
         match &self.frontend {
             Some(Frontend { name, backends, slots, .. }) => {
@@ -75,7 +78,8 @@ impl Explanation {
         }
     }
 
-    /// Describes the slot and its backend, if the packet has a frontend.
+    /// The text of the `slot` line: the entry of the frontend's hash table that the packet maps to, and the backend in
+    /// it. `None` if the packet has no frontend.
     fn slot(&self) -> Option<String> {
         let frontend = self.frontend.as_ref()?;
         let is_vip = self.owner.is_some();
@@ -92,6 +96,7 @@ impl Explanation {
         Some(format!("{}: {target}{affinity}", frontend.slot))
     }
 
+    /// The text of the `action` line: what this host does with the packet.
     fn describe_decision(&self) -> String {
         match &self.way {
             Decision::Delivered { backend, client: None } => {
@@ -138,7 +143,8 @@ impl Explanation {
         text
     }
 
-    /// Describes how the next host handles a forwarded packet.
+    /// The text of the `next hop` line: what the other host will do with a packet that this host forwards. `None` if
+    /// the packet is not forwarded, or its backend is unknown.
     fn describe_next_host(&self) -> Option<String> {
         let Decision::Forwarded { host, .. } = &self.way else { return None };
         let host = host.as_deref().unwrap_or("that host");

@@ -28,6 +28,8 @@ const PLUGINS: [(&str, &str); 10] = [
     ("weave-net", "Weave Net"),
 ];
 
+/// Adds the cluster's version, network plugins and service proxy to the report. Also reports kube-proxy settings,
+/// kernels and Pod Security levels that would hinder the agents.
 pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<()> {
     let version = subject.client.apiserver_version().await?.git_version;
     let proxy_config = kube_proxy_config(subject).await?;
@@ -38,9 +40,9 @@ pub(super) async fn check(subject: &Subject<'_>, report: &mut Report) -> Result<
         version,
     };
 
-    let answers_everywhere =
+    let all_nodes_answer_arp =
         proxy_config["mode"] == "ipvs" && proxy_config["ipvs"]["strictARP"] != true;
-    if answers_everywhere && subject.proposal.manager.mode == Mode::Arp {
+    if all_nodes_answer_arp && subject.proposal.manager.mode == Mode::Arp {
         report.findings.push(Code::WouldDiffer.condition(
             "kube-proxy",
             "kube-proxy uses IPVS without strictARP, so nodes without an agent answer for every VIP",
@@ -60,6 +62,7 @@ fn has_daemon_set(subject: &Subject<'_>, part: &str) -> bool {
         .any(|daemon_set| text(&daemon_set["metadata"]["name"]).contains(part))
 }
 
+/// Guesses the cluster's network plugins from the name of each DaemonSet, or else from flannel's node annotation.
 fn network_plugins(subject: &Subject<'_>) -> Vec<&'static str> {
     let mut plugins = Vec::new();
     for (part, plugin) in PLUGINS {
@@ -116,6 +119,7 @@ async fn service_proxy(
     }))
 }
 
+/// One finding for all nodes whose kernel is too old for the eBPF programs; `None` if there are none.
 fn old_kernels(nodes: &[Value]) -> Option<Condition> {
     let mut old = Vec::new();
     for node in nodes {

@@ -93,6 +93,8 @@ pub(crate) async fn examine(mut proposal: Proposal, server: &Access) -> Result<R
 
 const NO_SERVICES: &str = "these settings disable Services; unset the variable svc_enable";
 
+/// Connects to the API server, and fetches the objects that most preflight checks need: every Node, Service, Namespace
+/// and DaemonSet.
 async fn read_cluster<'a>(proposal: &'a Proposal, server: &'a Access) -> Result<Subject<'a>> {
     let client = doctor::cluster::client(server)
         .await

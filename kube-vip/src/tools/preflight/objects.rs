@@ -62,12 +62,17 @@ fn collection(document: &Value) -> String {
 
 /// Whether applying the document would leave the existing object as it is.
 fn is_applied(document: &Value, existing: &Value) -> bool {
-    // The items of a list have no kind.
+    // A ConfigMap's `data` gets no defaults from the API server, so additional keys there are a difference too.
+    if document["data"] != existing["data"] {
+        return false;
+    }
+
     let mut fields = document.as_object().into_iter().flatten();
-    document["data"] == existing["data"]
-        && fields.all(|(key, value)| {
-            key == "apiVersion" || key == "kind" || is_subset(value, &existing[key])
-        })
+    fields.all(|(key, value)| {
+        // `existing` comes from a list response, whose items lack these two fields.
+        let is_type_field = key == "apiVersion" || key == "kind";
+        is_type_field || is_subset(value, &existing[key])
+    })
 }
 
 /// Whether `actual` has all values of `wanted`.
@@ -87,7 +92,10 @@ fn is_subset(wanted: &Value, actual: &Value) -> bool {
     }
 }
 
-/// Finds an object that something else needs. Applying would change it, and uninstalling would delete it.
+/// The finding for an `existing` object that has the name of the manifest's `document`, but that something else needs.
+/// Applying the manifest would change it, and uninstalling would delete it.
+///
+/// `is_upgrade` says that kube-vip is already installed under these names.
 fn foreign_object(document: &Value, existing: &Value, is_upgrade: bool) -> Option<Condition> {
     let object = format!("{} {}", text(&document["kind"]), name_of(document));
 
@@ -141,6 +149,7 @@ fn agent_container(daemon_set: &Value) -> Option<&Value> {
     containers.find(|container| container["name"] == "kube-vip")
 }
 
+/// Parses a kube-vip container's environment variables as an agent's settings; `None` if they are invalid.
 fn agent_settings(container: &Value) -> Option<Manager> {
     let variables: Words = items(&container["env"])
         .map(|entry| (text(&entry["name"]).to_owned(), text(&entry["value"]).to_owned()))
@@ -148,7 +157,8 @@ fn agent_settings(container: &Value) -> Option<Manager> {
     settings::resolve(&Words::new(), &variables, None).manager().ok()
 }
 
-/// Finds an instance or port that the agents of another DaemonSet have on their nodes.
+/// The finding for another kube-vip DaemonSet whose `container` already uses the instance name, peer port or metrics
+/// port that the new agents, with the settings `own`, would need on the same nodes.
 fn shared_resource(own: &Manager, daemon_set: &str, container: &Value) -> Option<Condition> {
     let other = agent_settings(container)?;
 

@@ -16,7 +16,8 @@ use crate::status::{Code, Severity};
 
 const REMEDY: &str = "pass a range that nothing else uses with --pool";
 
-/// The policy that the agents would derive from the new ConfigMap.
+/// The address pools that the agents would read from the new ConfigMap, together with the namespace labels that their
+/// selectors need.
 pub(super) fn policy(subject: &Subject<'_>) -> Policy {
     let mut policy = Policy::from_config_map(&subject.proposal.document("ConfigMap")["data"]);
 
@@ -29,15 +30,20 @@ pub(super) fn policy(subject: &Subject<'_>) -> Policy {
     policy
 }
 
+/// Warns if `address`, which belongs to a node or the control plane, lies in a pool. The allocator would skip it.
 pub(super) fn check_reserved(policy: &Policy, address: IpAddr, report: &mut Report) {
-    if let Some((pool, _)) = policy.pool_of(address)
-        && policy.node_ports(address).is_none()
-    {
-        let message = format!(
-            "{address} of pool {pool} belongs to a node or the control plane, and would be skipped"
-        );
-        report.findings.push(Code::PoolInUse.condition(address, message, REMEDY).error_if(false));
+    let Some((pool, _)) = policy.pool_of(address) else { return };
+    // A pool with `nodeAddressPorts` is meant to consist of node addresses.
+    let pool_allows_node_addresses = policy.node_ports(address).is_some();
+    if pool_allows_node_addresses {
+        return;
     }
+
+    let message = format!(
+        "{address} of pool {pool} belongs to a node or the control plane, and would be skipped"
+    );
+    let finding = Code::PoolInUse.condition(address, message, REMEDY);
+    report.findings.push(finding.with_severity(Severity::Warning));
 }
 
 /// Reports pool addresses that another load balancer's Services use, and pools that overlap another allocator's.
@@ -115,6 +121,8 @@ async fn cilium_pools(subject: &Subject<'_>) -> Result<Vec<Value>> {
     Ok(Vec::new())
 }
 
+/// The names that a ConfigMap with kube-vip address pools may have: the default one, and any that a DaemonSet in the
+/// cluster is configured with.
 fn config_map_names<'a>(subject: &'a Subject<'_>) -> BTreeSet<&'a str> {
     let mut names = BTreeSet::from(["kubevip"]);
     for daemon_set in &subject.daemon_sets {
@@ -125,6 +133,7 @@ fn config_map_names<'a>(subject: &'a Subject<'_>) -> BTreeSet<&'a str> {
     names
 }
 
+/// Converts an address block of a Cilium pool to kube-vip's syntax: a CIDR, or `START-STOP`.
 fn cilium_range(block: &Value) -> String {
     if let Some(cidr) = block["cidr"].as_str() {
         return cidr.to_owned();

@@ -110,6 +110,8 @@ impl Report {
         !self.balancers.is_empty()
     }
 
+    /// Formats the preflight report for a terminal: the cluster, tables of balancers, Services and objects, what could
+    /// not be checked, and the findings.
     pub(crate) fn render(&self, style: Style) -> String {
         let mut out = self.cluster.render();
         let style = Style { wide: true, ..style };

@@ -23,32 +23,32 @@ use crate::tools::doctor::network_policies::NetworkPolicies;
 /// Adds each Service to the report with what the agents would do to it, and the findings about that.
 pub(super) async fn check(
     subject: &Subject<'_>,
-    foresight: &Foresight,
+    prediction: &Foresight,
     policy: &Policy,
     report: &mut Report,
 ) -> Result<()> {
     let Subject { server, proposal, nodes, .. } = subject;
     let admitted =
-        preview_admission(server, &proposal.manager, nodes, &foresight.services, policy).await;
+        preview_admission(server, &proposal.manager, nodes, &prediction.services, policy).await;
 
-    let ours = own_services(subject, foresight);
+    let own_names = own_services(subject, prediction);
 
     // With MetalLB's objects, addresses stay where its rules have put them.
     let allocation = if subject.rules.metallb.is_some() {
         Preview::default()
     } else {
-        preview(&subject.services, &ours, policy, &admitted.reserved)
+        preview(&subject.services, &own_names, policy, &admitted.reserved)
     };
 
     for (name, service) in survey::services(&subject.services).iter() {
         let old_addresses: Vec<_> = service.ingress.iter().filter_map(Ingress::address).collect();
-        let (action, reason) = match reason_to_leave(subject, foresight, name) {
+        let (action, reason) = match reason_to_leave(subject, prediction, name) {
             Some(reason) => (ServiceAction::Leave, reason),
             None => outcome(name, service, &admitted, &allocation),
         };
 
         if let Some(new_addresses) = allocation.addresses.get(name)
-            && ours.contains(name)
+            && own_names.contains(name)
         {
             warn_of_renumbering(name, &old_addresses, new_addresses, report);
         }
@@ -60,28 +60,28 @@ pub(super) async fn check(
     for address in admitted.reserved {
         super::pools::check_reserved(policy, address, report);
     }
-    check_network_policies(subject, foresight, &ours, report).await
+    check_network_policies(subject, prediction, &own_names, report).await
 }
 
 /// The names of the Services that the agents would not leave to others.
-fn own_services(subject: &Subject<'_>, foresight: &Foresight) -> BTreeSet<Name> {
-    let mut ours = BTreeSet::new();
-    for name in foresight.services.keys() {
-        if reason_to_leave(subject, foresight, name).is_none() {
-            ours.insert(name.clone());
+fn own_services(subject: &Subject<'_>, prediction: &Foresight) -> BTreeSet<Name> {
+    let mut own_names = BTreeSet::new();
+    for name in prediction.services.keys() {
+        if reason_to_leave(subject, prediction, name).is_none() {
+            own_names.insert(name.clone());
         }
     }
-    ours
+    own_names
 }
 
 /// Why the agents would not serve a Service; `None` if it would be theirs.
-fn reason_to_leave(subject: &Subject<'_>, foresight: &Foresight, name: &Name) -> Option<String> {
-    let Some(service) = foresight.services.get(name) else {
+fn reason_to_leave(subject: &Subject<'_>, prediction: &Foresight, name: &Name) -> Option<String> {
+    let Some(service) = prediction.services.get(name) else {
         return Some("it is outside svc_namespace".to_owned());
     };
 
     if let Some(condition) = balancers::condition(service) {
-        // The remedy follows the semicolon.
+        // Another load balancer has the Service. Drop the remedy, which follows the semicolon in the text.
         let cause = condition.text.split(';').next()?;
         if subject.proposal.options.takeover == Takeover::Requested {
             return Some(format!("{cause}, and is taken over once that is removed"));
@@ -97,7 +97,7 @@ fn reason_to_leave(subject: &Subject<'_>, foresight: &Foresight, name: &Name) ->
             None => "it has no class".to_owned(),
         });
     }
-    if subject.rules.metallb.is_some() && foresight.has_metallb && !service.has_own_addresses() {
+    if subject.rules.metallb.is_some() && prediction.has_metallb && !service.has_own_addresses() {
         return Some("it is left to MetalLB until its speakers are removed".to_owned());
     }
     None
@@ -148,11 +148,12 @@ fn warn_of_renumbering(name: &Name, old: &[IpAddr], new: &[IpAddr], report: &mut
 
 /// Reports the NetworkPolicies that would block clients once the Pods see their addresses.
 ///
-/// A policy is harmful if it would lock out the clients of a Service that works now.
+/// That is an error if it would break a Service that works now: another load balancer serves it, and kube-vip would
+/// take it over. Otherwise it is a warning. `own_names` are the Services that kube-vip would not leave to others.
 async fn check_network_policies(
     subject: &Subject<'_>,
-    foresight: &Foresight,
-    ours: &BTreeSet<Name>,
+    prediction: &Foresight,
+    own_names: &BTreeSet<Name>,
     report: &mut Report,
 ) -> Result<()> {
     let policies = NetworkPolicies::read(&subject.client, "")
@@ -162,8 +163,8 @@ async fn check_network_policies(
     for object in &subject.services {
         let metadata = &object["metadata"];
         let name = Name::new(text(&metadata["namespace"]), text(&metadata["name"]));
-        let Some(service) = foresight.services.get(&name) else { continue };
-        if !would_balance(subject, object, service) {
+        let Some(service) = prediction.services.get(&name) else { continue };
+        if !would_expose_client_addresses(subject, object, service) {
             continue;
         }
 
@@ -172,18 +173,22 @@ async fn check_network_policies(
             .with_context(|| format!("failed to list the Pods of {}", name_of(object)))?;
         let Some(mut finding) = finding else { continue };
 
-        let would_be_served = ours.contains(&name) || subject.takes_over();
+        let would_be_served = own_names.contains(&name) || subject.takes_over();
         if !would_be_served {
             finding.message.push_str(" after a takeover");
         }
-        let is_served_by_another = !service.ingress.is_empty() && !foresight.held.contains(&name);
+
+        let has_address = !service.ingress.is_empty();
+        let is_already_served_by_kube_vip = prediction.held.contains(&name);
+        let is_served_by_another = has_address && !is_already_served_by_kube_vip;
         report.findings.push(finding.error_if(would_be_served && is_served_by_another));
     }
     Ok(())
 }
 
-/// Whether Pods would see their clients' addresses, now or after a takeover.
-fn would_balance(subject: &Subject<'_>, object: &Value, service: &Service) -> bool {
+/// Whether a Service's Pods would see their clients' addresses, because kube-vip would balance it, now or after a
+/// takeover. `object` is the Service as JSON, and `service` its parsed form.
+fn would_expose_client_addresses(subject: &Subject<'_>, object: &Value, service: &Service) -> bool {
     let is_ignored = boolean(text(&object["metadata"]["annotations"]["kube-vip.io/ignore"]));
     let announces_only = service.annotations.get("announce-only").and_then(boolean);
 

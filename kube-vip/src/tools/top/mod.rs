@@ -66,6 +66,8 @@ pub(crate) struct Rate {
 }
 
 impl Sample {
+    /// Takes a sample of the counters in an agent's status, as the rows of three tables: VIPs, Services and backends.
+    /// `conditions` are the agent's problems, of which the first is shown.
     pub(crate) fn new(status: &Status, conditions: &[Condition], time: Instant) -> Self {
         let mut tables: [BTreeMap<String, Counters>; 3] = Default::default();
         let [vips, services, backends] = &mut tables;
@@ -100,7 +102,8 @@ impl Sample {
         Self { time, tables, problem: worst_problem(status, conditions) }
     }
 
-    /// A server in several load balancers has the sum of their connections.
+    /// Adds each server's state and open connections to the table of backends. A server in several load balancers gets
+    /// the sum of their connections, and a state other than `Up` takes precedence.
     pub(crate) fn add_servers(&mut self, report: &ServerReport) {
         let [_, _, backends] = &mut self.tables;
         for status in &report.servers {
@@ -135,6 +138,8 @@ impl Sample {
     }
 }
 
+/// The problem to show above the tables: that packets are not counted, or else the first of `conditions` and how many
+/// more there are.
 fn worst_problem(status: &Status, conditions: &[Condition]) -> Option<String> {
     if status.data_plane.as_ref().is_some_and(|plane| plane.kind != DataPlaneKind::Programs) {
         return Some("packets are counted only with eBPF".to_owned());
@@ -156,8 +161,9 @@ impl Counters {
         self.requests = vec![("received", proxy.requests), ("failed", proxy.failed)];
     }
 
+    /// A frontend's row: its traffic counters, and how many of its backends are ready.
     fn of_frontend(frontend: &FrontendStatus, status: &Status) -> Self {
-        // A delegated port lists the service proxy too, under its own address.
+        // A port that is left to the node's service proxy lists that as a backend with the frontend's own address.
         let has_services = !status.services.is_empty();
         let servers = frontend.backends.iter().filter(|backend| {
             let is_service_proxy = has_services
@@ -207,7 +213,7 @@ impl Rate {
             name: printable(name).into_owned(),
             detail: printable(&now.detail).into_owned(),
             packets_per_second: now.packets.saturating_sub(old.packets) * 1000 / millis,
-            bits_per_second: now.bytes.saturating_sub(old.bytes) * 8000 / millis,
+            bits_per_second: now.bytes.saturating_sub(old.bytes) * 8 * 1000 / millis,
             handshakes_per_second,
             requests_per_second,
             server: now.server,
@@ -248,6 +254,7 @@ fn per_second_rounded_up(old: u64, now: u64, millis: u64) -> u64 {
     (now.saturating_sub(old) * 1000).div_ceil(millis)
 }
 
+/// Formats a number with an SI prefix, such as `1.5M`.
 fn scaled(number: u64) -> String {
     for (size, prefix) in [(1e9, 'G'), (1e6, 'M'), (1e3, 'k')] {
         if number as f64 >= size {

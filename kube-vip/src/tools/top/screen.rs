@@ -43,6 +43,7 @@ pub(crate) fn run(title: &str, updates: &Receiver<Update>) -> io::Result<()> {
     result.and(restored)
 }
 
+/// Draws the latest update and handles key presses, until the user quits.
 fn event_loop(
     terminal: &mut DefaultTerminal,
     title: &str,
@@ -104,6 +105,7 @@ impl Screen {
         true
     }
 
+    /// Draws the whole screen: the title, the current problem, the three tables and a line of key hints.
     fn draw(&self, frame: &mut Frame<'_>, title: &str) {
         let text = self.problem.as_deref().unwrap_or_default();
         let problem_lines = wrapped_height(text, frame.area().width);
@@ -130,6 +132,8 @@ impl Screen {
         );
     }
 
+    /// Draws the table at `index` into `area`. Only the focused table is scrolled, and the footer counts the rows that
+    /// do not fit.
     fn draw_table(&self, frame: &mut Frame<'_>, index: usize, area: Rect) {
         let has_focus = index == self.focus;
         let first_row = if has_focus { self.offset } else { 0 };

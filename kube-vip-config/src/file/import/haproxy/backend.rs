@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::effects::{self, CHECKS};
+use super::effects::{self, HEALTH_CHECK_OPTIONS};
 use super::frontend::PortRange;
 use super::proxy::Sections;
 use super::server::{self, Options};
@@ -30,48 +30,54 @@ pub(super) fn complete<'a>(
     draft: &mut Draft<'_>,
 ) -> Result<Balancer<'a>> {
     let backend = sections.backend;
-    let lines = Options::of_servers(backend)?;
-    let mut servers = servers(&lines, backend, ports, draft)?;
-    let mut choice = Choice::read(backend, &lines, &mut servers)?;
+    let server_options = Options::of_servers(backend)?;
+    let mut servers = convert_servers(&server_options, backend, ports, draft)?;
+    let mut balancing = Balancing::read(backend, &server_options, &mut servers)?;
+    let server_settings = ServerSettings::read(&server_options)?;
 
-    let server_settings = ServerSettings::read(&lines)?;
-
-    let has_shared_choice = choice.is_sticky() && has_other_ports;
-    let proxy_reason = choice
-        .proxy_reason()
-        .or(server_settings.proxy_reason())
-        .or(proxy_reason(&balancer, &servers, sections, ports))
-        .or(has_shared_choice.then_some("giving a client one server on all its ports"));
+    // The kernel can balance the port unless it uses a feature that only the TCP proxy has.
+    let is_sticky_across_ports = balancing.is_sticky() && has_other_ports;
+    let proxy_only_feature = balancing
+        .proxy_only_algorithm()
+        .or(server_settings.proxy_only_setting())
+        .or(proxy_only_network_feature(&balancer, &servers, sections, ports))
+        .or(is_sticky_across_ports.then_some("giving a client one server on all its ports"));
     if !draft.options.prefers_kernel {
         balancer.needs_proxy = true;
-    } else if let Some(reason) = proxy_reason {
-        backend.section.differs(format!("uses the TCP proxy, for {reason}"));
+    } else if let Some(feature) = proxy_only_feature {
+        backend.section.report_difference(format!("uses the TCP proxy, for {feature}"));
         balancer.needs_proxy = true;
     } else {
-        choice.adapt_to_kernel(sections, &lines);
+        balancing.adapt_to_kernel(sections, &server_options);
     }
 
-    let mut map = add_keys(balancer.map, &choice, &server_settings);
+    let mut map = add_keys(balancer.map, &balancing, &server_settings);
     if balancer.needs_proxy {
-        map = sections.add_proxy_keys(map, choice.is_sticky())?;
+        map = sections.add_proxy_keys(map, balancing.is_sticky())?;
     }
 
-    let affinity_of = choice.has_affinity.then_some(backend.section);
+    let affinity_of = balancing.has_affinity.then_some(backend.section);
     Ok(Balancer { map, servers, affinity_of, ..balancer })
 }
 
-/// The first thing about the addresses, ports or headers that keeps a port from the kernel.
-fn proxy_reason(
+/// Checks whether the addresses, ports or headers of a load balancer need the TCP proxy, because the kernel cannot
+/// handle them. Returns the first reason, as text for a message.
+fn proxy_only_network_feature(
     balancer: &Balancer<'_>,
     servers: &[Server<'_>],
     sections: Sections<'_, '_>,
     ports: PortRange,
 ) -> Option<&'static str> {
+    // So far, only the `bind` option `v6only` can have set `needs_proxy`.
+    let is_ipv6_only = balancer.needs_proxy;
+    let is_only_on_host_addresses =
+        balancer.vips.is_empty() && !balancer.listen.iter().any(IpAddr::is_unspecified);
+
     let reasons = [
         (servers.iter().any(is_on_loopback), "a server on loopback"),
         (changes_ip_version(balancer, servers), "changing the IP version"),
-        (balancer.needs_proxy, "v6only"),
-        (balancer.is_proxied(), "an address that no vrrp_instance holds"),
+        (is_ipv6_only, "v6only"),
+        (is_only_on_host_addresses, "an address that no vrrp_instance holds"),
         (sections.forwards_client_address(), "forwardfor"),
         (!ports.is_single(), "a large range of ports"),
     ];
@@ -79,14 +85,14 @@ fn proxy_reason(
 }
 
 /// Adds the keys that say how servers are chosen and treated.
-fn add_keys(map: Map, choice: &Choice, settings: &ServerSettings) -> Map {
-    map.text("algorithm", choice.algorithm)
-        .text("sessionAffinity", choice.has_affinity.then_some("ClientIP"))
-        .duration("sessionAffinityTimeout", choice.affinity_timeout)
+fn add_keys(map: Map, balancing: &Balancing, settings: &ServerSettings) -> Map {
+    map.text("algorithm", balancing.algorithm)
+        .text("sessionAffinity", balancing.has_affinity.then_some("ClientIP"))
+        .duration("sessionAffinityTimeout", balancing.affinity_timeout)
         .text("proxyProtocol", settings.proxy_protocol)
         .switch("closeFailed", settings.closes_failed)
         .switch("closeBackups", settings.closes_backups)
-        .switch("allBackups", choice.uses_all_backups)
+        .switch("allBackups", balancing.uses_all_backups)
         .duration("slowStart", settings.slow_start.filter(|time| *time >= SECOND))
 }
 
@@ -99,17 +105,21 @@ struct ServerSettings {
 }
 
 impl ServerSettings {
-    fn read(lines: &[Options<'_>]) -> Result<Self> {
-        let proxy_protocol = lines.first().and_then(Options::proxy_protocol);
-        if let Some(other) = lines.iter().find(|line| line.proxy_protocol() != proxy_protocol) {
+    /// Reads the `server` options that kube-vip sets once per load balancer. Fails if the servers disagree on the PROXY
+    /// protocol. The first `slowstart` applies to all.
+    fn read(server_options: &[Options<'_>]) -> Result<Self> {
+        let proxy_protocol = server_options.first().and_then(Options::proxy_protocol);
+        if let Some(other) =
+            server_options.iter().find(|line| line.proxy_protocol() != proxy_protocol)
+        {
             return Err(out_of_scope(other.line, "`send-proxy` on only some servers"));
         }
 
-        let closes_failed = lines.iter().any(|line| line.has("on-marked-down"));
-        let closes_backups = lines.iter().any(|line| line.has("on-marked-up"));
+        let closes_failed = server_options.iter().any(|line| line.has("on-marked-down"));
+        let closes_backups = server_options.iter().any(|line| line.has("on-marked-up"));
 
         let mut slow_start = None;
-        for line in lines {
+        for line in server_options {
             slow_start = line.time("slowstart")?;
             if slow_start.is_some() {
                 break;
@@ -119,7 +129,7 @@ impl ServerSettings {
     }
 
     /// The first of these settings that only the TCP proxy supports.
-    fn proxy_reason(&self) -> Option<&'static str> {
+    fn proxy_only_setting(&self) -> Option<&'static str> {
         if self.proxy_protocol.is_some() {
             return Some("send-proxy");
         }
@@ -136,27 +146,33 @@ fn changes_ip_version(balancer: &Balancer<'_>, servers: &[Server<'_>]) -> bool {
     addresses.any(|address| balancer.vips.iter().any(|vip| vip.is_ipv4() != address.is_ipv4()))
 }
 
-/// Converts the `server` lines, after counting their cost against the import's limits.
-fn servers<'a>(
-    lines: &[Options<'a>],
+/// Converts a backend section's `server` lines. First estimates the work and the size of the result, and fails if they
+/// would exceed the import's limit.
+fn convert_servers<'a>(
+    server_options: &[Options<'a>],
     backend: &Proxy<'a>,
     ports: PortRange,
     draft: &mut Draft<'_>,
 ) -> Result<Vec<Server<'a>>> {
-    check_server_count(backend.section, lines.len())?;
+    check_server_count(backend.section, server_options.len())?;
 
     // Each server searches the section for settings, which is faster without the other servers.
     let mut settings = backend.clone();
     settings.statements.retain(|statement| !statement.is("server|server-template"));
-    draft.reserve_searches(backend.section, lines.len(), settings.statements.len())?;
+    draft.count_lookups_toward_limit(
+        backend.section,
+        server_options.len(),
+        settings.statements.len(),
+    )?;
 
     // Each server gets a copy of the check.
-    let check_lines =
-        settings.matching("tcp-check|http-check|default-server").chain(settings.matching(CHECKS));
-    let check_size: usize = check_lines.map(Statement::size).sum();
-    draft.reserve(backend.section, lines.len() * check_size)?;
+    let check_lines = settings
+        .matching("tcp-check|http-check|default-server")
+        .chain(settings.matching(HEALTH_CHECK_OPTIONS));
+    let check_size: usize = check_lines.map(Statement::cost).sum();
+    draft.count_toward_limit(backend.section, server_options.len() * check_size)?;
 
-    lines.iter().map(|line| server::convert(line, &settings, ports, draft)).collect()
+    server_options.iter().map(|line| server::convert(line, &settings, ports, draft)).collect()
 }
 
 /// Puts the load balancers that share a backend section's affinity into one `affinityGroup`, which needs the proxy.
@@ -173,7 +189,9 @@ pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
             && port_counts[&section.id] > 1
         {
             if !balancer.needs_proxy {
-                section.differs("uses the TCP proxy, to give a client one server on all its ports");
+                section.report_difference(
+                    "uses the TCP proxy, to give a client one server on all its ports",
+                );
                 balancer.needs_proxy = true;
             }
             balancer.map =
@@ -184,20 +202,20 @@ pub(super) fn share_affinity(balancers: &mut [Balancer<'_>]) {
 
 /// How a server is chosen.
 #[derive(Default)]
-struct Choice {
+struct Balancing {
     algorithm: Option<&'static str>,
     has_affinity: bool,
     affinity_timeout: Option<Duration>,
     uses_all_backups: bool,
 }
 
-impl Choice {
+impl Balancing {
     fn is_sticky(&self) -> bool {
         self.has_affinity || self.algorithm == Some("source")
     }
 
     /// The algorithm, as messages name it, if only the TCP proxy has it.
-    fn proxy_reason(&self) -> Option<&'static str> {
+    fn proxy_only_algorithm(&self) -> Option<&'static str> {
         match self.algorithm? {
             "leastconn" => Some("leastconn"),
             "single" => Some("sticking to one server"),
@@ -206,68 +224,75 @@ impl Choice {
         }
     }
 
-    /// Replaces or reports what the kernel cannot do.
-    fn adapt_to_kernel(&mut self, sections: Sections<'_, '_>, lines: &[Options<'_>]) {
+    /// Prepares an imported backend for kube-vip's in-kernel balancer: replaces source hashing with session affinity,
+    /// and warns about each setting that will behave differently from HAProxy.
+    fn adapt_to_kernel(&mut self, sections: Sections<'_, '_>, server_options: &[Options<'_>]) {
         // Only `source` gets here, since the other algorithms need the proxy. Session affinity replaces it.
         if self.algorithm.is_some() {
             self.algorithm = None;
             self.has_affinity = true;
-            sections.backend.section.differs(
+            sections.backend.section.report_difference(
                 "a client does not return to a server that has recovered, and may get other servers on the ports \
                  of other sections",
             );
         }
 
-        for options in lines.iter().filter(|options| options.has("maxconn")) {
-            options.line.differs("connections beyond `maxconn` are passed on instead of queued");
+        for options in server_options.iter().filter(|options| options.has("maxconn")) {
+            options
+                .line
+                .report_difference("connections beyond `maxconn` are passed on instead of queued");
         }
         for line in sections.statements() {
             if let Some(text) = effects::difference_in_kernel(line) {
-                line.differs(text);
+                line.report_difference(text);
             }
         }
     }
 
-    /// Reads `balance` and the stick rules. It also sorts backups last, and adjusts `servers` to express the choice.
+    /// Reads the algorithm and session affinity from `balance` and the stick rules. The caller's `servers` change too:
+    /// backups are sorted last, and `balance first` or a stick rule may change which servers are backups.
     fn read(
         backend: &Proxy<'_>,
-        lines: &[Options<'_>],
+        server_options: &[Options<'_>],
         servers: &mut [Server<'_>],
     ) -> Result<Self> {
-        let mut choice = Self {
-            uses_all_backups: backend.get("option allbackups").is_some(),
+        let mut balancing = Self {
+            uses_all_backups: backend.take_last("option allbackups").is_some(),
             ..Self::default()
         };
         servers.sort_by_key(|server| server.is_backup);
 
         let candidates =
-            servers.iter().filter(|server| !server.is_backup || choice.uses_all_backups);
-        let has_template = lines.iter().any(|options| options.line.is("server-template"));
+            servers.iter().filter(|server| !server.is_backup || balancing.uses_all_backups);
+        let has_template = server_options.iter().any(|options| options.line.is("server-template"));
         let has_several_candidates = candidates.count() > 1 || has_template;
-        if let Some(balance) = backend.get("balance") {
-            balance.take_all();
+        if let Some(balance) = backend.take_last("balance") {
+            balance.mark_imported();
             if has_several_candidates {
-                choice.apply_balance(balance, lines, servers)?;
+                balancing.apply_balance(balance, server_options, servers)?;
             }
         }
 
         for stick in backend.matching("stick on|stick match") {
-            stick.take_all();
-            choice.apply_stick_rule(stick, backend, servers)?;
+            stick.mark_imported();
+            balancing.apply_stick_rule(stick, backend, servers)?;
         }
 
-        // A stick table keeps its clients on a backup after the regular servers have returned.
+        // `keeps_clients` means that a backup keeps its clients after the regular servers have returned. That needs
+        // session affinity, and does not apply to regular servers.
         for server in servers {
-            server.keeps_clients &= choice.has_affinity && server.is_backup;
+            if !balancing.has_affinity || !server.is_backup {
+                server.keeps_clients = false;
+            }
         }
-        Ok(choice)
+        Ok(balancing)
     }
 
     /// Sets the algorithm that `balance` names. Round robin and random need none.
     fn apply_balance(
         &mut self,
         balance: &Statement,
-        lines: &[Options<'_>],
+        server_options: &[Options<'_>],
         servers: &mut [Server<'_>],
     ) -> Result<()> {
         match (balance.peek(1), balance.peek(2)) {
@@ -275,11 +300,11 @@ impl Choice {
             (random, _) if random.starts_with("random") => {}
             ("source", _) | ("hash", "src") => {
                 self.algorithm = Some("source");
-                balance.differs("clients are hashed to other servers than by HAProxy");
+                balance.report_difference("clients are hashed to other servers than by HAProxy");
             }
             ("leastconn", _) => self.algorithm = Some("leastconn"),
             // Without limits, `first` always picks the first server that is up, as a list of backups does.
-            ("first", _) if !lines.iter().any(|options| options.has("maxconn")) => {
+            ("first", _) if !server_options.iter().any(|options| options.has("maxconn")) => {
                 for server in servers.iter_mut().skip(1) {
                     server.is_backup = true;
                 }
@@ -291,7 +316,8 @@ impl Choice {
         Ok(())
     }
 
-    /// Converts `stick on KEY`: the client's address gives session affinity, and a constant key a single server.
+    /// Converts HAProxy's `stick on KEY`. The key `src` becomes session affinity. A key that is the same for all
+    /// clients sends them all to one server, which becomes the algorithm `single`.
     fn apply_stick_rule(
         &mut self,
         stick: &Statement,
@@ -305,7 +331,8 @@ impl Choice {
             "src" if ends_after_key => {
                 let expiry = stick_table_expiry(backend)?;
                 if expiry.is_some_and(|expiry| expiry > MAX_AFFINITY_TIMEOUT) {
-                    stick.differs("a client's backend is remembered for 24 hours at most");
+                    stick
+                        .report_difference("a client's backend is remembered for 24 hours at most");
                 }
 
                 self.affinity_timeout =
@@ -325,9 +352,10 @@ impl Choice {
     }
 }
 
+/// The `expire` time of the backend's `stick-table`, which is how long HAProxy remembers a client's server.
 fn stick_table_expiry(backend: &Proxy<'_>) -> Result<Option<Duration>> {
-    let Some(table) = backend.get("stick-table") else { return Ok(None) };
-    table.take_all();
+    let Some(table) = backend.take_last("stick-table") else { return Ok(None) };
+    table.mark_imported();
     let expiry = table.argument::<Time>(1, "expire")?;
     Ok(expiry.map(|Time(duration)| duration))
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::effects::CHECKS;
+use super::effects::HEALTH_CHECK_OPTIONS;
 use super::server::Options;
 use super::{Proxy, Time, out_of_scope};
 use crate::config::Pattern;
@@ -19,7 +19,7 @@ const MIN_TIMEOUT_MS: u128 = 100;
 
 /// Builds a server's `healthCheck` from its own options and the backend's check rules.
 pub(super) fn convert(server: &Options<'_>, backend: &Proxy<'_>, server_port: u16) -> Result<Map> {
-    let option = backend.get(CHECKS).inspect(|option| option.take_all());
+    let option = backend.take_last(HEALTH_CHECK_OPTIONS).inspect(|option| option.mark_imported());
     let rules = import_rules(backend, option);
     let connection = Connection::read(server, &rules)?;
     let check = protocol_keys(server.line, option, &rules, &connection)?;
@@ -53,9 +53,9 @@ fn report_tls_differences(server: &Options<'_>) -> Result<()> {
     if server.has("ca-file")
         && server.value::<String>("verify")?.is_none_or(|verify| verify != "none")
     {
-        server.line.differs("the check verifies no certificate; set `caFile` for that");
+        server.line.report_difference("the check verifies no certificate; set `caFile` for that");
     }
-    server.line.differs(
+    server.line.report_difference(
         "the check needs TLS 1.3, or 1.2 with ECDHE; use `type: tls-hello` for an older server",
     );
     Ok(())
@@ -63,12 +63,13 @@ fn report_tls_differences(server: &Options<'_>) -> Result<()> {
 
 /// Reads `timeout check`; `None` if it is not set, or too short.
 fn timeout(backend: &Proxy<'_>) -> Result<Option<Duration>> {
-    let Some(line) = backend.get("timeout check") else { return Ok(None) };
+    let Some(line) = backend.take_last("timeout check") else { return Ok(None) };
     let Time(timeout) = line.parse(2)?;
     Ok((timeout.as_millis() >= MIN_TIMEOUT_MS).then_some(timeout))
 }
 
-/// The check's type, and what it sends and expects.
+/// Converts HAProxy's health check `option`, such as `option httpchk`, and its `rules` to the `healthCheck` keys that
+/// give the check's type and what it sends and expects. Without an option, the check only connects.
 fn protocol_keys(
     server: &Statement,
     option: Option<&Statement>,
@@ -101,7 +102,9 @@ fn protocol_keys(
     }
 }
 
-/// The `http-check` or `tcp-check` lines of an option. A section's own replace those of `defaults`.
+/// Returns the `http-check` or `tcp-check` rules that belong to the health check `option`, and marks them as imported.
+///
+/// Rules that are inherited from `defaults` apply only if the backend section has neither the option nor a rule itself.
 fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a Statement> {
     let (keyword, option) = match option {
         Some(option) if option.is("option httpchk") => ("http-check", option),
@@ -113,19 +116,22 @@ fn import_rules<'a>(backend: &Proxy<'a>, option: Option<&Statement>) -> Vec<&'a 
         .matching(keyword)
         .filter(|rule| !["comment", "send-state"].contains(&rule.peek(1)))
         .collect();
-    // Ids follow the order of the file, and `defaults` comes before the section.
-    let is_own = |line: &Statement| line.id > backend.section.id;
-    let overrides_defaults = is_own(option) || rules.iter().any(|rule| is_own(rule));
+    let overrides_defaults =
+        !backend.is_inherited(option) || rules.iter().any(|rule| !backend.is_inherited(rule));
     if overrides_defaults {
-        rules.retain(|rule| is_own(rule));
+        rules.retain(|rule| !backend.is_inherited(rule));
     }
 
-    // Reading a word marks it as imported.
     for rule in &rules {
-        let _ = rule.word(1);
-        let _ = rule.ignore_argument(2, "comment");
+        mark_action_and_comment(rule);
     }
     rules
+}
+
+/// Marks a rule's action, such as `send` or `expect`, and its `comment TEXT` as imported, as far as it has them.
+fn mark_action_and_comment(rule: &Statement) {
+    let _ = rule.take_word(1);
+    let _ = rule.ignore_argument(2, "comment");
 }
 
 struct Connection {
@@ -159,7 +165,7 @@ impl Connection {
             if rule.peek(1) != "connect" {
                 continue;
             }
-            if index > 0 || rule.option(2, "addr").is_some() {
+            if index > 0 || rule.take_option(2, "addr").is_some() {
                 return Err(out_of_scope(rule, "a check with further connections"));
             }
 
@@ -168,12 +174,18 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Applies a `connect` rule. `check_protocol` is the PROXY protocol version that its `send-proxy` turns on.
+    /// Returns these connection settings as changed by an `http-check connect` or `tcp-check connect` rule.
+    ///
+    /// The server's TLS and PROXY protocol settings stay only if the rule says `default`. `check_protocol` is the PROXY
+    /// protocol version that the rule's `send-proxy` turns on.
     fn with_connect_rule(self, rule: &Statement, check_protocol: &'static str) -> Result<Self> {
-        let inherits = rule.option(2, "default").is_some();
-        rule.ignore_option(2, "linger");
-        rule.ignore_argument(2, "alpn")?;
-        let proxy_protocol = if rule.option(2, "send-proxy").is_some() {
+        /// The rule's options follow the two words `tcp-check connect`.
+        const FIRST_OPTION: usize = 2;
+
+        let inherits = rule.take_option(FIRST_OPTION, "default").is_some();
+        rule.ignore_option(FIRST_OPTION, "linger");
+        rule.ignore_argument(FIRST_OPTION, "alpn")?;
+        let proxy_protocol = if rule.take_option(FIRST_OPTION, "send-proxy").is_some() {
             Some(check_protocol)
         } else if inherits {
             self.proxy_protocol
@@ -182,9 +194,9 @@ impl Connection {
         };
 
         Ok(Self {
-            port: rule.argument(2, "port")?.or(self.port),
-            is_tls: rule.option(2, "ssl").is_some() || (inherits && self.is_tls),
-            name: rule.argument(2, "sni")?.or(self.name),
+            port: rule.argument(FIRST_OPTION, "port")?.or(self.port),
+            is_tls: rule.take_option(FIRST_OPTION, "ssl").is_some() || (inherits && self.is_tls),
+            name: rule.argument(FIRST_OPTION, "sni")?.or(self.name),
             proxy_protocol,
         })
     }
@@ -196,8 +208,8 @@ fn dialogue(check: Map, rules: &[&Statement]) -> Result<Map> {
     for rule in rules {
         let step = match rule.peek(1) {
             "connect" => continue,
-            "send" => Map::of(rule).text("send", Some(rule.word(2)?)),
-            "send-binary" => Map::of(rule).text("sendHex", Some(rule.word(2)?)),
+            "send" => Map::of(rule).text("send", Some(rule.take_word(2)?)),
+            "send-binary" => Map::of(rule).text("sendHex", Some(rule.take_word(2)?)),
             _ => Expectation::read(rule)?.add_to(Map::of(rule))?,
         };
         steps.push(step.node());
@@ -220,7 +232,7 @@ fn http(
         match rule.peek(1) {
             "connect" => {}
             "send" if !has_body_or_expression(rule) => request.apply_send_rule(rule)?,
-            "disable-on-404" => rule.differs("a server that answers 404 counts as down"),
+            "disable-on-404" => rule.report_difference("a server that answers 404 counts as down"),
             _ => {
                 let expectation = Expectation::read(rule)?;
                 if expectation.kind.ends_with("status") {
@@ -250,29 +262,31 @@ fn add_request_keys(
     check: Map,
     option: &Statement,
     request: Request,
-    server_name: Option<String>,
+    tls_server_name: Option<String>,
     ranges: Vec<String>,
 ) -> Map {
     let Request { method, mut path, mut headers, is_http_1_1 } = request;
     if !path.starts_with('/') && path != "*" {
         path = path_of_uri(&path).unwrap_or("/".into());
-        option.differs(format!("the check asks for {}", crate::text::quote(&path)));
+        option.report_difference(format!("the check asks for {}", crate::text::quote(&path)));
     }
 
     // The words are `option httpchk METHOD URI VERSION HOST`.
-    let option_host = option.words.get(5);
+    let host_in_option = option.words.get(5);
 
     // HAProxy adds no Host header by itself. Our check omits it only in HTTP/1.0.
-    let has_host = option_host.is_some() || headers.iter().any(|header| is_host_header(header));
+    let has_host = host_in_option.is_some() || headers.iter().any(|header| is_host_header(header));
     let version = if is_http_1_1 && has_host { None } else { Some("HTTP/1.0") };
 
-    // `host` is the TLS server name too, so a Host header beside another name stays a header.
-    let host = if server_name.is_none() { take_host(&mut headers) } else { None };
+    // kube-vip uses the key `host` both as the Host header and as the TLS server name. A Host header moves to that
+    // key only if it cannot displace a TLS server name; otherwise it stays in `headers`.
+    let host_in_header = if tls_server_name.is_none() { take_host(&mut headers) } else { None };
+    let host = host_in_header.or(host_in_option.cloned()).or(tls_server_name);
 
     check
         .text("method", (method != "GET").then_some(method))
         .text("path", Some(path))
-        .text("host", host.or(option_host.cloned()).or(server_name))
+        .text("host", host)
         .texts("headers", headers)
         .texts("status", ranges)
         .text("httpVersion", version)
@@ -330,23 +344,26 @@ impl Request {
         Self { method, path, headers, is_http_1_1: version.starts_with("HTTP/1.1") }
     }
 
-    /// Reads `http-check send`.
+    /// Applies the method, URI, HTTP version and headers of an `http-check send` rule to the request.
     fn apply_send_rule(&mut self, rule: &Statement) -> Result<()> {
-        if let Some(method) = rule.argument(2, "meth")? {
+        /// The rule's options follow the two words `http-check send`.
+        const FIRST_OPTION: usize = 2;
+
+        if let Some(method) = rule.argument(FIRST_OPTION, "meth")? {
             self.method = method;
         }
-        if let Some(path) = rule.argument(2, "uri")? {
+        if let Some(path) = rule.argument(FIRST_OPTION, "uri")? {
             self.path = path;
         }
-        if let Some(version) = rule.argument::<String>(2, "ver")? {
+        if let Some(version) = rule.argument::<String>(FIRST_OPTION, "ver")? {
             self.is_http_1_1 = version != "HTTP/1.0";
         }
 
-        // Each header is `hdr NAME VALUE`. `word` marks `hdr` as imported.
-        for index in 2..rule.words.len() {
-            if rule.peek(index) == "hdr" && rule.word(index).is_ok() {
-                let name = rule.word(index + 1)?;
-                let value = rule.word(index + 2)?;
+        // Each header is `hdr NAME VALUE`. `take_word` marks `hdr` as imported.
+        for index in FIRST_OPTION..rule.words.len() {
+            if rule.peek(index) == "hdr" && rule.take_word(index).is_ok() {
+                let name = rule.take_word(index + 1)?;
+                let value = rule.take_word(index + 2)?;
                 self.headers.push(format!("{name}: {value}"));
             }
         }
@@ -363,18 +380,21 @@ struct Expectation<'a> {
 }
 
 impl<'a> Expectation<'a> {
+    /// Parses an `http-check` or `tcp-check` rule of the form `expect [!] KIND VALUE`. The `!` may also be attached to
+    /// the kind. Any other rule cannot be imported.
     fn read(rule: &'a Statement) -> Result<Self> {
         if rule.peek(1) != "expect" {
             return Err(out_of_scope(rule, "this step"));
         }
 
-        let index = if rule.word(2)? == "!" { 3 } else { 2 };
-        let kind = rule.word(index)?.trim_start_matches('!');
-        let value = rule.word(index + 1)?;
+        let kind_index = if rule.take_word(2)? == "!" { 3 } else { 2 };
+        let kind = rule.take_word(kind_index)?.trim_start_matches('!');
+        let value = rule.take_word(kind_index + 1)?;
         Ok(Self { rule, is_negated: rule.peek(2).starts_with('!'), kind, value })
     }
 
-    /// Adds the key that expects or rejects this text, bytes or pattern.
+    /// Adds this HAProxy `expect` rule to a health check, as the key `expect`, `expectRegex` or `rejectRegex`. Fails
+    /// for a kind of rule that has no equivalent.
     fn add_to(&self, map: Map) -> Result<Map> {
         let regex = match self.kind {
             "string" if !self.is_negated => return Ok(map.text("expect", Some(self.value))),

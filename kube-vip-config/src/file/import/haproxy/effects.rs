@@ -5,7 +5,7 @@ use crate::file::import::messages::Level::{Breaking, Different, NoEffect};
 use crate::file::import::statement::{Effect, Statement};
 
 /// The process, logs and tuning; and what acts only through a directive that is not listed.
-const HARMLESS: &str = "\
+const HARMLESS_DIRECTIVES: &str = "\
     global|frontend|listen|backend|userlist|mailers|cache|http-errors|ring|crt-store|resolvers|\
     log*|error-log-format|no|capture|declare|description|id|guid|enabled|stats|unique-id-format|\
     timeout|clitimeout|srvtimeout|contimeout|retries|redispatch|option redispatch|option forwardfor|\
@@ -19,7 +19,7 @@ const HARMLESS: &str = "\
     option http-keep-alive|option http-no-delay|option http-ignore-probes|option accept-*|\
     option idle-close-on-response";
 
-pub(super) const UNLIMITED: &str = "connections are not limited";
+pub(super) const NO_CONNECTION_LIMIT_NOTE: &str = "connections are not limited";
 
 pub(super) const LOG_FORMAT: &str =
     "the access log has kube-vip's format, and goes to standard output (the journal)";
@@ -30,9 +30,9 @@ pub(in crate::file::import) const KERNEL_TRADE_OFF: &str = "\
     no timeouts, queues or logs. The host's firewall no longer guards the ports: use `sourceRanges`";
 
 /// What a client could notice, with the difference.
-const NOTICEABLE: [(&str, &str); 8] = [
+const DIFFERENCES: [(&str, &str); 8] = [
     ("retry-on", "only failures to connect are retried"),
-    ("maxconn", UNLIMITED),
+    ("maxconn", NO_CONNECTION_LIMIT_NOTE),
     ("hash-*", "clients are hashed to other servers than before"),
     (
         "peers",
@@ -48,7 +48,7 @@ const NOTICEABLE: [(&str, &str); 8] = [
 ];
 
 /// The same, but only for a port that the kernel forwards.
-const NOTICEABLE_IN_KERNEL: [(&str, &str); 3] = [
+const DIFFERENCES_IN_KERNEL: [(&str, &str); 3] = [
     (
         "timeout client|timeout server|timeout tunnel|timeout client-fin|timeout server-fin|clitimeout|srvtimeout",
         "idle connections stay open until the client or server ends them",
@@ -65,7 +65,7 @@ const NOTICEABLE_IN_KERNEL: [(&str, &str); 3] = [
 ];
 
 /// The same, but only in `mode http`.
-const NOTICEABLE_IN_HTTP: [(&str, &str); 4] = [
+const DIFFERENCES_IN_HTTP: [(&str, &str); 4] = [
     ("stats enable|stats uri|stats auth", "requests for the statistics page go to the servers"),
     ("option http-buffer-request", "a slow upload holds a connection to the server"),
     (
@@ -77,26 +77,32 @@ const NOTICEABLE_IN_HTTP: [(&str, &str); 4] = [
 ];
 
 /// These act on HTTP messages, and do nothing in `mode tcp`.
-pub(super) const OF_HTTP: &str = "\
+pub(super) const HTTP_ONLY_DIRECTIVES: &str = "\
     http-request|http-response|http-after-response|http-send-name-header|req*|rsp*|redirect|block|cookie|appsession|\
     dynamic-cookie-key|compression|monitor-uri|monitor|unique-id-header|use-fcgi-app|\
     option forwarded|option originalto|option checkcache|option http_proxy|option h1-*|\
     option http-restrict-req-hdr-names|option http-drop-*";
 
 /// These need HAProxy in any mode, unless they are harmless.
-const OF_ANY_MODE: &str = "\
+const DIRECTIVES_NEEDING_HAPROXY: &str = "\
     use-server|tcp-request|tcp-response|filter|rate-limit|source|dispatch|transparent|option transparent|persist|\
     option persist|force-persist|ignore-persist|monitor-net|stick store-response";
 
-pub(super) const CHECKS: &str = "\
+pub(super) const HEALTH_CHECK_OPTIONS: &str = "\
     option httpchk|option tcp-check|option ssl-hello-chk|option smtpchk|option mysql-check|option pgsql-check|\
     option redis-check|option ldap-check|option spop-check|option external-check";
 
+/// Whether kube-vip has no equivalent of a directive, so that HAProxy must stay.
 pub(super) fn needs_haproxy(statement: &Statement, is_http: bool) -> bool {
-    statement.is(OF_ANY_MODE) && !statement.is(HARMLESS) || is_http && statement.is(OF_HTTP)
+    // Some forms of these directives are harmless, such as `tcp-request inspect-delay`.
+    let is_unsupported =
+        statement.is(DIRECTIVES_NEEDING_HAPROXY) && !statement.is(HARMLESS_DIRECTIVES);
+    let acts_on_http = is_http && statement.is(HTTP_ONLY_DIRECTIVES);
+    is_unsupported || acts_on_http
 }
 
-/// What omitting a directive changes; `None` if it is unknown.
+/// Tells how leaving out an HAProxy directive changes behaviour: a severity, and a note for the user. Returns `None`
+/// for an unknown directive.
 pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     if statement.is("program|log-forward") {
         return Some((Breaking, "this ends with HAProxy; run it in another way"));
@@ -104,37 +110,42 @@ pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     if statement.is("global")
         && statement.children.iter().any(|child| child.is("maxconn|maxconnrate|maxsessrate"))
     {
-        return Some((Different, UNLIMITED));
+        return Some((Different, NO_CONNECTION_LIMIT_NOTE));
     }
-    if let Some(text) = difference(&NOTICEABLE, statement) {
+    if let Some(text) = find_difference(&DIFFERENCES, statement) {
         return Some((Different, text));
     }
 
-    let is_known = [HARMLESS, OF_HTTP, CHECKS].iter().any(|keywords| statement.is(keywords))
-        || difference(&NOTICEABLE_IN_HTTP, statement).is_some();
+    // HTTP directives do nothing in `mode tcp`. In `mode http`, their effect has been reported already.
+    let is_known = [HARMLESS_DIRECTIVES, HTTP_ONLY_DIRECTIVES, HEALTH_CHECK_OPTIONS]
+        .iter()
+        .any(|keywords| statement.is(keywords))
+        || find_difference(&DIFFERENCES_IN_HTTP, statement).is_some();
     is_known.then_some((NoEffect, ""))
 }
 
 pub(super) fn difference_in_kernel(statement: &Statement) -> Option<&'static str> {
-    difference(&NOTICEABLE_IN_KERNEL, statement)
+    find_difference(&DIFFERENCES_IN_KERNEL, statement)
 }
 
-/// Reports how a port in `mode http` differs.
+/// Warns the user of the ways in which kube-vip treats a port in HAProxy's `mode http` differently. `is_proxied` is
+/// false if the kernel will balance the port.
 pub(super) fn report_http(sections: Sections<'_, '_>, is_proxied: bool) {
     if !is_proxied {
         let text = "HTTP is balanced by connection instead of by request, and without error pages";
-        sections.frontend.section.differs(text);
+        sections.frontend.section.report_difference(text);
     } else if let Some(mode) = sections.statements().find(|line| line.is("mode http")) {
-        mode.differs("clients must speak HTTP/1, malformed headers are refused, and unannounced trailers dropped");
+        mode.report_difference("clients must speak HTTP/1, malformed headers are refused, and unannounced trailers dropped");
     }
 
     for statement in sections.statements() {
-        if let Some(text) = difference(&NOTICEABLE_IN_HTTP, statement) {
-            statement.differs(text);
+        if let Some(text) = find_difference(&DIFFERENCES_IN_HTTP, statement) {
+            statement.report_difference(text);
         }
     }
 }
 
-fn difference(table: &[(&str, &'static str)], statement: &Statement) -> Option<&'static str> {
+/// The note of the first row of `table` whose keywords match the statement.
+fn find_difference(table: &[(&str, &'static str)], statement: &Statement) -> Option<&'static str> {
     table.iter().find(|(keywords, _)| statement.is(keywords)).map(|(_, text)| *text)
 }

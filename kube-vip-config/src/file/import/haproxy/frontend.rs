@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use anyhow::Result;
 
 use super::proxy::Sections;
-use super::{Ports, Proxy, backend, effects, out_of_scope, split_address};
+use super::{PortChanges, Proxy, backend, effects, out_of_scope, split_address};
 use crate::file::import::balancer::Balancer;
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
@@ -57,45 +57,50 @@ struct Binding {
     has_v6only: bool,
 }
 
-/// Adds a frontend's load balancers to the draft, and records in `known` what becomes of its ports and pages.
+/// Converts an HAProxy frontend into one load balancer per port, and adds them to the draft. A frontend that only
+/// serves HAProxy's statistics or health is omitted.
+///
+/// Records in `port_changes` the ports and pages that will stop answering on the host, so that keepalived's check
+/// scripts that use them can be reported.
 pub(super) fn convert<'a>(
     frontend: &Proxy<'a>,
     backends: &BTreeMap<&str, Proxy<'a>>,
     has_global_log: bool,
     draft: &mut Draft<'a>,
-    known: &mut Ports,
+    port_changes: &mut PortChanges,
 ) -> Result<()> {
-    let section = frontend.section;
+    let frontend_section = frontend.section;
     let backend = backend_of(frontend, backends)?;
     let sections = Sections { frontend, backend, has_global_log };
-    if binds(section).next().is_none() {
+    if binds(frontend_section).next().is_none() {
         return Ok(());
     }
-    if is_own_page(sections) {
-        skip_own_page(section, known);
+    if is_status_page(sections) {
+        omit_status_page(frontend_section, port_changes);
         return Ok(());
     }
 
-    let ports = ports(section, draft)?;
+    let bindings = bindings_by_port(frontend_section, draft)?;
     reject_haproxy_rules(sections)?;
-    section.take_all();
-    backend.section.take_all();
+    frontend_section.mark_imported();
+    backend.section.mark_imported();
 
     let is_http = sections.is_http();
     if is_http {
-        record_stats_paths(sections, known);
+        record_stats_paths(sections, port_changes);
     }
 
-    for (range, binding) in &ports {
-        draft.reserve(section, backend.statements.len())?;
-        let name = section.word(1)?;
-        let name = if ports.len() == 1 { name.to_owned() } else { format!("{name}-{range}") };
+    let has_other_ports = bindings.len() > 1;
+    for (range, binding) in &bindings {
+        draft.count_toward_limit(frontend_section, backend.statements.len())?;
+        let name = frontend_section.take_word(1)?;
+        let name = if has_other_ports { format!("{name}-{range}") } else { name.to_owned() };
 
-        let balancer = listener(section, name, *range, binding, draft);
-        let balancer = backend::complete(balancer, sections, *range, ports.len() > 1, draft)?;
+        let balancer = new_balancer(frontend_section, name, *range, binding, draft);
+        let balancer = backend::complete(balancer, sections, *range, has_other_ports, draft)?;
         let listens_on_host = balancer.is_proxied() && !balancer.listen.is_empty();
         if !listens_on_host {
-            known.without_listener.extend(range.first..=range.last);
+            port_changes.without_listener.extend(range.first..=range.last);
         }
 
         if is_http {
@@ -117,16 +122,17 @@ fn reject_haproxy_rules(sections: Sections<'_, '_>) -> Result<()> {
 }
 
 /// Records the paths of the statistics page, because scripts that fetch it will fail.
-fn record_stats_paths(sections: Sections<'_, '_>, known: &mut Ports) {
+fn record_stats_paths(sections: Sections<'_, '_>, port_changes: &mut PortChanges) {
     for line in sections.statements() {
         // The path `/` would match nearly any script.
         if line.is("stats uri") && line.peek(2).len() > 1 {
-            known.closed_paths.insert(line.peek(2).to_lowercase());
+            port_changes.stats_page_paths.insert(line.peek(2).to_lowercase());
         }
     }
 }
 
-/// The section with the frontend's servers, which may be the frontend itself.
+/// Finds the section with a frontend's servers: the one that `use_backend` or `default_backend` names, or else the
+/// frontend itself. Fails if the choice depends on a condition or a `%` expression.
 fn backend_of<'a, 'p>(
     frontend: &'p Proxy<'a>,
     backends: &'p BTreeMap<&str, Proxy<'a>>,
@@ -136,13 +142,14 @@ fn backend_of<'a, 'p>(
         return Err(out_of_scope(rule, "choosing a backend by rules"));
     }
 
-    let line = frontend.matching("use_backend").next().or_else(|| frontend.get("default_backend"));
+    let line =
+        frontend.matching("use_backend").next().or_else(|| frontend.take_last("default_backend"));
     let Some(line) = line else { return Ok(frontend) };
-    backends.get(line.word(1)?).ok_or_else(|| line.error("there is no backend of this name"))
+    backends.get(line.take_word(1)?).ok_or_else(|| line.error("there is no backend of this name"))
 }
 
 /// Whether the sections only serve HAProxy's statistics or health.
-fn is_own_page(sections: Sections<'_, '_>) -> bool {
+fn is_status_page(sections: Sections<'_, '_>) -> bool {
     const TRAFFIC: &str = "server|server-template|redirect|http-request redirect";
     const PAGES: &str =
         "stats|monitor-uri|mode health|http-request use-service prometheus-exporter";
@@ -151,20 +158,23 @@ fn is_own_page(sections: Sections<'_, '_>) -> bool {
         && sections.statements().any(|line| line.is(PAGES))
 }
 
-fn skip_own_page(section: &Statement, known: &mut Ports) {
+/// Tells the user that a section which only serves HAProxy's statistics or health is not imported, and records its
+/// ports, because scripts that connect to them will fail.
+fn omit_status_page(section: &Statement, port_changes: &mut PortChanges) {
     let reason = "is HAProxy's own page, and ends with it; see `kube-vip status`, `prometheusServer` and `healthCheckPort`";
-    section.skip(Level::Different, format!("{} {reason}", shorten(section.peek(1))));
+    section.omit(Level::Different, format!("{} {reason}", shorten(section.peek(1))));
 
     for (bind, index) in binds(section) {
         let (_, port) = split_address(bind.peek(index));
         if let Ok(port) = port.parse() {
-            known.closed.insert(port);
+            port_changes.status_page_ports.insert(port);
         }
     }
 }
 
-/// A load balancer without backends.
-fn listener<'a>(
+/// Creates the load balancer for a port or range, still without backends. Sorts the addresses of its `bind` lines into
+/// VIPs and addresses of the host.
+fn new_balancer<'a>(
     section: &Statement,
     name: String,
     range: PortRange,
@@ -174,10 +184,13 @@ fn listener<'a>(
     let mut vips = Vec::new();
     let mut listen = Vec::new();
     for &address in &binding.addresses {
-        // HAProxy never held an address, so another program may: a new VIP is adopted only with `--vip`.
-        let is_vip = draft.vips.contains(&address)
-            || (draft.has_flag("vip") && draft.adopts(section, address));
-        if is_vip {
+        // HAProxy does not assign addresses, so another program may manage one that this host lacks. It becomes a
+        // VIP only if the user has asked for VIPs with `--vip`.
+        if !draft.vips.contains(&address) && draft.has_flag("vip") {
+            draft.add_vip_if_missing(section, address);
+        }
+
+        if draft.vips.contains(&address) {
             vips.push(address);
         } else {
             listen.push(address);
@@ -198,26 +211,34 @@ fn listener<'a>(
     Balancer { map, vips, listen, needs_proxy: is_ipv6_only, ..Balancer::default() }
 }
 
-/// Each directive with addresses, and the index of that word. Before version 1.6, it could follow the section's name.
+/// The lines of a section that name addresses to listen on, each with the index of the word that has the addresses.
 fn binds(section: &Statement) -> impl Iterator<Item = (&Statement, usize)> {
-    section
-        .all("bind")
-        .map(|bind| (bind, 1))
-        .chain(section.peek(2).contains(':').then_some((section, 2)))
+    /// The position of `ADDRESS:PORT` in `bind ADDRESS:PORT`.
+    const IN_BIND_LINE: usize = 1;
+    /// Its position in `listen NAME ADDRESS:PORT`, a section header that HAProxy allowed before version 1.6.
+    const IN_HEADER: usize = 2;
+
+    let has_address_in_header = section.peek(IN_HEADER).contains(':');
+    let header = has_address_in_header.then_some((section, IN_HEADER));
+    section.all("bind").map(|bind| (bind, IN_BIND_LINE)).chain(header)
 }
 
 /// Reads the `bind` lines, and groups their addresses by port. Only a large range stays one entry.
-fn ports(section: &Statement, draft: &mut Draft<'_>) -> Result<BTreeMap<PortRange, Binding>> {
+fn bindings_by_port(
+    section: &Statement,
+    draft: &mut Draft<'_>,
+) -> Result<BTreeMap<PortRange, Binding>> {
     let mut ports: BTreeMap<PortRange, Binding> = BTreeMap::new();
     for (bind, index) in binds(section) {
         import_bind_options(bind)?;
 
-        for text in bind.word(index)?.split(',') {
+        for text in bind.take_word(index)?.split(',') {
             let BindAddress { address, range } = BindAddress::parse(bind, text, draft)?;
             let ranges = range.split_if_small();
 
-            let is_v6only = bind.option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
-            draft.reserve(bind, ranges.len())?;
+            let is_v6only =
+                bind.take_option(2, "v6only").is_some() && address == Ipv6Addr::UNSPECIFIED;
+            draft.count_toward_limit(bind, ranges.len())?;
             for range in ranges {
                 let binding = ports.entry(range).or_default();
                 binding.addresses.push(address);
@@ -235,6 +256,8 @@ struct BindAddress {
 }
 
 impl BindAddress {
+    /// Parses one `HOST:PORT` or `HOST:FIRST-LAST` of an HAProxy `bind` line. An empty host or `*` means all addresses,
+    /// and a host name is resolved now.
     fn parse(bind: &Statement, text: &str, draft: &Draft<'_>) -> Result<Self> {
         let (host, range) = split_address(text);
         let address = match host {
@@ -259,13 +282,13 @@ impl BindAddress {
 fn import_bind_options(bind: &Statement) -> Result<()> {
     for option in ["ssl", "accept-proxy", "accept-netscaler-cip", "interface", "namespace", "proto"]
     {
-        if bind.option(2, option).is_some() {
+        if bind.take_option(2, option).is_some() {
             return Err(out_of_scope(bind, format!("`{option}`")));
         }
     }
 
     if bind.argument::<String>(2, "maxconn")?.is_some() {
-        bind.differs(effects::UNLIMITED);
+        bind.report_difference(effects::NO_CONNECTION_LIMIT_NOTE);
     }
 
     for tuning in ["v4v6", "transparent", "defer-accept", "tfo"] {

@@ -19,27 +19,28 @@ use super::draft::Draft;
 use super::statement::Statement;
 use crate::text::words;
 
-/// What becomes of HAProxy.
-pub(super) enum Fate {
+/// Whether kube-vip replaces HAProxy.
+pub(super) enum HaproxyOutcome {
     /// Its file was not given.
     Unknown,
-    Replaced(Ports),
-    /// With the reason.
+    /// kube-vip serves its ports, and HAProxy is removed.
+    Replaced(PortChanges),
+    /// HAProxy stays, for this reason.
     Kept(String),
 }
 
-/// What becomes of HAProxy's ports.
+/// The changes to HAProxy's ports that keepalived's scripts could notice.
 #[derive(Default)]
-pub(super) struct Ports {
-    /// Those that have no listening socket on a backup host.
+pub(super) struct PortChanges {
+    /// The ports that have no listening socket on a host without the VIP.
     pub(super) without_listener: BTreeSet<u16>,
-    /// Those of its pages for statistics and monitoring.
-    pub(super) closed: BTreeSet<u16>,
+    /// The ports of its statistics and monitoring pages, which nothing serves any more.
+    pub(super) status_page_ports: BTreeSet<u16>,
     /// The paths of its statistics on imported ports, in lower case.
-    pub(super) closed_paths: BTreeSet<String>,
+    pub(super) stats_page_paths: BTreeSet<String>,
 }
 
-/// Ends the conversion with [`Fate::Kept`].
+/// Ends the conversion with [`HaproxyOutcome::Kept`].
 #[derive(Debug)]
 struct OutOfScope(String);
 
@@ -49,6 +50,8 @@ impl Display for OutOfScope {
     }
 }
 
+/// Creates the error for an HAProxy feature that kube-vip lacks. Unlike other errors, it does not end the import:
+/// HAProxy is then kept in use.
 fn out_of_scope(statement: &Statement, what: impl Display) -> Error {
     Error::msg(OutOfScope(
         statement.error(format!("kube-vip has no equivalent of {what}")).to_string(),
@@ -82,47 +85,55 @@ impl<'a> Proxy<'a> {
         self.statements.iter().copied().filter(|line| line.is(keywords))
     }
 
-    /// Imports the last directive with one of the keywords.
-    fn get(&self, keywords: &'a str) -> Option<&'a Statement> {
+    /// Returns the last directive with one of the `|`-separated keywords. Marks its keyword as imported, so that it is
+    /// not reported as unknown.
+    fn take_last(&self, keywords: &'a str) -> Option<&'a Statement> {
         let line = self.matching(keywords).next_back()?;
-        keywords.split('|').any(|keyword| line.take(keyword)).then_some(line)
+        line.take_any_keyword(keywords);
+        Some(line)
+    }
+
+    /// Whether one of these directives comes from `defaults` rather than from the section itself.
+    fn is_inherited(&self, line: &Statement) -> bool {
+        // Ids follow the order of the file, and `defaults` comes before the section.
+        line.id <= self.section.id
     }
 
     fn is_http(&self) -> bool {
-        self.get("mode").is_some_and(|line| matches!(line.word(1), Ok("http")))
+        self.take_last("mode").is_some_and(|line| matches!(line.take_word(1), Ok("http")))
     }
 }
 
-/// Converts all frontends. If one needs HAProxy, the draft is restored and the result is [`Fate::Kept`].
-pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
+/// Converts all frontends. If one needs HAProxy, the draft is restored and the result is [`HaproxyOutcome::Kept`].
+pub(super) fn convert<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<HaproxyOutcome> {
     if file.is_empty() {
-        return Ok(Fate::Unknown);
+        return Ok(HaproxyOutcome::Unknown);
     }
 
     let before = draft.clone();
     match convert_frontends(file, draft) {
-        Ok(fate) => Ok(fate),
+        Ok(outcome) => Ok(outcome),
         Err(error) => {
             *draft = before;
             let OutOfScope(reason) = error.downcast::<OutOfScope>()?;
-            Ok(Fate::Kept(reason))
+            Ok(HaproxyOutcome::Kept(reason))
         }
     }
 }
 
 /// Resolves each section's `defaults`, and converts the enabled frontends with their backends.
-fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Fate> {
+fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<HaproxyOutcome> {
     let mut defaults = Vec::new();
     let mut frontends = Vec::new();
     let mut backends = BTreeMap::new();
     for section in file.iter().filter(|section| section.is("defaults|frontend|backend|listen")) {
         let proxy = Proxy::new(section, defaults_of(section, &defaults));
-        draft.reserve(section, proxy.statements.len())?;
+        draft.count_toward_limit(section, proxy.statements.len())?;
 
         if section.is("defaults") {
-            section.take_all();
+            section.mark_imported();
             defaults.push(proxy);
-        } else if proxy.get("disabled|enabled").is_some_and(|line| line.is("disabled")) {
+        } else if proxy.take_last("disabled|enabled").is_some_and(|line| line.is("disabled")) {
             section.ignore();
         } else {
             if section.is("backend|listen") {
@@ -137,15 +148,16 @@ fn convert_frontends<'a>(file: &'a [Statement], draft: &mut Draft<'a>) -> Result
     let mut globals = file.iter().filter(|section| section.is("global"));
     let has_global_log = globals.any(|global| global.children.iter().any(|line| line.is("log")));
 
-    let mut ports = Ports::default();
+    let mut port_changes = PortChanges::default();
     for frontend in &frontends {
-        frontend::convert(frontend, &backends, has_global_log, draft, &mut ports)?;
+        frontend::convert(frontend, &backends, has_global_log, draft, &mut port_changes)?;
     }
     backend::share_affinity(&mut draft.balancers);
-    Ok(Fate::Replaced(ports))
+    Ok(HaproxyOutcome::Replaced(port_changes))
 }
 
-/// Which of the earlier `defaults` sections a section inherits from.
+/// Finds the `defaults` section that a section inherits from: the one named after `from` in its header, or else the
+/// latest. A `defaults` section itself inherits only with `from`.
 fn defaults_of<'a, 'p>(section: &Statement, defaults: &'p [Proxy<'a>]) -> Option<&'p Proxy<'a>> {
     let name_after_from = section.words.iter().skip(1).skip_while(|word| *word != "from").nth(1);
     match name_after_from {
@@ -155,7 +167,8 @@ fn defaults_of<'a, 'p>(section: &Statement, defaults: &'p [Proxy<'a>]) -> Option
     }
 }
 
-/// HAProxy splits at the last colon, even without brackets.
+/// Splits an HAProxy address into host and port, which is empty if there is none. Like HAProxy, it splits at the last
+/// colon, even in an IPv6 address without brackets.
 fn split_address(text: &str) -> (&str, &str) {
     let text = text.trim_start_matches("ipv4@").trim_start_matches("ipv6@");
     let (host, port) = match text.rsplit_once(':') {
@@ -171,6 +184,7 @@ struct Time(Duration);
 impl FromStr for Time {
     type Err = ();
 
+    /// Parses an HAProxy time: a number with a unit, or a bare number of milliseconds.
     fn from_str(text: &str) -> Result<Self, ()> {
         let milliseconds = text
             .parse()

@@ -33,17 +33,14 @@ impl<'a> Sections<'a, '_> {
         self.is_http() && self.statements().any(|statement| statement.is("option forwardfor"))
     }
 
-    /// Adds the keys that only a proxy has. `is_sticky` says that a client belongs to one server.
+    /// Adds the load balancer keys that only kube-vip's TCP proxy supports: mode, timeouts, retries, logging and the
+    /// client address header. `is_sticky` says that each client is tied to one server.
     pub(super) fn add_proxy_keys(self, map: Map, is_sticky: bool) -> Result<Map> {
-        let retries = self.backend.get("retries").map(|line| line.parse::<u32>(1)).transpose()?;
-        let redispatch = self.backend.get("option redispatch|redispatch");
-        if let Some(line) = redispatch {
-            line.take_all();
-        }
-        // `option redispatch 0` turns redispatching off.
-        let is_redispatch_on = redispatch.is_some_and(|line| line.peek(2) != "0");
-        let redispatches = is_redispatch_on && !self.repeats_choice();
-        let stays_on_failed_server = is_sticky && !redispatches;
+        let retries =
+            self.backend.take_last("retries").map(|line| line.parse::<u32>(1)).transpose()?;
+        // A client that belongs to no server may always be retried on another.
+        let redispatches_sticky_clients = self.redispatches_to_other_server();
+        let disables_redispatch = is_sticky && !redispatches_sticky_clients;
 
         let timeouts = self.timeouts()?;
         let has_access_log = self.has_access_log();
@@ -55,14 +52,26 @@ impl<'a> Sections<'a, '_> {
             .text("mode", self.is_http().then_some("http"))
             .nested("timeouts", (!timeouts.is_empty()).then_some(timeouts))
             .number("retries", Some(retries.unwrap_or(RETRIES).min(MAX_RETRIES)))
-            .flag("redispatch", stays_on_failed_server.then_some(false))
+            .false_if("redispatch", disables_redispatch)
             .text("accessLog", has_access_log.then_some("text"));
         self.add_forwarded_for(map)
     }
 
-    /// HAProxy's default hash gives a redispatched client the same server again.
-    fn repeats_choice(self) -> bool {
-        let balance = self.backend.get("balance");
+    /// Whether HAProxy retries a failed connection of a sticky client on another server.
+    fn redispatches_to_other_server(self) -> bool {
+        let Some(line) = self.backend.take_last("option redispatch|redispatch") else {
+            return false;
+        };
+        line.mark_imported();
+
+        // `option redispatch 0` turns redispatching off.
+        line.peek(2) != "0" && !self.hashes_to_same_server()
+    }
+
+    /// Whether the backend chooses servers with HAProxy's default hash, which gives a retried connection the same
+    /// server again. Consistent hashing does not.
+    fn hashes_to_same_server(self) -> bool {
+        let balance = self.backend.take_last("balance");
         let hashes = balance.is_some_and(|line| matches!(line.peek(1), "source" | "hash"));
         hashes && !self.statements().any(|line| line.is("hash-type consistent"))
     }
@@ -71,19 +80,19 @@ impl<'a> Sections<'a, '_> {
     fn timeouts(self) -> Result<Map> {
         let Self { frontend, backend, .. } = self;
         let mut rows = vec![
-            ("connect", backend.get("timeout connect|timeout contimeout|contimeout")),
-            ("queue", backend.get("timeout queue")),
-            ("client", frontend.get("timeout client|timeout clitimeout|clitimeout")),
-            ("server", backend.get("timeout server|timeout srvtimeout|srvtimeout")),
-            ("tunnel", backend.get("timeout tunnel")),
-            ("clientFin", frontend.get("timeout client-fin")),
-            ("serverFin", backend.get("timeout server-fin")),
+            ("connect", backend.take_last("timeout connect|timeout contimeout|contimeout")),
+            ("queue", backend.take_last("timeout queue")),
+            ("client", frontend.take_last("timeout client|timeout clitimeout|clitimeout")),
+            ("server", backend.take_last("timeout server|timeout srvtimeout|srvtimeout")),
+            ("tunnel", backend.take_last("timeout tunnel")),
+            ("clientFin", frontend.take_last("timeout client-fin")),
+            ("serverFin", backend.take_last("timeout server-fin")),
         ];
         if self.is_http() {
             // A frontend in TCP mode leaves these to its backend.
             let section = if frontend.is_http() { frontend } else { backend };
-            rows.push(("request", section.get("timeout http-request")));
-            rows.push(("keepAlive", section.get("timeout http-keep-alive")));
+            rows.push(("request", section.take_last("timeout http-request")));
+            rows.push(("keepAlive", section.take_last("timeout http-keep-alive")));
         }
 
         let mut map = Map::of(frontend.section);
@@ -120,11 +129,12 @@ impl<'a> Sections<'a, '_> {
     fn report_log_format(self) {
         let mut lines = self.frontend.matching("log|log-format|option tcplog|option httplog");
         if let Some(line) = lines.next_back() {
-            line.differs(effects::LOG_FORMAT);
+            line.report_difference(effects::LOG_FORMAT);
         }
     }
 
-    /// Converts `option forwardfor`, with the exceptions of both sections.
+    /// Converts HAProxy's `option forwardfor`, which adds the `X-Forwarded-For` header. The `except` networks of the
+    /// frontend and the backend are combined.
     fn add_forwarded_for(self, map: Map) -> Result<Map> {
         if !self.forwards_client_address() {
             return Ok(map);
@@ -132,8 +142,8 @@ impl<'a> Sections<'a, '_> {
 
         let mut except = Vec::new();
         for section in [self.frontend, self.backend] {
-            let Some(line) = section.get("option forwardfor") else { continue };
-            if line.option(2, "header").is_some() || line.option(2, "if-none").is_some() {
+            let Some(line) = section.take_last("option forwardfor") else { continue };
+            if line.take_option(2, "header").is_some() || line.take_option(2, "if-none").is_some() {
                 return Err(out_of_scope(line, "`forwardfor` with `header` or `if-none`"));
             }
             except.extend(line.argument::<String>(2, "except")?);

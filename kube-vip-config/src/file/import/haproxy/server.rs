@@ -39,7 +39,8 @@ pub(super) struct Options<'a> {
 }
 
 impl<'a> Options<'a> {
-    /// Reads the options of each `server` and `server-template` line of a backend.
+    /// Reads the options of each `server` and `server-template` line of a backend. Each inherits those of the
+    /// `default-server` lines before it.
     pub(super) fn of_servers(backend: &Proxy<'a>) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         let mut defaults = BTreeMap::new();
@@ -55,43 +56,53 @@ impl<'a> Options<'a> {
         Ok(all)
     }
 
-    /// The index of the last word before the options.
+    /// The position of the address among the line's words. The options follow it.
     fn address_index(&self) -> usize {
         match self.line.peek(0) {
+            // This line has no address, so its options follow the keyword.
             "default-server" => 0,
+            // `server-template PREFIX COUNT ADDRESS`
             "server-template" => 3,
+            // `server NAME ADDRESS`
             _ => 2,
         }
     }
 
-    /// Records the line's options over the inherited ones. `word` marks a word as imported; unknown words stay
-    /// unmarked, and so are reported.
+    /// Records the line's options over the inherited ones. The known ones are marked as imported; the user is later told
+    /// about the words that stay unmarked.
     fn read(&mut self) -> Result<()> {
-        let line = self.line;
         // The words up to the address must exist.
         for index in 0..=self.address_index() {
-            line.word(index)?;
+            self.line.take_word(index)?;
         }
 
-        let mut indices = self.address_index() + 1..line.words.len();
-        while let Some(index) = indices.next() {
-            let name = line.peek(index);
-            let negated =
-                if name == "enabled" { Some("disabled") } else { name.strip_prefix("no-") };
-            if let Some(flag) = negated.filter(|flag| is_listed(FLAGS, flag)) {
-                line.word(index)?;
-                self.values.remove(flag);
-            } else if is_listed(FLAGS, name) {
-                self.values.insert(line.word(index)?, (line, index));
-            } else if is_listed(WITH_VALUE, name) {
-                // The value must exist, and the loop skips it because it is no option itself.
-                let value_index = index + 1;
-                line.word(value_index)?;
-                indices.next();
-                self.values.insert(line.word(index)?, (line, value_index));
-            }
+        let mut index = self.address_index() + 1;
+        while index < self.line.words.len() {
+            index = self.read_option(index)?;
         }
         Ok(())
+    }
+
+    /// Records the server option that starts at the word `index`, unless it is unknown. Returns the index of the next
+    /// option. A negation, such as `no-check`, removes the inherited option.
+    fn read_option(&mut self, index: usize) -> Result<usize> {
+        let line = self.line;
+        let name = line.peek(index);
+        let negated = if name == "enabled" { Some("disabled") } else { name.strip_prefix("no-") };
+
+        if let Some(flag) = negated.filter(|flag| is_listed(FLAGS, flag)) {
+            line.take_word(index)?;
+            self.values.remove(flag);
+        } else if is_listed(FLAGS, name) {
+            self.values.insert(line.take_word(index)?, (line, index));
+        } else if is_listed(WITH_VALUE, name) {
+            // This fails if the value is missing.
+            let value_index = index + 1;
+            line.take_word(value_index)?;
+            self.values.insert(line.take_word(index)?, (line, value_index));
+            return Ok(value_index + 1);
+        }
+        Ok(index + 1)
     }
 
     pub(super) fn has(&self, name: &str) -> bool {
@@ -165,6 +176,7 @@ pub(super) fn convert<'a>(
     })
 }
 
+/// Warns the user about each option of an HAProxy `server` line that kube-vip treats differently.
 fn report_differences(options: &Options<'_>) {
     for (name, difference) in [
         ("minconn", "the limit is always `maxconn`"),
@@ -174,7 +186,7 @@ fn report_differences(options: &Options<'_>) {
         ("observe", "failing connections count only by `outlierDetection`"),
     ] {
         if let Some((line, _)) = options.values.get(name) {
-            line.differs(difference);
+            line.report_difference(difference);
         }
     }
 }
@@ -195,6 +207,8 @@ fn server_port(text: &str, front_ports: PortRange) -> Option<u16> {
     u16::try_from(offset.checked_add(front_ports.first.into())?).ok()
 }
 
+/// Whether an HAProxy server's host can be a kube-vip backend: a DNS name, or an IP address that is neither unspecified
+/// nor a VIP.
 fn is_usable_host(host: &str, draft: &Draft<'_>) -> bool {
     match host.parse::<IpAddr>() {
         Ok(address) => !address.is_unspecified() && !draft.vips.contains(&address),

@@ -26,7 +26,8 @@ struct Scopes<'a> {
 }
 
 impl<'a> Scopes<'a> {
-    /// The innermost block that has one of the keywords.
+    /// Finds the block to read an inherited setting from: the innermost of the checker, the `real_server` and the
+    /// `virtual_server` that has one of the `|`-separated keywords.
     fn setting(self, keywords: &str) -> &'a Statement {
         [self.checker, self.server]
             .into_iter()
@@ -45,7 +46,8 @@ impl<'a> Scopes<'a> {
     }
 }
 
-/// Converts the most telling checker of a `real_server` to a `healthCheck`; `None` if it has none.
+/// Converts the health check of a keepalived `real_server` to a `healthCheck`, with keepalived's default timing.
+/// Returns `None` if it has none. Of several checks, [`choose_checker`] picks one.
 pub(super) fn convert(
     server: &Statement,
     service: &Statement,
@@ -59,10 +61,11 @@ pub(super) fn convert(
     let mut timeout = scopes.time("connect_timeout")?.unwrap_or(Duration::from_secs(5));
     let mut default_retries = 1;
     // `SMTP_CHECK` may have its address and port in a `host` block.
-    let target = block.child("host").unwrap_or(block);
+    let target = block.take_child("host").unwrap_or(block);
 
     let check = if block.peek(0) == "MISC_CHECK" {
-        let path = block.child("misc_path").ok_or_else(|| block.error("missing `misc_path`"))?;
+        let path =
+            block.take_child("misc_path").ok_or_else(|| block.error("missing `misc_path`"))?;
         timeout = scopes.time("misc_timeout")?.unwrap_or(period);
         default_retries = 0;
         let command = Script::read(path, draft)?.command(account(block), context, draft);
@@ -88,12 +91,13 @@ pub(super) fn convert(
     Ok(Some(check))
 }
 
-/// The most telling checker of a `real_server`. The others are reported as omitted.
+/// Picks one health check block of a `real_server`, because a kube-vip backend has only one: the first in the order of
+/// preference in [`KINDS`]. The others are reported as omitted.
 fn choose_checker(server: &Statement) -> Option<&Statement> {
     let mut blocks = KINDS.iter().flat_map(|kind| server.all(kind));
     let block = blocks.next()?;
     for other in blocks {
-        other.skip(
+        other.omit(
             Level::Different,
             format!("a backend has one check, so only its {} runs", block.peek(0)),
         );
@@ -101,7 +105,8 @@ fn choose_checker(server: &Statement) -> Option<&Statement> {
     Some(block)
 }
 
-/// Reports a `connect_ip` in `target` that is not the backend's address.
+/// Warns at the checker `block` if the `connect_ip` in `target` is not the backend's `address`. kube-vip can check only
+/// the backend itself.
 fn report_other_address(block: &Statement, target: &Statement, address: SocketAddr) -> Result<()> {
     if target.value::<IpAddr>("connect_ip")?.is_some_and(|checked| checked != address.ip()) {
         block.report_breaking(
@@ -118,7 +123,8 @@ fn own_port(target: &Statement, server: &Statement, address: SocketAddr) -> Resu
     Ok(port.filter(|port| *port != 0 && *port != address.port()))
 }
 
-/// The type of any check but `MISC_CHECK`, and what it sends and expects.
+/// Converts a keepalived checker that probes the network, such as `HTTP_GET`, to the keys that give a health check's
+/// type and what it sends and expects.
 fn network_check(scopes: Scopes<'_>, address: SocketAddr) -> Result<Map> {
     let block = scopes.checker;
     match block.peek(0) {
@@ -144,18 +150,18 @@ fn http(check: Map, block: &Statement, host_scope: &Statement) -> Result<Map> {
     let mut urls = block.all("url");
     let Some(url) = urls.next() else { return Ok(check) };
     for other in urls {
-        other.skip(Level::Different, "only the first URL is checked");
+        other.omit(Level::Different, "only the first URL is checked");
     }
 
     let mut statuses = Vec::new();
     for line in url.all("status_code") {
-        line.take_all();
+        line.mark_imported();
         statuses.extend_from_slice(&line.words[1..]);
     }
     let status = if statuses.is_empty() { "200-299".to_owned() } else { statuses.join(",") };
 
     let regex_key =
-        if url.child("regex_no_match").is_some() { "rejectRegex" } else { "expectRegex" };
+        if url.take_child("regex_no_match").is_some() { "rejectRegex" } else { "expectRegex" };
     Ok(check
         .text("path", url.value::<String>("path")?)
         .text("host", url.value::<String>("virtualhost")?.or(host_scope.value("virtualhost")?))

@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 
 use super::Context;
 use crate::file::import::draft::Draft;
-use crate::file::import::haproxy::Fate;
+use crate::file::import::haproxy::HaproxyOutcome;
 use crate::file::import::statement::Statement;
 
 /// A script is copied into every group that uses it.
@@ -26,16 +26,17 @@ pub(super) struct Script<'a> {
 }
 
 impl<'a> Script<'a> {
-    /// Reads a directive's command line, and the script files that its first two words name.
+    /// Collects the code that a keepalived script directive runs, so that it can be searched later: the command line,
+    /// and the script files that its first two words name.
     pub(super) fn read(statement: &'a Statement, draft: &mut Draft<'_>) -> Result<Self> {
-        let line = statement.word(1)?;
+        let line = statement.take_word(1)?;
         ensure!(
             line.len() <= MAX_COMMAND_BYTES,
             statement.error(format!("longer than {MAX_COMMAND_BYTES} bytes"))
         );
 
         let mut script = Self { statement, code: line.to_lowercase(), is_unreadable: false };
-        // The second word may follow an interpreter.
+        // The script is the second word if the first is an interpreter, as in `/bin/sh /etc/check.sh`.
         for (index, word) in line.split_whitespace().take(2).enumerate() {
             let is_program = word.starts_with('/') && (index == 0 || word.contains('.'));
             if is_program {
@@ -53,7 +54,7 @@ impl<'a> Script<'a> {
         self.is_unreadable |= bytes.is_none() && !is_system_program;
 
         let bytes = bytes.unwrap_or_default();
-        draft.reserve(self.statement, bytes.len() / FILE_BYTES_PER_ENTRY)?;
+        draft.count_toward_limit(self.statement, bytes.len() / FILE_BYTES_PER_ENTRY)?;
         let is_binary = bytes.contains(&0);
         if is_binary {
             return Ok(());
@@ -71,21 +72,25 @@ impl<'a> Script<'a> {
         self.code.replace("/etc/haproxy/", "").contains("haproxy")
     }
 
-    /// Whether it depends on an HAProxy that will be gone: on its process, or a port or page that was not imported.
-    pub(super) fn needs_haproxy(&self, fate: &Fate) -> bool {
-        let Fate::Replaced(ports) = fate else { return false };
+    /// Whether the script will break because kube-vip replaces HAProxy: it names the program, or seems to fetch one of its
+    /// statistics or monitoring pages.
+    pub(super) fn needs_haproxy(&self, outcome: &HaproxyOutcome) -> bool {
+        let HaproxyOutcome::Replaced(changes) = outcome else { return false };
         self.names_haproxy()
-            || self.numbers().any(|number| ports.closed.contains(&number))
-            || ports.closed_paths.iter().any(|path| self.code.contains(path))
+            || self.possible_ports().any(|port| changes.status_page_ports.contains(&port))
+            || changes.stats_page_paths.iter().any(|path| self.code.contains(path))
     }
 
-    /// Whether it may look for a listening socket that a backup host lacks.
-    pub(super) fn looks_for_listener(&self, fate: &Fate) -> bool {
+    /// Whether the script seems to test for a listening socket that will be gone once kube-vip replaces HAProxy.
+    ///
+    /// HAProxy listens on every host. kube-vip has no socket for a port that the kernel balances, and listens on a VIP
+    /// only while it owns that.
+    pub(super) fn looks_for_listener(&self, outcome: &HaproxyOutcome) -> bool {
         /// Smaller numbers are taken for counts and exit codes.
         const FIRST_PORT: u16 = 20;
 
-        let Fate::Replaced(ports) = fate else { return false };
-        if ports.without_listener.is_empty() {
+        let HaproxyOutcome::Replaced(changes) = outcome else { return false };
+        if changes.without_listener.is_empty() {
             return false;
         }
         if self.code.contains("/proc/net/tcp") {
@@ -96,17 +101,19 @@ impl<'a> Script<'a> {
         let lists_sockets = words.any(|word| matches!(word, "ss" | "netstat" | "lsof" | "fuser"));
 
         // A script without a port's number may use its name.
-        let is_port_unknown = self.numbers().all(|number| number < FIRST_PORT);
+        let is_port_unknown = self.possible_ports().all(|number| number < FIRST_PORT);
         let names_affected_port =
-            self.numbers().any(|number| ports.without_listener.contains(&number));
+            self.possible_ports().any(|number| changes.without_listener.contains(&number));
         lists_sockets && (is_port_unknown || names_affected_port)
     }
 
-    fn numbers(&self) -> impl Iterator<Item = u16> {
+    /// Every number in the script that could be a port.
+    fn possible_ports(&self) -> impl Iterator<Item = u16> {
         self.code.split(|c: char| !c.is_ascii_digit()).filter_map(|digits| digits.parse().ok())
     }
 
-    /// Whether some command applies one of the verbs to a daemon.
+    /// Guesses whether the script controls a daemon: whether one of its commands names both the daemon and one of the
+    /// `verbs`, as `systemctl stop keepalived` does.
     pub(super) fn acts_on(&self, daemon: &str, verbs: &[&str]) -> bool {
         self.code.split(['\n', ';']).any(|line| {
             // Paths are reduced to their last component.
@@ -151,13 +158,13 @@ impl<'a> Script<'a> {
         self.wrap_in_setpriv(line, account, draft)
     }
 
-    /// Reports a script that stops keepalived, or that could not be searched for that.
+    /// Warns if the script stops keepalived, which will no longer run, or if its file could not be read to find out.
     fn report_risks(&self) {
         let statement = self.statement;
         if self.acts_on("keepalived", &["stop", "restart", "kill", "killall", "pkill"]) {
             statement.report_breaking("it stops keepalived to move the VIP; let a tracked command without a weight fail instead");
         } else if self.is_unreadable {
-            statement.differs("the script could not be read; it must not depend on the programs that kube-vip replaces");
+            statement.report_difference("the script could not be read; it must not depend on the programs that kube-vip replaces");
         }
     }
 
@@ -167,7 +174,7 @@ impl<'a> Script<'a> {
 
         let primary_group = draft.environment.group_of(user).map(|id| id.to_string());
         if primary_group.is_none() {
-            self.statement.differs(format!(
+            self.statement.report_difference(format!(
                 "it runs as the user {}, which must exist first",
                 crate::text::quote(user)
             ));
@@ -198,7 +205,7 @@ fn wrap_in_shell(text: &str) -> String {
 
 /// The user and group of a block's `user` directive.
 pub(super) fn account(block: &Statement) -> &[String] {
-    let Some(directive) = block.child("user") else { return &[] };
-    directive.take_all();
+    let Some(directive) = block.take_child("user") else { return &[] };
+    directive.mark_imported();
     &directive.words[1..]
 }

@@ -5,7 +5,7 @@ use crate::file::import::messages::Level::{Breaking, Different, NoEffect};
 use crate::file::import::statement::{Effect, Statement};
 
 /// Settings of the daemon, its logs and its tuning, and definitions that nothing uses.
-const HARMLESS: &str = "\
+const HARMLESS_DIRECTIVES: &str = "\
     router_id|lvs_id|instance|notification_email*|smtp_server|smtp_connect_timeout|smtp_helo_name|no_email_faults|\
     no_checker_emails|enable_script_security|script_security|process_name*|vrrp_process_name|checker_*|use_pid_dir|\
     max_auto_priority|min_auto_priority_delay|vrrp_priority|vrrp_rt_priority|vrrp_no_swap|vrrp_rlimit*|\
@@ -21,7 +21,7 @@ const HARMLESS: &str = "\
     smtp_alert false|vrrp_script|vrrp_track_process|vrrp_track_file|virtual_server_group";
 
 /// What a client or an operator could notice, with the difference or the remedy.
-const NOTICEABLE: &[(&str, Level, &str)] = &[
+const DIFFERENCES: &[(&str, Level, &str)] = &[
     (
         "use_vmac|use_ipvlan",
         Breaking,
@@ -68,12 +68,14 @@ const NOTICEABLE: &[(&str, Level, &str)] = &[
     ("bindto|bind_port|bind_if", Different, "checks come from the host's usual address"),
 ];
 
+/// Tells how leaving out a keepalived directive changes behaviour: a severity, and a note for the user. Returns `None`
+/// for an unknown directive.
 pub(in crate::file::import) fn effect(statement: &Statement) -> Effect {
     let is_empty_block = statement.children.is_empty() && statement.is("static_*|virtual_rules");
-    if statement.is(HARMLESS) || is_empty_block {
+    if statement.is(HARMLESS_DIRECTIVES) || is_empty_block {
         return Some((NoEffect, ""));
     }
 
-    let (_, level, text) = NOTICEABLE.iter().find(|(keywords, ..)| statement.is(keywords))?;
+    let (_, level, text) = DIFFERENCES.iter().find(|(keywords, ..)| statement.is(keywords))?;
     Some((*level, *text))
 }

@@ -27,7 +27,7 @@ impl<'a> Globals<'a> {
     pub(super) fn read(file: &'a [Statement]) -> Result<Self> {
         let mut globals = Self::default();
         for block in file {
-            if block.take("global_defs") {
+            if block.take_keyword("global_defs") {
                 globals.apply(block)?;
             }
         }
@@ -39,12 +39,12 @@ impl<'a> Globals<'a> {
         self.version = block.value("vrrp_version")?.or(self.version);
         self.omits_pseudo_header =
             switch(block, "v3_checksum_as_v2").unwrap_or(self.omits_pseudo_header);
-        self.is_strict |= block.child("vrrp_strict").is_some();
+        self.is_strict |= block.take_child("vrrp_strict").is_some();
         self.multicast_group_v6 = block.value("vrrp_mcast_group6")?.or(self.multicast_group_v6);
         self.multicast_group_v4 = block.value("vrrp_mcast_group4")?.or(self.multicast_group_v4);
 
-        if let Some(script_user) = block.child("script_user") {
-            script_user.take_all();
+        if let Some(script_user) = block.take_child("script_user") {
+            script_user.mark_imported();
             self.script_user = Some(script_user);
         }
         Ok(())
@@ -55,8 +55,8 @@ impl<'a> Globals<'a> {
     }
 }
 
-/// Converts an instance without its scripts, and adds its VIPs, routes and hosts to the draft. `None` if it has no
-/// usable VIP.
+/// Converts a keepalived `vrrp_instance` to a VRRP group, still without its scripts, and adds its VIPs, routes and
+/// peers to the draft. Returns `None` if it has no usable VIP.
 pub(super) fn convert(
     instance: &Statement,
     globals: &Globals<'_>,
@@ -64,21 +64,26 @@ pub(super) fn convert(
 ) -> Result<Option<Map>> {
     let interface: String =
         instance.value("interface")?.ok_or_else(|| instance.error("missing `interface`"))?;
-    let mut devices = Vec::new();
+    let mut other_devices = Vec::new();
     let mut vips =
-        addresses(instance.entries("virtual_ipaddress"), &interface, &mut devices, draft)?;
+        add_vips(instance.entries("virtual_ipaddress"), &interface, &mut other_devices, draft)?;
     let Some(is_ipv4) = vips.first().map(IpAddr::is_ipv4) else {
-        instance.skip(Level::Breaking, "it has no usable virtual_ipaddress");
+        instance.omit(Level::Breaking, "it has no usable virtual_ipaddress");
         return Ok(None);
     };
-    let unadvertised =
-        addresses(instance.entries("virtual_ipaddress_excluded"), &interface, &mut devices, draft)?;
+    let unadvertised = add_vips(
+        instance.entries("virtual_ipaddress_excluded"),
+        &interface,
+        &mut other_devices,
+        draft,
+    )?;
     vips.extend(&unadvertised);
 
-    let version = instance.value("version")?.or(globals.version);
-    // IPv6 always uses version 3, and IPv4 defaults to version 2.
-    let version = if is_ipv4 { version } else { None };
-    let is_version_2 = is_ipv4 && version != Some(3);
+    // The version can be chosen only for IPv4, where it defaults to 2. IPv6 always uses version 3.
+    let configured_version = instance.value("version")?.or(globals.version);
+    let ipv4_version = if is_ipv4 { configured_version } else { None };
+    let is_version_2 = is_ipv4 && ipv4_version != Some(3);
+
     let source = source(instance)?;
     let peers = unicast_peers(instance)?;
 
@@ -92,23 +97,28 @@ pub(super) fn convert(
     record_hosts(source, &peers, draft);
 
     let preemption = preemption(instance, is_strict)?;
-    let is_primary = adopt_interface(&interface, draft) == interface;
+
+    // The first instance's interface becomes the top-level `interface`. Only groups on another one name theirs.
+    let main_interface = draft.interface.get_or_insert_with(|| interface.clone());
+    let other_interface = (*main_interface != interface).then_some(&interface);
+    let ignores_interface = instance.take_child("dont_track_primary").is_some();
+
     let omits_pseudo_header =
         switch(instance, "v3_checksum_as_v2").unwrap_or(globals.omits_pseudo_header);
     let sends_password = is_version_2 && !is_strict;
 
     let group = Map::of(instance)
-        .text("name", Some(instance.word(1)?))
+        .text("name", Some(instance.take_word(1)?))
         .number("id", instance.value::<u8>("virtual_router_id")?)
-        .number("version", version)
+        .number("version", ipv4_version)
         .duration("interval", interval)
         .text("password", password(instance, sends_password)?)
-        .flag("pseudoHeader", omits_pseudo_header.then_some(false))
+        .false_if("pseudoHeader", omits_pseudo_header)
         .flag("preempt", preemption.is_enabled)
         .duration("preemptDelay", preemption.delay)
-        .text("interface", (!is_primary).then_some(&interface))
-        .flag("trackInterface", instance.child("dont_track_primary").map(|_| false))
-        .nested("vipInterfaces", vip_interfaces(instance, &devices))
+        .text("interface", other_interface)
+        .false_if("trackInterface", ignores_interface)
+        .nested("vipInterfaces", vip_interfaces(instance, &other_devices))
         .text("multicastGroup", multicast_group)
         .text("source", source)
         .texts("peers", &peers)
@@ -117,7 +127,8 @@ pub(super) fn convert(
     Ok(Some(group))
 }
 
-/// Takes the hosts from the first instance with unicast peers.
+/// Records a `vrrp_instance`'s source address and unicast peers as the addresses of this host and the other hosts. Only
+/// the first instance that has both counts, and not if its source is link-local.
 fn record_hosts(source: Option<IpAddr>, peers: &[IpAddr], draft: &mut Draft<'_>) {
     if let Some(source) = source
         && !peers.is_empty()
@@ -127,22 +138,17 @@ fn record_hosts(source: Option<IpAddr>, peers: &[IpAddr], draft: &mut Draft<'_>)
     }
 }
 
-/// Makes `interface` that of the file, unless an earlier instance has set one. Returns the file's interface.
-fn adopt_interface<'d>(interface: &str, draft: &'d mut Draft<'_>) -> &'d str {
-    draft.interface.get_or_insert_with(|| interface.to_owned()).as_str()
-}
-
 /// The value of `vipInterfaces`, for the VIPs that are not on the instance's interface; `None` if there are none.
-fn vip_interfaces(instance: &Statement, devices: &[(IpAddr, &str)]) -> Option<Map> {
+fn vip_interfaces(instance: &Statement, other_devices: &[(IpAddr, &str)]) -> Option<Map> {
     let mut map = Map::of(instance);
-    for (vip, name) in devices {
+    for (vip, name) in other_devices {
         map = map.text(&vip.to_string(), Some(name));
     }
-    (!devices.is_empty()).then_some(map)
+    (!other_devices.is_empty()).then_some(map)
 }
 
 fn source(instance: &Statement) -> Result<Option<IpAddr>> {
-    let Some(line) = instance.child("unicast_src_ip|mcast_src_ip") else { return Ok(None) };
+    let Some(line) = instance.take_child("unicast_src_ip|mcast_src_ip") else { return Ok(None) };
     Ok(Some(address(line, 1)?.addr()))
 }
 
@@ -150,7 +156,8 @@ fn unicast_peers(instance: &Statement) -> Result<Vec<IpAddr>> {
     instance.entries("unicast_peer").map(|entry| Ok(address(entry, 0)?.addr())).collect()
 }
 
-/// Version 2 advertises in whole seconds.
+/// Reads `advert_int`, the time between advertisements. For VRRP version 2 it is rounded to whole seconds, and is at
+/// least one.
 fn interval(instance: &Statement, is_version_2: bool) -> Result<Option<Duration>> {
     let Some(interval) = seconds(instance, "advert_int")? else { return Ok(None) };
     if !is_version_2 {
@@ -168,10 +175,12 @@ struct Preemption {
     delay: Option<Duration>,
 }
 
+/// Reads whether a `vrrp_instance` takes the VIPs from a master with a lower priority, and after what delay. In
+/// keepalived's strict mode, the delay does not apply.
 fn preemption(instance: &Statement, is_strict: bool) -> Result<Preemption> {
     let starts_as_master =
         instance.value::<String>("state")?.is_some_and(|state| state == "MASTER");
-    let is_enabled = instance.child("nopreempt|preempt").map(|line| line.is("preempt"));
+    let is_enabled = instance.take_child("nopreempt|preempt").map(|line| line.is("preempt"));
     let delay = seconds(instance, "preempt_delay")?;
 
     // keepalived ignores both preemption settings with `state MASTER`.
@@ -181,39 +190,45 @@ fn preemption(instance: &Statement, is_strict: bool) -> Result<Preemption> {
     Ok(Preemption { is_enabled, delay: if is_strict { None } else { delay } })
 }
 
-/// Reads lines such as `10.0.0.1/24 dev eth0`. `devices` collects the addresses that are not on `interface`.
-fn addresses<'a>(
+/// Reads lines such as `10.0.0.1/24 dev eth0`, adds their addresses to the draft as VIPs, and returns them.
+/// `other_devices` collects those that are not on `interface`, each with its device.
+fn add_vips<'a>(
     entries: impl Iterator<Item = &'a Statement>,
     interface: &'a str,
-    devices: &mut Vec<(IpAddr, &'a str)>,
+    other_devices: &mut Vec<(IpAddr, &'a str)>,
     draft: &mut Draft<'_>,
 ) -> Result<Vec<IpAddr>> {
+    /// The index of the first word after the address.
+    const FIRST_OPTION: usize = 1;
+
     let mut vips = Vec::new();
     for entry in entries {
         let subnet = address(entry, 0)?;
         let vip = subnet.addr();
         if is_link_local(vip) {
-            entry.skip(Level::Breaking, "VIPs cannot be link-local");
+            entry.omit(Level::Breaking, "VIPs cannot be link-local");
             continue;
         }
 
-        let device = match entry.option(1, "dev") {
-            Some(index) => entry.word(index)?,
+        let device = match entry.take_option(FIRST_OPTION, "dev") {
+            Some(index) => entry.take_word(index)?,
             None => interface,
         };
         if device != interface {
-            devices.push((vip, device));
+            other_devices.push((vip, device));
         }
 
         for cosmetic in ["label", "brd", "broadcast", "scope", "preferred_lft"] {
-            entry.ignore_argument(1, cosmetic)?;
+            entry.ignore_argument(FIRST_OPTION, cosmetic)?;
         }
-        entry.ignore_option(1, "nodad");
-        if entry.option(1, "no_track").is_some() && device != interface {
-            entry.differs(format!("a failure of {device} moves the group's VIPs"));
+        entry.ignore_option(FIRST_OPTION, "nodad");
+
+        // `no_track` makes keepalived ignore failures of the address's device. kube-vip always reacts to them.
+        if entry.take_option(FIRST_OPTION, "no_track").is_some() && device != interface {
+            entry.report_difference(format!("a failure of {device} moves the group's VIPs"));
         }
 
-        let has_prefix_route = entry.option(1, "noprefixroute").is_none();
+        let has_prefix_route = entry.take_option(FIRST_OPTION, "noprefixroute").is_none();
         draft.add_vip(entry, if has_prefix_route { subnet } else { vip.into() });
         vips.push(vip);
     }
@@ -228,12 +243,12 @@ fn address(statement: &Statement, index: usize) -> Result<IpNet> {
 /// The password in the instance's advertisements. keepalived sends none with version 3, in strict mode, or without a
 /// valid `auth_type`.
 fn password(instance: &Statement, is_sent: bool) -> Result<Option<String>> {
-    let Some(block) = instance.child("authentication") else { return Ok(None) };
+    let Some(block) = instance.take_child("authentication") else { return Ok(None) };
     match block.value::<String>("auth_type")?.as_deref() {
         Some("PASS") if is_sent => return block.value("auth_pass"),
         Some("AH") if is_sent => {
             block
-                .skip(Level::Breaking, "AH is not supported; change it to PASS on all hosts first");
+                .omit(Level::Breaking, "AH is not supported; change it to PASS on all hosts first");
         }
         _ => block.ignore(),
     }

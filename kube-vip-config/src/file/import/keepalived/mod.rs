@@ -15,11 +15,11 @@ use anyhow::Result;
 pub(super) use self::effects::effect;
 use self::instance::Globals;
 use super::draft::Draft;
-use super::haproxy::Fate;
+use super::haproxy::HaproxyOutcome;
 use super::map::Map;
 use super::statement::Statement;
 
-/// The instances without their scripts. Those depend on HAProxy's fate, which depends on the VIPs.
+/// The instances without their scripts. Those depend on whether HAProxy is replaced, which depends on the VIPs.
 pub(super) struct Instances<'a> {
     file: &'a [Statement],
     globals: Globals<'a>,
@@ -31,17 +31,18 @@ pub(super) struct Instances<'a> {
 struct Context<'a> {
     file: &'a [Statement],
     globals: &'a Globals<'a>,
-    haproxy: &'a Fate,
+    haproxy: &'a HaproxyOutcome,
 }
 
 impl<'a> Instances<'a> {
-    /// Reads the global settings, and converts each `vrrp_instance` as far as that does not depend on HAProxy.
+    /// Reads keepalived's global settings, and converts each `vrrp_instance` apart from its scripts. Those are
+    /// converted later, when it is known whether HAProxy is replaced.
     pub(super) fn read(file: &'a [Statement], draft: &mut Draft<'a>) -> Result<Self> {
         let globals = Globals::read(file)?;
 
         let mut groups = Vec::new();
         for statement in file {
-            if statement.take("vrrp_instance")
+            if statement.take_keyword("vrrp_instance")
                 && let Some(group) = instance::convert(statement, &globals, draft)?
             {
                 groups.push((statement, group));
@@ -58,16 +59,16 @@ impl<'a> Instances<'a> {
     }
 
     /// Completes the groups with their scripts, and converts the virtual servers.
-    pub(super) fn convert(self, haproxy: &Fate, draft: &mut Draft<'a>) -> Result<()> {
+    pub(super) fn convert(self, haproxy: &HaproxyOutcome, draft: &mut Draft<'a>) -> Result<()> {
         let context = Context { file: self.file, globals: &self.globals, haproxy };
         for (instance, group) in self.groups {
-            draft.reserve(instance, self.file.len())?;
+            draft.count_toward_limit(instance, self.file.len())?;
             let group = scripts::add_to(group, instance, context, draft)?;
             draft.groups.push(group.node());
         }
 
         for statement in self.file {
-            if statement.take("virtual_server") {
+            if statement.take_keyword("virtual_server") {
                 virtual_server::convert(statement, context, draft)?;
             }
         }
@@ -75,21 +76,22 @@ impl<'a> Instances<'a> {
     }
 }
 
-/// Imports the block of this kind and name.
-fn definition<'a>(file: &'a [Statement], keyword: &str, name: &str) -> Option<&'a Statement> {
-    let block = file.iter().find(|block| block.peek(1) == name && block.take(keyword))?;
-    block.take_all();
+/// Finds the top-level block `KEYWORD NAME`. Marks its first line as imported, so that it is not reported as unused.
+fn take_definition<'a>(file: &'a [Statement], keyword: &str, name: &str) -> Option<&'a Statement> {
+    let block = file.iter().find(|block| block.peek(1) == name && block.is(keyword))?;
+    block.mark_imported();
     Some(block)
 }
 
 /// A directive that is on unless its value says otherwise.
 fn switch(block: &Statement, keywords: &str) -> Option<bool> {
-    block.child(keywords).map(|line| !matches!(line.word(1), Ok("false" | "off" | "no")))
+    block.take_child(keywords).map(|line| !matches!(line.take_word(1), Ok("false" | "off" | "no")))
 }
 
+/// Reads a block's directive `KEYWORD SECONDS`, which may have a fraction. Returns `None` if it is absent.
 fn seconds(block: &Statement, keyword: &str) -> Result<Option<Duration>> {
-    let Some(line) = block.child(keyword) else { return Ok(None) };
-    line.take_all();
+    let Some(line) = block.take_child(keyword) else { return Ok(None) };
+    line.mark_imported();
 
     let duration =
         Duration::try_from_secs_f64(line.parse(1)?).map_err(|_| line.error("invalid duration"))?;

@@ -9,9 +9,10 @@ use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
 use crate::text::yaml::Node;
 
-/// Converts an entry to a route that follows `vip`; `None` if it uses a keyword without a counterpart.
+/// Converts an entry of keepalived's `virtual_routes` to a route that is installed on the host that holds `vip`.
+/// Returns `None`, with a warning, if it uses a keyword that kube-vip lacks.
 pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
-    entry.take_all();
+    entry.mark_imported();
 
     let mut route = Map::of(entry);
     let mut has_destination = false;
@@ -36,7 +37,7 @@ pub(super) fn convert(entry: &Statement, vip: IpAddr) -> Result<Option<Node>> {
                 has_destination = true;
             }
             _ => {
-                entry.skip(Level::Breaking, "a route can have only one gateway, a device, a source, a metric and a table's number; add it in `notifyMaster`");
+                entry.omit(Level::Breaking, "a route can have only one gateway, a device, a source, a metric and a table's number; add it in `notifyMaster`");
                 return Ok(None);
             }
         }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use anyhow::Result;
 
 use super::command::{Script, account};
-use super::{Context, definition, seconds, switch};
+use super::{Context, seconds, switch, take_definition};
 use crate::file::import::draft::Draft;
-use crate::file::import::haproxy::Fate;
+use crate::file::import::haproxy::HaproxyOutcome;
 use crate::file::import::map::Map;
 use crate::file::import::messages::Level;
 use crate::file::import::statement::Statement;
@@ -39,27 +39,38 @@ struct SyncGroup<'a> {
 }
 
 impl<'a> SyncGroup<'a> {
-    /// Imports the sync groups up to the first that has the instance.
+    /// Finds the sync group that has `instance` as a member. Marks each group that it reads on the way as imported.
     fn find(file: &'a [Statement], instance: &str) -> Option<Self> {
-        file.iter()
-            .filter(|block| block.is("vrrp_sync_group") && block.word(1).is_ok())
-            .map(Self::read)
-            .find(|group| group.members.iter().any(|member| member == instance))
+        for block in file.iter().filter(|block| block.is("vrrp_sync_group")) {
+            let has_name = block.take_word(1).is_ok();
+            if !has_name {
+                continue;
+            }
+
+            let group = Self::read(block);
+            if group.members.iter().any(|member| member == instance) {
+                return Some(group);
+            }
+        }
+        None
     }
 
+    /// Reads the names of the instances in a `vrrp_sync_group` block.
     fn read(block: &'a Statement) -> Self {
         let mut members = Vec::new();
         for entry in block.entries("group") {
-            entry.take_all();
+            entry.mark_imported();
             members.extend_from_slice(&entry.words);
         }
         Self { block, members }
     }
 
-    /// Also marks the directive as imported.
+    /// Whether the weights of its members' trackers apply. keepalived ignores them in a group of several instances,
+    /// unless a directive enables them.
     fn uses_weights(&self) -> bool {
-        self.block.child("sync_group_tracking_weight|global_tracking").is_some()
-            || self.members.len() == 1
+        let enables_weights =
+            self.block.take_child("sync_group_tracking_weight|global_tracking").is_some();
+        enables_weights || self.members.len() == 1
     }
 }
 
@@ -73,7 +84,8 @@ pub(super) fn add_to(
     let sync_group = SyncGroup::find(context.file, instance.peek(1));
     let uses_weights = sync_group.as_ref().is_none_or(SyncGroup::uses_weights);
 
-    let mut trackers = Trackers { context, maps: Vec::new(), bonus: 0, has_haproxy: false };
+    let mut trackers =
+        Trackers { context, entries: Vec::new(), omitted_weights: 0, has_haproxy: false };
     trackers.add(instance, uses_weights, draft)?;
     if let Some(sync_group) = &sync_group {
         // The sync group's own trackers always keep their weights.
@@ -81,19 +93,21 @@ pub(super) fn add_to(
         trackers.add(sync_group.block, uses_weights, draft)?;
     }
     // While HAProxy serves the ports, the VIP must leave a host on which it has stopped.
-    if matches!(context.haproxy, Fate::Kept(_)) && !trackers.has_haproxy {
-        trackers.maps.push(Map::default().text("process", Some("haproxy")).number("fall", Some(3)));
+    if matches!(context.haproxy, HaproxyOutcome::Kept(_)) && !trackers.has_haproxy {
+        trackers
+            .entries
+            .push(Map::default().text("process", Some("haproxy")).number("fall", Some(3)));
     }
 
     // The weights of omitted checks raise the priority, but never to that of the address owner.
     let configured = i32::from(instance.value::<u8>("priority")?.unwrap_or(DEFAULT_PRIORITY));
     let max_priority = configured.max(MAX_BACKUP_PRIORITY);
-    let priority = (configured + trackers.bonus).min(max_priority);
+    let priority = (configured + trackers.omitted_weights).min(max_priority);
 
     let group = group
         .number("priority", Some(priority))
         .text("syncGroup", sync_group.as_ref().map(|sync_group| sync_group.block.peek(1)))
-        .list("track", trackers.maps.into_iter().map(Map::node));
+        .list("track", trackers.entries.into_iter().map(Map::node));
 
     // A sync group's scripts run once, with its first member.
     let led_group = sync_group.filter(|sync_group| sync_group.members[0] == instance.peek(1));
@@ -135,16 +149,17 @@ fn fall_for_delay(delay: Duration) -> u8 {
     further_checks as u8 + 1
 }
 
-/// The command line of a block's notify script; `None` if it has none, or if the script only controls HAProxy.
+/// Converts a block's notify directive `keyword` to a command line, and warns if the script involves an HAProxy that
+/// kube-vip replaces. Returns `None` if there is no such directive, or if it only controls that HAProxy.
 fn notify(
     block: &Statement,
     keyword: &str,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Option<String>> {
-    let Some(statement) = block.child(keyword) else { return Ok(None) };
+    let Some(statement) = block.take_child(keyword) else { return Ok(None) };
     let script = Script::read(statement, draft)?;
-    statement.take_all();
+    statement.mark_imported();
 
     if script.needs_haproxy(context.haproxy) {
         let line = statement.peek(1);
@@ -152,7 +167,7 @@ fn notify(
         let calls_init =
             ["systemctl ", "service ", "/etc/init.d/"].iter().any(|command| line.contains(command));
         if is_one_command && calls_init {
-            statement.skip(Level::Different, "omitted, because it controls HAProxy");
+            statement.omit(Level::Different, "omitted, because it controls HAProxy");
             return Ok(None);
         }
 
@@ -161,18 +176,21 @@ fn notify(
                 "it starts HAProxy, whose ports kube-vip takes; remove that from the script",
             );
         } else {
-            statement.differs("it names HAProxy, which kube-vip replaces");
+            statement.report_difference("it names HAProxy, which kube-vip replaces");
         }
     }
 
-    Ok(Some(script.command(&statement.words[2..], context, draft)))
+    // The words are `KEYWORD SCRIPT [USER [GROUP]]`.
+    let user_and_group = &statement.words[2..];
+    Ok(Some(script.command(user_and_group, context, draft)))
 }
 
 struct Trackers<'a> {
     context: Context<'a>,
-    maps: Vec<Map>,
+    /// The entries of the group's `track` list.
+    entries: Vec<Map>,
     /// The positive weights of omitted checks of HAProxy. Hosts that still run keepalived have them too.
-    bonus: i32,
+    omitted_weights: i32,
     has_haproxy: bool,
 }
 
@@ -182,10 +200,12 @@ impl Trackers<'_> {
     /// Without `uses_weights`, as in a sync group, keepalived drops weighted scripts and the weights of interfaces.
     fn add(&mut self, block: &Statement, uses_weights: bool, draft: &mut Draft<'_>) -> Result<()> {
         for entry in block.entries("track_interface") {
-            let weight = weight(entry)?;
+            let weight = read_weight(entry)?;
             let weight = if uses_weights { weight } else { None };
-            self.maps.push(
-                Map::of(entry).text("interface", Some(entry.word(0)?)).number("weight", weight),
+            self.entries.push(
+                Map::of(entry)
+                    .text("interface", Some(entry.take_word(0)?))
+                    .number("weight", weight),
             );
         }
 
@@ -199,7 +219,8 @@ impl Trackers<'_> {
         Ok(())
     }
 
-    /// Adds the script or process that `entry` names. `kind` is the keyword of its definition.
+    /// Adds a tracker for an entry of keepalived's `track_script` or `track_process`. `kind` is the keyword of the
+    /// block that defines it. Without `uses_weights`, as in a sync group, a weighted check is omitted.
     fn add_check(
         &mut self,
         entry: &Statement,
@@ -207,34 +228,35 @@ impl Trackers<'_> {
         uses_weights: bool,
         draft: &mut Draft<'_>,
     ) -> Result<()> {
-        let Some(definition) = definition(self.context.file, kind, entry.word(0)?) else {
-            entry.skip(
+        let Some(definition) = take_definition(self.context.file, kind, entry.take_word(0)?) else {
+            entry.omit(
                 Level::Different,
                 format!("there is no {kind} of this name, so nothing is tracked"),
             );
             return Ok(());
         };
 
-        let default_weight = match definition.child("weight") {
-            Some(line) => weight(line)?,
+        let default_weight = match definition.take_child("weight") {
+            Some(line) => read_weight(line)?,
             None => None,
         };
-        let weight = weight(entry)?.or(default_weight).filter(|weight| *weight != 0);
-        let map = match kind {
+        let weight = read_weight(entry)?.or(default_weight).filter(|weight| *weight != 0);
+        // There is no tracker for a check of HAProxy if kube-vip replaces that.
+        let tracker = match kind {
             "vrrp_script" => self.convert_script(definition, draft)?,
             _ => self.convert_process(definition)?,
         };
 
         if weight.is_some() && !uses_weights {
-            entry.skip(
+            entry.omit(
                 Level::Different,
                 "omitted, because keepalived too ignores a weighted check in a sync group",
             );
-        } else if let Some(map) = map {
-            self.maps.push(map.text("name", Some(entry.peek(0))).number("weight", weight));
+        } else if let Some(tracker) = tracker {
+            self.entries.push(tracker.text("name", Some(entry.peek(0))).number("weight", weight));
         } else {
-            // The check of HAProxy is omitted, and counts as always passing.
-            self.bonus += i32::from(weight.unwrap_or(0).max(0));
+            // The omitted check counts as always passing, so a positive weight is added to the priority for good.
+            self.omitted_weights += i32::from(weight.unwrap_or(0).max(0));
         }
         Ok(())
     }
@@ -246,13 +268,13 @@ impl Trackers<'_> {
         draft: &mut Draft<'_>,
     ) -> Result<Option<Map>> {
         let statement =
-            definition.child("script").ok_or_else(|| definition.error("missing `script`"))?;
+            definition.take_child("script").ok_or_else(|| definition.error("missing `script`"))?;
         let script = Script::read(statement, draft)?;
         let account = account(definition);
         self.has_haproxy |= script.names_haproxy();
 
         if script.needs_haproxy(self.context.haproxy) {
-            skip_haproxy_check(definition, statement.peek(1));
+            omit_haproxy_check(definition, statement.peek(1));
             return Ok(None);
         }
         if script.looks_for_listener(self.context.haproxy) {
@@ -274,19 +296,20 @@ impl Trackers<'_> {
 
     /// Converts a `vrrp_track_process` to a tracker; `None` if it tracks an HAProxy that kube-vip replaces.
     fn convert_process(&mut self, definition: &Statement) -> Result<Option<Map>> {
-        let statement =
-            definition.child("process").ok_or_else(|| definition.error("missing `process`"))?;
-        let is_haproxy = statement.word(1)?.contains("haproxy");
+        let statement = definition
+            .take_child("process")
+            .ok_or_else(|| definition.error("missing `process`"))?;
+        let is_haproxy = statement.take_word(1)?.contains("haproxy");
         self.has_haproxy |= is_haproxy;
-        if is_haproxy && matches!(self.context.haproxy, Fate::Replaced(_)) {
+        if is_haproxy && matches!(self.context.haproxy, HaproxyOutcome::Replaced(_)) {
             definition.ignore();
             return Ok(None);
         }
 
-        statement.take_all();
+        statement.mark_imported();
         // These directives need no counterpart. Looking them up marks them as imported.
         switch(definition, "full_command");
-        definition.child("param_match initial|param_match exact");
+        definition.take_child("param_match initial|param_match exact");
 
         let fall = seconds(definition, "delay|terminate_delay")?.map(fall_for_delay);
 
@@ -295,11 +318,14 @@ impl Trackers<'_> {
     }
 }
 
-/// Omits a `vrrp_script` that checks HAProxy. That has no effect if its command `line` does nothing else.
-fn skip_haproxy_check(definition: &Statement, line: &str) {
-    let checks_only_haproxy = line.ends_with(" haproxy") && !line.contains(['&', ';', '|']);
+/// Omits a `vrrp_script` that checks HAProxy, which kube-vip replaces.
+///
+/// Nothing is lost if `command` is a single one such as `pidof haproxy`. Any other may check more than HAProxy, so the
+/// user is told to add those checks to the key `track`.
+fn omit_haproxy_check(definition: &Statement, command: &str) {
+    let checks_only_haproxy = command.ends_with(" haproxy") && !command.contains(['&', ';', '|']);
     let level = if checks_only_haproxy { Level::NoEffect } else { Level::Different };
-    definition.skip(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
+    definition.omit(level, "omitted, because it checks HAProxy; if it checks more, `track` that");
 }
 
 /// Adds the period, timeout and thresholds of a `vrrp_script`, with keepalived's defaults.
@@ -318,8 +344,9 @@ fn bash_connect(script: &str) -> Option<(IpAddr, u16)> {
     Some((address.parse().ok()?, port.parse().ok()?))
 }
 
-fn weight(statement: &Statement) -> Result<Option<i16>> {
-    if statement.option(1, "reverse").is_some() {
+/// Reads the `weight N` option of a keepalived tracker, and warns about `reverse`, which kube-vip lacks.
+fn read_weight(statement: &Statement) -> Result<Option<i16>> {
+    if statement.take_option(1, "reverse").is_some() {
         statement.report_breaking("`reverse` is not supported; invert the check");
     }
     statement.argument(0, "weight")

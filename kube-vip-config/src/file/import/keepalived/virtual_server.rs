@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 
-use super::{Context, checks, definition, seconds};
+use super::{Context, checks, seconds, take_definition};
 use crate::file::import::balancer::{Balancer, Server, check_server_count};
 use crate::file::import::draft::Draft;
 use crate::file::import::map::Map;
@@ -19,36 +19,37 @@ pub(super) fn convert<'a>(
     context: Context<'_>,
     draft: &mut Draft<'a>,
 ) -> Result<()> {
-    let ports = ports(block, context, draft)?;
-    if ports.is_empty() {
+    let vips_by_port = read_vips_by_port(block, context, draft)?;
+    if vips_by_port.is_empty() {
         block.skipped.set(true);
         return Ok(());
     }
 
     let settings = Settings::read(block)?;
-    block.differs("a backend without kube-vip is reached at its own address, and sees this host as its client");
+    block.report_difference("a backend without kube-vip is reached at its own address, and sees this host as its client");
 
     let server_count = block.all("real_server").count();
     check_server_count(block, server_count)?;
 
-    for (port, vips) in ports {
-        draft.reserve(block, block.size())?;
-        draft.reserve_searches(block, server_count, block.children.len())?;
+    for (port, vips) in vips_by_port {
+        draft.count_toward_limit(block, block.cost())?;
+        draft.count_lookups_toward_limit(block, server_count, block.children.len())?;
 
         let mut servers = Vec::new();
-        for statement in block.all("real_server").chain(block.child("sorry_server")) {
+        for statement in block.all("real_server").chain(block.take_child("sorry_server")) {
             servers.push(server(statement, block, port, settings.keeps_port, context, draft)?);
         }
 
         let counts_connections = apply_scheduler(block, &settings.scheduler, &mut servers);
-        // The proxy cannot listen where a local server does, and the other hosts may have one too.
+        // Only the TCP proxy can choose by open connections. It cannot be used if a server may run on this host at
+        // the same port, because both would have to listen there.
         let needs_proxy = counts_connections
             && settings.protocol == "tcp"
             && !servers.iter().any(|server| may_listen_locally(server, port, draft));
         if needs_proxy {
-            block.differs("uses the TCP proxy, to choose by open connections");
+            block.report_difference("uses the TCP proxy, to choose by open connections");
         } else if counts_connections {
-            block.differs("connections are spread by weight, and not counted");
+            block.report_difference("connections are spread by weight, and not counted");
         }
 
         let map = settings.map(block, port, &vips, needs_proxy.then_some("leastconn"));
@@ -70,6 +71,8 @@ struct Settings {
 }
 
 impl Settings {
+    /// Reads the settings that all ports of a keepalived `virtual_server` share: protocol, persistence, IPVS scheduler
+    /// and forwarding method.
     fn read(block: &Statement) -> Result<Self> {
         let protocol =
             block.value::<String>("protocol")?.map_or("tcp".to_owned(), |name| name.to_lowercase());
@@ -77,7 +80,7 @@ impl Settings {
         let scheduler = block.value("lb_algo|lvs_sched")?.unwrap_or("wlc".to_owned());
 
         // Source and Maglev hashing keep a client on one server, unless they hash its port too.
-        let hashes_port = block.child("sh-port|mh-port").is_some();
+        let hashes_port = block.take_child("sh-port|mh-port").is_some();
         let hashes_clients = !hashes_port && matches!(scheduler.as_str(), "sh" | "mh");
 
         // Direct routing and tunnels cannot change the port.
@@ -101,9 +104,14 @@ impl Settings {
     }
 }
 
+/// Reads for how long keepalived sends a client to the same server. Returns `None` if that is off.
 fn persistence_timeout(block: &Statement) -> Result<Option<Duration>> {
-    if block.child("persistence_timeout").is_some_and(|line| line.peek(1).is_empty()) {
-        return Ok(Some(Duration::from_secs(360)));
+    /// keepalived's timeout if the directive has no value.
+    const DEFAULT_TIMEOUT: Duration = Duration::from_secs(360);
+
+    let directive = block.take_child("persistence_timeout");
+    if directive.is_some_and(|line| line.peek(1).is_empty()) {
+        return Ok(Some(DEFAULT_TIMEOUT));
     }
     Ok(seconds(block, "persistence_timeout")?.filter(|timeout| !timeout.is_zero()))
 }
@@ -141,56 +149,60 @@ fn apply_scheduler(block: &Statement, scheduler: &str, servers: &mut [Server<'_>
     counts_connections && has_choice
 }
 
-/// The VIPs of a `virtual_server` or of its group, by port.
-fn ports(
+/// Reads the addresses of a `virtual_server` or of its group, and groups them by port. Entries without a port, and
+/// addresses that are not VIPs, are left out with a warning.
+fn read_vips_by_port(
     block: &Statement,
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<BTreeMap<u16, Vec<IpAddr>>> {
-    let mut ports: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
-    for Frontend { entry, address_index } in frontends(block, context.file)? {
+    let mut vips_by_port: BTreeMap<u16, Vec<IpAddr>> = BTreeMap::new();
+    for Frontend { line, address_index } in frontends(block, context.file)? {
         let port_index = address_index + 1;
-        if entry.peek(address_index) == "fwmark" || matches!(entry.peek(port_index), "" | "0") {
-            entry.skip(
+        if line.peek(address_index) == "fwmark" || matches!(line.peek(port_index), "" | "0") {
+            line.omit(
                 Level::Breaking,
                 "only an address with a port can be balanced; add a load balancer for each port",
             );
             continue;
         }
 
-        entry.take_all();
-        let addresses = range(entry.word(address_index)?)
-            .ok_or_else(|| entry.error("expected an IP address, or a range of up to 256"))?;
-        draft.reserve(entry, addresses.len())?;
+        line.mark_imported();
+        let addresses = range(line.take_word(address_index)?)
+            .ok_or_else(|| line.error("expected an IP address, or a range of up to 256"))?;
+        draft.count_toward_limit(line, addresses.len())?;
 
         for address in addresses {
-            if draft.adopts(entry, address) {
-                ports.entry(entry.parse(port_index)?).or_default().push(address);
+            draft.add_vip_if_missing(line, address);
+            if draft.vips.contains(&address) {
+                let port = line.parse(port_index)?;
+                vips_by_port.entry(port).or_default().push(address);
             } else {
-                entry.report_breaking(format!(
+                line.report_breaking(format!(
                     "not imported, because no vrrp_instance has {address}"
                 ));
             }
         }
     }
-    Ok(ports)
+    Ok(vips_by_port)
 }
 
 /// A statement that names an address and a port.
 struct Frontend<'a> {
-    entry: &'a Statement,
+    line: &'a Statement,
     /// The index of the word with the address, which the port follows.
     address_index: usize,
 }
 
-/// The entries of the group that a `virtual_server` names, or else its own line.
+/// The lines that give a `virtual_server`'s addresses and ports: the entries of the `virtual_server_group` that it
+/// names, or else its own first line.
 fn frontends<'a>(block: &'a Statement, file: &'a [Statement]) -> Result<Vec<Frontend<'a>>> {
     let Some(name) = block.argument::<String>(1, "group")? else {
-        return Ok(vec![Frontend { entry: block, address_index: 1 }]);
+        return Ok(vec![Frontend { line: block, address_index: 1 }]);
     };
-    let group = definition(file, "virtual_server_group", &name)
+    let group = take_definition(file, "virtual_server_group", &name)
         .ok_or_else(|| block.error("there is no virtual_server_group of this name"))?;
-    Ok(group.children.iter().map(|entry| Frontend { entry, address_index: 0 }).collect())
+    Ok(group.children.iter().map(|line| Frontend { line, address_index: 0 }).collect())
 }
 
 /// Converts `real_server ADDRESS [PORT]` or `sorry_server`. With `keeps_port`, it is reached at `front_port` in any case.
@@ -202,7 +214,7 @@ fn server<'a>(
     context: Context<'_>,
     draft: &mut Draft<'_>,
 ) -> Result<Server<'a>> {
-    let lacks_port = statement.word(2).unwrap_or("0") == "0";
+    let lacks_port = statement.take_word(2).unwrap_or("0") == "0";
     let port = if lacks_port || keeps_port { front_port } else { statement.parse(2)? };
     let address = SocketAddr::new(statement.parse(1)?, port);
     // The agent puts the host's address in place of `localhost`.
@@ -221,7 +233,8 @@ fn server<'a>(
     })
 }
 
-/// Expands `10.0.0.3-10` and `fd00::3-a`.
+/// Expands a keepalived address range, such as `10.0.0.3-10` or `fd00::3-a`, or parses a single address. Returns `None`
+/// if it is invalid or has more than 256 addresses.
 fn range(text: &str) -> Option<Vec<IpAddr>> {
     let Some((first, last)) = text.split_once('-') else { return Some(vec![text.parse().ok()?]) };
     let last_separator = first.rfind(['.', ':'])?;

@@ -185,7 +185,7 @@ struct ServiceSpec {
     ports: BTreeSet<u16>,
     addresses: Option<String>,
     families: Vec<&'static str>,
-    needs_all: bool,
+    requires_dual_stack: bool,
 }
 
 fn wish() -> impl Strategy<Value = ServiceSpec> {
@@ -194,19 +194,19 @@ fn wish() -> impl Strategy<Value = ServiceSpec> {
     let ports = vec(select(vec![25, 53, 80, 443]), 1..3);
     let wish = (select(vec!["a", "b", "c"]), ports, select(addresses.to_vec()));
     (wish, select(families.to_vec()), any::<bool>()).prop_map(
-        |((namespace, ports, addresses), families, needs_all)| ServiceSpec {
+        |((namespace, ports, addresses), families, requires_dual_stack)| ServiceSpec {
             namespace,
             ports: ports.into_iter().collect(),
             addresses: Some(addresses.to_owned()).filter(|text| !text.is_empty()),
             families: families.to_vec(),
-            needs_all,
+            requires_dual_stack,
         },
     )
 }
 
 fn object(wish: &ServiceSpec) -> Service {
     let ports: Vec<Value> = wish.ports.iter().map(|port| json!({ "port": port })).collect();
-    let policy = if wish.needs_all { "RequireDualStack" } else { "PreferDualStack" };
+    let policy = if wish.requires_dual_stack { "RequireDualStack" } else { "PreferDualStack" };
     let mut service = service(json!({
         "spec": { "ports": ports, "ipFamilies": wish.families, "ipFamilyPolicy": policy },
     }));

@@ -25,6 +25,8 @@ pub(in super::super) struct Binding {
 }
 
 impl Binding {
+    /// Whether this advertisement applies to a MetalLB pool: it lists the pool's name, or its
+    /// selector matches. With neither names nor a selector, it applies to all of them.
     pub(in super::super) fn covers(&self, name: &str, pool: &NamedPool) -> bool {
         if !pool.is_metallb {
             return false;
@@ -35,6 +37,8 @@ impl Binding {
         is_named || (uses_selector && self.pool_selector.matches(&pool.labels))
     }
 
+    /// Takes the fields that `L2Advertisement` and `BGPAdvertisement` share: the pools, Services
+    /// and nodes that they apply to.
     fn new(spec: &mut Spec, method: Method, listings: &Listings) -> Result<Self, String> {
         Ok(Self {
             pools: references(spec, "ipAddressPools", Kind::AddressPool, listings)?,
@@ -104,6 +108,7 @@ pub(in super::super) fn bgp(
     advertisement.communities =
         words.try_into().map_err(|error| format!("{error}, or a name from a Community object"))?;
 
+    // A prefix shorter than a host route is an aggregate. The arrays have IPv4 first, then IPv6.
     let lengths = [("aggregationLength", 32), ("aggregationLengthV6", 128)];
     for (family, (field, host_length)) in lengths.into_iter().enumerate() {
         let length = spec.take::<Option<u8>>(field)?.unwrap_or(host_length);
@@ -118,6 +123,8 @@ pub(in super::super) fn bgp(
     Ok(binding)
 }
 
+/// Translates a `Community` object into pairs of a name and a BGP community. An invalid community
+/// is an error.
 pub(in super::super) fn aliases(spec: &mut Spec) -> Result<Vec<(String, String)>, String> {
     #[derive(Deserialize)]
     struct Alias {

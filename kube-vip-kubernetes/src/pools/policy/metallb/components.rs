@@ -21,7 +21,8 @@ pub struct Components {
 }
 
 impl Components {
-    /// While its Pods have never been listed, MetalLB is assumed to run.
+    /// Finds out from its Pods which parts of MetalLB run. While the Pods cannot be listed, the
+    /// `last` result is kept, and without one MetalLB is assumed to run.
     pub(in super::super) fn new(listings: &Listings, last: Option<&Self>) -> Self {
         let lacks_crds = listings.0.get(&Kind::AddressPool) == Some(&Listing::NotInstalled);
         if !listings.is_listed(Kind::Pod) {
@@ -49,8 +50,9 @@ impl Components {
         self.has_ready_speaker
     }
 
-    /// Whether a node must leave its BGP sessions to MetalLB. While speakers start, the last of several nodes keeps
-    /// its own, so that the routers always have a path.
+    /// Whether `node` must leave its BGP sessions to MetalLB: once any speaker is ready, or while
+    /// one starts on that node. The alphabetically last of several starting nodes keeps its own
+    /// sessions, so that the routers always have a path.
     pub fn holds_sessions_of(&self, node: &str) -> bool {
         let is_last =
             self.speakers.len() > 1 && self.speakers.last().is_some_and(|last| last == node);
@@ -66,7 +68,8 @@ fn is_ready(pod: &Object) -> bool {
     pod.content["ready"] == true
 }
 
-/// MetalLB's manifests use the short labels, and its chart the recommended ones.
+/// Whether a Pod is MetalLB's `speaker` or `controller`. MetalLB's manifests use short label keys,
+/// and its Helm chart the `app.kubernetes.io` ones.
 fn is_component(pod: &Object, component: &str) -> bool {
     if !has_label(pod, ["component", "app.kubernetes.io/component"], component) {
         return false;

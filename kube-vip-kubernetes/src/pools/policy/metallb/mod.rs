@@ -25,8 +25,9 @@ pub(super) struct Spec {
 }
 
 impl Spec {
-    /// Runs a translation, and returns its result and warnings. An unknown field is an error, since it might narrow
-    /// what is announced.
+    /// Runs `translate` on a MetalLB object's `spec`, and returns its result and warnings.
+    /// `translate` removes each field that it knows. Any other field that is set is an error, since
+    /// it might narrow what is announced.
     pub(super) fn read<T>(
         object: &Object,
         translate: impl FnOnce(&mut Self) -> Result<T, String>,
@@ -42,6 +43,8 @@ impl Spec {
         }
     }
 
+    /// Removes a field from the `spec` and parses it. A missing, null or empty one gives the
+    /// default.
     fn take<T: DeserializeOwned + Default>(&mut self, field: &str) -> Result<T, String> {
         match self.fields.remove(field).filter(|value| !value.is_null() && value != "") {
             Some(value) => T::deserialize(value).map_err(|error| format!("{field}: {error}")),

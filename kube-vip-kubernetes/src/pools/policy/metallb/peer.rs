@@ -123,6 +123,8 @@ fn port(spec: &mut Spec) -> Result<u16, String> {
     Ok(if port == 0 { kube_vip_bgp::PORT } else { port })
 }
 
+/// Takes the field `bfdProfile`, and looks up that profile's timers; `None` if the peer uses no
+/// BFD.
 fn bfd_timers(
     spec: &mut Spec,
     profiles: &BTreeMap<&str, BfdTimers>,
@@ -176,6 +178,8 @@ fn seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
     }
 }
 
+/// Takes the peer's TCP MD5 password, from the field `password` or the Secret in `passwordSecret`.
+/// Empty if neither is set.
 fn password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String> {
     let inline: String = spec.take("password")?;
     let secret =
@@ -222,6 +226,7 @@ pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String
     Ok((receive?, transmit?, multiplier))
 }
 
+/// Takes a BFD interval in milliseconds, with MetalLB's default and limits.
 fn bfd_interval(spec: &mut Spec, field: &str) -> Result<u32, String> {
     let interval = spec.take::<Option<u32>>(field)?.unwrap_or(300);
     if !(10..=60_000).contains(&interval) {

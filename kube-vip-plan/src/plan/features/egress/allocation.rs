@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use crate::view::{Blocks, PortClaim};
 
 /// One block in this many stays free, so that a Pod on another node need not wait.
-const RESERVE: usize = 8;
+const RESERVE_DIVISOR: usize = 8;
 
 /// What this node needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,10 @@ pub struct Demand {
     pub tunnels: bool,
 }
 
-/// The next claim of a node. `idle` are draining blocks without connections.
+/// Computes this node's next claim: which blocks of each VIP's source ports it uses for new connections, and which it
+/// only keeps until their connections end (draining). A block is 256 consecutive ports.
+///
+/// `own` and `others` are the current claims. `idle` lists the draining blocks that have no connections left.
 pub fn allocate(
     demand: &Demand,
     own: &PortClaim,
@@ -33,17 +36,20 @@ pub fn allocate(
         demand.vips.keys().chain(own.active.keys()).chain(own.draining.keys()).collect();
 
     for vip in vips {
-        // This node's blocks drain, unless another node has them or they stay active.
+        // If another node claims one of this node's blocks too, this node gives way.
         let taken: Blocks = others.iter().flat_map(|claim| claim.blocks(vip)).collect();
-        let mut to_drain = &own.blocks(vip) - &taken;
+        let held = &own.blocks(vip) - &taken;
 
-        if let Some(usable) = demand.vips.get(vip) {
+        let mut to_drain = if let Some(usable) = demand.vips.get(vip) {
             let users = 1 + others.iter().filter(|claim| claim.active.contains_key(vip)).count();
-            let active = share(usable, &to_drain, &taken, users);
-            to_drain = &to_drain - &active;
-            // Even an empty entry makes the other nodes shrink.
+            let active = choose_active_blocks(usable, &held, &taken, users);
+            let surplus = &held - &active;
+            // The entry is written even without blocks: the other nodes then count this one as a user, and free some.
             next.active.insert(*vip, active);
-        }
+            surplus
+        } else {
+            held
+        };
 
         // Blocks that have finished draining are released.
         if let Some(idle) = idle.get(vip)
@@ -58,22 +64,25 @@ pub fn allocate(
     next
 }
 
-/// The blocks that this node uses for new connections, as one of `users` nodes. `held` are its own blocks, and `taken`
-/// those of the other nodes.
-fn share(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
-    let reserve = usable.len() / RESERVE;
+/// Chooses the blocks of source ports that this node uses for new connections, as one of `users` nodes that divide the
+/// `usable` blocks. `held` are its own blocks, and `taken` those of the other nodes.
+///
+/// It keeps what it holds and adds free blocks, until it has its fair share.
+fn choose_active_blocks(usable: &Blocks, held: &Blocks, taken: &Blocks, users: usize) -> Blocks {
+    // Some blocks stay free, so that a node that gets its first Pod need not wait for another to release any.
+    let reserve = usable.len() / RESERVE_DIVISOR;
     let fair_share = ((usable.len() - reserve) / users).max(1);
 
     let free = &(usable - taken) - held;
-    let mut max_added = free.len().saturating_sub(reserve);
+    let mut available_count = free.len().saturating_sub(reserve);
     let has_no_blocks = held.is_disjoint(usable);
     if has_no_blocks {
-        // Such a node may draw on the reserve.
-        max_added = max_added.max(free.len().div_ceil(RESERVE));
+        // Such a node may draw on the reserve, but takes only a fraction of what is free, to leave some for the next.
+        available_count = available_count.max(free.len().div_ceil(RESERVE_DIVISOR));
     }
 
     let kept = held.intersection(usable);
-    let added = free.iter().take(max_added);
+    let added = free.iter().take(available_count);
     kept.chain(added).take(fair_share).copied().collect()
 }
 

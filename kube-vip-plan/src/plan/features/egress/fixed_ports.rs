@@ -40,20 +40,28 @@ pub enum ListedPort {
 }
 
 impl FixedPorts {
+    /// Whether source NAT preserves this UDP source `port` of a local `pod`. It does if the port is a Service port
+    /// whose only backend is that Pod, or if it lies in a range whose replies arrive at this node.
     pub fn keeps(&self, pod: IpAddr, port: u16) -> bool {
-        let is_listed = match self.listed.get(&port) {
+        let is_own_service_port = match self.listed.get(&port) {
             Some(ListedPort::Balanced(backend) | ListedPort::Tracked(backend)) => *backend == pod,
+            // A relayed port's backend is on another node.
             Some(ListedPort::Relayed(_)) | None => false,
         };
 
-        is_listed || self.kept.iter().any(|&(first, last)| (first..=last).contains(&port))
+        is_own_service_port || self.kept.iter().any(|&(first, last)| (first..=last).contains(&port))
     }
 }
 
-/// Plans each egress VIP's fixed ports: those in this node's blocks, and the UDP ports of its Services.
+/// Plans, for each egress VIP, the UDP source ports that source NAT preserves (its fixed ports). These are the port
+/// ranges whose replies arrive at this node, and the UDP ports of the VIP's Services that have a single backend.
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
-    let mut by_vip: BTreeMap<_, _> =
-        desired.egress.relays.keys().map(|vip| (*vip, by_block(view, desired, vip))).collect();
+    let mut by_vip: BTreeMap<_, _> = desired
+        .egress
+        .relays
+        .keys()
+        .map(|vip| (*vip, preserved_ranges(view, desired, vip)))
+        .collect();
 
     for (name, egress) in &view.config.egress.services {
         let Some(service) = view.config.services.get(name) else { continue };
@@ -61,8 +69,9 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
         for port in service.ports.iter().filter(|port| &*port.protocol == "UDP") {
             for vip in &egress.vips {
                 let fixed = by_vip.entry(*vip).or_default();
-                if let Some(kind) = listed_port(view, desired, *vip, port.port) {
-                    fixed.listed.insert(port.port, kind);
+                if let Some(reply_path) = reply_path_of_service_port(view, desired, *vip, port.port)
+                {
+                    fixed.listed.insert(port.port, reply_path);
                 }
             }
         }
@@ -70,15 +79,19 @@ pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPort
     by_vip
 }
 
-/// The fixed ports that follow from the claims: those in this node's blocks, and for the node with the lowest block
-/// also those in unclaimed ones.
-fn by_block(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
+/// Finds the ranges of UDP source ports that this node's Pods can keep behind a VIP, because replies to those ports
+/// arrive here.
+///
+/// The nodes claim the VIP's ports in blocks of 256. A node gets the replies to its own blocks. The node with the
+/// lowest block, the holder, also gets those to the blocks that nobody has claimed.
+fn preserved_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts {
     let Some(claims) = &view.egress_ports.claims else { return FixedPorts::default() };
     let own_id = &view.config.local_peer.id;
     let holder_id = node_with_lowest_block(claims, vip);
     let mut blocks = claims.get(own_id).map(|claim| claim.blocks(vip)).unwrap_or_default();
 
-    // The eBPF programs tunnel whole blocks, with the TCP ports of Services and hosts in them.
+    // Unclaimed blocks are not used if any node is reached through a tunnel. The eBPF programs can tunnel only whole
+    // blocks, which would also divert the TCP ports of Services and hosts in them.
     if holder_id == Some(own_id) && !has_tunnelled_node(desired, vip) {
         let claimed: Blocks = claims.values().flat_map(|claim| claim.blocks(vip)).collect();
         let unclaimed = (0..=block(MAX_FIXED_PORT)).filter(|number| !claimed.contains(number));
@@ -111,33 +124,44 @@ fn node_with_lowest_block<'a>(
     first_blocks.min().map(|(_, node)| node)
 }
 
-/// The fixed ports in `blocks`, without the ports `open`.
-fn ranges(blocks: &Blocks, open: &BTreeSet<u16>) -> Vec<(u16, u16)> {
-    let block_starts: Vec<u16> = blocks
+/// Converts blocks of 256 ports to inclusive port ranges, up to [`MAX_FIXED_PORT`]. Adjacent blocks are merged, and the
+/// `excluded` ports are cut out.
+fn ranges(blocks: &Blocks, excluded: &BTreeSet<u16>) -> Vec<(u16, u16)> {
+    let first_ports: Vec<u16> = blocks
         .range(..=block(MAX_FIXED_PORT))
         .map(|number| u16::from(*number) * PORTS_PER_BLOCK)
         .collect();
 
     let mut ranges = Vec::new();
-    for adjacent in block_starts.chunk_by(|start, next| next - start == PORTS_PER_BLOCK) {
-        // Port 0 is not a valid source port.
-        let mut first = adjacent[0].max(1);
-        let limit = adjacent[adjacent.len() - 1] + PORTS_PER_BLOCK;
+    for adjacent in first_ports.chunk_by(|port, next| next - port == PORTS_PER_BLOCK) {
+        // The adjacent blocks cover the ports `start..end`. Port 0 is not a valid source port.
+        let mut start = adjacent[0].max(1);
+        let end = adjacent[adjacent.len() - 1] + PORTS_PER_BLOCK;
 
-        // Each open port ends a range.
-        for end in open.range(first..limit).copied().chain([limit]) {
-            if first < end {
-                ranges.push((first, end - 1));
+        for &gap in excluded.range(start..end) {
+            if start < gap {
+                ranges.push((start, gap - 1));
             }
-            first = end + 1;
+            start = gap + 1;
+        }
+        if start < end {
+            ranges.push((start, end - 1));
         }
     }
     ranges
 }
 
-/// How replies to a Service's UDP port reach its Pod. `None` unless the port has a single backend, which listens on the
-/// same number.
-fn listed_port(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option<ListedPort> {
+/// Decides how replies reach a Pod that sends from its Service's own UDP port: through the eBPF load balancer
+/// (`Balanced`), through this node's conntrack (`Tracked`), or relayed to the Pod's node (`Relayed`).
+///
+/// Returns `None` if the Pod cannot keep that source port. It must be the port's only backend, and listen on the same
+/// number.
+fn reply_path_of_service_port(
+    view: &View,
+    desired: &Desired,
+    vip: IpAddr,
+    port: u16,
+) -> Option<ListedPort> {
     let address = (vip, port, Protocol::Udp);
     let balancer = view.ports.get(&address)?;
 
@@ -149,21 +173,22 @@ fn listed_port(view: &View, desired: &Desired, vip: IpAddr, port: u16) -> Option
     }
 
     let is_local = backend.node.as_deref() == Some(&view.config.local_peer.id);
-    let is_balanced_by_ebpf = view.forwards.is_none() && balancer.forwarding != Forwarding::Bypass;
+    let is_balanced_by_ebpf = view.uses_ebpf() && balancer.forwarding != Forwarding::Bypass;
     if is_balanced_by_ebpf {
-        // Source ranges would apply to replies, and tunnels have their own use for the connection mark.
-        let is_plain = balancer.source_ranges.is_none()
+        // The load balancer takes the replies for clients' packets, so `loadBalancerSourceRanges` would filter them.
+        // The source NAT of such a port also needs the conntrack mark, which WireGuard tunnels use for routing.
+        let can_balance_replies = balancer.source_ranges.is_none()
             && view.config.vips.get(&vip)?.announce != Announce::WireGuard
             && desired.dataplane.frontends.get(&address)?.delegated.is_none();
-        return (is_local && is_plain).then_some(ListedPort::Balanced(backend.address));
+        return (is_local && can_balance_replies).then_some(ListedPort::Balanced(backend.address));
     }
 
     if is_local {
         return Some(ListedPort::Tracked(backend.address));
     }
 
-    let mut claimants = relay::claimed(view, &vip).map(|(peer, _)| peer);
-    let backend_host = claimants.find(|peer| backend.node.as_deref() == Some(&peer.id))?;
+    let mut egress_peers = relay::peers_with_blocks(view, &vip).map(|(peer, _)| peer);
+    let backend_host = egress_peers.find(|peer| backend.node.as_deref() == Some(&peer.id))?;
     relay::neighbour(view, backend_host, &vip).map(ListedPort::Relayed)
 }
 

@@ -94,23 +94,26 @@ impl Feature for Planner {
 
     fn plan(&self, view: &View, desired: &mut Desired) {
         desired.egress = plan(view, &desired.dataplane.vips);
-        desired.dataplane.egress_tunnels = relay::tunnels(view, &desired.dataplane.nodes);
+        desired.dataplane.egress_tunnels = relay::tunnelled_peers(view, &desired.dataplane.nodes);
     }
 
-    fn lists_backends(&self, view: &View) -> bool {
+    /// A Pod keeps its Service's UDP port as the source port only while it is the single backend. So the plan depends
+    /// on the endpoints if a Service with egress has a UDP port.
+    fn depends_on_endpoints(&self, view: &View) -> bool {
         let services =
             view.config.egress.services.keys().filter_map(|name| view.config.services.get(name));
         services.flat_map(|service| &service.ports).any(|port| &*port.protocol == "UDP")
     }
 }
 
-/// Plans the source NAT of local Pods, the relaying of replies, and the ports to claim.
+/// Plans egress, which lets the Pods of a Service make outgoing connections from its VIP. The plan has the source NAT
+/// rules of local Pods, the relaying of replies to other nodes, and the VIPs of which this node needs source ports.
 fn plan(view: &View, vips: &Vips) -> EgressPlan {
     let config = &view.config;
     let services = &config.egress.services;
 
     let mut plan = EgressPlan::default();
-    plan.demand.tunnels = relay::has_tunnels(view);
+    plan.demand.tunnels = relay::supports_tunnels(view);
     if services.is_empty() {
         return plan;
     }
@@ -135,13 +138,16 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
 }
 
 impl EgressPlan {
-    /// Adds a rule for each VIP of each Service that selects the Pod, and records the errors.
+    /// Adds a source NAT rule for each VIP of each egress Service that selects the Pod. Problems are recorded in
+    /// `self.errors`, by Service.
     fn add_pod(&mut self, view: &View, vips: &Vips, pod: &EgressPod) {
         for name in &pod.services {
             let Some(service) = view.config.egress.services.get(name) else { continue };
 
             for vip in &service.vips {
-                // The owner's kernel would drop a packet that another node sent from the VIP.
+                // `internal` asks for source NAT towards destinations inside the cluster too. Only the VIP's owner can
+                // do that: its kernel would drop a packet that another node sent from the VIP, which is one of its own
+                // addresses.
                 let internal = service.internal && is_owned(vips, vip);
                 let rule =
                     Rule { name: name.clone(), service: Arc::clone(service), vip: *vip, internal };
@@ -152,9 +158,10 @@ impl EgressPlan {
         }
     }
 
-    /// Requests ports of the rule's VIP, and adds the rule to the Pod's source NAT if replies can reach this node.
+    /// Adds a source NAT rule to a Pod, unless replies to the rule's VIP could not reach this node. In either case, it
+    /// records that this node needs source ports of that VIP.
     ///
-    /// An error is a problem to report for the Service; the rule may have been added all the same.
+    /// An error is a problem to report for the Service. It does not mean that nothing was added.
     fn add_rule(
         &mut self,
         view: &View,
@@ -163,8 +170,11 @@ impl EgressPlan {
         rule: Rule,
     ) -> Result<(), String> {
         let vip = rule.vip;
-        // Ports are claimed while the Pod still waits for its address.
-        self.demand.vips.entry(vip).or_insert_with(|| usable_blocks(&self.relays[&vip].open_ports));
+        // The ports are requested first, so that they are claimed while the Pod still waits for its address.
+        self.demand.vips.entry(vip).or_insert_with(|| {
+            let service_ports = &self.relays[&vip].open_ports;
+            claimable_blocks(service_ports)
+        });
 
         let same_family = pod.addresses.iter().find(|(ip, _)| ip.is_ipv4() == vip.is_ipv4());
         let Some((address, link)) = same_family else { return Ok(()) };
@@ -181,7 +191,8 @@ impl EgressPlan {
         });
         pod_nat.rules.push(rule);
 
-        let blocks = self.nat.blocks.entry(vip).or_insert_with(|| active_blocks(view, &vip));
+        // The rule stays in spite of the following problems, which are only reported.
+        let blocks = self.nat.blocks.entry(vip).or_insert_with(|| claimed_port_blocks(view, &vip));
         if blocks.is_empty() {
             return Err(format!(
                 "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
@@ -195,24 +206,30 @@ impl EgressPlan {
     }
 }
 
-/// The blocks of a VIP that this node has claimed for new connections.
-fn active_blocks(view: &View, vip: &IpAddr) -> Blocks {
+/// The blocks of 256 source ports that this node has claimed for new connections from a VIP.
+fn claimed_port_blocks(view: &View, vip: &IpAddr) -> Blocks {
     let Some(claim) = relay::claim(view, &view.config.local_peer) else { return Blocks::new() };
     claim.active.get(vip).cloned().unwrap_or_default()
 }
 
-fn usable_blocks(open_ports: &BTreeSet<u16>) -> Blocks {
+/// The blocks of 256 source ports that egress may use: those without a system port, a node port or an open port.
+fn claimable_blocks(open_ports: &BTreeSet<u16>) -> Blocks {
     let open: Blocks = open_ports.iter().copied().map(block).collect();
     (0..=u8::MAX).filter(|number| is_usable(*number) && !open.contains(number)).collect()
 }
 
-/// Other devices, such as Open vSwitch ports, may rewrite the source of a Pod's frames.
+/// The source MAC address by which the host can recognise a Pod's frames, given the MAC address and interface of the
+/// Pod's neighbour entry. `None` if that is not reliable.
 fn source_mac(view: &View, (mac, interface): (Mac, u32)) -> Option<Mac> {
     let link = view.link_by_index(interface)?;
+    // Other kinds of device, such as Open vSwitch ports, may rewrite the source of a Pod's frames.
     let keeps_source = matches!(link.kind.as_str(), "bridge" | "veth");
-    (keeps_source && link.mac != mac).then_some(mac)
+    // The MAC address of the host's own interface does not identify a Pod.
+    let is_hosts_own = link.mac == mac;
+    (keeps_source && !is_hosts_own).then_some(mac)
 }
 
+/// The cluster's Pod networks: those that are configured, or else those that were discovered, or else a default.
 fn pod_networks(view: &View) -> Vec<IpNet> {
     let networks = match &view.config.egress.settings.pod_networks {
         Some(configured) => configured.clone(),
@@ -227,13 +244,15 @@ fn pod_networks(view: &View) -> Vec<IpNet> {
 
 /// The destinations that count as inside the cluster: Pods, VIPs, Services and nodes.
 fn cluster_networks(view: &View) -> Vec<IpNet> {
-    /// With more VIPs, the eBPF programs answer for most of them.
+    /// Each network becomes an nftables rule, so the VIPs are limited. Beyond this number, most VIPs are not assigned
+    /// to an interface anyway.
     const MAX_VIPS: usize = 1024;
 
     let config = &view.config;
     let mut networks = pod_networks(view);
 
-    // The egress VIPs are always included: an owner's kernel drops packets that come from one of its own addresses.
+    // The egress VIPs are exempt from the limit. A connection to one of them must not get a VIP as its source, because
+    // the owner's kernel drops packets that come from one of its own addresses.
     let egress_vips = config.egress.services.values().flat_map(|service| &service.vips);
     let vips = config.vips.addresses().take(MAX_VIPS).chain(egress_vips);
     networks.extend(vips.copied().map(IpNet::from));

@@ -46,6 +46,8 @@ pub struct StrictPod {
 }
 
 impl Policy {
+    /// Plans the details that the egress rules need besides plain source NAT: the UDP source ports to preserve, the
+    /// firewall marks that route packets into WireGuard tunnels, and the neighbours to which replies are relayed.
     pub fn of(view: &View, desired: &Desired) -> Self {
         let mut policy = Self { ports: fixed_ports::plan(view, desired), ..Self::default() };
 
@@ -60,7 +62,8 @@ impl Policy {
         policy
     }
 
-    /// Adds the nodes that replies are relayed to, and the devices at which those replies arrive.
+    /// Records the interface to each node that egress replies are relayed to. Also records in `devices` the names of
+    /// the interfaces on which such replies can arrive: those same interfaces, and the VIPs' own.
     fn add_neighbours(&mut self, view: &View, desired: &Desired) {
         let mut indexes = BTreeSet::new();
         for (vip, relay) in &desired.egress.relays {
@@ -82,6 +85,7 @@ impl Policy {
         }
     }
 
+    /// Records the destination and source MAC address for frames to each neighbour that the kernel has resolved.
     fn add_macs(&mut self, view: &View) {
         for node in self.neighbours.keys() {
             if let Some(Hop::Neighbour { mac, interface }) = view.hops.get(node)
@@ -94,8 +98,8 @@ impl Policy {
 }
 
 impl Strict {
-    /// Plans which Pods' untranslated connections are dropped. `None` until the Pods are known; an earlier agent's
-    /// rules stay until then.
+    /// Plans the rules for Services with `kube-vip.io/egress-strict`, which drop their Pods' outside connections unless
+    /// source NAT has translated them. `None` until the Pods are known; an earlier agent's rules stay until then.
     pub fn of(view: &View, desired: &Desired) -> Option<Self> {
         let features = &view.config.features;
         let mut strict = Self::default();
@@ -112,14 +116,17 @@ impl Strict {
         }
 
         if !features.is_namespaced {
-            // An agent that sees all namespaces lists every Pod, so an unlisted address is a new Pod's.
+            // An agent that sees all namespaces knows every running Pod. Any other address in the Pod networks is thus
+            // a new Pod's, which may turn out to be strict, so its connections are held back.
             strict.held = IpNet::aggregate(&super::pod_networks(view));
         }
+        // Destinations inside the cluster are always allowed.
         strict.cluster.clone_from(&desired.egress.nat.cluster);
         Some(strict)
     }
 }
 
+/// The Services that select the Pod and have `kube-vip.io/egress-strict`.
 fn strict_services(view: &View, pod: &EgressPod) -> Vec<(Name, Arc<EgressService>)> {
     let mut services = Vec::new();
     for name in &pod.services {

@@ -19,13 +19,17 @@ pub struct Relay {
     pub nodes: BTreeMap<IpAddr, Blocks>,
 }
 
-/// Lists the VIP's ports that are never relayed, and the blocks of each neighbouring node.
+/// Plans how this node passes on the replies to connections that Pods on other nodes made from an egress VIP.
+///
+/// The destination port decides. Ports that the VIP serves (`open_ports`) stay here. Any other port lies in a block of
+/// 256, and goes to the on-link node that has claimed that block (`nodes`).
 pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     let config = &view.config;
 
     let service_ports = vips::ports_at(&view.ports, *vip);
     let mut open_ports: BTreeSet<u16> = service_ports.map(|((_, port, _), _)| *port).collect();
-    if config.vips.get(vip).is_some_and(|record| !record.of_service) {
+    let is_control_plane_vip = config.vips.get(vip).is_some_and(|record| !record.of_service);
+    if is_control_plane_vip {
         open_ports.extend(config.load_balancers.iter().map(|balancer| balancer.port));
         if let Some((server, _)) = &config.local_server {
             open_ports.insert(server.port());
@@ -33,7 +37,7 @@ pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     }
 
     let mut nodes = BTreeMap::new();
-    for (peer, blocks) in claimed(view, vip) {
+    for (peer, blocks) in peers_with_blocks(view, vip) {
         if let Some(address) = neighbour(view, peer, vip) {
             nodes.insert(address, blocks);
         }
@@ -42,14 +46,15 @@ pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
     Relay { open_ports, nodes }
 }
 
-/// By VIP, the peers that get their replies through a tunnel, with their port blocks.
-pub(super) fn tunnels(
+/// For each egress VIP, the peers to which replies must be relayed through an IP tunnel, each with the blocks of 256
+/// source ports that it has claimed.
+pub(super) fn tunnelled_peers(
     view: &View,
     nodes: &BTreeMap<String, Node>,
 ) -> BTreeMap<IpAddr, Vec<(String, Blocks)>> {
     let mut by_vip = BTreeMap::<_, Vec<_>>::new();
     for vip in view.config.egress.services.values().flat_map(|service| &service.vips) {
-        for (peer, blocks) in claimed(view, vip) {
+        for (peer, blocks) in peers_with_blocks(view, vip) {
             let accepts_tunnels = claim(view, peer).is_some_and(|claim| claim.tunnels);
             let hop = nodes.get(&peer.id).and_then(|node| node.hop(vip.is_ipv4()));
             if accepts_tunnels && hop.is_some_and(|hop| hop.through == HopKind::Tunnel) {
@@ -58,16 +63,18 @@ pub(super) fn tunnels(
         }
     }
 
-    for (vip, tunnels) in &mut by_vip {
-        add_portless(view, vip, tunnels);
+    for (vip, peers) in &mut by_vip {
+        assign_portless_replies(view, vip, peers);
     }
     by_vip
 }
 
-/// Gives the packets without ports to the first tunnelled node that has Pods of the VIP.
+/// Sends a VIP's replies in protocols without ports, such as ESP, to the first of the `tunnelled` nodes that has Pods.
+/// The pseudo-block [`PORTLESS`] stands for those replies.
 ///
-/// A tunnel takes no copies, so packets without ports use one only if no Pod of the VIP can be reached otherwise.
-fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
+/// They are normally copied to all nodes on the link, but a tunnel gets the only copy. So nothing changes unless every
+/// node with Pods of the VIP is tunnelled.
+fn assign_portless_replies(view: &View, vip: &IpAddr, tunnelled: &mut [(String, Blocks)]) {
     let Some(claims) = &view.egress_ports.claims else { return };
 
     let mut positions = Vec::new();
@@ -76,22 +83,26 @@ fn add_portless(view: &View, vip: &IpAddr, tunnels: &mut [(String, Blocks)]) {
         if !has_pods {
             continue;
         }
-        // A node with Pods that needs no tunnel gets these packets instead.
-        let Some(position) = tunnels.iter().position(|(name, _)| name == node) else { return };
+        // A single node with Pods that needs no tunnel rules out tunnelling these replies.
+        let Some(position) = tunnelled.iter().position(|(name, _)| name == node) else { return };
         positions.push(position);
     }
 
     if let Some(first) = positions.into_iter().min() {
-        let (_, blocks) = &mut tunnels[first];
+        let (_, blocks) = &mut tunnelled[first];
         blocks.insert(PORTLESS);
     }
 }
 
-pub(super) fn has_tunnels(view: &View) -> bool {
-    view.forwards.is_none() && view.config.xdp_mode != XdpMode::None
+/// Whether this node can send and receive replies through IP tunnels, which takes the eBPF programs on its uplinks.
+pub(super) fn supports_tunnels(view: &View) -> bool {
+    view.uses_ebpf() && view.config.xdp_mode != XdpMode::None
 }
 
-/// Why replies to a VIP cannot reach this node. An outage is no obstacle: Pods must not change address during one.
+/// Explains why replies to an egress VIP could not reach this node, so that its Pods must not connect from that VIP.
+/// Returns `None` if they can.
+///
+/// A peer that is merely down does not count, because the Pods' source address must not change during an outage.
 pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Option<String> {
     if view.config.vips.get(vip)?.announce == Announce::WireGuard && !vips::is_owned(vips, vip) {
         return Some(
@@ -135,7 +146,7 @@ fn unreachable_reason_via(view: &View, peer: &Peer, vip: &IpAddr) -> Option<Stri
     };
 
     let is_routed = matches!(view.hops.get(&address), Some(Hop::Routed { .. }));
-    let can_tunnel = claim.tunnels && has_tunnels(view);
+    let can_tunnel = claim.tunnels && supports_tunnels(view);
     if is_routed && !can_tunnel {
         return Some(format!("replies arrive at {id}, behind a router; run both agents with eBPF"));
     }
@@ -146,8 +157,8 @@ pub(super) fn claim<'a>(view: &'a View, peer: &Peer) -> Option<&'a PortClaim> {
     view.egress_ports.claims.as_ref()?.get(&peer.id)
 }
 
-/// The peers that have blocks of a VIP, with those blocks.
-pub(super) fn claimed<'a>(
+/// The peers that have claimed source ports of an egress VIP, each with its blocks of 256 ports.
+pub(super) fn peers_with_blocks<'a>(
     view: &'a View,
     vip: &IpAddr,
 ) -> impl Iterator<Item = (&'a Peer, Blocks)> {
@@ -157,7 +168,7 @@ pub(super) fn claimed<'a>(
     })
 }
 
-/// A peer's address on a common link, preferably the VIP's.
+/// An address of `peer`, in the VIP's IP family, that is on a link of this host. One on the VIP's link is preferred.
 pub(super) fn neighbour(view: &View, peer: &Peer, vip: &IpAddr) -> Option<IpAddr> {
     let preferred = vips::link(view, vip).map(|link| link.index);
     let addresses = peer.addresses.iter().chain(nodes::link_addresses(&view.config, peer));

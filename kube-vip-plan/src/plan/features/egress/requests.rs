@@ -20,51 +20,61 @@ const MAX_PER_NAMESPACE: usize = 256;
 /// Each entry of a list becomes a rule.
 const MAX_ENTRIES: usize = 256;
 
-/// Adds egress for the Services that have their addresses in `config`, and for strict ones.
+/// Adds the egress settings of the `requested` Services to `config`, and records any problem with each Service.
+///
+/// A Service without an address is skipped, unless it has `kube-vip.io/egress-strict`: its Pods' outside connections
+/// must then be dropped.
 pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
     if requested.is_empty() {
         return;
     }
 
     let settings = inputs.settings;
-    let mut services = BTreeMap::new();
+    let mut egress_services = BTreeMap::new();
     let mut namespace_counts = BTreeMap::<_, usize>::new();
     for (name, service) in oldest_first(requested) {
         let is_strict = service.annotations.is_on("egress-strict");
-        let Some(served) = config.services.get(name) else { continue };
-        if served.vips.is_empty() && !is_strict {
+        let Some(current) = config.services.get(name) else { continue };
+        if current.vips.is_empty() && !is_strict {
             continue;
         }
 
-        let mut served = config::Service::clone(served);
-        allow_shared_discard_port(service, &mut served);
+        // `service` is the Kubernetes object. `updated` will replace its entry in the configuration.
+        let mut updated = config::Service::clone(current);
+        ignore_placeholder_port_conflict(service, &mut updated);
 
         let count = namespace_counts.entry(&name.namespace).or_default();
-        let egress = if *count >= MAX_PER_NAMESPACE || services.len() >= MAX_SERVICES {
-            served.troubles.push(limit_exceeded());
+        let egress = if *count >= MAX_PER_NAMESPACE || egress_services.len() >= MAX_SERVICES {
+            updated.troubles.push(limit_exceeded());
             None
         } else {
-            parse_or_report(config, service, &mut served, is_strict, inputs.api_server)
+            parse_or_report(config, service, &mut updated, is_strict, inputs.api_server)
         };
 
         if let Some(mut egress) = egress {
-            egress.internal &= !settings.egress.forbids_internal;
+            // The administrator can forbid source NAT towards destinations inside the cluster.
+            if settings.egress.forbids_internal {
+                egress.internal = false;
+            }
             for vip in &egress.vips {
                 config.vips.update(vip, |record| record.egress = true);
             }
-            services.insert(name.clone(), Arc::new(egress));
+            egress_services.insert(name.clone(), Arc::new(egress));
             *count += 1;
 
             if is_strict {
-                served.troubles.extend(make_strict(config, name, settings));
+                updated.troubles.extend(make_strict(config, name, settings));
             }
         }
-        config.services.insert(name.clone(), Arc::new(served));
+        config.services.insert(name.clone(), Arc::new(updated));
     }
 
     let control_planes = inputs.control_planes.to_vec();
-    config.egress =
-        Arc::new(Egress { services, settings: settings.egress.clone(), control_planes });
+    config.egress = Arc::new(Egress {
+        services: egress_services,
+        settings: settings.egress.clone(),
+        control_planes,
+    });
 }
 
 /// Sorts Services by creation time, so that the limits refuse new ones.
@@ -75,7 +85,7 @@ fn oldest_first<'a>(requested: &[(&'a Name, &'a Service)]) -> Vec<(&'a Name, &'a
 }
 
 /// Withdraws the port conflict of a Service that exists only for egress, in which the discard port is a placeholder.
-fn allow_shared_discard_port(service: &Service, served: &mut config::Service) {
+fn ignore_placeholder_port_conflict(service: &Service, served: &mut config::Service) {
     if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
         served.troubles.retain(|condition| condition.reason != "PortTaken");
     }
@@ -88,9 +98,11 @@ fn limit_exceeded() -> ServiceCondition {
     ServiceCondition::new("TooMany", text)
 }
 
-/// Parses a Service's egress annotations, and records an error in `served`.
+/// Parses the egress annotations of the Kubernetes object `service`. An error is added to the conditions of `served`,
+/// its entry in the configuration.
 ///
-/// A strict Service with an invalid annotation selects everything, and translates nothing.
+/// After an error, egress is off (`None`), unless the Service has `kube-vip.io/egress-strict`. It then gets settings
+/// without a VIP, so that its Pods' outside connections are dropped.
 fn parse_or_report(
     config: &Config,
     service: &Service,
@@ -115,7 +127,10 @@ fn parse_or_report(
     }
 }
 
-/// Records a Service as strict. Returns a warning if that cannot cover a Pod's first connections.
+/// Records that a Service has `kube-vip.io/egress-strict`, which drops its Pods' outside connections unless they come
+/// from the VIP.
+///
+/// Returns a warning if the agent watches only one namespace, because a new Pod's first connections then escape.
 fn make_strict(
     config: &mut Config,
     name: &Name,
@@ -133,9 +148,8 @@ fn make_strict(
     Some(ServiceCondition::new("AnnotationUnclear", text.to_owned()))
 }
 
-/// Limits the allowed networks to those that the VIPs' WireGuard tunnels carry.
-///
-/// A tunnel carries only its `allowedIPs`. A default route there often just admits clients, so it must be asked for.
+/// Limits the destinations of a Service's egress to the `allowedIPs` of its VIPs' WireGuard tunnels, which carry
+/// nothing else. Fails if no destination remains.
 fn limit_to_tunnels(
     config: &Config,
     mut egress: EgressService,
@@ -148,9 +162,13 @@ fn limit_to_tunnels(
     let carried: Vec<IpNet> =
         tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips).copied().collect();
     if egress.allowed.is_empty() {
-        // A /1 is half of a default route.
+        // The Service names no destinations, so it gets the tunnels' networks. A default route (a /0, or a pair of /1s)
+        // is left out, because it often only serves to admit any client.
         egress.allowed.extend(carried.iter().filter(|network| network.prefix_len() > 1));
-        egress.allowed.extend(tunnels.iter().map(|tunnel| tunnel.vip.trunc()).filter(is_network));
+
+        // It also gets each VIP's subnet, unless the VIP has a host prefix.
+        let vip_subnets = tunnels.iter().map(|tunnel| tunnel.vip.trunc());
+        egress.allowed.extend(vip_subnets.filter(is_network));
     }
 
     egress.allowed = intersection(&egress.allowed, &carried);
@@ -236,6 +254,7 @@ fn invalid_list(key: &str, cause: &str) -> ServiceCondition {
     )
 }
 
+/// Parses a port like `udp:53`. The protocol defaults to TCP, and port 0 is invalid.
 fn parse_port(text: &str) -> Option<(Protocol, u16)> {
     let (name, number) = text.split_once(':').unwrap_or(("tcp", text));
     let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]

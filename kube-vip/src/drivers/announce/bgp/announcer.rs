@@ -26,7 +26,10 @@ pub struct BgpAnnouncer {
 }
 
 impl BgpAnnouncer {
-    /// Routes are withdrawn while `is_stalled` returns true, because the data plane may then be out of date.
+    /// Creates a BGP speaker without sessions.
+    ///
+    /// `is_stalled` tells whether the agent has stopped making progress. All routes are withdrawn while it returns
+    /// true, because the data plane may then be out of date.
     pub fn new(is_stalled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self {
             shared: Arc::new(Shared { is_stalled: Box::new(is_stalled), bfd: Bfd::default() }),
@@ -44,6 +47,7 @@ impl BgpAnnouncer {
             return;
         }
 
+        // Stop the sessions that are no longer configured, or that need a new connection.
         let mut old = std::mem::take(&mut self.sessions);
         let is_obsolete = |session: &mut Handle| {
             !peerings.iter().any(|new| is_same_session(&session.peering, new))
@@ -55,6 +59,7 @@ impl BgpAnnouncer {
             stopping.push((address, task));
         }
 
+        // Update the remaining sessions, and start the missing ones.
         for peering in peerings {
             let running =
                 old.extract_if(.., |session| is_same_session(&session.peering, peering)).next();
@@ -72,12 +77,17 @@ impl BgpAnnouncer {
             self.sessions.push(Handle::start(peering.clone(), shared, routes, predecessor));
         }
 
-        self.listeners.serve(self.sessions.iter().filter_map(Handle::passive).collect());
+        let passive_sessions = self.sessions.iter().filter_map(Handle::passive).collect();
+        self.listeners.serve(passive_sessions);
     }
 }
 
-/// Whether a running session can adopt `new`. The router ID may follow an address, and waits for the next OPEN.
+/// Whether a session that runs with `old` can switch to `new` without reconnecting.
+///
+/// The two may differ only in the next hops, the route attributes, the node selection and the router ID. The router ID
+/// can change along with a host address, and a new one simply takes effect in the next session's OPEN message.
 fn is_same_session(old: &Peering, new: &Peering) -> bool {
+    // Copy the fields that may differ into `old`. The result equals `new` if nothing else has changed.
     let speaker = Speaker { router_id: new.speaker.router_id, ..old.speaker.clone() };
     let Router { next_hop4, next_hop6, attributes, nodes, .. } = new.router.clone();
     let router = Router { next_hop4, next_hop6, attributes, nodes, ..old.router.clone() };
@@ -90,6 +100,9 @@ impl Announcer for BgpAnnouncer {
     }
 
     /// Publishes the routes to the session tasks, and matches the sessions to the configured routers.
+    ///
+    /// A drained host starts a graceful withdrawal of its routes instead. Otherwise routes are announced only while the
+    /// agent's state has converged.
     fn apply(&mut self, desired: &Announcements) {
         if self.shutdown_reason.is_some() {
             return;
@@ -121,18 +134,21 @@ impl Announcer for BgpAnnouncer {
         self.peer_with(&routing.peerings);
     }
 
+    /// Explains why no route can be announced. Returns `None` if a session is established, or if none is needed.
     fn trouble(&self) -> Option<String> {
         let sessions = self.sessions();
         if sessions.is_empty() {
-            // An agent that may also announce on a link can do without a router.
+            // An agent that may also announce by ARP or NDP can do without a router.
             if self.options.is_mixed {
                 return None;
             }
             return Some("no BGP router is configured for this node yet".to_owned());
         }
 
-        let is_heard = sessions.iter().any(|session| session.state == State::Established);
-        (!is_heard).then(|| "no BGP session is established".to_owned())
+        if sessions.iter().any(|session| session.state == State::Established) {
+            return None;
+        }
+        Some("no BGP session is established".to_owned())
     }
 
     fn is_heard(&self) -> bool {
@@ -155,6 +171,7 @@ impl Announcer for BgpAnnouncer {
         }
     }
 
+    /// Closes all sessions and listeners, once the routers have had time to move away from any drained routes.
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let drained_at = self.desired_routes.borrow().drained_at;

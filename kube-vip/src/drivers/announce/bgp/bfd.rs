@@ -69,6 +69,7 @@ impl Bfd {
         local.set_port(PORT);
         remote.set_port(PORT);
 
+        // All sessions run on one dedicated thread, which the first session starts.
         let mut thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let thread = match &mut *thread {
             Some(thread) => thread,
@@ -85,7 +86,8 @@ impl Bfd {
         thread.receivers.insert(local, Arc::downgrade(&receiver));
 
         let random = RandomState::new().hash_one(remote) as u32;
-        let session = Session::new(timers, NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN));
+        let discriminator = NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN);
+        let session = Session::new(timers, discriminator);
         let sender = open_sender(local)?;
         let (health_sender, health) = watch::channel(Health::default());
         let task = thread.runtime.spawn(run(session, sender, receiver, remote, health_sender));
@@ -94,6 +96,7 @@ impl Bfd {
 }
 
 impl Thread {
+    /// Starts the BFD thread with a Tokio runtime of its own. The thread ends when the returned value is dropped.
     fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -114,7 +117,7 @@ impl Monitor {
         *self.health.borrow()
     }
 
-    /// Waits for the session's health to change. Cancel safe.
+    /// Waits for the session's health to change. Never returns once the session has ended. Cancel safe.
     pub(super) async fn changed(&mut self) {
         if self.health.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -171,6 +174,7 @@ struct Receiver {
 }
 
 impl Receiver {
+    /// Binds the BFD control port at `local`, and spawns a task that passes the received packets on to the sessions.
     fn open(local: SocketAddr) -> io::Result<Self> {
         let socket = udp_socket(local)?;
         socket.attach_filter(&single_hop_filter(local.ip()))?;
@@ -185,6 +189,7 @@ impl Receiver {
     }
 }
 
+/// Receives BFD control packets for ever, and broadcasts each valid one to the sessions, along with its source address.
 async fn receive(socket: UdpSocket, packets: broadcast::Sender<(IpAddr, Packet)>) {
     let mut buffer = [0; 256];
     loop {

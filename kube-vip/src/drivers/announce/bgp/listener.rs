@@ -33,12 +33,13 @@ pub(super) struct Passive {
 pub(super) struct Listeners(JoinSet<()>);
 
 impl Listeners {
-    /// Listens for exactly these routers. Open connections stay.
+    /// Replaces the BGP listeners with one for each port and IP version that these passive `routers` use. Connections
+    /// that were already accepted stay open.
     pub(super) fn serve(&mut self, routers: Vec<Passive>) {
         let mut ports: BTreeMap<(u16, bool), Vec<Passive>> = BTreeMap::new();
         for router in routers {
-            let listener = (router.peering.router.port, router.address.is_ipv4());
-            ports.entry(listener).or_default().push(router);
+            let port_and_family = (router.peering.router.port, router.address.is_ipv4());
+            ports.entry(port_and_family).or_default().push(router);
         }
         self.0 = ports.into_values().map(run).collect();
     }
@@ -55,6 +56,8 @@ async fn run(routers: Vec<Passive>) {
             Ok(listener) => accept(&listener, &routers).await,
             Err(error) => error,
         };
+
+        // The previous listener may be about to release the port, so retry quickly and silently once.
         if is_first_failure {
             is_first_failure = false;
             sleep(FIRST_RETRY).await;

@@ -17,7 +17,7 @@ use crate::linux::netlink::{Events, NetlinkError, Requests, local_address};
 const EVENT_BUFFER: usize = 16 << 10;
 
 /// Network managers remove and restore addresses when they restart, which a session survives.
-const MAX_MISSES: u32 = 2;
+const MAX_TIMES_MISSING: u32 = 2;
 
 /// Follows the host's addresses for one connection.
 pub(super) struct Tracker {
@@ -25,21 +25,23 @@ pub(super) struct Tracker {
     /// The next hop of the other family.
     other: Option<IpAddr>,
     /// Consecutive refreshes without `local`; `None` if it was never an interface's address.
-    misses: Option<u32>,
+    times_local_missing: Option<u32>,
     /// Address changes since the last successful refresh. They avoid listing thousands of VIPs at rest.
     events: Option<Events>,
 }
 
 impl Tracker {
     pub(super) fn new(local: IpAddr) -> Self {
-        Self { local, other: None, misses: None, events: None }
+        Self { local, other: None, times_local_missing: None, events: None }
     }
 
-    /// Rereads the addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
+    /// Rereads the host's addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
     pub(super) async fn refresh(&mut self) {
-        let is_current = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
-        let is_local_missing = self.misses.is_some_and(|misses| misses > 0);
-        if is_current && !is_local_missing {
+        // The addresses are known to be unchanged only if the netlink subscription exists and has no event.
+        let is_unchanged = self.events.as_mut().is_some_and(|events| events.try_next().is_none());
+        // While the connection's own address is missing, keep looking, to tell a brief absence from its removal.
+        let is_local_missing = self.times_local_missing.is_some_and(|times| times > 0);
+        if is_unchanged && !is_local_missing {
             return;
         }
 
@@ -56,15 +58,19 @@ impl Tracker {
         }
     }
 
-    /// Whether the connection's own address was removed. TCP would not report that before the hold timer.
+    /// Whether the connection's own address was removed from the host: several refreshes in a row have not found it.
+    ///
+    /// Without this check, the session would notice only when its hold timer expires.
     pub(super) fn is_local_removed(&self) -> bool {
-        self.misses >= Some(MAX_MISSES)
+        self.times_local_missing.is_some_and(|times| times >= MAX_TIMES_MISSING)
     }
 
-    /// The local address for its own family. For the other family, the router's configured next hop or else the one
-    /// found on the interface.
+    /// Returns the IPv4 and IPv6 next hops to announce to `router`.
+    ///
+    /// For the IP version of the BGP connection, that is the connection's local address. For the other version, it is
+    /// the configured next hop, or else an address found on the same interface.
     pub(super) fn next_hops(&self, router: &Router) -> NextHops {
-        let Router { next_hop4: v4, next_hop6: v6, .. } = *router;
+        let Router { next_hop4: configured4, next_hop6: configured6, .. } = *router;
         let (found4, found6) = match self.other {
             Some(IpAddr::V4(other)) => (Some(other), None),
             Some(IpAddr::V6(other)) => (None, Some(other)),
@@ -72,25 +78,32 @@ impl Tracker {
         };
 
         match self.local {
-            IpAddr::V4(own) => NextHops { v4: Some(own), v6: v6.or(found6), link_local: None },
+            IpAddr::V4(own) => {
+                NextHops { v4: Some(own), v6: configured6.or(found6), link_local: None }
+            }
             // On an unnumbered link the router has no subnet in which to resolve any other next hop.
             IpAddr::V6(own) if own.is_unicast_link_local() => {
-                NextHops { v4, v6, link_local: Some(own) }
+                NextHops { v4: configured4, v6: configured6, link_local: Some(own) }
             }
-            IpAddr::V6(own) => NextHops { v4: v4.or(found4), v6: Some(own), link_local: None },
+            IpAddr::V6(own) => {
+                NextHops { v4: configured4.or(found4), v6: Some(own), link_local: None }
+            }
         }
     }
 
-    /// Picks the next hop of the other family from the interface that has the local address, or counts a miss if none
-    /// has it.
+    /// Picks the next hop for the IP version that the BGP connection does not use, and stores it in `self.other`. It is
+    /// a global address on the same interface as the connection's local address.
+    ///
+    /// If the local address is not among the host's `addresses`, this only counts how often it has been missing.
     fn select(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
         let Some((own, _)) = addresses.iter().find(|(_, address)| *address == self.local) else {
-            self.misses = self.misses.map(|misses| misses.saturating_add(1));
+            self.times_local_missing =
+                self.times_local_missing.map(|times| times.saturating_add(1));
             return;
         };
-        self.misses = Some(0);
+        self.times_local_missing = Some(0);
 
-        // VIPs are deprecated addresses, also those of Go kube-vip.
+        // Ruling out deprecated addresses rules out VIPs, including those that the Go kube-vip has added.
         let unfit = AddressHeaderFlags::Deprecated
             | AddressHeaderFlags::Tentative
             | AddressHeaderFlags::Secondary;
@@ -102,7 +115,8 @@ impl Tracker {
             let is_fit = !header.flags.intersects(unfit);
             let is_current = Some(*address) == self.other;
             if is_global_on_interface && is_other_family && (is_fit || is_current) {
-                // A new next hop makes the router rehash connections, so the current one wins a tie.
+                // The lowest rank wins: a fit address first, and then the current one, because a new next hop makes the
+                // router rehash connections.
                 let rank = (!is_fit, !is_current);
                 candidates.push((rank, *address));
             }

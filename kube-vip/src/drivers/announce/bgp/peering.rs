@@ -48,6 +48,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long to wait for the router to read the final messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 
+const READ_BUFFER_SIZE: usize = 16 << 10;
 /// The error code of a Cease NOTIFICATION (RFC 4271 §4.5).
 const CEASE: u8 = 6;
 
@@ -74,6 +75,8 @@ impl DesiredRoutes {
         self.drained_at.get_or_insert_with(Instant::now);
     }
 
+    /// Selects the routes and aggregates that `router` should get, along with the time at which a drain withdraws them.
+    /// Returns `None` while the routes are not known yet.
     fn for_router(&self, router: &Router) -> Option<RouterRoutes> {
         let all = self.routes.as_ref()?;
         Some(RouterRoutes {
@@ -92,7 +95,10 @@ struct RouterRoutes {
 }
 
 impl RouterRoutes {
-    /// Gives the session the routes for `now`, and returns when they change.
+    /// Tells the BGP session which routes to announce: none if the agent is stalled or a drain has ended, and otherwise
+    /// all. During a drain they carry the `GRACEFUL_SHUTDOWN` community.
+    ///
+    /// Returns the time at which they must be withdrawn, if that is still to come.
     fn offer(&self, session: &mut Session, is_stalled: bool, now: Instant) -> Option<Instant> {
         if is_stalled || self.withdrawal.is_some_and(|time| time <= now) {
             session.offer(Offer::default());
@@ -167,30 +173,34 @@ pub(super) struct Handle {
     updates: watch::Sender<Peering>,
     report: watch::Receiver<SessionReport>,
     shutdown_reason: watch::Sender<Option<ShutdownReason>>,
-    arrivals: mpsc::Sender<AcceptResult>,
+    connection_sender: mpsc::Sender<AcceptResult>,
     task: JoinHandle<()>,
 }
 
 impl Handle {
-    /// `predecessor` ends the session with the same router that this one replaces.
+    /// Spawns the task for one router.
+    ///
+    /// `predecessor` is a task that is still closing an earlier session with the same router. The new task waits for
+    /// it.
     pub(super) fn start(
         peering: Peering,
         shared: Arc<Shared>,
         desired_routes: watch::Receiver<DesiredRoutes>,
         predecessor: Option<JoinHandle<()>>,
     ) -> Self {
-        let (reports, report) = watch::channel(SessionReport::idle(&peering.router));
+        let (report_sender, report) = watch::channel(SessionReport::idle(&peering.router));
         let (shutdown_reason, stop_request) = watch::channel(None);
-        let (arrivals, arrived) = mpsc::channel(1);
+        // The BGP listener passes on the connections that a passive router opens.
+        let (connection_sender, incoming_connections) = mpsc::channel(1);
         let updates = watch::Sender::new(peering.clone());
         let task = Task {
             peering: peering.clone(),
-            updates: updates.subscribe(),
+            peering_updates: updates.subscribe(),
             shared,
             desired_routes,
-            reports,
-            arrived,
-            monitor: None,
+            report_sender,
+            incoming_connections,
+            bfd_monitor: None,
             bfd_error: None,
             has_been_established: false,
             last_end: None,
@@ -202,7 +212,7 @@ impl Handle {
             updates,
             report,
             shutdown_reason,
-            arrivals,
+            connection_sender,
             task: tokio::spawn(task.run(stop_request, predecessor)),
         }
     }
@@ -217,14 +227,15 @@ impl Handle {
         self.report.borrow().clone()
     }
 
-    /// The listener's entry for this session; `None` unless it is passive.
+    /// Returns what the BGP listener needs to accept this router's connections. Returns `None` unless the session is
+    /// passive, meaning that the router connects to this host, and the router has a configured IP address.
     pub(super) fn passive(&self) -> Option<Passive> {
         let Peering { router, .. } = &self.peering;
         let RouterAddress::Numbered(address) = router.address else { return None };
         router.passive.then(|| Passive {
             address,
             peering: self.peering.clone(),
-            arrivals: self.arrivals.clone(),
+            arrivals: self.connection_sender.clone(),
         })
     }
 
@@ -236,13 +247,13 @@ impl Handle {
 
 struct Task {
     peering: Peering,
-    updates: watch::Receiver<Peering>,
+    peering_updates: watch::Receiver<Peering>,
     shared: Arc<Shared>,
     desired_routes: watch::Receiver<DesiredRoutes>,
-    reports: watch::Sender<SessionReport>,
-    arrived: mpsc::Receiver<AcceptResult>,
+    report_sender: watch::Sender<SessionReport>,
+    incoming_connections: mpsc::Receiver<AcceptResult>,
     /// BFD outlives the BGP session, so that the router sees the path recover.
-    monitor: Option<Monitor>,
+    bfd_monitor: Option<Monitor>,
     bfd_error: Option<String>,
     has_been_established: bool,
     /// The last NOTIFICATION since a session was established.
@@ -318,7 +329,7 @@ impl Task {
                 Err(error) => Outcome::Broken(error),
             };
 
-            let SessionReport { state, since, .. } = *self.reports.borrow();
+            let SessionReport { state, since, .. } = *self.report_sender.borrow();
             let Some(error) = self.record_outcome(outcome, state) else { break };
             let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
             pause = if was_stable {
@@ -329,15 +340,16 @@ impl Task {
             self.fail(error);
         }
 
-        if let Some(monitor) = self.monitor {
+        if let Some(monitor) = self.bfd_monitor {
             monitor.stop().await;
         }
     }
 
-    /// Remembers how a connection has ended in `state`, and returns the error message; `None` if this host stopped the
-    /// session.
+    /// Records how a connection has ended while the BGP session was in `state`, and returns the error message for the
+    /// status. Returns `None` if this host stopped the session.
     fn record_outcome(&mut self, outcome: Outcome, state: State) -> Option<String> {
-        // Anything but a deliberate Cease may mean that this host was cut off.
+        // Unless the router has sent a deliberate Cease, this host may have been cut off from the network. The next
+        // session then delays its routes (`hold_down`), so that the host can first rebuild its forwarding tables.
         let is_deliberate = match outcome {
             Outcome::Ended(End::Received(cease @ Notification(CEASE, _))) => {
                 cease != Notification::BFD_DOWN
@@ -348,7 +360,7 @@ impl Task {
             self.hold_down = HOLD_DOWN;
         }
 
-        Some(match (outcome, state) {
+        let message = match (outcome, state) {
             (Outcome::Stopped(_), _) => return None,
             (Outcome::Ended(end), _) => self.last_end.insert(end).to_string(),
             (Outcome::Closed, State::Established) => "the router closed the connection".to_owned(),
@@ -361,14 +373,15 @@ impl Task {
                 }
             },
             (Outcome::Broken(error), _) => error,
-        })
+        };
+        Some(message)
     }
 
     /// Waits for a passive router to connect; dials any other after `pause`.
     async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
             self.enter(State::Active);
-            let arrival = self.arrived.recv().await;
+            let arrival = self.incoming_connections.recv().await;
             return arrival.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
         }
 
@@ -380,7 +393,7 @@ impl Task {
             RouterAddress::Unnumbered(interface) => unnumbered::find(interface, port).await?,
         };
 
-        self.reports.send_modify(|report| {
+        self.report_sender.send_modify(|report| {
             let (address, _port) = &mut report.address;
             *address = Some(remote.ip());
         });
@@ -399,7 +412,7 @@ impl Task {
             Err(error) => return Outcome::from_io_error(&error),
         };
 
-        self.peering = self.updates.borrow_and_update().clone();
+        self.peering = self.peering_updates.borrow_and_update().clone();
         let mut session =
             Session::new(self.settings(local), NextHops::default(), Instant::now().into_std());
 
@@ -422,7 +435,10 @@ impl Task {
         outcome
     }
 
-    /// The session's event loop: socket I/O, route updates and timers. Cancel safe.
+    /// Runs the event loop of one BGP connection until it ends. Cancel safe.
+    ///
+    /// `session` is the protocol's state machine, which does no I/O. Each iteration gives it the current routes and
+    /// time, and then waits for socket I/O, a change of the routes or the configuration, or the next deadline.
     async fn exchange(
         &mut self,
         session: &mut Session,
@@ -430,9 +446,9 @@ impl Task {
         (local, remote): (SocketAddr, SocketAddr),
     ) -> Outcome {
         let (mut reader, mut writer) = stream.split();
-        let mut buffer = vec![0; 16 << 10];
+        let mut buffer = vec![0; READ_BUFFER_SIZE];
         let mut next_check = Instant::now();
-        let mut needs_publish = true;
+        let mut was_woken_by_input = false;
         let mut addresses = Tracker::new(local.ip());
         let mut routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
         let mut bfd = BfdProgress { deadline: Some(Instant::now() + BFD_WAIT), failures: None };
@@ -440,9 +456,9 @@ impl Task {
         loop {
             let now = Instant::now();
             // Periodically make sure that BFD runs, and that the local address still exists.
-            if next_check <= now {
+            let is_check_due = next_check <= now;
+            if is_check_due {
                 next_check = now + CHECK_INTERVAL;
-                needs_publish = true;
                 self.ensure_bfd(local, remote);
                 addresses.refresh().await;
                 if addresses.is_local_removed() {
@@ -452,24 +468,26 @@ impl Task {
 
             session.set_next_hops(addresses.next_hops(&self.peering.router));
             let routes_change_at = self.offer_routes(session, routes.as_ref(), &mut bfd, now);
-            if let Some(outcome) = self.advance(session, &mut bfd, now) {
+            if let Some(outcome) = self.check_bfd_and_timers(session, &mut bfd, now) {
                 return outcome;
             }
 
-            if needs_publish || session.state() != self.reports.borrow().state {
+            // The router may send a full routing table, which is ignored. So after input, update the status only if
+            // the session's state has changed.
+            let may_skip_status = was_woken_by_input && !is_check_due;
+            if !may_skip_status || session.state() != self.report_sender.borrow().state {
                 self.publish(session);
             }
-            needs_publish = true;
+            was_woken_by_input = false;
 
             let deadlines = [session.deadline().map(Instant::from_std), routes_change_at];
-            let wake = deadlines.into_iter().flatten().fold(next_check, Instant::min);
+            let earliest_deadline = deadlines.into_iter().flatten().fold(next_check, Instant::min);
             tokio::select! {
                 read = reader.read(&mut buffer) => match read {
                     Ok(0) => return Outcome::Closed,
                     Ok(count) => {
                         session.receive(&buffer[..count], Instant::now().into_std());
-                        // Skip the status update: the router may send a full table, which is ignored.
-                        needs_publish = false;
+                        was_woken_by_input = true;
                     }
                     Err(error) => return Outcome::from_io_error(&error),
                 },
@@ -480,19 +498,23 @@ impl Task {
                 Ok(()) = self.desired_routes.changed() => {
                     routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
                 }
-                Ok(()) = self.updates.changed() => {
-                    self.peering = self.updates.borrow_and_update().clone();
+                Ok(()) = self.peering_updates.changed() => {
+                    self.peering = self.peering_updates.borrow_and_update().clone();
                     session.set_attributes(&self.peering.router.attributes);
                 }
-                Some(()) = OptionFuture::from(self.monitor.as_mut().map(Monitor::changed)) => {}
+                // The next iteration acts on the new BFD state.
+                Some(()) = OptionFuture::from(self.bfd_monitor.as_mut().map(Monitor::changed)) => {}
                 // A second connection is refused while this one lives (RFC 4271 §6.8).
-                Some(_) = self.arrived.recv() => {}
-                () = sleep_until(wake) => {}
+                Some(_) = self.incoming_connections.recv() => {}
+                () = sleep_until(earliest_deadline) => {}
             }
         }
     }
 
-    /// Gives the session its routes once BFD is up or the wait for it is over, and returns when to call this again.
+    /// Gives the session its routes, and returns when to call this again, if at all.
+    ///
+    /// A new connection first waits for BFD to come up, until `bfd.deadline`. Without BFD, the router would keep a dead
+    /// host's routes for the whole hold time.
     fn offer_routes(
         &self,
         session: &mut Session,
@@ -513,14 +535,14 @@ impl Task {
     }
 
     /// Checks the path with BFD and runs the session's timers. Returns the outcome if the session has ended.
-    fn advance(
+    fn check_bfd_and_timers(
         &self,
         session: &mut Session,
         bfd: &mut BfdProgress,
         now: Instant,
     ) -> Option<Outcome> {
         let earlier_failures = bfd.failures;
-        bfd.failures = self.monitor.as_ref().map(|monitor| monitor.health().failures);
+        bfd.failures = self.bfd_monitor.as_ref().map(|monitor| monitor.health().failures);
         // Only a failure during this connection ends it.
         let has_path_failed = earlier_failures.is_some() && earlier_failures < bfd.failures;
         if has_path_failed {
@@ -532,6 +554,7 @@ impl Task {
         session.end().map(|end| Outcome::Ended(end.clone()))
     }
 
+    /// Builds the protocol settings for a BGP session on a connection from the address `local`.
     fn settings(&self, local: SocketAddr) -> Settings {
         let Peering { speaker, router } = &self.peering;
         Settings {
@@ -551,13 +574,13 @@ impl Task {
 
     /// Whether BFD is running, but is not up.
     fn lacks_bfd(&self) -> bool {
-        self.monitor.as_ref().is_some_and(|monitor| monitor.health().state != bfd::State::Up)
+        self.bfd_monitor.as_ref().is_some_and(|monitor| monitor.health().state != bfd::State::Up)
     }
 
     /// Ensures that BFD runs between the connection's endpoints. BGP continues if BFD fails to start.
     fn ensure_bfd(&mut self, local: SocketAddr, remote: SocketAddr) {
         let Some(timers) = self.peering.router.bfd else { return };
-        if self.monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
+        if self.bfd_monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
             return;
         }
 
@@ -568,7 +591,7 @@ impl Task {
         {
             warn!(router = %self.peering.router.address, "{error}");
         }
-        self.monitor = started.ok();
+        self.bfd_monitor = started.ok();
         self.bfd_error = error;
     }
 
@@ -576,7 +599,7 @@ impl Task {
     /// failures.
     fn publish(&mut self, session: &Session) {
         if session.state() == State::Established
-            && self.reports.borrow().state != State::Established
+            && self.report_sender.borrow().state != State::Established
         {
             info!(router = %self.peering.router.address, "BGP session established");
             self.has_been_established = true;
@@ -585,7 +608,7 @@ impl Task {
         }
 
         self.enter(session.state());
-        self.reports.send_modify(|report| {
+        self.report_sender.send_modify(|report| {
             report.remote_as = session.remote_as().or(report.remote_as);
             report.announced = session.announced();
             report.obstacles =
@@ -596,14 +619,14 @@ impl Task {
     /// Reports that there is no session, and logs `error` unless it repeats the last one.
     fn fail(&self, error: String) {
         let is_repeat = {
-            let report = self.reports.borrow();
+            let report = self.report_sender.borrow();
             report.state != State::Established && report.error.as_ref() == Some(&error)
         };
         if !is_repeat {
             warn!(router = %self.peering.router.address, %error, "no BGP session");
         }
 
-        self.reports.send_modify(|report| {
+        self.report_sender.send_modify(|report| {
             report.error = Some(error);
             report.announced = 0;
             report.obstacles = Vec::new();
@@ -611,13 +634,17 @@ impl Task {
         self.enter(State::Idle);
     }
 
+    /// Reports the session's new FSM `state`, along with the current BFD state. The report's `since` changes only when
+    /// the session enters or leaves `Established`.
     fn enter(&self, state: State) {
-        self.reports.send_modify(|report| {
-            if (report.state == State::Established) != (state == State::Established) {
+        self.report_sender.send_modify(|report| {
+            let was_established = report.state == State::Established;
+            let is_established = state == State::Established;
+            if was_established != is_established {
                 report.since = Instant::now();
             }
             report.state = state;
-            if let Some(monitor) = &self.monitor {
+            if let Some(monitor) = &self.bfd_monitor {
                 report.bfd = Some(monitor.health().state);
             }
         });

@@ -38,6 +38,8 @@ pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStr
     }
 }
 
+/// Creates the socket for an outgoing BGP connection to `remote`, with its options, TCP MD5 password and source
+/// address.
 fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
     let router = &peering.router;
     let socket = open(remote.ip())?;
@@ -46,7 +48,8 @@ fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
         sign_with_md5(&socket, remote, password.bytes())?;
     }
     if let RouterAddress::Numbered(_) = router.address {
-        bind(&socket, peering, remote.ip(), 0)?;
+        let any_port = 0;
+        bind(&socket, peering, remote.ip(), any_port)?;
     }
     Ok(socket)
 }
@@ -98,6 +101,7 @@ pub(super) fn set_ttl(socket: &SockRef<'_>, remote: IpAddr, ttl: u8) -> io::Resu
     }
 }
 
+/// Creates a non-blocking TCP socket for the IP version of `remote` only.
 fn open(remote: IpAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address((remote, 0).into()), Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -121,10 +125,10 @@ fn bind(
             .map_err(|error| with_context(&error, &format!("bgp_sourceif {name}")))?;
     }
 
-    let any =
+    let any_address =
         if remote.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let source = speaker.source_address.filter(|address| address.is_ipv4() == remote.is_ipv4());
-    let local = SocketAddr::new(source.unwrap_or(any), port);
+    let local = SocketAddr::new(source.unwrap_or(any_address), port);
     socket
         .bind(&local.into())
         .map_err(|error| with_context(&error, &format!("cannot bind to {local}")))

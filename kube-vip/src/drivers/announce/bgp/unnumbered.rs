@@ -58,6 +58,7 @@ async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
         (ECHO_REQUEST, 8, ALL_ROUTERS),
     ];
     for (kind, length, group) in messages {
+        // Each message has the minimum length for its type, and all its fields but the type are zero.
         let mut message = vec![0; length];
         message[0] = kind;
         socket.send_to(&message, SocketAddrV6::new(group, 0, 0, index)).await?;

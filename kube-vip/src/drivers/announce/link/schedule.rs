@@ -23,8 +23,9 @@ const RETRY: Duration = Duration::from_millis(500);
 /// Lower bound for the configured interval, to avoid flooding the network.
 const MIN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The most addresses that are announced per interval. More take turns, because every host on the link gets every frame.
-const PER_INTERVAL: usize = 300;
+/// The most addresses that are announced per interval, because every host on the link gets every frame. More addresses
+/// are divided into groups that take turns.
+const MAX_ADDRESSES_PER_INTERVAL: usize = 300;
 
 /// With more addresses than that, the rounds of a burst are at least this far apart for each of them.
 const BURST_TIME_PER_ADDRESS: Duration = Duration::from_micros(100);
@@ -33,22 +34,29 @@ const BURST_TIME_PER_ADDRESS: Duration = Duration::from_micros(100);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cadence {
     interval: Duration,
-    turns: u32,
+    /// The number of groups of addresses. One group is announced per interval.
+    groups: u32,
 }
 
 impl Cadence {
     pub(super) fn new(interval: Duration, addresses: usize) -> Self {
-        let turns = addresses.div_ceil(PER_INTERVAL).max(1) as u32;
-        Self { interval: interval.max(MIN_INTERVAL), turns }
+        let groups = addresses.div_ceil(MAX_ADDRESSES_PER_INTERVAL).max(1) as u32;
+        Self { interval: interval.max(MIN_INTERVAL), groups }
     }
 
     /// The time between two announcements of one address.
     pub(super) fn period(self) -> Duration {
-        self.interval * self.turns
+        self.interval * self.groups
     }
 
+    /// Returns the minimum time between two of the quick repetitions with which a new address is announced.
+    ///
+    /// Large numbers of addresses are divided into groups that take turns, to limit the broadcast traffic. The gap
+    /// leaves time for the frames of all other groups, so it is zero if there is only one.
     fn burst_gap(self) -> Duration {
-        BURST_TIME_PER_ADDRESS * PER_INTERVAL as u32 * (self.turns - 1)
+        let time_per_group = BURST_TIME_PER_ADDRESS * MAX_ADDRESSES_PER_INTERVAL as u32;
+        let other_groups = self.groups - 1;
+        time_per_group * other_groups
     }
 }
 
@@ -56,17 +64,17 @@ impl Cadence {
 #[derive(Debug)]
 pub(super) struct Schedule {
     started: Instant,
-    /// Selects its turn.
-    number: u32,
+    /// The address's serial number, which selects its group.
+    serial: u32,
     round: usize,
     failures: u32,
-    is_defence: bool,
+    sends_all_forms: bool,
 }
 
 impl Schedule {
     /// The first round is due at once.
-    pub(super) fn new(now: Instant, number: u32) -> Self {
-        Self { started: now, number, round: 0, failures: 0, is_defence: false }
+    pub(super) fn new(now: Instant, serial: u32) -> Self {
+        Self { started: now, serial, round: 0, failures: 0, sends_all_forms: false }
     }
 
     /// Whether the burst is over.
@@ -74,51 +82,65 @@ impl Schedule {
         self.round >= BURST.len() && self.failures == 0
     }
 
-    /// Which of an announcement's `forms` to send now. After the burst they take turns, as with Go kube-vip.
+    /// Picks which of an announcement's alternative frames (`forms`), such as ARP request and ARP reply, to send now.
+    ///
+    /// All are sent during the initial burst, after a failure, and to defend the address. Otherwise they take turns, as
+    /// with Go kube-vip.
     pub(super) fn select<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
-        if !self.settled() || self.is_defence {
+        if !self.settled() || self.sends_all_forms {
             return forms;
         }
         let index = self.round % forms.len();
         &forms[index..=index]
     }
 
-    /// Makes the next round use all forms.
+    /// Makes the next announcement send both forms of gratuitous ARP, request and reply, instead of alternating them.
+    /// This defends the address against another host's claim.
     pub(super) fn defend(&mut self) {
-        self.is_defence = true;
+        self.sends_all_forms = true;
     }
 
-    /// Records a successful round and returns when the next is due. Rounds missed by a suspended or busy host are
-    /// skipped.
+    /// Records that the address was announced, and returns when to announce it again.
+    ///
+    /// The first rounds follow the times in [`BURST`], and later ones come at a fixed period. Rounds missed by a
+    /// suspended or busy host are skipped.
     pub(super) fn sent(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
         let has_failed_repeatedly = self.failures > 1;
         if has_failed_repeatedly {
-            *self = Self::new(now, self.number);
+            *self = Self::new(now, self.serial);
         }
         self.failures = 0;
-        self.is_defence = false;
+        self.sends_all_forms = false;
 
-        if self.round >= BURST.len() {
+        let is_burst_over = self.round >= BURST.len();
+        if is_burst_over {
             self.round += 1;
             return now + cadence.period();
         }
 
-        let last = BURST.len() - 1;
         let earliest = now + cadence.burst_gap();
-        let due = |round: usize| self.started + BURST[round];
-        let mut next_round = (self.round + 1..=last).find(|round| due(*round) > earliest);
-        // An address that must wait for its turn is repeated at least once.
-        if next_round.is_none() && self.round < last && cadence.turns > 1 {
-            next_round = Some(last);
+        if let Some(round) = self.next_burst_round(earliest, cadence) {
+            self.round = round;
+            return (self.started + BURST[round]).max(earliest);
         }
 
-        self.round = next_round.unwrap_or(BURST.len());
-        match next_round {
-            Some(round) => due(round).max(earliest),
-            // The burst is over. Addresses are spread over the turns by their numbers.
-            None => now + cadence.interval * (1 + self.number % cadence.turns),
-        }
+        // The burst ends here. Each group of addresses starts its periodic rounds in a different interval.
+        self.round = BURST.len();
+        let group = self.serial % cadence.groups;
+        now + cadence.interval * (1 + group)
+    }
+
+    /// The next round of the initial burst that is due after `earliest`; `None` if the burst has no more.
+    fn next_burst_round(&self, earliest: Instant, cadence: Cadence) -> Option<usize> {
+        let last = BURST.len() - 1;
+        let upcoming =
+            (self.round + 1..=last).find(|round| self.started + BURST[*round] > earliest);
+
+        // With several groups of addresses, the wait for the others may outlast the burst. Its last round is sent late
+        // rather than skipped, so that the address is repeated at least once.
+        let must_send_last = self.round < last && cadence.groups > 1;
+        upcoming.or(must_send_last.then_some(last))
     }
 
     /// Records a failed round and returns when to retry.
@@ -133,7 +155,7 @@ mod tests {
     use super::*;
 
     const INTERVAL: Duration = Duration::from_secs(3);
-    const FEW: Cadence = Cadence { interval: INTERVAL, turns: 1 };
+    const FEW: Cadence = Cadence { interval: INTERVAL, groups: 1 };
 
     fn rounds(pace: &mut Schedule, first: Instant, count: usize) -> Vec<u128> {
         let mut at = first;

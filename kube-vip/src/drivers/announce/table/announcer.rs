@@ -55,11 +55,12 @@ impl TableAnnouncer {
         let (desired, updates) = watch::channel(Routing::default());
         let (error_sender, error) = watch::channel(None);
 
+        // The ledger is a file that lists the routes that this instance has added, also before a restart.
         let ledger = Ledger::open(run_dir, instance);
         let writer = Writer {
-            inherited: ledger.keys().clone(),
+            previous_agents_routes: ledger.keys().clone(),
             ledger,
-            cleans: table.cleans,
+            is_cleanup_pending: table.cleans,
             table,
             realm: 1,
         };
@@ -73,6 +74,7 @@ impl TableAnnouncer {
 }
 
 impl Announcer for TableAnnouncer {
+    /// Passes the desired routes to the writer task, and wakes it only if they have changed.
     fn apply(&mut self, desired: &Announcements) {
         if let Some(sender) = &self.desired
             && let Some(new) = &desired.routing
@@ -93,6 +95,7 @@ impl Announcer for TableAnnouncer {
         self.desired = None;
     }
 
+    /// Makes the writer task remove its routes, by closing its channel, and waits until it has ended.
     fn stop(&mut self) -> BoxFuture<'_, ()> {
         self.desired = None;
         Box::pin(async {
@@ -112,7 +115,8 @@ pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, 
         .collect())
 }
 
-/// Removes the routes that the ledger lists, empties it, and returns those that were in the kernel.
+/// Removes all routes that `ledger`, the file of this instance's routes, lists, and then empties it. Returns the routes
+/// that were still in the kernel.
 async fn clear(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
     let mut removed = Vec::new();
     if !ledger.keys().is_empty() {
@@ -132,10 +136,10 @@ struct Writer {
     table: RoutingTable,
     ledger: Ledger,
     /// A previous agent's routes that no plan has included yet.
-    inherited: BTreeSet<Key>,
+    previous_agents_routes: BTreeSet<Key>,
     /// Whether the one-time cleanup of [`RoutingTable::cleans`] is still pending.
-    cleans: bool,
-    /// The realm of the last reassertion: 1 or 2.
+    is_cleanup_pending: bool,
+    /// The realm with which the routes were last rewritten: 1 or 2.
     realm: u16,
 }
 
@@ -148,7 +152,9 @@ struct Difference {
 }
 
 impl Writer {
-    /// Follows `desired` from the first converged or drained plan until its sender is dropped, then removes the routes.
+    /// Keeps the kernel's routes in line with `desired` until its sender is dropped, and then removes them.
+    ///
+    /// It begins only once the host is ready for traffic (`converged`) or drained. Errors are published on `trouble`.
     async fn run(
         mut self,
         mut desired: watch::Receiver<Routing>,
@@ -161,42 +167,49 @@ impl Writer {
 
         match clear(&mut self.ledger).await {
             Ok(removed) if removed.is_empty() => {}
+            // Give the routing daemon and its routers time to follow the withdrawal.
             Ok(_) => sleep(WITHDRAWAL_DELAY).await,
             Err(error) => warn!(%error, "failed to remove routes"),
         }
     }
 
-    /// Keeps the table up to date until the sender of `desired` is dropped.
+    /// Keeps the routing table up to date until the sender of `desired` is dropped.
+    ///
+    /// It reconciles after each change of the plan or of a route, and periodically. If the `reassert` option is set, it
+    /// also rewrites all routes at that interval, so that a routing daemon sees them again.
     async fn follow(
         &mut self,
         desired: &mut watch::Receiver<Routing>,
         events: &mut Events,
         trouble: &watch::Sender<Option<String>>,
     ) {
+        // A previous agent's routes stay until then, since this agent may be about to want them too.
         let grace_ends = Instant::now() + GRACE;
-        let mut reassert_at = self.table.reassert.map(|period| Instant::now() + period);
+        let mut next_rewrite = self.table.reassert.map(|period| Instant::now() + period);
 
         loop {
             let now = Instant::now();
             let wanted = self.wanted(&desired.borrow_and_update());
-            let reasserts = reassert_at.is_some_and(|time| time <= now);
-            if reasserts {
-                reassert_at = self.table.reassert.map(|period| now + period);
-                // The kernel reports a replaced route only if it differs, so the realm alternates.
+            let rewrites_all = next_rewrite.is_some_and(|time| time <= now);
+            if rewrites_all {
+                next_rewrite = self.table.reassert.map(|period| now + period);
+                // The kernel tells daemons of a replaced route only if it differs. So each rewrite changes the route's
+                // realm, a tag that does not affect forwarding.
                 self.realm = if self.realm == 1 { 2 } else { 1 };
             }
 
             let is_grace_over = now >= grace_ends;
-            let error = self.write(&wanted, is_grace_over, reasserts).await.err();
-            if error != *trouble.borrow()
-                && let Some(error) = &error
-            {
+            let error = self.write(&wanted, is_grace_over, rewrites_all).await.err();
+            let has_error_changed = error != *trouble.borrow();
+            if has_error_changed && let Some(error) = &error {
                 warn!(%error, "failed to update the routing table");
             }
-            let resync = now + if error.is_some() { RETRY } else { RESYNC };
+            let pause = if error.is_some() { RETRY } else { RESYNC };
+            let resync = now + pause;
             trouble.send_replace(error);
 
-            let mut wake = reassert_at.map_or(resync, |time| time.min(resync));
+            // Wake at the earliest of the next resync, the next rewrite and the end of the grace period.
+            let mut wake = next_rewrite.map_or(resync, |time| time.min(resync));
             if !is_grace_over {
                 wake = wake.min(grace_ends);
             }
@@ -208,6 +221,8 @@ impl Writer {
         }
     }
 
+    /// Returns the host routes that the table should have for the VIPs. There are none while this host is drained, or
+    /// not yet ready for traffic (`converged`).
     fn wanted(&self, routing: &Routing) -> BTreeMap<Key, Route> {
         let mut routes = BTreeMap::new();
         if !routing.converged || routing.drained {
@@ -222,46 +237,48 @@ impl Writer {
         routes
     }
 
-    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first. Once
-    /// `is_grace_over`, a previous agent's routes count as stale. `reasserts` rewrites correct routes too.
+    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first.
+    ///
+    /// A previous agent's routes are kept until `is_grace_over`. With `rewrites_all`, correct routes are written again
+    /// too.
     async fn write(
         &mut self,
         wanted: &BTreeMap<Key, Route>,
         is_grace_over: bool,
-        reasserts: bool,
+        rewrites_all: bool,
     ) -> Result<(), String> {
         let requests = Requests::open().map_err(|error| error.to_string())?;
         let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
 
+        // A previous agent's route loses its protection when the grace period ends, or when this agent adopts it.
         if is_grace_over {
-            self.inherited.clear();
+            self.previous_agents_routes.clear();
         } else {
-            self.inherited.retain(|key| !wanted.contains_key(key));
+            self.previous_agents_routes.retain(|key| !wanted.contains_key(key));
         }
-        let cleans = is_grace_over && std::mem::take(&mut self.cleans);
+        // If configured, leftover routes of other programs are removed too, but only once, after the grace period.
+        let removes_unrecorded = is_grace_over && std::mem::take(&mut self.is_cleanup_pending);
         let Difference { missing, stale, conflicts: mut errors } =
-            self.compare(present, wanted, cleans, reasserts);
+            self.compare(present, wanted, removes_unrecorded, rewrites_all);
 
-        let mut recorded: BTreeSet<Key> = wanted.keys().chain(&self.inherited).copied().collect();
-        // Record the routes before adding them, so that a crash cannot leak any.
+        // The ledger is a file that lists our routes, for the cleanup after a crash. It must have each route before
+        // that is added, and until it is removed.
+        let mut remaining: BTreeSet<Key> =
+            wanted.keys().chain(&self.previous_agents_routes).copied().collect();
         let stale_keys = stale.iter().map(|route| route.key);
-        self.ledger.set(recorded.iter().copied().chain(stale_keys).collect());
+        self.ledger.set(remaining.iter().copied().chain(stale_keys).collect());
 
-        let realm = reasserts.then_some(self.realm);
-        for chunk in missing.chunks(MAX_CONCURRENT_REQUESTS) {
-            let results = join_all(chunk.iter().map(|route| route.write(&requests, realm))).await;
-            for error in results.into_iter().filter_map(Result::err) {
-                errors.push(error.to_string());
-            }
-        }
+        // A changed realm makes the kernel report a rewritten route to routing daemons.
+        let realm = rewrites_all.then_some(self.realm);
+        errors.extend(add_routes(&requests, &missing, realm).await);
 
         for route in stale {
             if let Err(error) = route.remove(&requests).await {
                 errors.push(error.to_string());
-                recorded.insert(route.key);
+                remaining.insert(route.key);
             }
         }
-        self.ledger.set(recorded);
+        self.ledger.set(remaining);
 
         match errors.into_iter().next() {
             Some(first) => Err(first),
@@ -269,14 +286,17 @@ impl Writer {
         }
     }
 
-    /// Compares the kernel's routes with the wanted ones. With `cleans`, any unwanted route of our table and protocol
-    /// is stale. With `reasserts`, correct routes count as missing.
+    /// Compares the kernel's routes (`present`) with the `wanted` ones. Returns the routes to add, those to remove, and
+    /// an error message for each wanted route that would replace another program's.
+    ///
+    /// An unwanted route is removed if this instance has recorded it as its own in the ledger file, or with
+    /// `removes_unrecorded` if it has our table and protocol. With `rewrites_all`, correct routes count as missing.
     fn compare(
         &self,
         present: Vec<Route>,
         wanted: &BTreeMap<Key, Route>,
-        cleans: bool,
-        reasserts: bool,
+        removes_unrecorded: bool,
+        rewrites_all: bool,
     ) -> Difference {
         let mut missing = wanted.clone();
         let mut stale = Vec::new();
@@ -284,30 +304,47 @@ impl Writer {
 
         for route in present {
             let Key { table, address, protocol } = route.key;
-            let our_key = Key { protocol: self.table.protocol, ..route.key };
-            let is_foreign = protocol != our_key.protocol && protocol != BOOT;
+            let has_our_protocol = protocol == self.table.protocol;
+            // Writing our route to the same address would replace this one. That is acceptable for a route that was
+            // added by hand or by Go kube-vip (`BOOT`), but not for one of another protocol.
+            let is_foreign = !has_our_protocol && protocol != BOOT;
+            let replacing_key = Key { protocol: self.table.protocol, ..route.key };
+
             let is_correct = wanted.get(&route.key) == Some(&route);
-            if is_correct && !reasserts {
+            if is_correct && !rewrites_all {
                 missing.remove(&route.key);
-            } else if is_foreign && missing.contains_key(&our_key) {
-                missing.remove(&our_key);
+            } else if is_foreign && missing.contains_key(&replacing_key) {
+                missing.remove(&replacing_key);
                 conflicts.push(format!(
                     "table {table} has a route to {address} of protocol {protocol}; not \
                      replacing it"
                 ));
             }
 
-            let is_covered_by_cleanup =
-                cleans && table == self.table.id && protocol == our_key.protocol;
-            let is_ours = self.ledger.keys().contains(&route.key) || is_covered_by_cleanup;
-            let is_needed = wanted.contains_key(&route.key) || self.inherited.contains(&route.key);
-            if is_ours && !is_needed {
+            let is_in_our_table = table == self.table.id && has_our_protocol;
+            let may_remove =
+                self.ledger.keys().contains(&route.key) || (removes_unrecorded && is_in_our_table);
+            let is_needed =
+                wanted.contains_key(&route.key) || self.previous_agents_routes.contains(&route.key);
+            if may_remove && !is_needed {
                 stale.push(route);
             }
         }
 
         Difference { missing: missing.into_values().collect(), stale, conflicts }
     }
+}
+
+/// Adds or replaces `routes`, many at a time, and returns the messages of all errors.
+async fn add_routes(requests: &Requests, routes: &[Route], realm: Option<u16>) -> Vec<String> {
+    let mut errors = Vec::new();
+    for chunk in routes.chunks(MAX_CONCURRENT_REQUESTS) {
+        let results = join_all(chunk.iter().map(|route| route.write(requests, realm))).await;
+        for error in results.into_iter().filter_map(Result::err) {
+            errors.push(error.to_string());
+        }
+    }
+    errors
 }
 
 /// Waits until a wanted route may be gone or different. The kernel drops the IPv4 routes of an interface that goes down,

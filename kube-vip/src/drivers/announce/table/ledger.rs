@@ -20,6 +20,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
+    /// Reads the file in which `instance` records the routes that it has added. A missing file counts as empty, and
+    /// invalid lines are skipped.
     pub(super) fn open(run_dir: &Path, instance: &str) -> Self {
         let path = run_dir.join(format!("{instance}.routes"));
         let text = fs::read_to_string(&path).unwrap_or_default();
@@ -31,6 +33,7 @@ impl Ledger {
         &self.keys
     }
 
+    /// Replaces the recorded routes, and saves the file if they have changed. A failure to save is only logged.
     pub(super) fn set(&mut self, keys: BTreeSet<Key>) {
         if keys == self.keys {
             return;
@@ -43,6 +46,7 @@ impl Ledger {
         }
     }
 
+    /// Writes the recorded routes to the file, one per line, or deletes the file if there are none.
     fn save(&self) -> io::Result<()> {
         if self.keys.is_empty() {
             return match fs::remove_file(&self.path) {

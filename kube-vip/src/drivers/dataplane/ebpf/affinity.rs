@@ -48,18 +48,18 @@ pub struct Sessions(Arc<Shared>);
 struct Shared {
     table_state: Mutex<SessionTable>,
     /// The flow maps from which sessions are read, once set.
-    records: OnceLock<Records>,
+    flow_maps: OnceLock<Records>,
     /// Notified when `AFFINITIES` needs an update.
-    strayed: Notify,
+    update_needed: Notify,
 }
 
 #[derive(Default)]
 struct SessionTable {
-    ports: BTreeMap<TransportAddr, Clients>,
+    frontends: BTreeMap<TransportAddr, Clients>,
     /// The frontends whose `AFFINITIES` entries may be out of date.
-    due: BTreeSet<TransportAddr>,
+    outdated_frontends: BTreeSet<TransportAddr>,
     /// Local sessions that have yet to be replicated.
-    news: Vec<Session>,
+    unreplicated: Vec<Session>,
 }
 
 #[derive(Default)]
@@ -67,10 +67,10 @@ struct Clients {
     /// How long a session lasts, in seconds.
     timeout: u32,
     /// `None` while only a previous agent's entries are known.
-    recipe: Option<Arc<TableSpec>>,
-    last: HashMap<IpAddr, LastConnection>,
+    table_spec: Option<Arc<TableSpec>>,
+    last_connections: HashMap<IpAddr, LastConnection>,
     /// The clients that have an entry in `AFFINITIES`.
-    with_map_entry: HashSet<IpAddr>,
+    clients_in_map: HashSet<IpAddr>,
 }
 
 /// A client's last connection.
@@ -81,17 +81,17 @@ struct LastConnection {
     /// The value of `seen` when the session was last replicated.
     replicated_at: u32,
     /// The backend is on this host.
-    here: bool,
+    is_local: bool,
 }
 
 /// What a client's latest connection does to its session.
 enum Change {
     /// The backend is the same, and the session was replicated recently.
-    Repeated,
+    Unchanged,
     /// The backend is the same, but the session is due to be replicated again.
-    Refreshed,
+    NeedsReplication,
     /// The client is new, or has another backend.
-    Moved,
+    NewBackend,
 }
 
 /// The desired `AFFINITIES` entries of a frontend.
@@ -107,46 +107,48 @@ impl Sessions {
         self.0.table_state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Enables affinity for a frontend, or updates its timeout and table.
+    /// Enables session affinity for a frontend, or updates its timeout and the inputs of its Maglev table. If those
+    /// inputs have changed, the frontend's entries in `AFFINITIES` become outdated.
     pub(crate) fn configure_frontend(
         &self,
-        port: TransportAddr,
+        frontend: TransportAddr,
         timeout: Duration,
-        recipe: &Arc<TableSpec>,
+        table_spec: &Arc<TableSpec>,
     ) {
         let mut table_state = self.table_state();
-        let clients = table_state.ports.entry(port).or_default();
+        let clients = table_state.frontends.entry(frontend).or_default();
         clients.timeout = timeout.as_secs() as u32;
 
-        let previous = clients.recipe.replace(Arc::clone(recipe));
-        if previous.is_none_or(|previous| previous != *recipe) {
-            table_state.due.insert(port);
+        let previous = clients.table_spec.replace(Arc::clone(table_spec));
+        if previous.is_none_or(|previous| previous != *table_spec) {
+            table_state.outdated_frontends.insert(frontend);
         }
     }
 
+    /// Disables session affinity for a frontend, and marks its entries in the eBPF map `AFFINITIES` for removal.
     pub(crate) fn remove_frontend(&self, port: &TransportAddr) {
         let mut table_state = self.table_state();
-        if table_state.ports.remove(port).is_some() {
-            table_state.due.insert(*port);
+        if table_state.frontends.remove(port).is_some() {
+            table_state.outdated_frontends.insert(*port);
         }
     }
 
     /// Restores a session from a previous agent's map entry.
     pub(crate) fn adopt(&self, Session { port, client, server, seen }: Session) {
-        let last = LastConnection { server, seen, replicated_at: seen, here: false };
-        self.table_state().ports.entry(port).or_default().last.insert(client, last);
+        let last = LastConnection { server, seen, replicated_at: seen, is_local: false };
+        self.table_state().frontends.entry(port).or_default().last_connections.insert(client, last);
     }
 
     /// Whether any frontend's entries need an update.
-    pub(crate) fn are_due(&self) -> bool {
-        !self.table_state().due.is_empty()
+    pub(crate) fn has_outdated_entries(&self) -> bool {
+        !self.table_state().outdated_frontends.is_empty()
     }
 
     /// Returns the desired entries of the frontends that need an update, and marks them as up to date.
-    pub(crate) fn due(&self) -> Vec<Entries> {
+    pub(crate) fn take_outdated_entries(&self) -> Vec<Entries> {
         let mut table_state = self.table_state();
-        let due = std::mem::take(&mut table_state.due);
-        let entries = due.into_iter().map(|port| match table_state.ports.get_mut(&port) {
+        let outdated = std::mem::take(&mut table_state.outdated_frontends);
+        let entries = outdated.into_iter().map(|port| match table_state.frontends.get_mut(&port) {
             Some(clients) => clients.entries(port),
             None => Entries { port, size: None, by_client: BTreeMap::new() },
         });
@@ -154,50 +156,68 @@ impl Sessions {
     }
 
     /// Marks frontends as needing an update again, after a failed write.
-    pub(crate) fn mark_due(&self, ports: impl Iterator<Item = TransportAddr>) {
-        self.table_state().due.extend(ports);
+    pub(crate) fn mark_outdated(&self, ports: impl Iterator<Item = TransportAddr>) {
+        self.table_state().outdated_frontends.extend(ports);
     }
 
     /// The ports that have session affinity.
     pub fn ports(&self) -> BTreeSet<TransportAddr> {
-        self.table_state().ports.keys().copied().collect()
+        self.table_state().frontends.keys().copied().collect()
     }
 
     /// Whether no port has session affinity.
     pub fn are_unused(&self) -> bool {
-        self.table_state().ports.is_empty()
+        self.table_state().frontends.is_empty()
     }
 
     /// Sets the flow maps from which sessions are read.
-    pub(crate) fn read_from(&self, records: Records) {
-        let _ = self.0.records.set(records);
+    pub(crate) fn set_flow_maps(&self, flow_maps: Records) {
+        let _ = self.0.flow_maps.set(flow_maps);
     }
 
-    /// Scans the flow maps for new sessions, and expires old ones.
+    /// Learns each client's latest backend from the eBPF flow maps, and expires old sessions.
     pub fn look(&self) -> Result<(), SysError> {
-        let Some(records) = self.0.records.get() else { return Ok(()) };
+        let Some(flow_maps) = self.0.flow_maps.get() else { return Ok(()) };
         let ports = self.ports();
 
-        let is_local = true;
-        let local_sessions = read_sessions(records, &ports, is_local)?;
-        self.note(local_sessions, is_local);
-
-        // NAT flows are already replicated, so their sessions are not sent again.
-        let is_local = false;
-        let mut nat_sessions = read_sessions(records, &ports, is_local)?;
-        self.table_state().remove_superseded(&mut nat_sessions);
-        self.note(nat_sessions, is_local);
-
-        self.scan_half_open_udp(records, ports)?;
+        self.scan_local_flows(flow_maps, &ports)?;
+        self.scan_nat_flows(flow_maps, &ports)?;
+        self.scan_half_open_udp(flow_maps, ports)?;
         self.expire();
         Ok(())
     }
 
-    /// Records the sessions of half-open UDP flows. A UDP client that takes a new port for each request, as resolvers
-    /// do, has only half-open flows.
+    /// Records the sessions of the flows from clients of `ports` to backends on this host.
+    fn scan_local_flows(
+        &self,
+        flow_maps: &Records,
+        ports: &BTreeSet<TransportAddr>,
+    ) -> Result<(), SysError> {
+        let is_local = true;
+        let sessions = read_sessions(flow_maps, ports, is_local)?;
+        self.note(sessions, is_local);
+        Ok(())
+    }
+
+    /// Records the sessions of the NAT flows, which lead from clients of `ports` to backends on other hosts.
+    fn scan_nat_flows(
+        &self,
+        flow_maps: &Records,
+        ports: &BTreeSet<TransportAddr>,
+    ) -> Result<(), SysError> {
+        // Only local sessions are sent to peers. These need not be, because the NAT flows themselves are replicated.
+        let is_local = false;
+        let mut sessions = read_sessions(flow_maps, ports, is_local)?;
+        self.table_state().remove_superseded(&mut sessions);
+        self.note(sessions, is_local);
+        Ok(())
+    }
+
+    /// Records the affinity sessions of half-open UDP flows. A UDP flow counts as half-open until its client sends
+    /// another datagram. A client that takes a new port for each request, as DNS resolvers do, has no other flows.
     fn scan_half_open_udp(
         &self,
-        records: &Records,
+        flow_maps: &Records,
         mut ports: BTreeSet<TransportAddr>,
     ) -> Result<(), SysError> {
         ports.retain(|(.., protocol)| *protocol == Protocol::Udp);
@@ -206,7 +226,7 @@ impl Sessions {
         }
 
         let mut found = Vec::new();
-        records.half_open(|flow, server, seen| {
+        flow_maps.for_each_half_open_flow(|flow, server, seen| {
             if let Some(session) = session(flow, server, seen)
                 && ports.contains(&session.port)
             {
@@ -214,46 +234,50 @@ impl Sessions {
             }
         })?;
 
-        self.table_state().limit_datagrams(&mut found, clock::seconds());
+        self.table_state().limit_half_open_sessions(&mut found, clock::seconds());
         let is_local = true;
         self.note(found, is_local);
         Ok(())
     }
 
-    /// Records the session of a flow. Returns false unless the flow has a local backend and affinity is in use.
+    /// Looks up the flow with this `key`, and records its backend as the client's affinity session. Returns false if no
+    /// frontend uses session affinity, or if the flow does not lead to a backend on this host.
     pub fn follow_up(&self, key: &Key) -> bool {
-        let Some(records) = self.0.records.get() else { return false };
+        let Some(flow_maps) = self.0.flow_maps.get() else { return false };
         if self.are_unused() {
             return false;
         }
 
-        let Ok(Some((flow, server, seen))) = records.delivery(key) else { return false };
+        let Ok(Some((flow, server, seen))) = flow_maps.delivery(key) else { return false };
         let Some(session) = session(&flow, server, seen) else { return false };
-        self.note([session], true);
+        let is_local = true;
+        self.note([session], is_local);
         true
     }
 
-    /// Records sessions. `here` is true if their backends are on this host.
-    pub fn note(&self, found: impl IntoIterator<Item = Session>, here: bool) {
+    /// Records that clients have connected to backends, and wakes the waiting task if the eBPF map `AFFINITIES` needs
+    /// an update as a result. `is_local` is true if the backends are on this host.
+    pub fn note(&self, found: impl IntoIterator<Item = Session>, is_local: bool) {
         let mut table_state = self.table_state();
-        let sessions = table_state.with_shared(found);
-        if table_state.record_sessions(sessions, here) {
-            self.0.strayed.notify_one();
+        let sessions = table_state.copy_to_sibling_ports(found);
+        let needs_map_update = table_state.record_sessions(sessions, is_local);
+        if needs_map_update {
+            self.0.update_needed.notify_one();
         }
     }
 
     /// Takes the sessions that have yet to be replicated.
     pub fn news(&self) -> Vec<Session> {
-        std::mem::take(&mut self.table_state().news)
+        std::mem::take(&mut self.table_state().unreplicated)
     }
 
     /// The sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
         let table_state = self.table_state();
         let mut sessions = Vec::new();
-        for (port, clients) in &table_state.ports {
-            for (client, last) in &clients.last {
-                if last.here {
+        for (port, clients) in &table_state.frontends {
+            for (client, last) in &clients.last_connections {
+                if last.is_local {
                     sessions.push(last.to_session(*port, *client));
                 }
             }
@@ -261,28 +285,37 @@ impl Sessions {
         sessions
     }
 
-    /// Removes timed-out sessions.
+    /// Removes timed-out sessions, and wakes the waiting task if their entries must leave the eBPF map `AFFINITIES`.
     fn expire(&self) {
-        if self.table_state().expire(clock::seconds()) {
-            self.0.strayed.notify_one();
+        let needs_map_update = self.table_state().expire(clock::seconds());
+        if needs_map_update {
+            self.0.update_needed.notify_one();
         }
     }
 
-    /// Waits until `AFFINITIES` needs an update.
+    /// Waits until the eBPF map `AFFINITIES` needs an update. That map lists the clients that have "strayed" from the
+    /// Maglev table: their backend is not the one that the table would select.
     pub async fn strayed(&self) {
-        self.0.strayed.notified().await;
+        self.0.update_needed.notified().await;
     }
 }
 
 impl SessionTable {
-    /// Repeats each session for the other ports of its address that [share it](crate::plan::shares_sessions).
-    fn with_shared(&self, found: impl IntoIterator<Item = Session>) -> Vec<Session> {
+    /// Returns the `found` sessions, and copies of them for the other ports of the same VIP.
+    ///
+    /// Copies are made only among frontends that [share sessions](crate::plan::shares_sessions), where a client must
+    /// reach the same Pod at every port.
+    fn copy_to_sibling_ports(&self, found: impl IntoIterator<Item = Session>) -> Vec<Session> {
         let mut sessions = Vec::new();
         let mut last_seen_by_pod = BTreeMap::new();
         for session in found {
-            let is_shared = self.ports.get(&session.port).and_then(Clients::shared_table).is_some();
+            let is_shared = self
+                .frontends
+                .get(&session.port)
+                .and_then(Clients::table_if_sessions_are_shared)
+                .is_some();
             if is_shared {
-                let (vip, ..) = session.port;
+                let (vip, _port_number, _protocol) = session.port;
                 let pod = session.server.ip();
                 let seen = last_seen_by_pod.entry((vip, session.client, pod)).or_default();
                 *seen = session.seen.max(*seen);
@@ -290,9 +323,11 @@ impl SessionTable {
             sessions.push(session);
         }
 
+        // Each sharing frontend that has the Pod gets a session with the latest time, also the frontend at which the
+        // session was found.
         for ((vip, client, pod), seen) in last_seen_by_pod {
             for (port, clients) in self.ports_of(vip) {
-                if let Some(table) = clients.shared_table()
+                if let Some(table) = clients.table_if_sessions_are_shared()
                     && let Some(entry) = table.entries().find(|entry| entry.address == pod)
                 {
                     let server = SocketAddr::new(pod, entry.port);
@@ -303,55 +338,64 @@ impl SessionTable {
         sessions
     }
 
+    /// The frontends with session affinity at one VIP, each with its clients.
     fn ports_of(&self, vip: IpAddr) -> impl Iterator<Item = (&TransportAddr, &Clients)> {
         // The map is sorted by address, so the VIP's ports follow its lowest possible key.
-        let ports = self.ports.range((vip, 0, Protocol::Tcp)..);
+        let ports = self.frontends.range((vip, 0, Protocol::Tcp)..);
         ports.take_while(move |((address, ..), _)| *address == vip)
     }
 
-    /// Removes the NAT sessions that would move a known client away from a serving backend, or to one that does not
-    /// serve. A NAT flow has the time of its last packet, so an old connection looks like the latest.
+    /// Keeps only the NAT sessions that may replace what is known about their client. An unknown client's session is
+    /// always kept. A known client must stay with its last backend while that serves, and may only move to a backend
+    /// that serves.
+    ///
+    /// The timestamps cannot decide this: a NAT flow has the time of its last packet instead of its start, so a busy
+    /// old connection would seem newer than the client's latest one.
     fn remove_superseded(&self, nat_sessions: &mut Vec<Session>) {
         let mut serving_by_port = BTreeMap::new();
         nat_sessions.retain(|session| {
-            let Some(clients) = self.ports.get(&session.port) else { return true };
-            let Some(last) = clients.last.get(&session.client) else { return true };
+            let Some(clients) = self.frontends.get(&session.port) else { return true };
+            let Some(last) = clients.last_connections.get(&session.client) else { return true };
 
             let serving =
                 serving_by_port.entry(session.port).or_insert_with(|| clients.serving_backends());
-            let leaves_serving_backend =
-                last.server != session.server && serving.contains(&last.server);
-            !leaves_serving_backend && serving.contains(&session.server)
+            let may_use_backend = session.server == last.server || !serving.contains(&last.server);
+            may_use_backend && serving.contains(&session.server)
         });
     }
 
-    /// Removes the sessions of single datagrams that have expired, or for which there is no room.
-    fn limit_datagrams(&self, found: &mut Vec<Session>, now: u32) {
+    /// Filters sessions that rest on a single UDP datagram, whose source may be forged. Removes those that have
+    /// expired, and admits new clients only until there are [`MAX_SESSIONS_FOR_DATAGRAMS`] sessions.
+    fn limit_half_open_sessions(&self, found: &mut Vec<Session>, now: u32) {
         let room = MAX_SESSIONS_FOR_DATAGRAMS.saturating_sub(self.count());
         let mut admitted_clients = HashSet::new();
 
         found.retain(|session| {
-            let Some(clients) = self.ports.get(&session.port) else { return false };
+            let Some(clients) = self.frontends.get(&session.port) else { return false };
             if now.saturating_sub(session.seen) > clients.timeout {
                 return false;
             }
-            if clients.last.contains_key(&session.client) {
+            let is_known_client = clients.last_connections.contains_key(&session.client);
+            if is_known_client {
                 return true;
             }
 
+            let new_client = (session.port, session.client);
             if admitted_clients.len() < room {
-                admitted_clients.insert((session.port, session.client));
+                admitted_clients.insert(new_client);
+                return true;
             }
-            admitted_clients.contains(&(session.port, session.client))
+            // There is no room left, but a client that was admitted earlier may appear again.
+            admitted_clients.contains(&new_client)
         });
     }
 
     fn count(&self) -> usize {
-        self.ports.values().map(|clients| clients.last.len()).sum()
+        self.frontends.values().map(|clients| clients.last_connections.len()).sum()
     }
 
-    /// Records sessions, and returns whether `AFFINITIES` needs an update. If `is_local`, their backends are on this
-    /// host, and they are queued for replication.
+    /// Stores each session as its client's last connection, and returns whether the eBPF map `AFFINITIES` needs an
+    /// update. If `is_local`, the backends are on this host, and the sessions are queued for replication to peers.
     fn record_sessions(
         &mut self,
         found: impl IntoIterator<Item = Session>,
@@ -361,29 +405,30 @@ impl SessionTable {
         let mut needs_update = false;
 
         for session in found {
-            let Some(clients) = self.ports.get_mut(&session.port) else { continue };
+            let Some(clients) = self.frontends.get_mut(&session.port) else { continue };
             let Some(change) = clients.record(&session, is_local) else { continue };
 
             match change {
-                Change::Repeated => continue,
-                Change::Refreshed => {}
-                Change::Moved => moved.entry(session.port).or_default().push(session),
+                Change::Unchanged => continue,
+                Change::NeedsReplication => {}
+                Change::NewBackend => moved.entry(session.port).or_default().push(session),
             }
             if is_local {
-                self.news.push(session);
+                self.unreplicated.push(session);
             }
 
-            // Refresh the entry's timestamp, from which a restarted agent restores the session.
-            if clients.with_map_entry.contains(&session.client) {
-                self.due.insert(session.port);
+            // If the client is in `AFFINITIES`, its entry needs the new timestamp, from which a restarted agent
+            // restores the session.
+            if clients.clients_in_map.contains(&session.client) {
+                self.outdated_frontends.insert(session.port);
                 needs_update = true;
             }
         }
 
-        // A moved client needs an entry only if the table would send it to another backend.
+        // A client with a new backend needs an entry in `AFFINITIES` only if the Maglev table selects another one.
         for (port, sessions) in moved {
-            if self.ports.get(&port).is_some_and(|clients| clients.would_remap(&sessions)) {
-                self.due.insert(port);
+            if self.frontends.get(&port).is_some_and(|clients| clients.would_remap(&sessions)) {
+                self.outdated_frontends.insert(port);
                 needs_update = true;
             }
         }
@@ -395,7 +440,7 @@ impl SessionTable {
     /// Once there are more than [`MAX_SESSIONS`], evicts the oldest until about three quarters of that number remain.
     fn evict_oldest(&mut self) {
         // Without peers, this queue is never drained.
-        self.news.truncate(MAX_SESSIONS);
+        self.unreplicated.truncate(MAX_SESSIONS);
 
         let count = self.count();
         if count <= MAX_SESSIONS {
@@ -404,30 +449,39 @@ impl SessionTable {
 
         // Break ties by frontend and client, so that all hosts evict the same sessions.
         let mut ranks = Vec::new();
-        for (port, clients) in &self.ports {
-            ranks.extend(clients.last.iter().map(|(client, last)| (last.seen, *port, *client)));
+        for (port, clients) in &self.frontends {
+            ranks.extend(
+                clients.last_connections.iter().map(|(client, last)| (last.seen, *port, *client)),
+            );
         }
         let excess = count - MAX_SESSIONS * 3 / 4;
         let (_, youngest_evicted, _) = ranks.select_nth_unstable(excess);
 
-        for (port, clients) in &mut self.ports {
-            clients.last.retain(|client, last| (last.seen, *port, *client) > *youngest_evicted);
+        for (port, clients) in &mut self.frontends {
+            clients
+                .last_connections
+                .retain(|client, last| (last.seen, *port, *client) > *youngest_evicted);
         }
     }
 
-    /// Removes timed-out sessions, and returns whether any had a map entry.
+    /// Removes timed-out sessions, and returns whether entries must be removed from the eBPF map `AFFINITIES`.
     fn expire(&mut self, now: u32) -> bool {
         let mut needs_update = false;
-        for (port, clients) in &mut self.ports {
-            // A frontend that is not configured yet has no timeout.
-            if clients.recipe.is_none() {
+        for (port, clients) in &mut self.frontends {
+            // A frontend that is known only from a previous agent's entries has no timeout yet.
+            let is_configured = clients.table_spec.is_some();
+            if !is_configured {
                 continue;
             }
 
-            let Clients { last, with_map_entry, timeout, .. } = clients;
-            last.retain(|_, last| now.saturating_sub(last.seen) <= *timeout);
-            if with_map_entry.iter().any(|client| !last.contains_key(client)) {
-                self.due.insert(*port);
+            let Clients { last_connections, clients_in_map, timeout, .. } = clients;
+            last_connections
+                .retain(|_, connection| now.saturating_sub(connection.seen) <= *timeout);
+
+            let has_stale_entry =
+                clients_in_map.iter().any(|client| !last_connections.contains_key(client));
+            if has_stale_entry {
+                self.outdated_frontends.insert(*port);
                 needs_update = true;
             }
         }
@@ -452,7 +506,8 @@ fn read_sessions(
     Ok(found)
 }
 
-/// `None` if the flow's protocol is not one that is balanced.
+/// Builds the affinity session for a flow to `server` that began at the second `seen`. Returns `None` if the flow's
+/// protocol is not one that is balanced.
 fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
     // Treat a flow without a start time as current.
     let seen = if seen == 0 { clock::seconds() } else { seen };
@@ -466,110 +521,131 @@ impl LastConnection {
 }
 
 impl Clients {
-    fn shared_table(&self) -> Option<&TableSpec> {
-        self.recipe.as_deref().filter(|table| table.ignores_ports)
+    /// The inputs of the frontend's Maglev table, if it shares sessions with the other ports of its VIP. Only such
+    /// tables ignore the backends' ports, so that each of them selects the same Pod for a client.
+    fn table_if_sessions_are_shared(&self) -> Option<&TableSpec> {
+        self.table_spec.as_deref().filter(|table| table.ignores_ports)
     }
 
+    /// The backends that accept new connections: those that have a weight and are not down.
     fn serving_backends(&self) -> HashSet<SocketAddr> {
-        let entries = self.recipe.iter().flat_map(|recipe| recipe.entries());
+        let entries = self.table_spec.iter().flat_map(|table_spec| table_spec.entries());
         let serving = entries.filter(|entry| entry.weight > 0 && !entry.is_down);
         serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
     }
 
-    /// Stores a session as its client's last connection; `None` if the known one takes precedence. `here` is true if
-    /// its backend is on this host.
-    fn record(&mut self, session: &Session, here: bool) -> Option<Change> {
+    /// Stores a session as its client's last connection, and returns how that changes the client's affinity. Returns
+    /// `None`, and stores nothing, if the session is outdated. `is_local` is true if its backend is on this host.
+    fn record(&mut self, session: &Session, is_local: bool) -> Option<Change> {
         let Session { client, server, seen, .. } = *session;
-        let previous = self.last.get(&client).copied();
-        if previous.is_some_and(|last| !self.is_later(session, here, &last)) {
+        let previous = self.last_connections.get(&client).copied();
+        if previous.is_some_and(|last| !self.is_later(session, is_local, &last)) {
             return None;
         }
 
-        let mut connection = LastConnection { server, seen, replicated_at: seen, here };
+        let mut connection = LastConnection { server, seen, replicated_at: seen, is_local };
         let change = match previous {
             Some(previous) if previous.server == server => {
+                // Peers expire a session unless it is sent to them again from time to time.
                 let refresh_interval = (self.timeout / REFRESHES_PER_TIMEOUT).max(1);
                 if seen >= previous.replicated_at + refresh_interval {
-                    Change::Refreshed
+                    Change::NeedsReplication
                 } else {
                     connection.replicated_at = previous.replicated_at;
-                    Change::Repeated
+                    Change::Unchanged
                 }
             }
-            // Flow records outlive their Pod, and must not displace a session with a live one.
-            _ if here && !self.has_backend(server) => return None,
-            _ => Change::Moved,
+            // A flow record can outlive its backend. Such a record must not replace the client's session.
+            _ if is_local && !self.has_backend(server) => return None,
+            _ => Change::NewBackend,
         };
 
-        self.last.insert(client, connection);
+        self.last_connections.insert(client, connection);
         Some(change)
     }
 
-    /// Whether `session` supersedes `last`. Times are whole seconds. Within one, a client has moved to the backend that
-    /// still serves. The address decides otherwise, so that all hosts agree.
-    fn is_later(&self, session: &Session, here: bool, last: &LastConnection) -> bool {
-        if session.seen != last.seen || session.server == last.server {
-            return (session.seen, here) > (last.seen, last.here);
+    /// Whether `session` is more recent than the client's `last` connection. `is_local` is true if the session's
+    /// backend is on this host.
+    fn is_later(&self, session: &Session, is_local: bool, last: &LastConnection) -> bool {
+        if session.seen != last.seen {
+            return session.seen > last.seen;
+        }
+        if session.server == last.server {
+            // Both are the same connection. The only possible news is that its backend is on this host.
+            return is_local && !last.is_local;
         }
 
+        // Timestamps are whole seconds, so two backends can tie. The client has presumably moved to the one that still
+        // serves. If both or neither do, the higher address wins, so that all hosts agree.
         let serving = self.serving_backends();
         let rank = |server| (serving.contains(&server), server);
         rank(session.server) > rank(last.server)
     }
 
+    /// Whether `server` is one of the frontend's backends. True for any server while those are not known yet.
     fn has_backend(&self, server: SocketAddr) -> bool {
-        let Some(recipe) = &self.recipe else { return true };
-        recipe.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
+        let Some(table_spec) = &self.table_spec else { return true };
+        table_spec.entries().any(|entry| SocketAddr::new(entry.address, entry.port) == server)
     }
 
-    /// Computes the entries of the clients that the table would move, and remembers those clients in `with_map_entry`.
+    /// Computes this frontend's entries for the eBPF map `AFFINITIES`: one for each client whose last backend is not
+    /// the one that the Maglev table selects. Remembers those clients in `clients_in_map`.
     fn entries(&mut self, port: TransportAddr) -> Entries {
         let mut by_client = BTreeMap::new();
-        if let Some(recipe) = &self.recipe
-            && !self.last.is_empty()
+        if let Some(table_spec) = &self.table_spec
+            && !self.last_connections.is_empty()
         {
-            let sessions = self.last.iter().map(|(client, last)| last.to_session(port, *client));
-            for (Session { client, .. }, slot) in remapped_sessions(recipe, sessions) {
-                let seen = self.last.get(&client).map_or(0, |last| last.replicated_at);
+            let sessions =
+                self.last_connections.iter().map(|(client, last)| last.to_session(port, *client));
+            for (Session { client, .. }, slot) in remapped_sessions(table_spec, sessions) {
+                // The replication time changes less often than the time of the last connection, so the entry needs
+                // fewer writes.
+                let seen = self.last_connections.get(&client).map_or(0, |last| last.replicated_at);
                 by_client.insert(client, Affinity { slot, seen });
             }
         }
 
-        self.with_map_entry = by_client.keys().copied().collect();
-        Entries { port, size: self.recipe.as_ref().map(|recipe| recipe.size), by_client }
+        self.clients_in_map = by_client.keys().copied().collect();
+        Entries {
+            port,
+            size: self.table_spec.as_ref().map(|table_spec| table_spec.size),
+            by_client,
+        }
     }
 
     /// Whether the table maps any of these clients to a different backend.
     fn would_remap(&self, sessions: &[Session]) -> bool {
-        let Some(recipe) = &self.recipe else { return false };
-        remapped_sessions(recipe, sessions.iter().copied()).next().is_some()
+        let Some(table_spec) = &self.table_spec else { return false };
+        remapped_sessions(table_spec, sessions.iter().copied()).next().is_some()
     }
 }
 
-/// The sessions whose backend is healthy but no longer in the client's slot, each with a slot value for that backend.
+/// Selects the sessions whose backend still serves, but is not the one that the Maglev table selects for the client.
+/// Each comes with a [`Slot`] that points to its backend, to override the table with.
 fn remapped_sessions(
-    recipe: &TableSpec,
+    table_spec: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
-    let mut serving = HashMap::new();
-    for entry in recipe.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
+    let mut slot_by_serving_backend = HashMap::new();
+    for entry in table_spec.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
         let server = SocketAddr::new(entry.address, entry.port);
-        serving.insert(server, Slot::on_any_node(entry.backend, entry.node));
+        slot_by_serving_backend.insert(server, Slot::on_any_node(entry.backend, entry.node));
     }
 
-    let slots = recipe.table().slots;
+    let maglev_table = table_spec.table().slots;
     sessions.filter_map(move |session| {
-        let slot = *serving.get(&session.server)?;
-        let index = hash::of_client(recipe.seed, session.client).slot(recipe.size.slots());
-        let hashed = slots.get(index as usize)?;
+        let wanted = *slot_by_serving_backend.get(&session.server)?;
+        let index = hash::of_client(table_spec.seed, session.client).slot(table_spec.size.slots());
+        let selected_by_table = maglev_table.get(index as usize)?;
 
-        if hashed.backend() == slot.backend() {
+        if selected_by_table.backend() == wanted.backend() {
             return None;
         }
 
-        // The hashed slot's host may have older connections of the client, so unknown segments must look there.
-        let was_here = false;
-        Some((session, slot.with_history(was_here)))
+        // The host that the table selects may have older connections of this client. The history flag makes the
+        // programs try other hosts for segments of unknown connections.
+        let history_includes_this_host = false;
+        Some((session, wanted.with_history(history_includes_this_host)))
     })
 }
 
@@ -590,7 +666,7 @@ mod tests {
         [10, 9, 0, number].into()
     }
 
-    fn recipe(servers: &[u8]) -> Arc<TableSpec> {
+    fn table_spec(servers: &[u8]) -> Arc<TableSpec> {
         let entry = |number: &u8| Entry {
             address: server(*number).ip(),
             port: 8080,
@@ -604,27 +680,27 @@ mod tests {
     }
 
     /// The backend that the maps select for a client.
-    fn selected_backend(recipe: &TableSpec, entries: &Entries, client: IpAddr) -> u32 {
-        let own = hash::of_client(recipe.seed, client).slot(recipe.size.slots());
-        let own = recipe.table().slots[own as usize];
+    fn selected_backend(table_spec: &TableSpec, entries: &Entries, client: IpAddr) -> u32 {
+        let own = hash::of_client(table_spec.seed, client).slot(table_spec.size.slots());
+        let own = table_spec.table().slots[own as usize];
         entries.by_client.get(&client).map_or(own, |entry| entry.slot.instead_of(own)).backend()
     }
 
     /// Creates 100 sessions, each with the backend in its client's slot.
     fn visited(servers: &[u8]) -> (Sessions, Vec<Session>) {
         let sessions = Sessions::default();
-        let recipe = recipe(servers);
-        sessions.configure_frontend(PORT, DAY, &recipe);
-        let nobody = sessions.due().remove(0);
+        let table_spec = table_spec(servers);
+        sessions.configure_frontend(PORT, DAY, &table_spec);
+        let nobody = sessions.take_outdated_entries().remove(0);
         let came = (0..100).map(|number| {
             let client = client(number);
-            let server = server(selected_backend(&recipe, &nobody, client) as u8);
+            let server = server(selected_backend(&table_spec, &nobody, client) as u8);
             Session { port: PORT, client, server, seen: 100 }
         });
         let came: Vec<_> = came.collect();
         sessions.note(came.clone(), true);
         assert_eq!(sessions.news().len(), 100);
-        assert!(sessions.due().is_empty(), "no client is displaced");
+        assert!(sessions.take_outdated_entries().is_empty(), "no client is displaced");
         (sessions, came)
     }
 
@@ -632,21 +708,21 @@ mod tests {
     fn a_client_keeps_its_backend_while_others_change() {
         let (sessions, came) = visited(&[1, 2, 3, 4]);
         for servers in [&[1, 2, 3, 4, 5][..], &[1, 3, 4, 5], &[1, 3, 4, 6, 7, 8], &[1, 2, 3, 4]] {
-            let recipe = recipe(servers);
-            sessions.configure_frontend(PORT, DAY, &recipe);
-            let entries = sessions.due().remove(0);
+            let table_spec = table_spec(servers);
+            sessions.configure_frontend(PORT, DAY, &table_spec);
+            let entries = sessions.take_outdated_entries().remove(0);
             let is_there =
                 |it: &&Session| servers.iter().any(|number| server(*number) == it.server);
             for session in came.iter().filter(is_there) {
-                let there = server(selected_backend(&recipe, &entries, session.client) as u8);
+                let there = server(selected_backend(&table_spec, &entries, session.client) as u8);
                 assert_eq!(there, session.server, "{servers:?}");
             }
             assert!(entries.by_client.len() < 100, "most slots stay");
             assert!(entries.by_client.values().all(|entry| entry.slot.has_history()));
         }
-        let same = recipe(&[1, 2, 3, 4]);
+        let same = table_spec(&[1, 2, 3, 4]);
         sessions.configure_frontend(PORT, DAY, &same);
-        assert!(sessions.due().is_empty(), "nothing has changed");
+        assert!(sessions.take_outdated_entries().is_empty(), "nothing has changed");
     }
 
     #[test]
@@ -657,11 +733,11 @@ mod tests {
         sessions.note([first], true);
         let earlier = Session { server: others, seen: 99, ..first };
         sessions.note([earlier], true);
-        assert!(sessions.due().is_empty() && sessions.news().is_empty());
+        assert!(sessions.take_outdated_entries().is_empty() && sessions.news().is_empty());
         let later = Session { seen: 101, ..earlier };
         sessions.note([later], false);
         assert_eq!(sessions.news(), [], "remote sessions are not replicated again");
-        let entries = sessions.due().remove(0);
+        let entries = sessions.take_outdated_entries().remove(0);
         assert_eq!(entries.by_client.keys().copied().collect::<Vec<_>>(), [first.client]);
         assert_eq!(sessions.delivered().len(), 99);
         let again = Session { seen: 200_000, ..first };
@@ -674,12 +750,12 @@ mod tests {
         let (sessions, came) = visited(&[1, 2]);
         let first = *came.iter().find(|session| session.server == server(2)).unwrap();
 
-        sessions.configure_frontend(PORT, DAY, &recipe(&[1]));
+        sessions.configure_frontend(PORT, DAY, &table_spec(&[1]));
         sessions.note([Session { server: server(1), ..first }], true);
 
-        let both = recipe(&[1, 2]);
+        let both = table_spec(&[1, 2]);
         sessions.configure_frontend(PORT, DAY, &both);
-        let entries = sessions.due().remove(0);
+        let entries = sessions.take_outdated_entries().remove(0);
         assert_eq!(selected_backend(&both, &entries, first.client), 1);
     }
 
@@ -690,7 +766,7 @@ mod tests {
             [1, 2].map(|number| Session { server: server(number), seen: 200, ..came[0] });
 
         for (servers, expected) in [(&[1, 2][..], stayed), (&[2], moved)] {
-            sessions.configure_frontend(PORT, DAY, &recipe(servers));
+            sessions.configure_frontend(PORT, DAY, &table_spec(servers));
             let mut found = vec![stayed, moved];
             sessions.table_state().remove_superseded(&mut found);
             assert_eq!(found, [expected]);
@@ -708,27 +784,31 @@ mod tests {
     #[test]
     fn entries_carry_their_last_use_for_the_next_agent() {
         let (sessions, _) = visited(&[1, 2, 3]);
-        sessions.configure_frontend(PORT, DAY, &recipe(&[1, 2, 3, 4]));
-        let (client, entry) = sessions.due().remove(0).by_client.pop_first().unwrap();
+        sessions.configure_frontend(PORT, DAY, &table_spec(&[1, 2, 3, 4]));
+        let (client, entry) =
+            sessions.take_outdated_entries().remove(0).by_client.pop_first().unwrap();
         assert_eq!(entry.seen, 100);
         let came = sessions.delivered().into_iter().find(|it| it.client == client).unwrap();
         sessions.note([Session { seen: 101, ..came }], true);
-        assert!(sessions.due().is_empty(), "one second is below the refresh interval");
+        assert!(
+            sessions.take_outdated_entries().is_empty(),
+            "one second is below the refresh interval"
+        );
         let eighth = 100 + 86400 / REFRESHES_PER_TIMEOUT;
         sessions.note([Session { seen: eighth, ..came }], true);
-        assert_eq!(sessions.due().remove(0).by_client[&client].seen, eighth);
+        assert_eq!(sessions.take_outdated_entries().remove(0).by_client[&client].seen, eighth);
     }
 
     #[test]
     fn sessions_expire_and_removed_ports_are_cleared() {
         let (sessions, _) = visited(&[1, 2, 3]);
-        sessions.configure_frontend(PORT, Duration::from_secs(50), &recipe(&[1, 2, 3, 4]));
-        assert!(!sessions.due().remove(0).by_client.is_empty());
+        sessions.configure_frontend(PORT, Duration::from_secs(50), &table_spec(&[1, 2, 3, 4]));
+        assert!(!sessions.take_outdated_entries().remove(0).by_client.is_empty());
         assert!(!sessions.table_state().expire(150));
         assert!(sessions.table_state().expire(151), "some had entries");
-        assert!(sessions.due().remove(0).by_client.is_empty());
+        assert!(sessions.take_outdated_entries().remove(0).by_client.is_empty());
         sessions.remove_frontend(&PORT);
-        assert!(sessions.due().remove(0).size.is_none() && sessions.are_unused());
+        assert!(sessions.take_outdated_entries().remove(0).size.is_none() && sessions.are_unused());
     }
 
     #[test]
@@ -741,7 +821,7 @@ mod tests {
         }
         found.extend(&came);
 
-        sessions.table_state().limit_datagrams(&mut found, 200);
+        sessions.table_state().limit_half_open_sessions(&mut found, 200);
         assert_eq!(found.len(), MAX_SESSIONS_FOR_DATAGRAMS);
         assert!(found.ends_with(&came));
     }

@@ -38,7 +38,8 @@ fn open(path: &Path) -> Result<MapData> {
     MapData::from_pin(path).with_context(|| format!("failed to open {}", path.display()))
 }
 
-/// The last four bytes of an address, in network order; 0 matches all frames.
+/// The value by which the programs preselect the frames to capture: the last four bytes of `address`, in network order.
+/// Without an address it is 0, which matches all frames.
 fn pattern(address: Option<IpAddr>) -> u32 {
     match address {
         None => 0,
@@ -54,16 +55,15 @@ impl Capture {
             return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
         };
         let path = pins.maps();
-        ensure!(
-            !has_other_object(path, &object::fingerprint()),
-            "{}; use the agent's binary",
-            DryRunError::Other
-        );
+        let runs_other_programs = has_other_object(path, &object::fingerprint());
+        ensure!(!runs_other_programs, "{}; use the agent's binary", DryRunError::Other);
 
+        // The ring buffer can have only one consumer.
         let lock =
             File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
         lock.try_lock().context("another capture is running; stop it first")?;
 
+        // `control` switches capturing on, `drafts` counts the lost records, and `ring` carries the packets.
         let control_pin = path.join(PIN);
         let control = open(&control_pin)?;
         let control_id = control.info()?.id();
@@ -111,9 +111,8 @@ impl Capture {
             let packet =
                 ready.get_inner_mut().next().map(|bytes| sys::read::<CapturedPacket>(&bytes));
             match packet {
-                // A packet that was in flight at the start still has an earlier capture's first half.
                 Some(Some(packet)) if packet.time >= self.started => return Ok(packet),
-                // The record is truncated, or from before the start.
+                // Skip a truncated record, or one that the programs began for an earlier capture.
                 Some(_) => {}
                 None => ready.clear_ready(),
             }

@@ -37,8 +37,8 @@ pub fn remove_left<'a>(
     let mut report = CleanupReport::default();
 
     if let Some(pins) = Pins::of(instance).filter(Pins::exists) {
-        // End the leases first: the kernel detaches an unpinned link from a work queue, which can take long on a busy
-        // host.
+        // First stop the programs from answering for the VIPs, by ending their leases. Removing the pins is not
+        // enough: the kernel detaches an unpinned link from a work queue, which can take long on a busy host.
         for version in entries(&Pins::all().join(instance)) {
             let pin = version.join("LEASES");
             if pin.exists()
@@ -65,7 +65,7 @@ pub fn remove_left<'a>(
     report
 }
 
-/// Makes the programs stop answering for their VIPs.
+/// Makes the programs stop answering for their VIPs, by clearing every deadline in the lease map at `pin`.
 fn end_leases(pin: &Path) -> Result<(), MapError> {
     let mut leases: Array<_, Lease> = Map::Array(MapData::from_pin(pin)?).try_into()?;
     for index in 0..leases.len() {
@@ -76,7 +76,8 @@ fn end_leases(pin: &Path) -> Result<(), MapError> {
     Ok(())
 }
 
-/// Removes the clsact filters that an earlier agent left, except on these interfaces.
+/// Removes the clsact filters that an earlier agent of this instance left. `ingress` and `egress` hold the indices of
+/// the interfaces that keep their filter in that direction.
 pub(crate) fn remove_filters(
     pins: &Pins,
     tag: u32,
@@ -84,7 +85,8 @@ pub(crate) fn remove_filters(
     egress: &BTreeSet<u32>,
 ) {
     for (direction, kept) in [(Direction::Ingress, ingress), (Direction::Egress, egress)] {
-        for interface in pins.filters().difference(kept).copied().filter_map(interface_name) {
+        for &ifindex in pins.interfaces_with_filters().difference(kept) {
+            let Some(interface) = interface_name(ifindex) else { continue };
             let filters = Filters::read(&interface, direction, tag);
             if let Err(error) = filters.and_then(|filters| filters.remove()) {
                 warn!(interface, error = %chain(&error), "failed to remove a clsact filter");

@@ -15,7 +15,8 @@ pub(crate) struct ClosedPort {
 const MAX_ATTEMPTS: usize = 16;
 
 impl ClosedPort {
-    /// Binds an ephemeral port.
+    /// Binds one ephemeral TCP port for both IPv4 and IPv6 without listening on it, so that the kernel resets the
+    /// segments that are redirected there. Tries again if the port that IPv4 got is in use for IPv6.
     pub(crate) fn take() -> io::Result<Self> {
         let mut last_error = io::Error::from(io::ErrorKind::AddrInUse);
         for _ in 0..MAX_ATTEMPTS {
@@ -39,6 +40,7 @@ impl ClosedPort {
     }
 }
 
+/// Creates a TCP socket that is bound to `address` but does not listen.
 fn bound(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     if address.is_ipv6() {

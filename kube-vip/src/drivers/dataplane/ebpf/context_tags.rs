@@ -15,33 +15,41 @@ const TAG: &[u8] = b"arg:ctx\0";
 /// `BTF_FUNC_GLOBAL`. Static functions must have no tags.
 const GLOBAL: usize = 1;
 
-/// Whether this kernel needs the tags and knows them. They do no harm where its BTF is only hidden.
+/// The position of the kind in the second word of a `struct btf_type`.
+const KIND_SHIFT: u32 = 24;
+
+/// The `struct btf_type` of `void *`: no name, the kind, and the target type 0, which is `void`.
+const VOID_POINTER_TYPE: [u32; 3] = [0, kind::PTR << KIND_SHIFT, 0];
+
+/// Whether the programs' context parameters must get the BTF tag `arg:ctx`. Without BTF of its own, a kernel recognises
+/// such a parameter only by that tag, which it supports from Linux 6.8. The tags are harmless if the kernel has BTF and
+/// `/sys/kernel/btf` is merely not visible.
 ///
-/// Not on 32-bit machines: the programs, and with them the fence, are untested there.
+/// Always false on 32-bit machines, because the programs are untested there.
 pub(crate) fn are_needed() -> bool {
     cfg!(target_pointer_width = "64")
         && !Path::new("/sys/kernel/btf/vmlinux").exists()
         && KernelVersion::current().is_ok_and(|version| version >= KernelVersion::new(6, 8, 0))
 }
 
-/// The object with its context parameters tagged; `None` if it has no BTF.
+/// Returns a copy of the ELF object in whose BTF each context parameter of a global function is a `void *` with the tag
+/// `arg:ctx`. The verifier accepts that form even if the kernel has no BTF to compare the real type with. Returns
+/// `None` if the object has no BTF.
 pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
     let btf = Btf::of(object)?;
 
-    // The `void *` becomes the first added type, and the tag the first added name.
-    let void_pointer = btf.records.len() as u32 + 1;
-    let tag_name = btf.names.len() as u32;
-    // `struct btf_type`: a name, the kind in the high byte of a word, and the target type. Type 0 is `void`.
-    let mut added_types = vec![0, kind::PTR << 24, 0];
+    // New types and names are appended to the existing ones. Type ids count from 1, and a name is known by its offset.
+    let void_pointer_id = btf.records.len() as u32 + 1;
+    let tag_name_offset = btf.names.len() as u32;
+    let mut added_types = VOID_POINTER_TYPE.to_vec();
 
     let mut types = btf.types.to_vec();
-    // Type ids start at 1. Each context parameter becomes a `void *`, and gets a tag that names its function and
-    // position.
     for (function_id, record) in (1..).zip(&btf.records) {
         for (position, offset) in contexts(&btf, record) {
-            let type_id = types.get_mut(offset..)?.first_chunk_mut()?;
-            *type_id = void_pointer.to_ne_bytes();
-            added_types.extend([tag_name, kind::DECL_TAG << 24, function_id, position]);
+            // Change the parameter's type in place, and append its tag.
+            let parameter_type_id = types.get_mut(offset..)?.first_chunk_mut()?;
+            *parameter_type_id = void_pointer_id.to_ne_bytes();
+            added_types.extend(parameter_tag(tag_name_offset, function_id, position));
         }
     }
 
@@ -49,7 +57,13 @@ pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
     btf::replace(object, &types, &[btf.names, TAG].concat())
 }
 
-/// The context parameters of a global function: each one's position, and the offset of its type id.
+/// The words of a BTF declaration tag for the parameter of a function at `position`.
+fn parameter_tag(name_offset: u32, function_id: u32, position: u32) -> [u32; 4] {
+    [name_offset, kind::DECL_TAG << KIND_SHIFT, function_id, position]
+}
+
+/// Finds the parameters of a global BTF function that point to a program context (`xdp_md` or `__sk_buff`). Returns
+/// each one's position, and the byte offset of its type id in the BTF types. Other records have none.
 fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
     // A function's record holds its linkage in place of a count.
     if function.kind != kind::FUNC || function.count != GLOBAL {
@@ -59,7 +73,7 @@ fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
 
     let mut contexts = Vec::new();
     for position in 0..prototype.count {
-        // `struct btf_param`: a name, then a type.
+        // A `struct btf_param` has 8 bytes: 4 for the name, and then 4 for the type id.
         let offset = prototype.data + 8 * position + 4;
         if pointee_name(btf, offset).is_some_and(|name| CONTEXTS.contains(&name)) {
             contexts.push((position as u32, offset));

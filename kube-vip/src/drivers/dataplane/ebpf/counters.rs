@@ -26,6 +26,7 @@ pub(crate) struct TrafficReader {
 }
 
 impl TrafficReader {
+    /// The packets and bytes received for the frontend with this port and Maglev table size; zero if it is unknown.
     pub(crate) fn frontend(&self, port: TransportAddr, size: TableSize) -> Traffic {
         match (&self.maps, self.frontends.get(&(port, size))) {
             (Some(maps), Some(id)) => maps.frontend(*id),
@@ -33,6 +34,7 @@ impl TrafficReader {
         }
     }
 
+    /// The packets and bytes to and from a backend; zero if it is unknown.
     pub(crate) fn backend(&self, backend: &TransportAddr) -> BackendTraffic {
         match (&self.maps, self.backends.get(backend)) {
             (Some(maps), Some(id)) => maps.backend(*id),
@@ -53,6 +55,7 @@ impl TrafficMaps {
         values.iter().copied().fold(Traffic::default(), add)
     }
 
+    /// Sums the traffic counters of the backend with this id over all CPUs.
     fn backend(&self, id: u32) -> BackendTraffic {
         let Ok(values) = self.backends.get(&id, 0) else { return BackendTraffic::default() };
         values.iter().fold(BackendTraffic::default(), |sum, value| BackendTraffic {

@@ -27,11 +27,12 @@ pub(crate) struct Devices {
 }
 
 impl Devices {
+    /// Computes the contents of the maps that describe this host's interfaces to the programs.
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let mut contents = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
 
-        // There may be hundreds of tunnels, so they get only the entries that remain. The programs need none for them,
-        // only `kube-vip explain` does.
+        // An uplink without an Ethernet header is a tunnel, of which there may be hundreds. Tunnels are added last, and
+        // only while `UPLINKS` has room. Leaving one out affects only `kube-vip explain`, not the programs.
         let (tunnels, ethernet): (Vec<_>, Vec<_>) =
             desired.uplinks.values().partition(|uplink| uplink.lacks_ethernet);
         for uplink in ethernet.into_iter().chain(tunnels) {
@@ -45,11 +46,13 @@ impl Devices {
             if link.lacks_ethernet {
                 contents.device(link.index).flags |= NO_ETHERNET;
             }
+            // Another uplink, such as a VLAN, is stacked on this interface.
             if link.has_upper_uplink {
                 contents.device(link.index).flags |= HAS_UPPER_UPLINK;
             }
         }
         for link in desired.reply_devices.values() {
+            // A side device is no uplink, but runs the balancer for the clients behind it.
             if is_side_device(link) {
                 contents.device(link.index).flags |= SIDE_DEVICE;
             }
@@ -57,7 +60,7 @@ impl Devices {
         contents
     }
 
-    /// Adds the MAC addresses of an uplink and its VIPs, and links its ports to it.
+    /// Adds the MAC addresses of an uplink and its VIPs. If the uplink is a bond or bridge, also adds its ports.
     fn add_uplink(&mut self, uplink: &plan::Uplink) {
         let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
         self.uplinks.insert(uplink.index, own);
@@ -70,9 +73,12 @@ impl Devices {
             self.vip_macs.insert(Address::from(*vip), entry);
         }
 
+        // XDP runs on the ports, so they need the uplink's MAC address too. An earlier agent's native XDP program may
+        // be
+        // kept even if the plan asks for TC.
+        let may_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
         for port in &uplink.ports {
-            // At TC the balancer never runs on a port.
-            if uplink.xdp != XdpMode::Tc || uplink.keeps_native {
+            if may_use_xdp {
                 self.uplinks.insert(*port, own);
             }
             self.devices.insert(*port, Device { bond: uplink.index, flags: 0 });

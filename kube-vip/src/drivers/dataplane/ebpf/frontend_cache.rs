@@ -38,14 +38,15 @@ impl FrontendCache {
         pack(&mut self.taken);
     }
 
-    /// Applies a change of `FRONTENDS` to the cache.
+    /// Updates the direct-mapped cache in front of the eBPF map `FRONTENDS`, after the frontends in `changed` were
+    /// written to that map and those in `gone` were removed.
     pub(crate) fn update(
         &mut self,
         maps: &Maps,
         changed: &[(FrontendKey, Frontend)],
         gone: &[FrontendKey],
     ) -> Result<(), SysError> {
-        // The flag stays set if a write fails.
+        // Mark the cache's contents as unknown until all writes have succeeded. An unknown cache is emptied first.
         let was_unknown = std::mem::replace(&mut self.unknown, true);
         if was_unknown {
             self.taken.clear();
@@ -53,6 +54,7 @@ impl FrontendCache {
             clear_buckets(maps, &all)?;
         }
 
+        // Changed frontends leave their buckets too, so that the programs never read a half-written entry.
         let mut vacated = Vec::new();
         for key in gone.iter().chain(changed.iter().map(|(key, _)| key)) {
             let bucket = bucket_of(key);
@@ -71,7 +73,8 @@ impl FrontendCache {
         Ok(())
     }
 
-    /// Caches the frontends whose bucket is free.
+    /// Adds each frontend whose hash bucket is free to the cache. A bucket in `FRONTEND_IDS` points to the frontend's
+    /// entry in `FRONTEND_LIST`, so the list is written first.
     fn insert(
         &mut self,
         maps: &Maps,
@@ -88,7 +91,7 @@ impl FrontendCache {
                 ids.push(frontend.id);
                 listed.push(Listed { key: *key, frontend: *frontend });
                 buckets.push(*bucket.key());
-                // 0 marks an empty bucket.
+                // A bucket holds the id plus one, because 0 marks it as empty.
                 bucket_values.push(frontend.id + 1);
                 bucket.insert(*key);
             }

@@ -41,7 +41,8 @@ impl HandshakeCounters {
         Ok(Self { counters, backends: owned_fd(programs, "BACKENDS")?, no_retry, unrouted, flows })
     }
 
-    /// Replaces the frontends whose refusals reach the clients at once.
+    /// Makes the eBPF map `NO_RETRY` hold exactly `ports`. If a backend of these frontends refuses a connection, the
+    /// refusal reaches the client at once, without another backend being tried.
     pub(crate) fn set_no_retry(&self, ports: &BTreeSet<TransportAddr>) -> Result<(), SysError> {
         let wanted: BTreeSet<FrontendKey> = ports.iter().map(frontend_key).collect();
         let mut present = BTreeSet::new();
@@ -99,6 +100,7 @@ impl HandshakeCounters {
         }
     }
 
+    /// The client of the newest established flow to `backend` in the table of IP version `V`.
     fn last_client_in<V: Version>(&self, backend: SocketAddr) -> Option<IpAddr> {
         let table = self.flows.established::<V>();
         let servers = Servers::new(&self.backends);
@@ -126,6 +128,7 @@ impl HandshakeCounters {
         }
     }
 
+    /// Samples a few clients that have a half-open flow of IP version `V` with one of `servers`.
     fn waiting_clients_in<V: Version>(&self, servers: [SocketAddr; 2]) -> BTreeSet<IpAddr> {
         const MAX_CLIENTS: usize = 8;
 
@@ -144,9 +147,11 @@ impl HandshakeCounters {
         clients
     }
 
-    /// The last client of each frontend that the programs have returned to the owner since the previous call.
+    /// Returns, for each frontend, the last client since the previous call to which this host had no route. The
+    /// programs send such a client's packets back to the VIP's owner, and note the client in `UNROUTED`.
     ///
-    /// A frontend's entry stays until it `is_gone`, because it also leads open connections to the owner.
+    /// A frontend's entry is removed only once the frontend `is_gone`, because the programs need the entry to keep
+    /// sending those open connections to the owner.
     pub(crate) fn take_unrouted_clients(
         &self,
         is_gone: impl Fn(&TransportAddr) -> bool,
@@ -175,6 +180,7 @@ impl HandshakeCounters {
     }
 }
 
+/// Sums the handshake counters in the bytes of a per-CPU map value.
 fn sum(per_cpu: &[u8]) -> Handshakes {
     let mut sum = Handshakes::default();
     for counts in per_cpu.chunks(size_of::<Handshakes>()).filter_map(sys::read::<Handshakes>) {

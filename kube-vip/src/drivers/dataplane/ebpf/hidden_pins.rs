@@ -16,18 +16,21 @@ use crate::linux::{netlink, run_dir};
 const REASON: &str = "a second mount at /sys/fs/bpf hides the programs of an earlier agent, which are still \
  attached; unmount it and restart the agent";
 
-fn record(instance: &str) -> PathBuf {
+/// The file that records in which bpffs mount the instance has its pins.
+fn record_path(instance: &str) -> PathBuf {
     run_dir().join(format!("{instance}.bpffs"))
 }
 
-fn recorded(instance: &str) -> Option<u64> {
-    fs::read_to_string(record(instance)).ok()?.trim().parse().ok()
+/// The device number that identifies the bpffs mount in which the instance last had pins.
+fn recorded_file_system(instance: &str) -> Option<u64> {
+    fs::read_to_string(record_path(instance)).ok()?.trim().parse().ok()
 }
 
-/// Records that the instance has pins in the file system that is visible now.
+/// Writes the device number of the visible bpffs mount to a file in the run directory. From that, a later agent can
+/// tell that another mount hides this instance's pins.
 pub(crate) fn write_record(instance: &str) {
     let Some(device) = Pins::device() else { return };
-    let path = record(instance);
+    let path = record_path(instance);
     if let Err(error) = overwrite(&path, &format!("{device}\n")) {
         debug!(path = %path.display(), %error, "failed to record the bpffs device");
     }
@@ -39,26 +42,32 @@ fn overwrite(path: &Path, text: &str) -> io::Result<()> {
     file.set_len(text.len() as u64)
 }
 
-/// Removes the record after unpinning, unless it refers to a hidden mount.
+/// Removes the file that records in which bpffs mount the instance has its pins. Call this after unpinning.
+///
+/// The file stays if it names another mount than the visible one, because the pins in that mount still exist.
 pub(crate) fn remove_record(instance: &str) {
-    if recorded(instance) == Pins::device() {
-        let _ = fs::remove_file(record(instance));
+    let visible_file_system = Pins::device();
+    if recorded_file_system(instance) == visible_file_system {
+        let _ = fs::remove_file(record_path(instance));
     }
 }
 
-/// Why the instance cannot attach programs, if hidden ones hold one of these interfaces.
+/// Checks whether one of these interfaces still has an earlier agent's programs, whose pins are now hidden by another
+/// mount at `/sys/fs/bpf`. If so, returns a message that explains why the instance cannot attach its own.
 pub(crate) async fn find(instance: &str, mut ifindexes: impl Iterator<Item = u32>) -> Option<&str> {
-    let device = recorded(instance)?;
-    if Pins::device() == Some(device) {
+    let earlier_file_system = recorded_file_system(instance)?;
+    let visible_file_system = Pins::device();
+    if visible_file_system == Some(earlier_file_system) {
         return None;
     }
 
     let with_xdp = netlink::links_with_xdp().await.ok()?;
-    let is_held = ifindexes.any(|ifindex| has_hidden_program(ifindex, with_xdp.contains(&ifindex)));
-    is_held.then_some(REASON)
+    let is_any_occupied =
+        ifindexes.any(|ifindex| has_hidden_program(ifindex, with_xdp.contains(&ifindex)));
+    is_any_occupied.then_some(REASON)
 }
 
-/// Whether an interface has a program that no visible pin explains.
+/// Whether an interface has an XDP or TCX egress program for which no pin is visible in bpffs.
 fn has_hidden_program(ifindex: u32, has_xdp: bool) -> bool {
     let visible = Pins::attached_programs(TCX_EGRESS, ifindex);
     let is_ingress = false;

@@ -22,49 +22,67 @@ impl PreviousTable {
         Self(nodes.iter().map(|&node| PreviousSlot { node, ..PreviousSlot::default() }).collect())
     }
 
-    /// Parses a table read from the kernel; `None` if its size is not `slots`. See [`kube_vip_common::table`] for the
-    /// layout.
-    pub(crate) fn read(lines: &[Words], slots: u32, node_of: impl Fn(Slot) -> u16) -> Option<Self> {
-        let [slot_count, _, first_history_line, ..] = *lines.first()?;
-        if slot_count != slots {
+    /// Parses the Maglev table that is being replaced from the elements of its kernel map; `None` if it does not have
+    /// `slot_count` slots. `node_of` gives the host of a slot.
+    ///
+    /// Each element is a line of 32-bit words. Line 0 is the header, and the slots follow it, one per word. If any slot
+    /// has a history of previous hosts, the header says at which line the histories begin, also one per word.
+    pub(crate) fn read(
+        lines: &[Words],
+        slot_count: u32,
+        node_of: impl Fn(Slot) -> u16,
+    ) -> Option<Self> {
+        const FIRST_SLOT_LINE: u32 = 1;
+
+        let [stored_slot_count, _, first_history_line, ..] = *lines.first()?;
+        if stored_slot_count != slot_count {
             return None;
         }
 
-        let words = words_from(lines, 1, slots)?;
+        let words = words_from(lines, FIRST_SLOT_LINE, slot_count)?;
         let mut table: Vec<_> = words
             .iter()
-            .map(|word| previous(Slot::from_bits(*word), Past::NONE, &node_of))
+            .map(|word| decode_slot(Slot::from_bits(*word), Past::NONE, &node_of))
             .collect();
 
         if first_history_line != 0 {
-            let pasts = words_from(lines, first_history_line, slots)?;
-            for (slot, past) in table.iter_mut().zip(pasts) {
-                slot.history = Past { nodes: past.to_ne_bytes() }.into();
+            let packed_histories = words_from(lines, first_history_line, slot_count)?;
+            for (slot, packed) in table.iter_mut().zip(packed_histories) {
+                slot.history = History::from(Past { nodes: packed.to_ne_bytes() });
             }
         }
         Some(Self(table))
     }
 
-    pub(crate) fn pooled(table: &PooledTable, slots: u32, node_of: impl Fn(Slot) -> u16) -> Self {
-        let mut all = Vec::with_capacity(slots as usize);
-        for index in 0..slots as usize {
-            let Some(&Entry { slot, past }) = table.entry(index) else { break };
-            all.push(previous(slot, past, &node_of));
+    /// Decodes the slots of the Maglev table that is being replaced, if that is stored in the compact form of the
+    /// shared table pool. `node_of` gives the host of a slot.
+    pub(crate) fn from_pooled(
+        table: &PooledTable,
+        slot_count: u32,
+        node_of: impl Fn(Slot) -> u16,
+    ) -> Self {
+        let mut slots = Vec::with_capacity(slot_count as usize);
+        for index in 0..slot_count as usize {
+            let Some(&Entry { slot, past: packed_history }) = table.entry(index) else { break };
+            slots.push(decode_slot(slot, packed_history, &node_of));
         }
-        Self(all)
+        Self(slots)
     }
 
-    /// The predecessor of a table with another size or hash function. Any of its `slots` may get the connections of
-    /// any of this table's hosts. `is_hop` selects NAT next hops.
-    pub(crate) fn rehashed(&self, slots: u32, is_hop: impl Fn(u16) -> bool) -> Self {
+    /// Converts this old table into a predecessor for a new table with another size or hash function.
+    ///
+    /// Any flow may then land in any of the `new_slot_count` slots. So every slot of the result names the same previous
+    /// hosts, which are collected from the whole old table.
+    pub(crate) fn rehashed(&self, new_slot_count: u32, is_nat_hop: impl Fn(u16) -> bool) -> Self {
         let current = self.0.iter().map(|slot| slot.node);
         let earlier = self.0.iter().flat_map(|slot| slot.history.0);
 
         let mut was_here = self.0.iter().any(|slot| slot.was_here);
-        // A slot names at most `DEPTH + 1` hosts. The connections of further ones are found by their stray reports.
+        // A slot has room for `DEPTH + 1` hosts. Any further hosts are left out, and report their connections instead.
         let mut hosts = Vec::new();
         for node in current.chain(earlier).filter(|node| *node != 0) {
-            if node == THIS_NODE || is_hop(node) {
+            // The flows through a NAT next hop are recorded on this host, like those to local backends.
+            if node == THIS_NODE || is_nat_hop(node) {
                 was_here = true;
             } else if hosts.len() <= DEPTH && !hosts.contains(&node) {
                 hosts.push(node);
@@ -74,14 +92,19 @@ impl PreviousTable {
         // The first host becomes each slot's node and the rest its history. Node 0 means none.
         hosts.resize(DEPTH + 1, 0);
         let history = History(std::array::from_fn(|index| hosts[index + 1]));
-        Self(vec![PreviousSlot { history, node: hosts[0], was_here }; slots as usize])
+        Self(vec![PreviousSlot { history, node: hosts[0], was_here }; new_slot_count as usize])
     }
 
-    /// For each slot that `nodes` gives to this host, adds the slot's host in `standbys` to its history, if there is
-    /// room. Peers send new connections there while this host is silent, which it may never notice.
-    pub(crate) fn add_standbys(&mut self, nodes: &[u16], standbys: &[u16]) {
-        for ((slot, &node), &standby) in self.0.iter_mut().zip(nodes).zip(standbys) {
-            if node != THIS_NODE || slot.history.names(standby) {
+    /// Adds a standby host to the history of each slot that the new table gives to this host, if the history has room.
+    /// `new_nodes` has each slot's host in the new table, and `standbys` the host that would have the slot without this
+    /// one.
+    ///
+    /// If peers lose contact with this host, they send the slot's new connections to the standby. This host may never
+    /// notice that, so it must always be able to look for connections there.
+    pub(crate) fn add_standbys(&mut self, new_nodes: &[u16], standbys: &[u16]) {
+        for ((slot, &new_node), &standby) in self.0.iter_mut().zip(new_nodes).zip(standbys) {
+            let is_in_history = slot.history.names(standby);
+            if new_node != THIS_NODE || is_in_history {
                 continue;
             }
             if let Some(free) = slot.history.0.iter_mut().find(|host| **host == 0) {
@@ -97,7 +120,7 @@ impl PreviousTable {
         }
     }
 
-    /// Like [`Self::add_this_host`], for some slots.
+    /// Makes this host look for a local flow before it forwards a packet of one of these Maglev `slots`.
     pub(crate) fn add_this_host_to(&mut self, slots: &BTreeSet<u32>) {
         for index in slots {
             if let Some(slot) = self.0.get_mut(*index as usize) {
@@ -106,50 +129,57 @@ impl PreviousTable {
         }
     }
 
-    /// Fills the free places in the histories of this host's slots.
-    pub(crate) fn add_hosts(&mut self, nodes: &[u16], hosts: &BTreeSet<u32>) {
-        let others = hosts.iter().map(|host| *host as u16).filter(|host| *host != THIS_NODE);
+    /// Adds `extra_hosts` to the history (the list of previous hosts) of each slot that the new table gives to this
+    /// host, as far as there is room. `new_nodes` has each slot's host in the new table.
+    pub(crate) fn add_hosts(&mut self, new_nodes: &[u16], extra_hosts: &BTreeSet<u32>) {
+        let others = extra_hosts.iter().map(|host| *host as u16).filter(|host| *host != THIS_NODE);
         for host in others.take(DEPTH) {
-            self.add_standbys(nodes, &vec![host; nodes.len()]);
+            let host_for_every_slot = vec![host; new_nodes.len()];
+            self.add_standbys(new_nodes, &host_for_every_slot);
         }
     }
 
-    /// Whether any slot's history names a host that `kept` rejects.
-    pub(crate) fn references_removed_host(&self, kept: impl Fn(u16) -> bool) -> bool {
-        self.0.iter().flat_map(|slot| slot.history.0).any(|node| node != 0 && !kept(node))
+    /// Whether any slot's history names a host that `is_kept` rejects.
+    pub(crate) fn references_removed_host(&self, is_kept: impl Fn(u16) -> bool) -> bool {
+        self.0.iter().flat_map(|slot| slot.history.0).any(|node| node != 0 && !is_kept(node))
     }
 
-    /// Sets the history flags of the new table's slots, and returns their histories (empty if there are none). See
-    /// [`PreviousSlot::follow`].
+    /// Derives the history (the list of previous hosts) of each slot of a new table from the same slot of this old one.
+    /// Sets the history flags in the new slots, and returns the histories in their packed form, or an empty list if no
+    /// slot has one.
+    ///
+    /// Hosts that `is_kept` rejects leave the histories. `is_nat_hop` selects the nodes that are NAT next hops.
     pub(crate) fn carry_over(
         &self,
         Table { slots, nodes, .. }: &mut Table,
-        kept: impl Fn(u16) -> bool,
-        is_hop: impl Fn(u16) -> bool,
+        is_kept: impl Fn(u16) -> bool,
+        is_nat_hop: impl Fn(u16) -> bool,
     ) -> Vec<Past> {
         // A table has few distinct pairs of an old and a new slot, so their results are cached.
         let mut cache = [None; 256];
-        let mut pasts = Vec::with_capacity(slots.len());
+        let mut histories = Vec::with_capacity(slots.len());
 
-        for ((old, slot), node) in self.0.iter().zip(slots).zip(nodes) {
-            let key = (*old, *slot, *node);
+        for ((old_slot, new_slot), new_node) in self.0.iter().zip(slots).zip(nodes) {
+            let key = (*old_slot, *new_slot, *new_node);
             // Any cheap hash will do, because a hit is confirmed by the whole key.
-            let hosts_hash = u32::from(old.node) * 37 + u32::from(old.history.0[0]) * 101;
-            let entry = &mut cache[(slot.backend() + hosts_hash) as usize % 256];
+            let latest_previous_host = old_slot.history.0[0];
+            let hosts_hash = u32::from(old_slot.node) * 37 + u32::from(latest_previous_host) * 101;
+            let entry = &mut cache[(new_slot.backend() + hosts_hash) as usize % 256];
 
-            if let Some((cached_key, cached_slot, past)) = entry
+            if let Some((cached_key, cached_slot, history)) = entry
                 && *cached_key == key
             {
-                *slot = *cached_slot;
-                pasts.push(*past);
+                *new_slot = *cached_slot;
+                histories.push(*history);
             } else {
-                let past = old.follow(slot, *node, &kept, &is_hop);
-                *entry = Some((key, *slot, past));
-                pasts.push(past);
+                // This computes the history, and also sets the flags in `new_slot`.
+                let history = old_slot.follow(new_slot, *new_node, &is_kept, &is_nat_hop);
+                *entry = Some((key, *new_slot, history));
+                histories.push(history);
             }
         }
 
-        if pasts.iter().any(|past| past.is_some()) { pasts } else { Vec::new() }
+        if histories.iter().any(|history| history.is_some()) { histories } else { Vec::new() }
     }
 }
 
@@ -159,8 +189,12 @@ fn words_from(lines: &[Words], first_line: u32, count: u32) -> Option<&[u32]> {
     words.get(..count as usize)
 }
 
-fn previous(slot: Slot, past: Past, node_of: impl Fn(Slot) -> u16) -> PreviousSlot {
-    PreviousSlot { history: History::from(past), node: node_of(slot), was_here: slot.was_here() }
+fn decode_slot(slot: Slot, packed_history: Past, node_of: impl Fn(Slot) -> u16) -> PreviousSlot {
+    PreviousSlot {
+        history: History::from(packed_history),
+        node: node_of(slot),
+        was_here: slot.was_here(),
+    }
 }
 
 #[cfg(test)]

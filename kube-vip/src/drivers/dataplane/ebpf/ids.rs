@@ -15,7 +15,7 @@ pub(crate) struct Ids<K> {
     /// Reused ids whose counters have not been reset yet.
     reused: BTreeSet<u32>,
     /// A previous process may have used any id.
-    is_old: bool,
+    is_inherited: bool,
 }
 
 /// All ids are in use.
@@ -28,6 +28,7 @@ pub struct CapacityError {
 }
 
 impl CapacityError {
+    /// The advice in the error message. The limits on nodes and VIPs are fixed, and the others are configurable.
     fn remedy(&self) -> String {
         match self.what {
             "nodes" | "VIPs" => "use fewer".to_owned(),
@@ -46,7 +47,7 @@ impl<K: Ord + Clone> Ids<K> {
             taken: CowMap::new(),
             free: BTreeSet::new(),
             reused: BTreeSet::new(),
-            is_old: false,
+            is_inherited: false,
         }
     }
 
@@ -66,7 +67,8 @@ impl<K: Ord + Clone> Ids<K> {
         }
     }
 
-    /// Allocates an id for a key that has none.
+    /// Allocates an id for a key that has none, preferring the lowest released id. `what` names the resource in the
+    /// error if all ids are in use.
     pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, CapacityError> {
         let id = match self.free.pop_first() {
             Some(id) => {
@@ -83,14 +85,15 @@ impl<K: Ord + Clone> Ids<K> {
         Ok(id)
     }
 
-    /// Whether the id's counters may hold a previous key's values. Clears the id's reuse flag.
+    /// Whether the id's counters may hold a previous key's values. That holds for an id that was released and allocated
+    /// again, and for every id if the maps were inherited from a previous process. Clears the id's reuse flag.
     pub(crate) fn take_reused(&mut self, id: u32) -> bool {
-        self.reused.remove(&id) || self.is_old
+        self.reused.remove(&id) || self.is_inherited
     }
 
     /// Treats all ids as reused, because the maps come from a previous process.
     pub(crate) fn mark_inherited(&mut self) {
-        self.is_old = true;
+        self.is_inherited = true;
     }
 
     /// Restores a key's id after a restart, unless either is already in use.
@@ -102,6 +105,7 @@ impl<K: Ord + Clone> Ids<K> {
             return;
         }
 
+        // Any ids that `next` skips to get past this one become free.
         self.free.extend(self.next..id);
         self.free.remove(&id);
         self.next = self.next.max(id + 1);

@@ -34,8 +34,9 @@ pub(crate) struct Interfaces {
     /// An uplink that had to use TC, and why. `auto` then means TC until an uplink is removed, so that the hook does
     /// not follow a reason that comes and goes.
     fallback: Option<TcFallback>,
-    /// Side devices get the balancer.
-    serves_side_devices: bool,
+    /// Side devices get the balancer. That needs TC on all uplinks: XDP could not send a NAT reply to a side device,
+    /// because bridges and most drivers drop such frames.
+    balances_on_side_devices: bool,
     /// The last contents written to the interface maps.
     devices: Option<Devices>,
     /// A previous agent's programs have been removed from unused interfaces.
@@ -70,6 +71,9 @@ impl Interfaces {
     }
 
     /// Attaches and detaches programs to match `desired`.
+    ///
+    /// The first call, and the first after each [`audit`](Self::audit), also checks whether another process has
+    /// detached or displaced our programs.
     pub(crate) fn apply(
         &mut self,
         mut context: AttachContext<'_>,
@@ -85,15 +89,17 @@ impl Interfaces {
             self.devices = Some(devices);
         }
 
-        self.update_fallback(desired);
-        self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
-        let is_audit = !self.is_audited;
-        self.bridge_ports.attach(&mut context, &ports, is_audit);
+        self.fall_back_to_tc_if_xdp_is_harmful(desired);
+        // Side devices are the interfaces other than uplinks behind which there may be clients.
+        self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
+        let is_audit_due = !self.is_audited;
+        self.bridge_ports.attach(&mut context, &ports, is_audit_due);
 
         self.attach_all(&mut context, desired, &wanted);
-        self.follow_fallback(&mut context, desired, &wanted);
+        // If XDP has just failed on one interface, all of them must use TC.
+        self.spread_tc_fallback(&mut context, desired, &wanted);
 
-        if is_audit
+        if is_audit_due
             && !self.uses_xdp()
             && let Some(pins) = context.pins
         {
@@ -107,8 +113,8 @@ impl Interfaces {
         Ok(())
     }
 
-    /// Attaches to the `wanted` interfaces, and to the primary uplink last: once that answers probes, peers forward
-    /// packets on all links.
+    /// Attaches the programs to the `wanted` interfaces. The primary uplink, which this node's own IPv4 next hop names,
+    /// comes last: as soon as it answers their probes, peers forward packets here on all links.
     fn attach_all(
         &mut self,
         context: &mut AttachContext<'_>,
@@ -125,8 +131,8 @@ impl Interfaces {
         }
     }
 
-    /// If an interface has just fallen back to TC, moves the others there too.
-    fn follow_fallback(
+    /// If one interface has just had to use TC instead of XDP, moves the balancer to TC on all others too.
+    fn spread_tc_fallback(
         &mut self,
         context: &mut AttachContext<'_>,
         desired: &DataPlane,
@@ -136,7 +142,7 @@ impl Interfaces {
             && let Some(fallback) = self.find_fallback()
         {
             self.fallback = Some(fallback);
-            self.serves_side_devices = context.has_frontends && self.uses_only_tc(desired);
+            self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
             for (name, (uplink, role)) in wanted {
                 self.attach(context, name, uplink, *role);
             }
@@ -166,14 +172,15 @@ impl Interfaces {
         }
     }
 
-    /// Whether all uplinks run the balancer at TC. XDP could not send a NAT reply to a side device: bridges and most
-    /// drivers drop such frames.
+    /// Whether all uplinks run the balancer at TC, and none at XDP.
     fn uses_only_tc(&self, desired: &DataPlane) -> bool {
         desired.uplinks.iter().all(|(name, uplink)| {
-            let planned = self.with_fallback(name, uplink);
+            let planned = self.with_tc_fallback(name, uplink);
             let attached = self.attachments.get(name);
             let is_native = attached.is_some_and(|at| at.ingress == Ingress::Native);
-            planned.xdp == XdpMode::Tc && !(planned.keeps_native && is_native)
+            // An attached native XDP program may be kept despite the plan, because detaching it might reset the link.
+            let stays_at_xdp = planned.keeps_native && is_native;
+            planned.xdp == XdpMode::Tc && !stays_at_xdp
         })
     }
 
@@ -182,8 +189,9 @@ impl Interfaces {
         self.is_audited = false;
     }
 
-    /// Makes the next [`apply`](Self::apply) switch to reloaded programs. The old ones stay attached until then.
-    pub(crate) fn renew(&mut self) {
+    /// Forgets the attachments without detaching their programs, so that the next [`apply`](Self::apply) replaces those
+    /// with the ones that are loaded then.
+    pub(crate) fn forget_attachments(&mut self) {
         for attachment in std::mem::take(&mut self.attachments).into_values() {
             attachment.keep_attached();
         }
@@ -203,7 +211,8 @@ impl Interfaces {
         qdiscs
     }
 
-    /// Detaches from removed or changed interfaces, including those that only a previous agent used.
+    /// Detaches the programs from the interfaces that are no longer `wanted` or have another index or role, and from
+    /// the bridge ports that are not in `ports`. The first call also detaches those that only a previous agent used.
     fn release(
         &mut self,
         context: &AttachContext<'_>,
@@ -220,6 +229,7 @@ impl Interfaces {
             })
             .collect();
         for (name, attachment) in gone {
+            // The removed uplink may have been the reason for falling back from XDP to TC.
             if attachment.role == Role::Uplink {
                 self.fallback = None;
             }
@@ -236,8 +246,10 @@ impl Interfaces {
 
     /// Creates or refreshes an interface's attachment, and logs any change.
     fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
-        let mut uplink = self.with_fallback(name, uplink);
-        if role == Role::Replies && is_side_device(&uplink) && !self.serves_side_devices {
+        let mut uplink = self.with_tc_fallback(name, uplink);
+        // A side device is no uplink, but may have clients behind it. It gets the balancer only if all uplinks use TC.
+        let may_have_clients = role == Role::Replies && is_side_device(&uplink);
+        if may_have_clients && !self.balances_on_side_devices {
             uplink.xdp = XdpMode::None;
             if context.has_frontends && !self.attachments.contains_key(name) {
                 info!(
@@ -265,7 +277,9 @@ impl Interfaces {
         self.attachments.insert(name.to_owned(), attachment);
     }
 
-    /// Attaches again if the plan has changed or a program is missing.
+    /// Attaches an interface's programs again if its plan (`uplink`) has changed or a program is missing. During an
+    /// audit, the periodic check against the kernel, also repairs programs that another process has detached or
+    /// displaced.
     fn refresh(
         &self,
         attachment: &mut Attachment,
@@ -291,14 +305,19 @@ impl Interfaces {
         }
     }
 
-    /// Sets `fallback` if an uplink has an obstacle to native XDP that only files show.
-    fn update_fallback(&mut self, desired: &DataPlane) {
+    /// Sets `fallback`, which moves all uplinks from XDP to TC, if native XDP would conflict with Calico or cost an
+    /// uplink its offloads. The planner cannot see either, because they show only in the host's `/sys`.
+    fn fall_back_to_tc_if_xdp_is_harmful(&mut self, desired: &DataPlane) {
         for (name, uplink) in &desired.uplinks {
-            // A fallback that was due only to having nothing to balance ends once the plan allows XDP.
-            if uplink.xdp == XdpMode::Auto {
-                self.fallback.take_if(|fallback| fallback.reason == NOT_BALANCING);
+            // The planner also chooses TC while there is nothing to balance. That fallback ends once it allows XDP
+            // again.
+            let was_only_idle =
+                self.fallback.as_ref().is_some_and(|fallback| fallback.reason == NOT_BALANCING);
+            if was_only_idle && uplink.xdp == XdpMode::Auto {
+                self.fallback = None;
             }
 
+            // `keeps_native` means that an earlier agent's native XDP program would stay attached.
             let may_use_xdp = uplink.xdp == XdpMode::Auto || uplink.keeps_native;
             if !may_use_xdp || self.fallback.is_some() {
                 continue;
@@ -316,20 +335,26 @@ impl Interfaces {
         }
     }
 
-    /// An uplink's plan after any fallback: `auto` becomes TC, and an inherited native program no longer stays.
-    fn with_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
-        let reason = match &self.fallback {
-            None => return uplink.clone(),
-            Some(_) if uplink.xdp != XdpMode::Auto => {
-                return Uplink { keeps_native: false, ..uplink.clone() };
-            }
-            Some(fallback) if fallback.uplink == name => fallback.reason.clone(),
-            Some(fallback) => shares_tc_with(&fallback.uplink),
+    /// Returns an uplink's plan, adjusted if the host has fallen back from XDP to TC. The mode `auto` then becomes TC.
+    /// Any other mode stays, but loses the permission to keep an earlier agent's native XDP program attached.
+    fn with_tc_fallback(&self, name: &str, uplink: &Uplink) -> Uplink {
+        let Some(fallback) = &self.fallback else { return uplink.clone() };
+        if uplink.xdp != XdpMode::Auto {
+            return Uplink { keeps_native: false, ..uplink.clone() };
+        }
+
+        let has_caused_fallback = fallback.uplink == name;
+        let reason = if has_caused_fallback {
+            fallback.reason.clone()
+        } else {
+            shares_tc_with(&fallback.uplink)
         };
         Uplink { xdp: XdpMode::Tc, reason: Some(reason), ..uplink.clone() }
     }
 }
 
+/// The interfaces that need programs, by name, each with its role. One that is both an uplink and a reply device counts
+/// as an uplink.
 fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
     let mut wanted = BTreeMap::new();
     for (name, device) in &desired.reply_devices {
@@ -341,7 +366,8 @@ fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
     wanted
 }
 
-/// Detaches a previous agent's programs from the hooks that are no longer wanted.
+/// Detaches a previous agent's programs from the hooks that are no longer wanted. All `wanted` interfaces keep their
+/// egress program. The ingress program stays on the bridge `ports`, and where clients' packets may arrive.
 fn detach_inherited(
     pins: &Pins,
     tag: u32,

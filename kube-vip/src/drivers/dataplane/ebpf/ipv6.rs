@@ -31,10 +31,14 @@ pub struct Ipv6Upgrade {
 pub type Whole = Ipv6Upgrade;
 
 impl Ipv6Upgrade {
-    /// Whether IPv6 is needed and the programs lack it. Starts the load if so.
+    /// Returns whether IPv6 is needed (`ipv6`) but the loaded programs lack it. If so, starts loading programs with
+    /// IPv6, unless that is in progress or has failed recently.
     pub fn is_pending(&mut self, driver: &Driver, ipv6: bool) -> bool {
         let is_pending = driver.lacks(ipv6);
-        self.retry_at.take_if(|at| *at <= Instant::now());
+        if self.retry_at.is_some_and(|at| at <= Instant::now()) {
+            self.retry_at = None;
+        }
+
         if is_pending && self.loading.is_none() && self.retry_at.is_none() {
             self.loading = driver.reload(ipv6);
         }
@@ -46,9 +50,10 @@ impl Ipv6Upgrade {
         Some(self.retry_at?.saturating_duration_since(Instant::now()))
     }
 
-    /// As [`default`](Self::default).
+    /// The former constructor, which remains only for compatibility. It ignores its argument, and returns the
+    /// [`default`](Self::default).
     #[deprecated = "use `default`"]
-    pub fn to_come(_has_much: bool) -> Self {
+    pub fn to_come(_ignored: bool) -> Self {
         Self::default()
     }
 

@@ -100,19 +100,22 @@ impl Kernel {
             tag,
             _monitor: monitor,
         };
-        // Addresses are added before the first plan rewrites the settings.
+        // Clear the previous agent's exit flag now, because addresses are added before the first plan rewrites the
+        // settings.
         kernel.set_vacated(false);
         Ok(kernel)
     }
 
-    /// Writes `desired`, and what is kept of earlier plans, to the maps.
+    /// Writes the plan `desired` to the eBPF maps, extended by those parts of earlier plans that are retained for a
+    /// while.
     pub(crate) fn update_maps(&mut self, desired: &DataPlane) -> Result<Changes, SyncError> {
         let (plan, retained) =
             self.retention.extend(desired, self.map_sync.state(), Instant::now());
         self.map_sync.set_retained(retained);
 
-        let closed = self.closed.as_ref().map_or(0, ClosedPort::number);
-        self.map_sync.apply(&mut self.object.maps, &plan, closed)
+        // To reset a connection, the programs redirect its segments to this port, on which nothing listens.
+        let closed_port = self.closed.as_ref().map_or(0, ClosedPort::number);
+        self.map_sync.apply(&mut self.object.maps, &plan, closed_port)
     }
 
     /// The time after which [`update_maps`](Self::update_maps) has work even if the plan is unchanged.
@@ -122,6 +125,8 @@ impl Kernel {
         Some(earliest.saturating_duration_since(Instant::now()))
     }
 
+    /// Sets or clears the flag that tells the programs that the agent has exited, and has left nothing that attracts
+    /// traffic for a VIP. They then yield at once to another load balancer on this host.
     pub(crate) fn set_vacated(&mut self, is_vacated: bool) {
         let map = &mut self.object.maps.settings;
         let written = map.get(&0, 0).and_then(|mut settings| {
@@ -182,27 +187,28 @@ fn prepare_pins(
     Ok(inheritance)
 }
 
-/// Keeps the data plane that a previous agent has left, migrates it, or else removes it.
+/// Decides what becomes of the data plane that a previous agent has pinned. Its maps are reused if they are compatible.
+/// Otherwise their entries are migrated to new maps, and if that fails too, everything is removed.
 fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inheritance, LoadError> {
     if let Err(error) = FlowTables::recover(pins.maps()) {
         warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
     }
 
-    let left = match pins.leftovers() {
-        Ok(left) => left,
+    let leftovers = match pins.leftovers() {
+        Ok(leftovers) => leftovers,
         Err(error) => {
             warn!(path = %pins, %error, "failed to read the pin directory");
             return Ok(Inheritance::Nothing);
         }
     };
-    if left.is_empty() {
+    if leftovers.is_empty() {
         return Ok(Inheritance::Nothing);
     }
-    if pins.is_only_leftover(&left) && fits(pins, &left[0], limits)? {
+    if pins.is_only_leftover(&leftovers) && can_reuse_maps(pins, &leftovers[0], limits)? {
         return Ok(Inheritance::Maps);
     }
 
-    match take_over(pins, &left, limits, hook, tag) {
+    match take_over(pins, &leftovers, limits, hook, tag) {
         Ok(object) => Ok(Inheritance::Migrated(Box::new(object))),
         Err(error) => {
             warn!(
@@ -217,7 +223,8 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
     }
 }
 
-/// Loads the programs unless they are preloaded, and publishes the XDP program.
+/// Loads the programs unless they are preloaded, and publishes the XDP program so that other kube-vip instances can
+/// chain to it.
 fn load(
     preloaded: Option<Object>,
     hook: Hook,
@@ -235,7 +242,8 @@ fn load(
     Ok(object)
 }
 
-/// Reserves a port on which nothing listens, and logs a failure.
+/// Reserves a TCP port on which nothing listens, so that the kernel resets the segments that the programs redirect
+/// there. Logs a failure.
 fn reserve_closed_port() -> Option<ClosedPort> {
     ClosedPort::take()
         .inspect_err(|error| warn!(%error, "failed to reserve the closed port used for TCP resets"))
@@ -268,7 +276,8 @@ pub(crate) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
     remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
 
-    if Pins::instance_dirs().len() > 1 && capabilities::missing_for_ebpf().is_some() {
+    let has_other_instances = Pins::instance_dirs().len() > 1;
+    if has_other_instances && capabilities::missing_for_ebpf().is_some() {
         // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
         info!(
             path = %pins,
@@ -279,45 +288,61 @@ pub(crate) fn clear(instance: &str) {
     }
 }
 
-/// Pins the XDP program for other instances, and substitutes it in their chains for the programs pinned in `left`.
-pub(crate) fn publish_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) {
-    let replaces_one = left.iter().any(|place| place.join(xdp_chain::PROGRAM).exists());
-    let is_needed = object.has_xdp() || replaces_one;
+/// Pins the XDP program, so that several kube-vip instances on one interface can chain their programs by tail calls.
+/// Wherever another instance calls one of this instance's earlier programs, which are pinned in `old_directories`, it
+/// calls the new one from now on.
+///
+/// Does nothing if the kernel does not allow the program to make tail calls.
+pub(crate) fn publish_xdp_program(object: &mut Object, old_directories: &[PathBuf], pins: &Pins) {
+    let has_old_program =
+        old_directories.iter().any(|directory| directory.join(xdp_chain::PROGRAM).exists());
+    let is_needed = object.has_xdp() || has_old_program;
     if !object.has_tail_calls || !is_needed {
         return;
     }
 
-    if let Err(error) = replace_xdp_program(object, left, pins) {
+    if let Err(error) = replace_xdp_program(object, old_directories, pins) {
         warn!(error = %chain(&*error), "failed to pin the XDP program; other instances cannot share its interfaces");
     }
 }
 
-fn replace_xdp_program(object: &mut Object, left: &[PathBuf], pins: &Pins) -> anyhow::Result<()> {
+/// Loads the XDP program if needed, pins it, and puts it in place of this instance's programs from `old_directories` in
+/// the chains of XDP programs.
+fn replace_xdp_program(
+    object: &mut Object,
+    old_directories: &[PathBuf],
+    pins: &Pins,
+) -> anyhow::Result<()> {
     let program = object.xdp()?.fd().map_err(|error| load_error(XDP, &error))?;
-    xdp_chain::replace_predecessor(left, pins.maps(), program.as_fd())?;
+    xdp_chain::replace_old_programs(old_directories, pins.maps(), program.as_fd())?;
     Ok(())
 }
 
-/// Whether the pinned maps have the required layout and sizes. Pins the layout description if it is missing.
-fn fits(pins: &Pins, left: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
-    let wanted = Unloaded::make(limits)?;
-    let layout = wanted.layout();
-    let has_same_layout = match read_layout(left) {
-        Some(known) => known == layout,
-        // Early releases pinned no layout description; their directory's version number implies this one.
+/// Whether the maps that a previous agent has pinned have the layout and sizes that this build needs. Pins the layout
+/// description if it is missing.
+fn can_reuse_maps(pins: &Pins, leftover: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
+    // These are this build's maps, created without programs only for this comparison.
+    let template_maps = Unloaded::make(limits)?;
+    let layout = template_maps.layout();
+    let has_same_layout = match read_layout(leftover) {
+        Some(pinned) => pinned == layout,
+        // Early releases pinned no description, but the version in their directory's name implies this layout. So the
+        // maps can be reused, provided that the description can be added.
         None => pin_layout(pins, &layout).is_ok(),
     };
     if !has_same_layout {
         return Ok(false);
     }
 
-    Ok(pins.maps_match(|name, pinned_entries| {
-        let mut info = wanted.info(name)?;
+    let expected_info = |name: &str, pinned_size: u32| {
+        let mut info = template_maps.info(name)?;
         if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
-            // The table may have grown.
-            let full_size = sizes::entries(group, spec, limits, u32::MAX);
-            info.max_entries = pinned_entries.max(info.max_entries).min(full_size);
+            // A flow table may have grown, so any size between its initial and its full size is acceptable.
+            let initial_size = info.max_entries;
+            let full_size = sizes::full_size(group, spec, limits);
+            info.max_entries = pinned_size.max(initial_size).min(full_size);
         }
         Some(info)
-    }))
+    };
+    Ok(pins.maps_match(expected_info))
 }

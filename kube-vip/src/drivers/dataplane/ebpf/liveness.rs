@@ -26,22 +26,28 @@ pub struct RunningAgent {
     pub pid: Option<u32>,
 }
 
-/// Finds the instance's running agent. Blocks for 2.5 s if one has just exited.
+/// Finds the instance's running agent, which shows in its regular updates of the pinned map `CLOCK`. Blocks for 2.5 s
+/// if one has just exited.
 pub fn living(instance: &str) -> Option<RunningAgent> {
-    Pins::of(instance)?;
-    let places = entries(&Pins::all().join(instance));
-    places.iter().find_map(|place| find_clock_writer(&place.join("CLOCK")))
+    if !Pins::is_bpffs_mounted() {
+        return None;
+    }
+
+    // The agent may be of another release, so search the instance's directories of all map layout versions.
+    let directories = entries(&Pins::all().join(instance));
+    directories.iter().find_map(|directory| find_clock_writer(&directory.join("CLOCK")))
 }
 
-/// Finds the agent that updates the clock pinned at this path.
+/// Finds the running agent that updates the `CLOCK` map pinned at this path, which is its heartbeat. If the clock is
+/// recent but no visible process has the map open, blocks for up to [`HEARTBEAT_TIMEOUT`] to see whether it ticks.
 fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     let data = MapData::from_pin(clock).ok()?;
     let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
     let clock: Array<_, Clock> = Map::Array(data).try_into().ok()?;
 
-    let read = || clock.get(&0, 0).ok().map(|clock| clock.seconds);
-    let first = read()?;
-    if seconds().saturating_sub(first) >= AGENT_TIMEOUT_SECONDS {
+    let read_seconds = || clock.get(&0, 0).ok().map(|clock| clock.seconds);
+    let last_heartbeat = read_seconds()?;
+    if seconds().saturating_sub(last_heartbeat) >= AGENT_TIMEOUT_SECONDS {
         return None;
     }
 
@@ -52,7 +58,7 @@ fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     // The agent may be in another PID namespace, or have just exited. Only a tick of the clock tells which.
     let until = Instant::now() + HEARTBEAT_TIMEOUT;
     while Instant::now() < until {
-        if read()? != first {
+        if read_seconds()? != last_heartbeat {
             return Some(RunningAgent { pid: None });
         }
         sleep(POLL_INTERVAL);

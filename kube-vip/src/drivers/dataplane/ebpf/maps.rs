@@ -88,7 +88,10 @@ pub struct Maps {
 
 /// The pinned maps: all except the log and the global variables, which belong to a single load of the programs.
 pub(crate) fn names() -> impl Iterator<Item = &'static str> {
-    FIXED_MAPS.iter().copied().chain(sizes::all().flat_map(|(_, spec)| [spec.name, spec.outer]))
+    FIXED_MAPS
+        .iter()
+        .copied()
+        .chain(sizes::all().flat_map(|(_, spec)| [spec.name, spec.outer_name]))
 }
 
 const FIXED_MAPS: &[&str] = &[
@@ -146,72 +149,76 @@ const FIXED_MAPS: &[&str] = &[
 ];
 
 impl Maps {
-    /// Moves the maps out of a loaded object.
+    /// Collects handles to the maps of a loaded object. Some maps are moved out of it (`take_*`), and others stay there
+    /// and get a second descriptor (`duplicate_*`).
     pub(crate) fn take(
         programs: &mut Ebpf,
         flow_tables: Arc<FlowTables>,
     ) -> Result<Self, LoadError> {
-        let fd = |name| owned_fd(programs, name);
-        let for_next_hops = records(programs, &flow_tables)?;
-        let for_affinity = records(programs, &flow_tables)?;
-        let for_replication = records(programs, &flow_tables)?;
+        let duplicate_fd = |name| owned_fd(programs, name);
+        // Three tasks use the flow maps, and each takes a handle of its own.
+        let for_next_hops = flow_map_handle(programs, &flow_tables)?;
+        let for_affinity = flow_map_handle(programs, &flow_tables)?;
+        let for_replication = flow_map_handle(programs, &flow_tables)?;
 
         Ok(Self {
-            leases_fd: fd("LEASES")?,
-            backends_fd: fd("BACKENDS")?,
-            vips_fd: fd("VIPS")?,
-            frontends_fd: fd("FRONTENDS")?,
-            frontend_ids_fd: fd("FRONTEND_IDS")?,
-            frontend_list_fd: fd("FRONTEND_LIST")?,
-            affinities: fd("AFFINITIES")?,
-            far_nodes: fd("FAR_NODES")?,
-            pool: fd("POOL")?,
-            pool_cells: fd("POOL_CELLS")?,
-            pool_chunk: fd("POOL_CHUNK")?,
+            leases_fd: duplicate_fd("LEASES")?,
+            backends_fd: duplicate_fd("BACKENDS")?,
+            vips_fd: duplicate_fd("VIPS")?,
+            frontends_fd: duplicate_fd("FRONTENDS")?,
+            frontend_ids_fd: duplicate_fd("FRONTEND_IDS")?,
+            frontend_list_fd: duplicate_fd("FRONTEND_LIST")?,
+            affinities: duplicate_fd("AFFINITIES")?,
+            far_nodes: duplicate_fd("FAR_NODES")?,
+            pool: duplicate_fd("POOL")?,
+            pool_cells: duplicate_fd("POOL_CELLS")?,
+            pool_chunk: duplicate_fd("POOL_CHUNK")?,
             handshakes: Arc::new(HandshakeCounters::new(programs, Arc::clone(&flow_tables))?),
             traffic: Arc::new(TrafficMaps {
-                frontends: duplicate(programs, "FRONTEND_STATS")?,
-                backends: duplicate(programs, "BACKEND_STATS")?,
+                frontends: duplicate_typed(programs, "FRONTEND_STATS")?,
+                backends: duplicate_typed(programs, "BACKEND_STATS")?,
             }),
             flow_tables,
             records: [Some(for_next_hops), Some(for_affinity)],
+            // These are the handles for replicating flows to other hosts.
             travels: Some(ReplicationMaps {
                 records: for_replication,
                 changes: [
-                    duplicate(programs, "NAT_CHANGES4")?,
-                    duplicate(programs, "NAT_CHANGES6")?,
+                    duplicate_typed(programs, "NAT_CHANGES4")?,
+                    duplicate_typed(programs, "NAT_CHANGES6")?,
                 ],
                 sessions: Sessions::default(),
             }),
-            filter: typed(programs, "FILTER")?,
-            vips: typed(programs, "VIPS")?,
-            frontends: typed(programs, "FRONTENDS")?,
-            source_ranges: typed(programs, "SOURCE_RANGES")?,
-            table: data(programs, "TABLE")?,
-            tables: data(programs, "TABLES")?,
-            tables_sized: data(programs, "TABLES_SIZED")?,
-            backends: typed(programs, "BACKENDS")?,
-            nodes: typed(programs, "NODES")?,
-            peers: typed(programs, "PEERS")?,
-            peer_ips: typed(programs, "PEER_IPS")?,
-            uplinks: typed(programs, "UPLINKS")?,
-            devices: typed(programs, "DEVICES")?,
-            egress_tunnels: typed(programs, "EGRESS_TUNNELS")?,
-            far_tunnels: typed(programs, "FAR_TUNNELS")?,
-            mirror: typed(programs, "MIRROR")?,
-            vip_macs: typed(programs, "VIP_MACS")?,
-            settings: typed(programs, "SETTINGS")?,
-            clock: Some(duplicate(programs, "CLOCK")?),
-            flows4: [data(programs, "FLOWS4")?, data(programs, "HALF4")?],
-            flows6: [data(programs, "FLOWS6")?, data(programs, "HALF6")?],
-            stats: typed(programs, "STATS")?,
-            frontend_stats: typed(programs, "FRONTEND_STATS")?,
-            backend_stats: typed(programs, "BACKEND_STATS")?,
-            events: Some(duplicate(programs, "EVENTS")?),
+            filter: take_typed(programs, "FILTER")?,
+            vips: take_typed(programs, "VIPS")?,
+            frontends: take_typed(programs, "FRONTENDS")?,
+            source_ranges: take_typed(programs, "SOURCE_RANGES")?,
+            table: take_untyped(programs, "TABLE")?,
+            tables: take_untyped(programs, "TABLES")?,
+            tables_sized: take_untyped(programs, "TABLES_SIZED")?,
+            backends: take_typed(programs, "BACKENDS")?,
+            nodes: take_typed(programs, "NODES")?,
+            peers: take_typed(programs, "PEERS")?,
+            peer_ips: take_typed(programs, "PEER_IPS")?,
+            uplinks: take_typed(programs, "UPLINKS")?,
+            devices: take_typed(programs, "DEVICES")?,
+            egress_tunnels: take_typed(programs, "EGRESS_TUNNELS")?,
+            far_tunnels: take_typed(programs, "FAR_TUNNELS")?,
+            mirror: take_typed(programs, "MIRROR")?,
+            vip_macs: take_typed(programs, "VIP_MACS")?,
+            settings: take_typed(programs, "SETTINGS")?,
+            clock: Some(duplicate_typed(programs, "CLOCK")?),
+            flows4: [take_untyped(programs, "FLOWS4")?, take_untyped(programs, "HALF4")?],
+            flows6: [take_untyped(programs, "FLOWS6")?, take_untyped(programs, "HALF6")?],
+            stats: take_typed(programs, "STATS")?,
+            frontend_stats: take_typed(programs, "FRONTEND_STATS")?,
+            backend_stats: take_typed(programs, "BACKEND_STATS")?,
+            events: Some(duplicate_typed(programs, "EVENTS")?),
         })
     }
 
-    /// Points `flows4` and `flows6` at an empty map. They would keep a large table alive after it has shrunk.
+    /// Replaces the handles `flows4` and `flows6`, which refer to the initial flow tables, with handles to an unrelated
+    /// empty map. Otherwise they would keep a large table allocated after it has been replaced by a smaller one.
     pub(super) fn release_flow_tables(&mut self) -> Result<(), MapError> {
         for table in self.flows4.iter_mut().chain(&mut self.flows6) {
             *table = MapData::from_fd(self.pool_chunk.try_clone()?)?;
@@ -234,7 +241,8 @@ impl Maps {
     }
 }
 
-fn records(programs: &Ebpf, tables: &Arc<FlowTables>) -> Result<Records, LoadError> {
+/// Creates an independent handle to the flow tables, for a task that reads or writes flow records.
+fn flow_map_handle(programs: &Ebpf, tables: &Arc<FlowTables>) -> Result<Records, LoadError> {
     Ok(Records {
         tables: Arc::clone(tables),
         stats: owned_fd(programs, "STATS")?,
@@ -244,8 +252,8 @@ fn records(programs: &Ebpf, tables: &Arc<FlowTables>) -> Result<Records, LoadErr
 }
 
 /// The names and sizes of the maps that depend on `limits`.
-pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)> {
-    let sizes = [
+pub(crate) fn configured_sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)> {
+    let frontend_and_backend_maps = [
         // Holds the addresses of both frontends and local backends.
         ("VIPS", limits.frontends.saturating_add(limits.backends)),
         ("FRONTENDS", limits.frontends),
@@ -259,16 +267,19 @@ pub(crate) fn sizes(limits: &Limits) -> impl Iterator<Item = (&'static str, u32)
         ("POOL_CELLS", limits.frontends),
     ];
 
-    // Room for the largest cluster takes 2 MiB, which only agents with room for its Pods need.
-    let nodes = [("NODES", MAX_ENTRIES), ("PEERS", 4 * MAX_ENTRIES), ("PEER_IPS", 2 * MAX_ENTRIES)];
+    // Node maps for the largest possible cluster take 2 MiB. They get that size only if the limit of backends has been
+    // raised, and otherwise keep the smaller size that the object declares.
+    let large_node_maps =
+        [("NODES", MAX_ENTRIES), ("PEERS", 4 * MAX_ENTRIES), ("PEER_IPS", 2 * MAX_ENTRIES)];
     let is_large_cluster = limits.backends > Limits::default().backends;
-    let nodes = is_large_cluster.then_some(nodes);
+    let node_maps = is_large_cluster.then_some(large_node_maps).into_iter().flatten();
 
     let flow_tables =
         sizes::all().map(|(group, spec)| (spec.name, sizes::entries(group, spec, limits, 0)));
-    sizes.into_iter().chain(nodes.into_iter().flatten()).chain(flow_tables)
+    frontend_and_backend_maps.into_iter().chain(node_maps).chain(flow_tables)
 }
 
+/// Borrows the descriptor of the named map; `None` if it is missing, or of a type that kube-vip does not use.
 pub(crate) fn map_fd<'a>(programs: &'a Ebpf, name: &str) -> Option<BorrowedFd<'a>> {
     let (Map::Array(data)
     | Map::PerCpuArray(data)
@@ -297,16 +308,18 @@ fn take(programs: &mut Ebpf, name: &'static str) -> Result<Map, LoadError> {
 }
 
 /// Moves the named map out of the object.
-pub(crate) fn typed<M: TryFrom<Map, Error = MapError>>(
+pub(crate) fn take_typed<M: TryFrom<Map, Error = MapError>>(
     programs: &mut Ebpf,
     name: &'static str,
 ) -> Result<M, LoadError> {
     take(programs, name)?.try_into().map_err(|source| LoadError::Map { name, source })
 }
 
-/// Duplicates a map that may be dropped before the programs. Their instructions embed the original descriptor, which
-/// must stay open for programs that are loaded later.
-fn duplicate<M: TryFrom<Map, Error = MapError>>(
+/// Returns a typed handle with a second descriptor of the named map, so that the caller may drop it at any time.
+///
+/// The original descriptor stays open in `programs`. Its number is embedded in the instructions of the programs that
+/// are not loaded yet, so closing it would make them fail to load.
+fn duplicate_typed<M: TryFrom<Map, Error = MapError>>(
     programs: &Ebpf,
     name: &'static str,
 ) -> Result<M, LoadError> {
@@ -316,7 +329,8 @@ fn duplicate<M: TryFrom<Map, Error = MapError>>(
         .map_err(|source| LoadError::Map { name, source })
 }
 
-fn data(programs: &mut Ebpf, name: &'static str) -> Result<MapData, LoadError> {
+/// Moves the named map out of the object, as a raw handle without key and value types.
+fn take_untyped(programs: &mut Ebpf, name: &'static str) -> Result<MapData, LoadError> {
     match take(programs, name)? {
         Map::Array(data) | Map::ArrayOfMaps(data) | Map::LruHashMap(data) => Ok(data),
         _ => Err(LoadError::Missing(name)),

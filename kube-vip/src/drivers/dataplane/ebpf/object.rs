@@ -100,7 +100,7 @@ pub struct Object {
     pub maps: Maps,
     /// Whether the XDP program can tail-call the next instance's program.
     pub(crate) has_tail_calls: bool,
-    originals: Originals,
+    unloaded_originals: Originals,
 }
 
 impl Object {
@@ -115,7 +115,8 @@ impl Object {
         Self::load_for(Hook::Xdp, limits, pins)
     }
 
-    /// Like [`load`](Self::load), but verifies the balancer for `hook` first.
+    /// Loads the programs, reusing the maps that are pinned in `pins`. Only the balancer for `hook` (XDP or TC) is
+    /// verified now, and the other on first use. If the kernel lacks multi-buffer XDP, tries again without that.
     pub fn load_for(
         hook: Hook,
         limits: &Limits,
@@ -150,14 +151,15 @@ impl Object {
         limits: &Limits,
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
-        match Self::load_as(object, limits, pins, hook, true) {
-            Err(LoadError::TailCalls) => Self::load_as(object, limits, pins, hook, false),
+        let load_with_tail_calls =
+            |has_tail_calls| Self::load_as(object, limits, pins, hook, has_tail_calls);
+        match load_with_tail_calls(true) {
+            Err(LoadError::TailCalls) => load_with_tail_calls(false),
             result => result,
         }
     }
 
-    /// Creates or reopens the maps, and loads the programs for `hook`. Reuses those that a previous agent of this build
-    /// has verified.
+    /// Creates or reopens the maps, and loads the ingress program for `hook` and the egress program into the kernel.
     fn load_as(
         object: &[u8],
         limits: &Limits,
@@ -176,30 +178,35 @@ impl Object {
 
         let mut programs = loader.load(object)?;
 
+        // If a previous agent of this build has pinned its programs, use those and skip the verifier. The unloaded
+        // programs that they replace are kept, because only those can be loaded again.
         let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls };
-        let originals = match pins {
+        let unloaded_originals = match pins {
             Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
             None => Originals::new(),
         };
 
+        // Installing the flow tables waits for the kernel, so it runs while the verifier works.
         let tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
         thread::scope(|scope| {
             let installed = scope.spawn(|| tables.install());
-            with_signals_blocked(|| load_both(&mut programs, hook))?;
+            with_signals_blocked(|| load_ingress_and_egress(&mut programs, hook))?;
             installed.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(LoadError::from)
         })?;
 
+        // If tracing is on, pass the programs' trace records to the log.
         trace::forward(&mut programs);
         let maps = Maps::take(&mut programs, tables)?;
         if limits.grows {
-            // These descriptors would keep outgrown maps alive.
+            // A growing flow table gets a new map. Close the object's descriptors, which would keep the first maps
+            // allocated.
             for (_, spec) in sizes::all() {
                 drop(programs.take_map(spec.name));
             }
         }
 
         memory::return_freed();
-        Ok(Self { maps, programs, has_tail_calls, originals })
+        Ok(Self { maps, programs, has_tail_calls, unloaded_originals })
     }
 
     /// Lets the next agent reuse the programs, which were loaded with `limits` and the maps in `maps`.
@@ -243,6 +250,7 @@ impl Object {
         self.classifier(Direction::Ingress)
     }
 
+    /// Returns the TC program for ingress or egress, loading it on first use.
     pub(crate) fn classifier(
         &mut self,
         direction: Direction,
@@ -250,11 +258,12 @@ impl Object {
         self.load_classifier(direction.program())
     }
 
-    /// Makes the next use of a classifier load another copy of it. Links keep the present one.
+    /// Makes the next use of the TC program for `direction` load a new copy of it into the kernel. Existing links keep
+    /// running the present copy.
     pub(crate) fn unload_classifier(&mut self, direction: Direction) -> Result<(), LoadError> {
         let name = direction.program();
         // A program that was opened from its pin cannot be loaded again, but its original can.
-        if let Some(original) = self.originals.remove(name)
+        if let Some(original) = self.unloaded_originals.remove(name)
             && let Some(program) = self.programs.program_mut(name)
         {
             *program = original;
@@ -268,6 +277,7 @@ impl Object {
         self.load_classifier(BRIDGE_PORT)
     }
 
+    /// Returns the TC program with this name, loading it on first use.
     fn load_classifier(&mut self, name: &'static str) -> Result<&mut SchedClassifier, LoadError> {
         let program = self.programs.program_mut(name).ok_or(LoadError::Missing(name))?;
         let program: &mut SchedClassifier =
@@ -286,7 +296,7 @@ const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
 const NO_BTF: &str = "btf_vmlinux is malformed";
 
 /// Loads the ingress and egress programs in parallel, to shorten verification.
-fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
+fn load_ingress_and_egress(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     // For TC, a small XDP program checks the kernel features that the balancer would need at XDP.
     let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
 
@@ -321,6 +331,7 @@ fn load_both(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
     })
 }
 
+/// Loads a TC program into the kernel, unless it is loaded already.
 fn load_tc(name: &'static str, program: &mut SchedClassifier) -> Result<(), LoadError> {
     if program.fd().is_ok() {
         return Ok(());
@@ -376,6 +387,8 @@ pub(super) fn embedded() -> Vec<u8> {
     miniz_oxide::inflate::decompress_to_vec(COMPRESSED).unwrap_or_default()
 }
 
+/// The embedded ELF object with the eBPF programs. For a kernel without BTF, its context parameters get the BTF tags
+/// that the verifier then needs.
 fn object() -> Result<Vec<u8>, LoadError> {
     let object = embedded();
     if object.is_empty() {
@@ -390,18 +403,20 @@ fn object() -> Result<Vec<u8>, LoadError> {
     Ok(object)
 }
 
+/// Creates an eBPF loader that sizes the maps for `limits`, and tells the programs which optional features to use.
 fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
     let mut loader = sys::loader();
     trace::configure(&mut loader);
-    for (name, size) in maps::sizes(limits) {
+    for (name, size) in maps::configured_sizes(limits) {
         loader.map_max_entries(name, size);
     }
 
     // Leaving out IPv6 halves the verifier's work, which saves half a second at startup.
     set_flag(&mut loader, "HAS_IPV6", limits.ipv6);
 
-    let probe = is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
-    set_flag(&mut loader, "HAS_SET_RETVAL", probe.unwrap_or(false));
+    let has_set_retval =
+        is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
+    set_flag(&mut loader, "HAS_SET_RETVAL", has_set_retval.unwrap_or(false));
     loader
 }
 
@@ -411,7 +426,8 @@ pub(super) fn set_flag(loader: &mut EbpfLoader<'_>, name: &'static str, is_set: 
     loader.override_global(name, value, false);
 }
 
-/// The key and value fields of this build's maps.
+/// Reads the key and value fields of this build's maps from the embedded object's BTF. `info` looks up a map's
+/// properties, which include its BTF type ids, by name.
 pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
     let mut layout = Layout::default();
     let object = embedded();
@@ -436,8 +452,10 @@ pub(crate) struct Unloaded {
 }
 
 impl Unloaded {
+    /// Creates this build's maps without loading any program, for comparison with pinned ones. To save memory, the maps
+    /// that `limits` sizes get only one element, and their real sizes are remembered separately.
     pub(crate) fn make(limits: &Limits) -> Result<Self, LoadError> {
-        let sizes: BTreeMap<_, _> = maps::sizes(limits).collect();
+        let sizes: BTreeMap<_, _> = maps::configured_sizes(limits).collect();
         let mut loader = loader(limits);
         for name in sizes.keys() {
             loader.map_max_entries(name, 1);
@@ -465,11 +483,12 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
 
     let log = verifier_log.to_string();
     debug!(program = name, %log, "verification failed");
+    // This error means that the kernel lacks BTF, unless the context tags already make up for that.
     if log.contains(NO_BTF) && !context_tags::are_needed() {
         return LoadError::NoBtf(name);
     }
 
-    // The verifier returns `EACCES` too, but with a log.
+    // Without a log, these errors mean missing privileges. The verifier returns `EACCES` too, but with a log.
     if log.is_empty()
         && let Some(errno @ (libc::EPERM | libc::EACCES)) = io_error.raw_os_error()
     {

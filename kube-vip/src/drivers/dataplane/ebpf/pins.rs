@@ -25,7 +25,7 @@ const BPFFS: &str = "/sys/fs/bpf";
 const CLSACT: &str = "clsact";
 
 /// Marks an interface with clsact filters, which have no link to pin.
-const FILTER: &str = "egress-clsact";
+const FILTER_MARKER: &str = "egress-clsact";
 
 /// The pin names of XDP links, in order of preference.
 pub(crate) const XDP_HOOKS: [&str; 2] = [XDP_NATIVE, XDP_GENERIC];
@@ -88,7 +88,7 @@ impl Pins {
     /// Whether any instance has pinned an XDP link of that interface.
     pub(crate) fn has_xdp_link(ifindex: u32) -> bool {
         Self::map_dirs().any(|directory| {
-            XDP_HOOKS.iter().any(|hook| numbers(&directory, hook).contains(&ifindex))
+            XDP_HOOKS.iter().any(|hook| entry_numbers(&directory, hook).contains(&ifindex))
         })
     }
 
@@ -172,17 +172,20 @@ impl Pins {
     /// The interfaces whose clsact qdisc is ours.
     pub(crate) fn qdiscs(&self) -> BTreeSet<u32> {
         let versions = entries(&self.instance).into_iter();
-        versions.flat_map(|version| numbers(&version, CLSACT)).collect()
+        versions.flat_map(|version| entry_numbers(&version, CLSACT)).collect()
     }
 
     /// Records that the interface has one of our clsact filters.
     pub(crate) fn record_filter(&self, ifindex: u32) {
-        let _ = std::fs::create_dir(self.link(FILTER, ifindex));
+        let _ = std::fs::create_dir(self.link(FILTER_MARKER, ifindex));
     }
 
-    /// The interfaces that have had programs at clsact.
-    pub(crate) fn filters(&self) -> BTreeSet<u32> {
-        entries(&self.instance).iter().flat_map(|version| numbers(version, FILTER)).collect()
+    /// The indices of the interfaces on which this instance has had clsact filters. Each has a marker
+    /// `<FILTER_MARKER>-<ifindex>` in one of the instance's pin directories, of which there is one per map layout
+    /// version.
+    pub(crate) fn interfaces_with_filters(&self) -> BTreeSet<u32> {
+        let directories = entries(&self.instance);
+        directories.iter().flat_map(|directory| entry_numbers(directory, FILTER_MARKER)).collect()
     }
 
     /// Records which programs run, for [`has_other_object`].
@@ -191,14 +194,15 @@ impl Pins {
         let _ = std::fs::create_dir_all(object_directory(&self.version, fingerprint));
     }
 
-    /// Unpins, and so detaches, the links of all interfaces except the given ones.
+    /// Unpins, and so detaches, this instance's XDP and TCX links. `ingress` and `egress` hold the indices of the
+    /// interfaces that keep their link in that direction.
     pub(crate) fn keep_links(&self, ingress: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
         if let Err(error) = xdp_chain::leave_all(&self.version, |index| ingress.contains(&index)) {
             warn!(error = %chain(&error), "failed to detach an XDP program");
         }
 
         for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
-            for ifindex in numbers(&self.version, hook) {
+            for ifindex in entry_numbers(&self.version, hook) {
                 if kept.contains(&ifindex) {
                     continue;
                 }
@@ -222,8 +226,10 @@ impl Pins {
         restrict_or_remove(&self.instance)
     }
 
-    /// Lists the data planes of previous agents, oldest first. Removes an interrupted takeover, unless it was already
-    /// handling traffic.
+    /// Lists the pin directories that hold previous agents' data planes, oldest first, and removes those without maps.
+    ///
+    /// An upgrade builds its data plane in the staging directory `next`. If it was interrupted, that directory is
+    /// removed, unless it was already handling traffic. It is then kept, and renamed to `last`.
     pub(crate) fn leftovers(&self) -> io::Result<Vec<Leftover>> {
         let next = self.instance.join(NEXT);
         let last = self.instance.join(LAST);
@@ -271,7 +277,8 @@ impl Pins {
         std::fs::create_dir(self.version.join(LIVE))
     }
 
-    /// Moves the links in `left` to `next`, and makes `next` the current directory.
+    /// Completes an upgrade: moves the pinned links from the previous agents' directories (`left`) to the staging
+    /// directory `next`, removes those directories, and renames `next` to the current one.
     ///
     /// # Errors
     ///
@@ -296,8 +303,8 @@ impl Pins {
     /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
     /// pinned maps without checking.
     pub(crate) fn maps_match(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
-        // Loading adds these to the maps of a release that lacks them.
-        let additions = [
+        // Earlier releases lack these maps. They may be missing, because loading creates them.
+        let optional_maps = [
             handshakes::NAME,
             handshakes::WITHHELD,
             handshakes::NO_RETRY,
@@ -308,7 +315,7 @@ impl Pins {
 
         maps::names().all(|name| {
             let pin = self.version.join(name);
-            if additions.contains(&name) && !pin.exists() {
+            if optional_maps.contains(&name) && !pin.exists() {
                 return true;
             }
 
@@ -319,13 +326,17 @@ impl Pins {
 
     /// Removes the instance's pins of all layout versions, which detaches its programs.
     pub(crate) fn remove(&self) -> io::Result<()> {
+        // Other instances' XDP programs may be chained behind ours, so leave those chains in an orderly way first.
+        let stays_on_interface = |_ifindex: u32| false;
         for version in entries(&self.instance) {
-            if let Err(error) = xdp_chain::leave_all(&version, |_| false) {
+            if let Err(error) = xdp_chain::leave_all(&version, stays_on_interface) {
                 warn!(path = %version.display(), error = %chain(&error), "failed to leave an XDP chain");
             }
         }
 
-        let result = remove_tree(&self.instance).or_else(|error| self.remove_named(error));
+        // Listing a directory needs a free file descriptor. If that fails, remove the pins whose names are known, and
+        // report the error only if something remains.
+        let result = remove_tree(&self.instance).or_else(|error| self.remove_known_pins(error));
         if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
             hidden_pins::remove_record(instance);
         }
@@ -337,8 +348,9 @@ impl Pins {
         result
     }
 
-    /// Removes the pins by name, for when no file descriptor is left to list the directory.
-    fn remove_named(&self, error: io::Error) -> io::Result<()> {
+    /// Removes the pins by name, for when no file descriptor is left to list the directory. Returns `error`, the
+    /// failure of that listing, only if the instance's directory remains.
+    fn remove_known_pins(&self, error: io::Error) -> io::Result<()> {
         for name in maps::names().chain([capture::PIN]) {
             let _ = std::fs::remove_file(self.version.join(name));
         }
@@ -377,18 +389,20 @@ impl Leftover {
     /// The pinned links at a hook, each with its ifindex or cgroup id.
     pub(crate) fn links(&self, hook: &str) -> Vec<(u64, PathBuf)> {
         let link = |number: u64| (number, self.0.join(format!("{hook}-{number}")));
-        numbers(&self.0, hook).into_iter().map(link).collect()
+        entry_numbers(&self.0, hook).into_iter().map(link).collect()
     }
 
-    /// The interfaces with an egress program at clsact.
-    pub(crate) fn filters(&self) -> Vec<u32> {
-        numbers(&self.0, FILTER)
+    /// The indices of the interfaces on which the previous agent had clsact filters. Each has a marker
+    /// `<FILTER_MARKER>-<ifindex>` in that agent's pin directory.
+    pub(crate) fn interfaces_with_filters(&self) -> Vec<u32> {
+        entry_numbers(self.path(), FILTER_MARKER)
     }
 }
 
-/// Whether a pinned link has been detached. False if the pin does not exist.
+/// Whether a pinned XDP or TCX link has been detached. False if the pin does not exist.
 pub(crate) fn is_detached(link: &Path) -> bool {
-    // 0 without an interface: `bpf_xdp_link_show_fdinfo`, `tcx_link_fdinfo`.
+    // The fdinfo of a link that has no interface shows the ifindex 0 (`bpf_xdp_link_show_fdinfo` and `tcx_link_fdinfo`
+    // in Linux).
     link_field(link, "ifindex:") == Some(0)
 }
 
@@ -409,9 +423,12 @@ pub(super) fn object_directory(maps: &Path, fingerprint: &str) -> PathBuf {
     maps.join(OBJECT).join(fingerprint)
 }
 
-/// Whether the programs over the maps in `directory` are known to have another fingerprint.
+/// Whether the data plane that is pinned in `directory` runs the programs of another build than the one with this
+/// fingerprint. False if it has recorded no fingerprint.
 pub(crate) fn has_other_object(directory: &Path, fingerprint: &str) -> bool {
-    entries(&directory.join(OBJECT)).iter().any(|object| !object.ends_with(fingerprint))
+    // An agent records its programs' fingerprint as the name of a subdirectory.
+    let recorded_fingerprints = entries(&directory.join(OBJECT));
+    recorded_fingerprints.iter().any(|path| !path.ends_with(fingerprint))
 }
 
 /// The name of an interface, unless it is gone.
@@ -426,7 +443,7 @@ pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// The numbers of the directory entries named `<name>-<number>`.
-pub(crate) fn numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
+pub(crate) fn entry_numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
     let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
     entries(&directory.join(subdirectory)).iter().filter_map(|path| number(path, name)).collect()
 }
@@ -464,6 +481,7 @@ fn restrict_or_remove(directory: &Path) -> io::Result<()> {
     }
 }
 
+/// Removes a directory with its contents. A missing directory is no error.
 pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -33,7 +33,8 @@ impl PreloadTask {
         Self::begin_for(Hook::Tc, instance, limits)
     }
 
-    /// As [`begin`](Self::begin), for the hook that the host is likely to use.
+    /// Starts loading the programs in the background, for the `hook` (XDP or TC) that the host is likely to use. Their
+    /// maps are pinned in a staging directory. Returns `None` if the instance already has pins, or bpffs is unusable.
     pub fn begin_for(hook: Hook, instance: &str, limits: &Limits) -> Option<Self> {
         let pins = Pins::of(instance)?;
         pins.restrict_to_root().ok()?;
@@ -48,7 +49,7 @@ impl PreloadTask {
         Some(Self { hook, pins, limits: limits.clone(), task })
     }
 
-    /// Starts over if the limits differ from the expected ones.
+    /// Restarts the background load of the programs if `limits` differ from those with which it began.
     #[must_use]
     pub fn resize(self, limits: &Limits) -> Self {
         if *limits == self.limits {

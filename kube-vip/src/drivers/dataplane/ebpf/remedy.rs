@@ -33,6 +33,7 @@ pub(crate) fn explain(error: &LoadError) -> String {
     }
 }
 
+/// Whether any cause of the error is a permission error from the operating system.
 fn is_denied(error: &LoadError) -> bool {
     iter::successors(error.source(), |&cause| cause.source())
         .filter_map(|cause| cause.downcast_ref::<io::Error>())
@@ -45,7 +46,9 @@ pub(crate) fn find() -> Option<String> {
         return Some("run the agent on the host, in a VM or in a privileged container".into());
     }
     if missing_for_ebpf().is_some() {
-        return Some(advice(Pins::is_bpffs_mounted(), root::find(None).is_ok()));
+        let has_bpffs = Pins::is_bpffs_mounted();
+        let has_cgroup = root::find(None).is_ok();
+        return Some(advice(has_bpffs, has_cgroup));
     }
 
     // The only remaining obstacle is a limit on locked memory.
@@ -55,6 +58,7 @@ pub(crate) fn find() -> Option<String> {
     Some(advice.into())
 }
 
+/// Tells the operator which capabilities eBPF needs, and to mount bpffs and the cgroup hierarchy if they are missing.
 fn advice(has_bpffs: bool, has_cgroup: bool) -> String {
     let mut text = format!(
         "grant the capabilities {} (in a manifest: securityContext.capabilities.add)",

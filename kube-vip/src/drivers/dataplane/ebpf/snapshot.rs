@@ -50,46 +50,48 @@ pub struct FrontendSnapshot {
     pub by_client: bool,
     /// The planned frontend, including the backends that the table omits.
     pub frontend: Arc<Frontend>,
-    pub(crate) recipe: Arc<TableSpec>,
+    pub(crate) table_spec: Arc<TableSpec>,
 }
 
 impl FrontendSnapshot {
     /// Creates a frontend without backends.
     #[cfg(test)]
     pub(crate) fn empty(seed: u64) -> Self {
-        let recipe = Arc::new(TableSpec::new(Default::default(), seed, &[], None));
-        Self { from_node: false, by_client: false, frontend: Arc::default(), recipe }
+        let table_spec = Arc::new(TableSpec::new(Default::default(), seed, &[], None));
+        Self { from_node: false, by_client: false, frontend: Arc::default(), table_spec }
     }
 
-    /// Each slot's index into `NODES`, or 255 for a greater one; 0 for an empty slot.
+    /// The host of each slot of the Maglev table, as an index into the map `NODES`; 0 for an empty slot. A slot stores
+    /// that index in one byte, so it has 255 for all indices from 255 up.
     pub fn slots(&self) -> Vec<u8> {
-        self.recipe.table().slots.iter().map(|slot| slot.node() as u8).collect()
+        self.table_spec.table().slots.iter().map(|slot| slot.node() as u8).collect()
     }
 
-    /// Like [`Self::slots`], with whole indices.
+    /// The host of each slot of the Maglev table, as a full 16-bit index into the map `NODES`; 0 for an empty slot.
     pub(crate) fn nodes(&self) -> Vec<u16> {
-        self.recipe.nodes()
+        self.table_spec.nodes()
     }
 
-    /// Like [`Self::nodes`], as the peers would compute them if this host fell silent. Empty if it has no backend.
+    /// The host that each slot of the Maglev table would have if this host failed, as an index into the map `NODES`.
+    /// Empty if the frontend has no backend on this host.
     pub(crate) fn standby_nodes(&self) -> Vec<u16> {
-        self.recipe.without_this_host().map(|others| others.nodes()).unwrap_or_default()
+        self.table_spec.without_this_host().map(|others| others.nodes()).unwrap_or_default()
     }
 
-    /// The slot of a connection.
+    /// The slot of the Maglev table to which a flow hashes. With session affinity, only the client's address is hashed.
     pub fn slot(&self, flow: &Flow) -> Option<usize> {
-        let seed = self.recipe.seed;
+        let seed = self.table_spec.seed;
         let hash = if self.by_client {
             hash::of_client(seed, flow.client.ip())
         } else {
             hash::of_flow(seed, flow.client, flow.vip, flow.protocol)?
         };
-        Some(hash.slot(self.recipe.size.slots()) as usize)
+        Some(hash.slot(self.table_spec.size.slots()) as usize)
     }
 }
 
 impl MapSnapshot {
-    /// The interface that a VIP is on.
+    /// The uplink that a VIP is on: the one that its configuration names, or else the primary uplink.
     pub fn uplink_of(&self, vip: IpAddr) -> Option<Uplink> {
         match self.records.get(&vip).and_then(|record| record.interface.as_ref()) {
             Some(VipInterface::Named(name)) => self.uplinks.get(name).copied().or(self.uplink),
@@ -121,13 +123,15 @@ impl MapSnapshot {
         self.vips.values().any(|vip| self.is_own(vip))
     }
 
+    /// Whether this host owns a VIP: the election has granted it to this host, and no other host is named as its owner.
+    /// An entry for one of the host's fixed addresses is not a real VIP, and so has no owner.
     fn is_own(&self, vip: &Vip) -> bool {
         vip.grant.is_some() && !vip.host_address && self.remote_owner(vip).is_none()
     }
 
-    /// A backend's id, and its next hop if known.
+    /// Finds `server` among the backends of the frontend `port`, and returns its id, and its next hop if that is known.
     pub fn backend(&self, port: &TransportAddr, server: SocketAddr) -> Option<(u32, Option<Link>)> {
-        let mut entries = self.frontends.get(port)?.recipe.entries();
+        let mut entries = self.frontends.get(port)?.table_spec.entries();
         let entry =
             entries.find(|entry| entry.address == server.ip() && entry.port == server.port())?;
         Some((entry.backend, self.next_hop(entry.node, server.ip())))
@@ -139,8 +143,9 @@ impl MapSnapshot {
         if address.is_ipv4() { v4 } else { v6 }
     }
 
-    /// The index into `NODES` by which a VIP's packets reach a peer. They stay on the VIP's link if they can, or the
-    /// peer's reverse path filter would reject them.
+    /// Selects the path by which a VIP's packets reach `peer`, as an index into the map `NODES`. A peer may have a path
+    /// on each link. The one on the VIP's link is preferred, because the peer's reverse path filter would reject the
+    /// packets on another.
     pub(crate) fn path_to(&self, peer: &str, vip: IpAddr) -> Option<u32> {
         let default_path = *self.nodes.get(peer)?;
         let Some((vip_interface, _)) = self.uplink_of(vip) else { return Some(default_path) };
@@ -160,15 +165,17 @@ impl MapSnapshot {
         Some(default_path)
     }
 
-    /// The host id for each index into `NODES`.
+    /// The name of the peer for each index into the map `NODES`. This merges two lists that overlap: `names` also
+    /// covers alternate paths to peers, but only indices below 255, and `nodes` has each peer's main index, however
+    /// large.
     pub(crate) fn all_names(&self) -> BTreeMap<u16, Symbol> {
-        let near = self.names.iter().map(|(node, name)| (u16::from(*node), *name));
-        let peers = self.nodes.iter().map(|(name, node)| (*node as u16, name.into()));
-        near.chain(peers).collect()
+        let low_indices = self.names.iter().map(|(node, name)| (u16::from(*node), *name));
+        let main_indices = self.nodes.iter().map(|(name, node)| (*node as u16, name.into()));
+        low_indices.chain(main_indices).collect()
     }
 
-    /// The host that handles a slot's flows: the slot's node if it runs an agent, otherwise the VIP's owner. `None`
-    /// if that is this host or unknown.
+    /// The peer that handles the flows of a Maglev slot, given the slot's `node` (an index into `NODES`). That is the
+    /// node itself if it runs an agent, and otherwise the VIP's owner. Returns `None` if it is this host or unknown.
     pub fn holder(&self, vip: SocketAddr, node: u8) -> Option<Symbol> {
         if node == THIS_NODE as u8 {
             return None;

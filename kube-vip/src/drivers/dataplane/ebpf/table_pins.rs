@@ -18,7 +18,7 @@ pub(crate) struct TablePins {
 }
 
 impl TablePins {
-    /// Refers to the table pins in the map directory `place`.
+    /// Refers to the table pins in the map directory `path`.
     pub(crate) fn at(path: &Path) -> Self {
         Self { directory: Some(path.join(TABLES)) }
     }
@@ -37,11 +37,19 @@ impl TablePins {
         Self { directory: Some(directory) }
     }
 
-    /// Pins a table before it is installed. `first` means that the frontend probably has no pin yet. Returns whether
-    /// the pin is temporary and needs [`replace`](Self::replace) afterwards.
-    pub(crate) fn prepare(&self, id: u32, table: BorrowedFd<'_>, first: bool) -> bool {
+    /// Pins the new Maglev table of frontend `id` before it is installed. The old table must keep its pin until then,
+    /// so the new one usually gets a temporary pin. With `is_first_table`, there is probably no old pin, and the final
+    /// name is tried first.
+    ///
+    /// Returns whether the pin is temporary, and needs [`commit_temporary_pin`](Self::commit_temporary_pin) afterwards.
+    pub(crate) fn pin_new_table(
+        &self,
+        id: u32,
+        table: BorrowedFd<'_>,
+        is_first_table: bool,
+    ) -> bool {
         let Some(path) = self.table_path(id) else { return false };
-        if first && sys::pin(&path, table).is_ok() {
+        if is_first_table && sys::pin(&path, table).is_ok() {
             return false;
         }
 
@@ -56,7 +64,7 @@ impl TablePins {
     }
 
     /// Renames the temporary pin over that of the previous table.
-    pub(crate) fn replace(&self, id: u32) {
+    pub(crate) fn commit_temporary_pin(&self, id: u32) {
         let Some(staging) = self.staging_path(id) else { return };
         let Some(path) = self.table_path(id) else { return };
         if let Err(error) = std::fs::rename(&staging, path) {
@@ -71,6 +79,7 @@ impl TablePins {
         }
     }
 
+    /// Pins a chunk of the table pool, which is a map that holds many Maglev tables, in place of any earlier one.
     pub(crate) fn pin_chunk(&self, index: u32, chunk: BorrowedFd<'_>) {
         let Some(path) = self.chunk_path(index) else { return };
         let _ = std::fs::remove_file(&path);
@@ -99,11 +108,11 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
-    /// Opens the pinned table of frontend `id` whose map id is `number`.
-    pub(crate) fn get(&self, id: u32, number: u32) -> Option<OwnedFd> {
+    /// Opens the Maglev table of frontend `id` that is the kernel's map `map_id`, through its final or temporary pin.
+    pub(crate) fn get(&self, id: u32, map_id: u32) -> Option<OwnedFd> {
         for path in [self.table_path(id)?, self.staging_path(id)?] {
             let Ok(table) = sys::open_pinned(&path) else { continue };
-            if map_info(table.as_fd(), "a pinned table").is_ok_and(|info| info.id == number) {
+            if map_info(table.as_fd(), "a pinned table").is_ok_and(|info| info.id == map_id) {
                 return Some(table);
             }
         }

@@ -11,59 +11,66 @@ use super::maps::Maps;
 use super::sys::{self, Length, MapTemplate, SysError};
 use super::table_pins::TablePins;
 
-/// Cells kept beyond the need, so that few updates wait for retired ones.
+/// Cells kept beyond the need, so that few updates wait for cells to become free.
 const SPARE_CELLS: usize = 32;
 
 pub(crate) struct TablePool {
     template: MapTemplate,
     chunks: Vec<OwnedFd>,
     free: Vec<u32>,
-    /// Cells that a running program may still be reading.
-    retired: Vec<u32>,
+    /// Unused cells that are free only after the next write to `POOL`: a running program may still be reading them, or
+    /// their chunk is not installed yet.
+    pending_free: Vec<u32>,
 }
 
 impl TablePool {
     pub(crate) fn new(maps: &Maps) -> Result<Self, SysError> {
         let template = MapTemplate::of(maps.pool_chunk.as_fd(), "POOL_CHUNK")?;
-        Ok(Self { template, chunks: Vec::new(), free: Vec::new(), retired: Vec::new() })
+        Ok(Self { template, chunks: Vec::new(), free: Vec::new(), pending_free: Vec::new() })
     }
 
-    /// Adopts a previous agent's chunks.
+    /// Takes over a previous agent's pool of Maglev tables. The pool consists of pinned arrays ("chunks"), each of
+    /// whose elements ("cells") holds one table. `POOL_CELLS` says which cell each frontend uses.
     pub(crate) fn recover(&mut self, maps: &Maps, pins: &TablePins) -> Result<(), SysError> {
         self.chunks = pins.chunks();
         let cell_count = self.chunks.len() as u32 * CHUNK_CELLS;
 
         let mut used = HashSet::new();
-        let mut lost_frontends = Vec::new();
+        let mut frontends_without_chunk = Vec::new();
         sys::read_batches(maps.pool_cells.as_fd(), "POOL_CELLS", |ids: &[u32], values: &[u32]| {
             for (id, value) in ids.iter().zip(values) {
                 // `POOL_CELLS` holds the cell plus one, so that 0 means none.
                 let Some(cell) = value.checked_sub(1) else { continue };
                 used.insert(cell);
                 if cell >= cell_count {
-                    lost_frontends.push(*id);
+                    frontends_without_chunk.push(*id);
                 }
             }
         })?;
-        self.retired = (0..cell_count).filter(|cell| !used.contains(cell)).collect();
+        // Running programs may still read the unused cells, so those do not become free at once.
+        self.pending_free = (0..cell_count).filter(|cell| !used.contains(cell)).collect();
 
-        // A chunk without a pin will be replaced, and its cells given to other frontends.
+        // Reset the frontends whose cell is in a chunk that has no pin. That chunk will be created anew, and its cells
+        // will hold the tables of other frontends.
         sys::update_batch(
             maps.pool_cells.as_fd(),
             "POOL_CELLS",
-            &lost_frontends,
-            &vec![0_u32; lost_frontends.len()],
+            &frontends_without_chunk,
+            &vec![0_u32; frontends_without_chunk.len()],
         )
     }
 
-    /// A frontend's table, if it is pooled.
+    /// Reads the Maglev table of frontend `id` from the table pool; `None` if it is not stored there. The pool consists
+    /// of arrays (chunks), each of whose elements (cells) holds one table.
     pub(crate) fn get(&self, maps: &Maps, id: u32) -> Result<Option<PooledTable>, SysError> {
         let Some(cell) = cell_of(maps, id)? else { return Ok(None) };
         let Some(chunk) = self.chunks.get((cell / CHUNK_CELLS) as usize) else { return Ok(None) };
         sys::lookup(chunk.as_fd(), "POOL_CHUNK", &(cell % CHUNK_CELLS))
     }
 
-    /// Switches frontends to their new tables; `None` selects the frontend's own map.
+    /// Switches frontends, given by id, to their new Maglev tables. A pooled table is written to a free element
+    /// ("cell") of the shared pool. `None` means that the frontend's table is a standalone map, which is installed
+    /// already.
     pub(crate) fn set(
         &mut self,
         maps: &Maps,
@@ -74,7 +81,7 @@ impl TablePool {
         self.reserve(maps, pins, pooled)?;
 
         let mut with_obsolete_map = Vec::new();
-        let own_maps = maps.tables_sized.fd().as_fd();
+        let standalone_tables = maps.tables_sized.fd().as_fd();
         for &(id, table) in tables {
             let old_cell = cell_of(maps, id)?;
             let new_cell = match table {
@@ -83,20 +90,21 @@ impl TablePool {
             };
 
             let enters_pool = old_cell.is_none() && new_cell.is_some();
-            if enters_pool && sys::inner_id(own_maps, "TABLES_SIZED", id)?.is_some() {
+            if enters_pool && sys::inner_id(standalone_tables, "TABLES_SIZED", id)?.is_some() {
                 with_obsolete_map.push(id);
             }
 
             // `POOL_CELLS` holds the cell plus one, so that 0 means none.
             let value = new_cell.map_or(0, |cell| cell + 1);
             sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &id, &value)?;
-            self.retired.extend(old_cell);
+            self.pending_free.extend(old_cell);
         }
 
         if !with_obsolete_map.is_empty() {
-            // Rewriting a chunk waits for the running programs, which may still look for the old maps.
-            self.install_from(maps, self.chunks.len() - 1)?;
-            sys::remove_batch(own_maps, "TABLES_SIZED", &with_obsolete_map)?;
+            // These frontends have moved into the pool, but running programs may still look for their standalone maps.
+            // Rewriting a part of the pool makes the kernel wait for those programs.
+            self.install_chunks_and_free_cells(maps, self.chunks.len() - 1)?;
+            sys::remove_batch(standalone_tables, "TABLES_SIZED", &with_obsolete_map)?;
             for id in with_obsolete_map {
                 pins.remove(id);
             }
@@ -104,7 +112,8 @@ impl TablePool {
         Ok(())
     }
 
-    /// Writes a table to a free cell, and returns that cell.
+    /// Writes a Maglev table to a free cell, an element of one of the pool's arrays (chunks), and returns that cell's
+    /// index. Returns `None` if no cell is free.
     fn store(&mut self, table: &PooledTable) -> Result<Option<u32>, SysError> {
         let Some(cell) = self.free.pop() else { return Ok(None) };
         let chunk = &self.chunks[(cell / CHUNK_CELLS) as usize];
@@ -112,45 +121,54 @@ impl TablePool {
         Ok(Some(cell))
     }
 
-    /// Ensures that this many cells are free, by adding chunks and freeing the retired cells.
+    /// Ensures that this many cells (places for one table) are free. Adds chunks (arrays of cells) if necessary, and
+    /// writes them to `POOL`. The kernel waits for all running programs in that write, which makes the cells in
+    /// `pending_free` safe to use.
     fn reserve(&mut self, maps: &Maps, pins: &TablePins, cells: usize) -> Result<(), SysError> {
         if self.free.len() >= cells {
             return Ok(());
         }
 
-        while self.free.len() + self.retired.len() < cells + SPARE_CELLS {
+        while self.free.len() + self.pending_free.len() < cells + SPARE_CELLS {
             let chunk = self.template.create(CHUNK_CELLS, Length::One)?;
             let index = self.chunks.len() as u32;
             pins.pin_chunk(index, chunk.as_fd());
             self.chunks.push(chunk);
-            self.retired.extend(index * CHUNK_CELLS..(index + 1) * CHUNK_CELLS);
+            self.pending_free.extend(index * CHUNK_CELLS..(index + 1) * CHUNK_CELLS);
         }
 
-        // Install the chunks that `POOL` lacks. The last one is always written, because only a write frees retired
-        // cells.
-        let mut first = self.chunks.len() - 1;
-        while first > 0 && sys::inner_id(maps.pool.as_fd(), "POOL", first as u32 - 1)?.is_none() {
-            first -= 1;
+        // The chunks that `POOL` lacks are at the end. The last one is written even if it is installed, for the wait.
+        let mut first_to_write = self.chunks.len() - 1;
+        for index in (0..first_to_write).rev() {
+            let is_installed = sys::inner_id(maps.pool.as_fd(), "POOL", index as u32)?.is_some();
+            if is_installed {
+                break;
+            }
+            first_to_write = index;
         }
-        self.install_from(maps, first)
+        self.install_chunks_and_free_cells(maps, first_to_write)
     }
 
-    /// Writes chunks to `POOL`. That waits for running programs (Linux kernel/bpf/syscall.c,
-    /// `maybe_wait_bpf_programs`), so it also frees the retired cells.
-    fn install_from(&mut self, maps: &Maps, first: usize) -> Result<(), SysError> {
+    /// Writes the pool's arrays of tables (chunks), from index `first` on, to the outer map `POOL`. That write waits
+    /// for all running programs (Linux kernel/bpf/syscall.c, `maybe_wait_bpf_programs`), so afterwards none can still
+    /// read the cells in `pending_free`, and they become free.
+    fn install_chunks_and_free_cells(&mut self, maps: &Maps, first: usize) -> Result<(), SysError> {
         install(maps, first as u32, &self.chunks[first..])?;
-        self.free.append(&mut self.retired);
+        self.free.append(&mut self.pending_free);
         Ok(())
     }
 }
 
+/// Stores `chunks`, which are arrays of Maglev tables, in the outer map `POOL`, beginning at index `first`.
 pub(crate) fn install(maps: &Maps, first: u32, chunks: &[OwnedFd]) -> Result<(), SysError> {
     let indices: Vec<u32> = (first..).take(chunks.len()).collect();
     let fds: Vec<u32> = chunks.iter().map(|chunk| sys::fd_number(chunk.as_fd())).collect();
     sys::update_batch(maps.pool.as_fd(), "POOL", &indices, &fds)
 }
 
-fn cell_of(maps: &Maps, id: u32) -> Result<Option<u32>, SysError> {
-    let cell: Option<u32> = sys::lookup(maps.pool_cells.as_fd(), "POOL_CELLS", &id)?;
-    Ok(cell.and_then(|cell| cell.checked_sub(1)))
+/// The index of the pool's element ("cell") that holds a frontend's Maglev table; `None` if the table is not pooled.
+fn cell_of(maps: &Maps, frontend_id: u32) -> Result<Option<u32>, SysError> {
+    // `POOL_CELLS` holds the cell plus one, so that 0 means none.
+    let value: Option<u32> = sys::lookup(maps.pool_cells.as_fd(), "POOL_CELLS", &frontend_id)?;
+    Ok(value.and_then(|value| value.checked_sub(1)))
 }

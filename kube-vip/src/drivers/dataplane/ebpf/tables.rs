@@ -28,7 +28,9 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    fn slot(&self) -> Slot {
+    /// The packed value of a table slot that selects this backend. Unlike `Slot::new`, `Slot::on_any_node` also accepts
+    /// a node index that is too large for the slot's one byte.
+    fn slot_value(&self) -> Slot {
         Slot::on_any_node(self.backend, self.node)
     }
 
@@ -53,7 +55,7 @@ pub(crate) struct TableSpec {
     /// The backends, in any order.
     backends: Arc<[Backend]>,
     /// The map indices of each entry in `backends`.
-    places: Box<[SlotTarget]>,
+    targets: Box<[SlotTarget]>,
 }
 
 /// Ignores the backend fields that do not affect the table.
@@ -87,7 +89,8 @@ pub(crate) struct Table {
 }
 
 impl TableSpec {
-    /// Shares the list `known` if it matches `entries`, to save memory with thousands of tables.
+    /// Collects the inputs of a Maglev table for the backends in `entries`. If `known` lists the same backends, it is
+    /// shared instead of copied, which saves memory with thousands of tables.
     pub(crate) fn new(
         size: TableSize,
         seed: u64,
@@ -98,30 +101,31 @@ impl TableSpec {
             Some(known) if has_same_backends(known, entries) => Arc::clone(known),
             _ => entries.iter().copied().map(Entry::to_backend).collect(),
         };
-        let places = entries.iter().map(Entry::target).collect();
-        Self { size, seed, ignores_ports: false, backends, places }
+        let targets = entries.iter().map(Entry::target).collect();
+        Self { size, seed, ignores_ports: false, backends, targets }
     }
 
     /// The backends, in any order.
     pub(crate) fn entries(&self) -> impl Iterator<Item = Entry> {
-        self.backends.iter().zip(&self.places).map(|(backend, place)| {
+        self.backends.iter().zip(&self.targets).map(|(backend, target)| {
             let Backend { address, port, weight, .. } = *backend;
-            let SlotTarget { backend, node, is_down } = *place;
+            let SlotTarget { backend, node, is_down } = *target;
             Entry { address, port, weight, is_down, backend, node }
         })
     }
 
-    /// Computes the table from the first `MAX_MEMBERS` backends.
+    /// Computes the Maglev table from the first `MAX_MEMBERS` backends: each slot's packed value and its host, and the
+    /// list of the backends on this host.
     pub(crate) fn table(&self) -> Table {
-        let (members, indices) = self.fill();
+        let (members, member_by_slot) = self.run_maglev();
         Table {
-            slots: per_slot(&members, &indices, Entry::slot, Slot::NONE),
-            nodes: per_slot(&members, &indices, |entry| entry.node, 0),
-            locals: self.locals(&members),
+            slots: per_slot(&members, &member_by_slot, Entry::slot_value, Slot::NONE),
+            nodes: per_slot(&members, &member_by_slot, |entry| entry.node, 0),
+            locals: self.local_backends(&members),
         }
     }
 
-    /// Computes only [`Table::nodes`].
+    /// Computes the host of each slot of the Maglev table, as an index into the map `NODES`; 0 for an empty slot.
     pub(crate) fn nodes(&self) -> Vec<u16> {
         // If all serving backends are on one node, the table need not be computed.
         let mut serving = self.entries().take(MAX_MEMBERS).filter(|entry| entry.weight > 0);
@@ -130,12 +134,13 @@ impl TableSpec {
             return vec![first; self.size.slots() as usize];
         }
 
-        let (members, indices) = self.fill();
-        per_slot(&members, &indices, |entry| entry.node, 0)
+        let (members, member_by_slot) = self.run_maglev();
+        per_slot(&members, &member_by_slot, |entry| entry.node, 0)
     }
 
-    /// Returns the backends in Maglev's order, and each slot's index into them.
-    fn fill(&self) -> (Vec<Entry>, Vec<u16>) {
+    /// Runs the Maglev algorithm. Returns the backends in the order in which it leaves them, and for each slot the
+    /// index of its backend in that list.
+    fn run_maglev(&self) -> (Vec<Entry>, Vec<u16>) {
         let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
         let mut candidates = Vec::with_capacity(entries.len());
         for (tag, &Entry { address, port, weight, .. }) in (0..).zip(&entries) {
@@ -144,14 +149,16 @@ impl TableSpec {
             candidates.push(candidate);
         }
 
-        let mut indices = vec![0; self.size.slots() as usize];
-        maglev::fill(&mut indices, &mut candidates);
+        let mut member_by_slot = vec![0; self.size.slots() as usize];
+        maglev::fill(&mut member_by_slot, &mut candidates);
 
+        // `fill` reorders the candidates. Each one's tag is its index into `entries`.
         let members = candidates.iter().map(|candidate| entries[candidate.tag as usize]).collect();
-        (members, indices)
+        (members, member_by_slot)
     }
 
-    fn locals(&self, members: &[Entry]) -> Vec<Slot> {
+    /// Lists the backends on this host that can take a new flow, as packed slot values, as far as the table has room.
+    fn local_backends(&self, members: &[Entry]) -> Vec<Slot> {
         let local = members.iter().filter(|entry| entry.node == THIS_NODE);
 
         // If all local backends are draining, keep them: they still answer, and peers may not have seen the change.
@@ -160,27 +167,32 @@ impl TableSpec {
             local.filter(|entry| if any_serves { entry.weight > 0 } else { !entry.is_down });
 
         let room = if self.size.is_usual() { DEFAULT_TABLE_LOCALS } else { MAX_MEMBERS };
-        usable.take(room).map(Entry::slot).collect()
+        usable.take(room).map(Entry::slot_value).collect()
     }
 
-    /// Whether a connection that this host delivers could have gone to another backend.
+    /// Whether a connection that a backend on this host refuses could succeed with another backend if the client
+    /// retries.
     pub(crate) fn has_spare_backend(&self) -> bool {
         let mut serving = self.entries().filter(|entry| entry.weight > 0);
         let Some(first) = serving.next() else { return false };
+        let has_second_serving_backend = serving.next().is_some();
 
-        // A backend that is down may have returned.
-        if serving.next().is_some() || self.entries().any(|entry| entry.is_down) {
+        // A backend that is marked as down counts as a spare too, because it may have recovered since its last check.
+        if has_second_serving_backend || self.entries().any(|entry| entry.is_down) {
             return true;
         }
 
-        // A peer with an older table still reaches a draining local backend.
+        // Only one backend serves. If it is on another host, it is the spare for a draining backend on this host, to
+        // which a peer with an older table may still send connections.
         first.node != THIS_NODE && self.entries().any(|entry| entry.node == THIS_NODE)
     }
 
-    /// The inputs that peers used before this host joined; `None` if it has no backend.
+    /// The inputs of the same table without the backends on this host, which is the table that peers use while this
+    /// host is absent. Returns `None` if this host has no backend in the table.
     pub(crate) fn without_this_host(&self) -> Option<Self> {
         let entries: Vec<_> = self.entries().filter(|entry| entry.node != THIS_NODE).collect();
-        if entries.len() == self.places.len() {
+        let has_local_backend = entries.len() < self.targets.len();
+        if !has_local_backend {
             return None;
         }
 
@@ -195,30 +207,35 @@ fn has_same_backends(backends: &[Backend], entries: &[Entry]) -> bool {
     known.eq(wanted)
 }
 
-/// The `value` of each slot's backend, or `empty`.
+/// Maps each slot of a Maglev table to the `value` of its backend, or to `empty` if it has none. `member_by_slot` holds
+/// each slot's index into `members`.
 fn per_slot<T: Copy>(
     members: &[Entry],
-    indices: &[u16],
+    member_by_slot: &[u16],
     value: impl Fn(&Entry) -> T,
     empty: T,
 ) -> Vec<T> {
     let values: Vec<T> = members.iter().map(value).collect();
-    indices.iter().map(|index| values.get(usize::from(*index)).copied().unwrap_or(empty)).collect()
+    member_by_slot
+        .iter()
+        .map(|index| values.get(usize::from(*index)).copied().unwrap_or(empty))
+        .collect()
 }
 
 impl Table {
-    /// Serialises the table and its slot histories. `changed` is the `CLOCK` second of its installation.
-    pub(crate) fn lines(&self, pasts: &[Past], changed: u32) -> Vec<Line> {
+    /// Serialises the Maglev table into the elements ("lines") of its eBPF array. `histories` has each slot's previous
+    /// hosts, or is empty. `changed_at` is the `CLOCK` second of the table's installation.
+    pub(crate) fn lines(&self, histories: &[Past], changed_at: u32) -> Vec<Line> {
         let Self { slots, locals, .. } = self;
         let geometry = Geometry {
             slots: slots.len() as u32,
             locals: locals.len() as u32,
-            histories: !pasts.is_empty(),
+            histories: !histories.is_empty(),
         };
 
         let empty = Line { slots: [Slot::NONE; SLOTS_PER_LINE as usize] };
         let mut lines = vec![empty; geometry.lines() as usize];
-        geometry.write(&mut lines, slots, locals, pasts, changed);
+        geometry.write(&mut lines, slots, locals, histories, changed_at);
         lines
     }
 }

@@ -13,6 +13,7 @@ pub(super) fn is_enabled() -> bool {
     enabled!(target: "kube_vip_ebpf::ingress::trace", Level::TRACE)
 }
 
+/// Turns on tracing in the eBPF programs if the log filter asks for it. Otherwise shrinks their unused log buffer.
 pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
     if is_enabled() {
         loader.override_global("TRACES", &1_u8, false);
@@ -22,7 +23,8 @@ pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
     }
 }
 
-/// Uses a thread, because programs are loaded outside the async runtime.
+/// If tracing is on, passes the eBPF programs' trace records to the log. This uses a thread instead of a task, because
+/// programs are loaded outside the async runtime.
 pub(super) fn forward(programs: &mut Ebpf) {
     if !is_enabled() {
         return;

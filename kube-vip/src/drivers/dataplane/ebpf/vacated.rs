@@ -9,11 +9,12 @@ use crate::drivers::dataplane::sysctl::parameters::{IPV4, read};
 use crate::plan::DataPlane;
 use crate::view::Link;
 
-/// Whether this host has no grant, and no assigned VIP for which its kernel would answer on an uplink. `links` must
-/// have been read after the agent removed its addresses.
-pub(crate) fn is_vacated(desired: &DataPlane, links: &BTreeMap<String, Link>) -> bool {
+/// Whether clients may still send a VIP's traffic to this host: either the election has granted it a VIP, or its kernel
+/// would answer ARP or neighbour discovery for one on an uplink. `links` must have been read after the agent removed
+/// its addresses.
+pub(crate) fn attracts_traffic(desired: &DataPlane, links: &BTreeMap<String, Link>) -> bool {
     if desired.vips.values().any(|vip| vip.grant.is_some()) {
-        return false;
+        return true;
     }
 
     let has_strict_arp = desired.uplinks.keys().all(|name| has_strict_arp(name));
@@ -25,21 +26,23 @@ pub(crate) fn is_vacated(desired: &DataPlane, links: &BTreeMap<String, Link>) ->
         for assigned in &link.addresses {
             let address = assigned.addr();
             let Some(vip) = desired.vips.get(&address) else { continue };
+            // The host's own addresses are listed among the VIPs if they have frontends, but they never move.
             if vip.host_address {
                 continue;
             }
 
             let is_on_link =
                 !vip.routed || networks.iter().any(|network| network.contains(&address));
-            // kube-proxy in IPVS mode puts every Service's address on a dummy interface of every node.
+            // Without strict ARP, the kernel answers on an uplink for the IPv4 addresses of all interfaces. That
+            // includes the dummy interface on which kube-proxy in IPVS mode puts every Service's address.
             let is_answered =
                 desired.uplinks.contains_key(name) || (address.is_ipv4() && !has_strict_arp);
             if is_on_link && is_answered {
-                return false;
+                return true;
             }
         }
     }
-    true
+    false
 }
 
 /// Whether the kernel answers ARP on an interface only for that interface's addresses.

@@ -27,7 +27,8 @@ pub(super) struct Variant {
 }
 
 impl Variant {
-    /// `None` while tracing, because each load has a log of its own.
+    /// The directory, below the map directory `maps`, in which this variant of the programs is pinned for the next
+    /// agent to reuse. Returns `None` while tracing, because each load then has a log of its own.
     fn directory(self, maps: &Path) -> Option<PathBuf> {
         if trace::is_enabled() {
             return None;
@@ -42,7 +43,8 @@ impl Variant {
 /// The unloaded programs for which pinned ones were substituted. Only they can be loaded again.
 pub(super) type Originals = BTreeMap<&'static str, Program>;
 
-/// Substitutes the pinned programs for those that `hook` needs. The others are left to the verifier.
+/// Replaces the unloaded ingress (for `hook`) and egress programs with the copies that a previous agent of this build
+/// has pinned, which skips the verifier. Returns the replaced programs. One without a pin stays as it is.
 pub(super) fn reuse(programs: &mut Ebpf, hook: Hook, variant: Variant, maps: &Path) -> Originals {
     let mut originals = Originals::new();
     let Some(directory) = variant.directory(maps) else { return originals };
@@ -61,6 +63,7 @@ pub(super) fn reuse(programs: &mut Ebpf, hook: Hook, variant: Variant, maps: &Pa
     originals
 }
 
+/// Opens a pinned program as the type that its `name` implies: XDP or TC.
 fn open(name: &str, pin: &Path) -> Result<Program, ProgramError> {
     if name == XDP {
         Xdp::from_pin(pin, XdpAttachType::Interface).map(Program::Xdp)
@@ -76,6 +79,7 @@ pub(super) fn pin(programs: &Ebpf, variant: Variant, maps: &Path) {
     }
 }
 
+/// Removes the pinned programs of this build, in all variants, and pins those that are loaded now.
 fn replace_pins(programs: &Ebpf, variant: Variant, maps: &Path) -> io::Result<()> {
     let all_variants = object_directory(maps, &fingerprint());
     remove_tree(&all_variants)?;

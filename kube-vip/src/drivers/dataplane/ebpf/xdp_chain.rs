@@ -44,24 +44,25 @@ impl ChainError {
 #[derive(Clone, Debug)]
 pub(crate) struct ChainPosition {
     /// The instance's map directory.
-    pub(crate) place: PathBuf,
+    pub(crate) map_directory: PathBuf,
     pub(crate) ifindex: u32,
 }
 
 /// An instance's pinned XDP program and `NEXT` map.
 struct Member {
-    place: PathBuf,
+    map_directory: PathBuf,
     program: OwnedFd,
     id: u32,
     next: OwnedFd,
 }
 
 impl Member {
+    /// Opens the XDP program and the tail-call map `NEXT` that a kube-vip instance has pinned in `directory`.
     fn at(directory: &Path) -> Option<Self> {
         let program = sys::open_pinned(&directory.join(PROGRAM)).ok()?;
         let id = sys::program_id(program.as_fd()).ok()?;
         let next = sys::open_pinned(&directory.join(NEXT)).ok()?;
-        Some(Self { place: directory.to_owned(), program, id, next })
+        Some(Self { map_directory: directory.to_owned(), program, id, next })
     }
 
     /// The id of the next program on an interface.
@@ -69,6 +70,8 @@ impl Member {
         sys::lookup(self.next.as_fd(), NEXT, &ifindex).ok().flatten()
     }
 
+    /// Sets the XDP program that this instance's program tail-calls on an interface. `None` makes it the last in the
+    /// chain.
     fn set_next(&self, ifindex: u32, program: Option<BorrowedFd<'_>>) -> Result<(), SysError> {
         match program {
             Some(program) => {
@@ -80,13 +83,14 @@ impl Member {
 
     /// The links that attach its program to an interface; there is one at most.
     fn links(&self, ifindex: u32) -> impl Iterator<Item = PathBuf> {
-        link_paths(&self.place, ifindex).filter(|link| link.exists())
+        link_paths(&self.map_directory, ifindex).filter(|link| link.exists())
     }
 
-    /// The pin name of the link that attaches its program to an interface, unless that is detached.
+    /// If this instance's XDP program is attached to the interface by a pinned link of its own, returns that pin's
+    /// name, which tells native from generic XDP.
     fn attached_hook(&self, ifindex: u32) -> Option<&'static str> {
         pins::XDP_HOOKS.into_iter().find(|hook| {
-            let link = link_path(&self.place, hook, ifindex);
+            let link = link_path(&self.map_directory, hook, ifindex);
             link.exists() && !pins::is_detached(&link)
         })
     }
@@ -102,13 +106,19 @@ impl Member {
         self.next_program(ifindex) == Some(other.id)
     }
 
-    /// The last member of the chain that goes on from this one, and ends before `except`.
-    fn last_in_chain<'a>(&'a self, members: &'a [Self], ifindex: u32, except: &Self) -> &'a Self {
+    /// Follows the chain of XDP programs on an interface from this member, and returns the last one. If the walk
+    /// reaches `stop_before`, it returns the member before that.
+    fn last_in_chain<'a>(
+        &'a self,
+        members: &'a [Self],
+        ifindex: u32,
+        stop_before: &Self,
+    ) -> &'a Self {
         let mut last = self;
-        // Bound the walk, in case the chain has a cycle.
-        for _ in members {
+        // Take at most one step per member, in case the chain has a cycle.
+        for _step in 0..members.len() {
             match last.successor(members, ifindex) {
-                Some(next) if next.id != except.id => last = next,
+                Some(next) if next.id != stop_before.id => last = next,
                 _ => break,
             }
         }
@@ -134,7 +144,7 @@ fn members() -> Vec<Member> {
     Pins::map_dirs().filter_map(|directory| Member::at(&directory)).collect()
 }
 
-/// Locks all chains until the returned file is dropped.
+/// Locks the XDP program chains against changes by other kube-vip instances, until the returned file is dropped.
 fn lock() -> Result<File, ChainError> {
     let path = Pins::all();
     let directory = File::open(&path).map_err(|error| ChainError::pins(&path, error))?;
@@ -143,25 +153,26 @@ fn lock() -> Result<File, ChainError> {
 }
 
 /// The interface and, for a bond, its members, on which the XDP program actually runs.
-fn receivers(ifindex: u32) -> Vec<u32> {
-    let mut receivers = vec![ifindex];
-    let Ok(interfaces) = if_nameindex() else { return receivers };
+fn interface_and_bond_ports(ifindex: u32) -> Vec<u32> {
+    let mut indices = vec![ifindex];
+    let Ok(interfaces) = if_nameindex() else { return indices };
     let own = interfaces.iter().find(|interface| interface.index() == ifindex);
-    let Some(name) = own.and_then(|own| own.name().to_str().ok()) else { return receivers };
+    let Some(name) = own.and_then(|own| own.name().to_str().ok()) else { return indices };
 
     let path = format!("/sys/class/net/{name}/bonding/slaves");
     let ports = fs::read_to_string(path).unwrap_or_default();
     for interface in &interfaces {
         if ports.split_whitespace().any(|port| interface.name().to_str() == Ok(port)) {
-            receivers.push(interface.index());
+            indices.push(interface.index());
         }
     }
-    receivers
+    indices
 }
 
 impl ChainPosition {
-    /// Joins the end of the chain. Returns the pin name of the first program's link, or `None` if that program is not
-    /// kube-vip's.
+    /// Appends this instance's XDP program to the chain of tail calls that begins with another kube-vip instance's
+    /// program on the interface. Returns the pin name of that first program's link, which tells native from generic
+    /// XDP, or `None` if there is no such chain to join.
     pub(crate) fn join(&self) -> Result<Option<&'static str>, ChainError> {
         let _lock = lock()?;
         let members = members();
@@ -175,7 +186,7 @@ impl ChainPosition {
         });
         let Some((first, hook)) = first else { return Ok(None) };
 
-        for ifindex in receivers(self.ifindex) {
+        for ifindex in interface_and_bond_ports(self.ifindex) {
             let is_chained = others.clone().any(|member| member.precedes(own, ifindex));
             if !is_chained {
                 let last = first.last_in_chain(&members, ifindex, own);
@@ -186,21 +197,25 @@ impl ChainPosition {
     }
 
     fn member<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
-        members.iter().find(|member| member.place == self.place)
+        members.iter().find(|member| member.map_directory == self.map_directory)
     }
 
-    /// Whether frames reach the instance's program, through the chain or through an inherited link.
-    pub(crate) fn is_held(&self) -> bool {
+    /// Whether the interface's frames reach this instance's XDP program. They do if the instance has a link that is
+    /// still attached, or if another instance's program tail-calls it.
+    pub(crate) fn receives_frames(&self) -> bool {
         // Another instance may be midway through leaving the chain.
         let Ok(_lock) = lock() else { return false };
-        if let Some(link) = link_paths(&self.place, self.ifindex).find(|link| link.exists()) {
+        // An instance that was first in the chain passes its link on when it leaves, so this one may have a link now.
+        if let Some(link) = link_paths(&self.map_directory, self.ifindex).find(|link| link.exists())
+        {
             return !pins::is_detached(&link);
         }
 
         let members = members();
         let Some(own) = self.member(&members) else { return false };
+        // On a bond, the programs run on each port, and each port has its own chain.
         let is_chained = |ifindex| members.iter().any(|member| member.precedes(own, ifindex));
-        receivers(self.ifindex).into_iter().all(is_chained)
+        interface_and_bond_ports(self.ifindex).into_iter().all(is_chained)
     }
 
     /// Leaves the chain, and hands the position to the next instance, if any.
@@ -209,43 +224,47 @@ impl ChainPosition {
         self.leave_among(&members())
     }
 
-    /// Hands the instance's link to its successor, or removes it if there is none, and closes the gap in the chain. The
-    /// caller holds the lock.
+    /// Takes this instance out of the chain of XDP programs on its interface. `members` lists all instances with a
+    /// pinned program. The caller holds the lock.
     fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
         let Some(own) = self.member(members) else {
             // Without a pinned program, the instance has no successor.
-            for link in link_paths(&self.place, self.ifindex).filter(|link| link.exists()) {
+            for link in link_paths(&self.map_directory, self.ifindex).filter(|link| link.exists()) {
                 remove_link(&link)?;
             }
             return Ok(());
         };
 
+        // The first instance in the chain has the link that attaches it. Pass the link to the next instance, or remove
+        // it if there is none.
         for link in own.links(self.ifindex) {
             if let Some(successor) = own.successor(members, self.ifindex)
                 && let Some(name) = link.file_name()
                 && !pins::is_detached(&link)
             {
                 sys::update_link(&link, successor.program.as_fd())?;
-                fs::rename(&link, successor.place.join(name))
+                fs::rename(&link, successor.map_directory.join(name))
                     .map_err(|error| ChainError::pins(&link, error))?;
             } else {
                 remove_link(&link)?;
             }
         }
 
-        for ifindex in receivers(self.ifindex) {
-            let successor =
-                own.successor(members, ifindex).map(|successor| successor.program.as_fd());
-            for predecessor in members.iter().filter(|member| member.precedes(own, ifindex)) {
-                predecessor.set_next(ifindex, successor)?;
+        // Make the program before this one call the program after it. Each port of a bond has its own chain.
+        for receiver in interface_and_bond_ports(self.ifindex) {
+            let next_program =
+                own.successor(members, receiver).map(|successor| successor.program.as_fd());
+            for predecessor in members.iter().filter(|member| member.precedes(own, receiver)) {
+                predecessor.set_next(receiver, next_program)?;
             }
-            own.set_next(ifindex, None)?;
+            own.set_next(receiver, None)?;
         }
         Ok(())
     }
 }
 
-/// Leaves the chains of all interfaces except those for which `stays` is true.
+/// Takes the instance whose pins are in `directory` out of the chain of XDP programs on every interface, except those
+/// whose index `stays` accepts.
 ///
 /// # Errors
 ///
@@ -256,7 +275,7 @@ pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result
 
     let mut result = Ok(());
     for ifindex in known_interfaces(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
-        let position = ChainPosition { place: directory.to_owned(), ifindex };
+        let position = ChainPosition { map_directory: directory.to_owned(), ifindex };
         result = result.and(position.leave_among(&members));
     }
     result
@@ -274,42 +293,45 @@ fn known_interfaces(directory: &Path) -> BTreeSet<u32> {
         indices.extend(interfaces.iter().map(Interface::index));
     }
     for hook in pins::XDP_HOOKS {
-        indices.extend(pins::numbers::<u32>(directory, hook));
+        indices.extend(pins::entry_numbers::<u32>(directory, hook));
     }
     indices
 }
 
-/// Substitutes `program` in all chains for the instance's old programs, which are pinned in `left`. Then pins it in
-/// `directory`.
-pub(crate) fn replace_predecessor(
-    left: &[PathBuf],
+/// Gives `new_program` the place of this instance's old XDP programs in the chain of every interface, and then pins it
+/// in `directory`. The old programs are those that are pinned in `old_directories`.
+pub(crate) fn replace_old_programs(
+    old_directories: &[PathBuf],
     directory: &Path,
-    program: BorrowedFd<'_>,
+    new_program: BorrowedFd<'_>,
 ) -> Result<(), ChainError> {
     let _lock = lock()?;
     let members = members();
     let path = directory.join(NEXT);
-    let next = sys::open_pinned(&path).map_err(|error| ChainError::pins(&path, error))?;
+    let new_next_map = sys::open_pinned(&path).map_err(|error| ChainError::pins(&path, error))?;
 
-    for old in members.iter().filter(|member| left.contains(&member.place)) {
+    for old in members.iter().filter(|member| old_directories.contains(&member.map_directory)) {
         for ifindex in known_interfaces(directory) {
-            // An old program in another directory has its own `NEXT` map, whose entries must be carried over.
-            if old.place != directory
+            // The new program must call whatever the old one called. In the same directory they share the map `NEXT`,
+            // which holds those calls; otherwise its entry is copied.
+            if old.map_directory != directory
                 && let Some(successor) = old.successor(&members, ifindex)
             {
                 let fd = sys::fd_number(successor.program.as_fd());
-                sys::update(next.as_fd(), NEXT, &ifindex, &fd)?;
+                sys::update(new_next_map.as_fd(), NEXT, &ifindex, &fd)?;
             }
+            // Whatever called the old program must call the new one.
             for member in members.iter().filter(|member| member.precedes(old, ifindex)) {
-                member.set_next(ifindex, Some(program))?;
+                member.set_next(ifindex, Some(new_program))?;
             }
         }
     }
 
-    pin_program(directory, program)
+    pin_program(directory, new_program)
 }
 
-/// Renames over the old pin, so that one always exists.
+/// Pins this instance's XDP program in `directory`, where other instances find it. It is pinned under a temporary name
+/// and renamed over the old pin, so that one always exists.
 fn pin_program(directory: &Path, program: BorrowedFd<'_>) -> Result<(), ChainError> {
     let staging = directory.join(format!("{PROGRAM}new"));
     let error = |error| ChainError::pins(&staging, error);

@@ -23,7 +23,7 @@ use kube_vip_common::table::TableSize;
 
 use super::guard::Guard;
 use super::rules::{
-    ClockReading, FenceSpec, Part, Terms, held_map, recreate_table, renew, vip_set,
+    ClockReading, FenceSpec, LeasesByIndex, VipTable, held_map, recreate_table, renew, vip_set,
 };
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::sync::server;
@@ -59,7 +59,8 @@ struct FrontendSpec {
 }
 
 impl BalancerSpec {
-    /// Selects the frontends that this host balances.
+    /// Collects the inputs of the nftables load balancing rules from the plan: the frontends that this host balances,
+    /// and which of their backends are on other hosts, and so need masquerading.
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let mut ports = BTreeMap::new();
         let mut elsewhere = BTreeSet::new();
@@ -70,7 +71,8 @@ impl BalancerSpec {
             }
 
             let mut spec = FrontendSpec::of(frontend);
-            // Local clients of a local VIP use the VIP as their source address.
+            // If this host is an allowed client, the VIP must be allowed too: local clients of a locally assigned VIP
+            // use it as their source address.
             if let Some(sources) = &mut spec.sources
                 && contains_local_address(sources, desired)
             {
@@ -79,7 +81,9 @@ impl BalancerSpec {
             ports.insert(*port, spec);
 
             for (address, backend) in &frontend.backends {
-                if !matches!(backend.way, ForwardingPath::Here | ForwardingPath::None(_)) {
+                let is_remote =
+                    !matches!(backend.way, ForwardingPath::Here | ForwardingPath::None(_));
+                if is_remote {
                     elsewhere.insert(server(protocol, *address));
                 }
             }
@@ -88,7 +92,8 @@ impl BalancerSpec {
         Self { ports, elsewhere, guard: Guard::of(desired) }
     }
 
-    /// The frontends for local clients when socket load balancing is unavailable. Local backends are preferred.
+    /// Collects the inputs of the nftables rules that balance this host's own connections when the socket programs are
+    /// unavailable. A frontend uses only its local backends if any of those serves.
     pub(super) fn for_own_clients(desired: &DataPlane) -> Self {
         let mut ports = BTreeMap::new();
         let mut elsewhere = BTreeSet::new();
@@ -107,6 +112,8 @@ impl BalancerSpec {
                     elsewhere.insert(server(protocol, *address));
                 }
             }
+
+            // Like a node's own address, these frontends are balanced without a lease.
             let spec = FrontendSpec { is_node_address: true, ..FrontendSpec::of(&frontend) };
             ports.insert(*port, spec);
         }
@@ -114,11 +121,14 @@ impl BalancerSpec {
         Self { ports, elsewhere, guard: Guard::default() }
     }
 
-    /// Leaves out the VIPs without a frontend. At each renewal the kernel validates every frontend once per VIP.
-    pub(super) fn restrict(&self, spec: &FenceSpec) -> FenceSpec {
-        let balanced: BTreeSet<IpAddr> = self.ports.keys().map(|(vip, ..)| *vip).collect();
+    /// Returns a copy of `spec`, the list of VIPs that need a lease, with only the VIPs that have a frontend.
+    ///
+    /// The load balancing tables get a chain for each listed VIP. At each lease renewal the kernel validates all
+    /// frontends once for each of those chains, so needless ones are costly.
+    pub(super) fn fence_of_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
+        let balanced_vips: BTreeSet<IpAddr> = self.ports.keys().map(|(vip, ..)| *vip).collect();
         let mut spec = spec.clone();
-        spec.vips.retain(|vip, _| balanced.contains(vip));
+        spec.vips.retain(|vip, _| balanced_vips.contains(vip));
         spec
     }
 
@@ -128,17 +138,19 @@ impl BalancerSpec {
     }
 }
 
+/// Whether this host needs load balancing rules for the frontend at `address`. A frontend on a real VIP always does.
 fn is_balanced_here(desired: &DataPlane, address: SocketAddr, frontend: &Frontend) -> bool {
     let Some(vip) = desired.vips.get(&address.ip()) else { return false };
     if !vip.host_address {
         return true;
     }
 
-    // Skip a node address and port that is also a backend: its traffic may be another host's forwarded
-    // connection or health check.
+    // The frontend is on a host's own address, which must be assigned to this host. It is also skipped if the same
+    // address and port is one of its backends: that traffic may be another host's forwarded connection or health check.
     vip.held && !frontend.backends.contains_key(&address)
 }
 
+/// Whether any of `ranges` contains one of this node's addresses.
 fn contains_local_address(ranges: &BTreeSet<IpNet>, desired: &DataPlane) -> bool {
     let local_nodes = desired.nodes.values().filter(|node| node.local);
     let mut addresses = local_nodes.flat_map(|node| &node.addresses);
@@ -167,9 +179,9 @@ impl FrontendSpec {
 
         // Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small
         // and can change size.
-        let fits =
-            |size: &&TableSize| size.slots() as usize >= MIN_SLOTS_PER_BACKEND * entries.len();
-        let size = TableSize::ALL.iter().find(fits).copied().unwrap_or_default();
+        let min_slots = MIN_SLOTS_PER_BACKEND * entries.len();
+        let large_enough = TableSize::ALL.iter().find(|size| size.slots() as usize >= min_slots);
+        let size = large_enough.copied().unwrap_or_default();
 
         Self {
             is_node_address: frontend.host_address,
@@ -184,7 +196,7 @@ impl FrontendSpec {
 const BALANCE: &str = "balance";
 const FRONTENDS: &str = "frontends";
 const PORTS: &str = "ports";
-const ELSEWHERE: &str = "elsewhere";
+const REMOTE_BACKENDS: &str = "elsewhere";
 
 /// The IPv4 and IPv6 tables with this name.
 pub(super) fn tables(name: &str) -> [Table<'_>; 2] {
@@ -196,51 +208,56 @@ pub(super) fn name(instance: &str) -> String {
     format!("kube-vip-{instance}.{BALANCE}")
 }
 
-pub(super) fn parts(name: &str) -> [Part<'_>; 2] {
+/// The IPv4 and the IPv6 load balancing table with this name, each marked with the IP version of its VIPs.
+pub(super) fn vip_tables(name: &str) -> [VipTable<'_>; 2] {
     tables(name).map(|table| {
         let v4 = table.family == Family::Ipv4;
-        Part { table, v4, v6: !v4 }
+        VipTable { table, v4, v6: !v4 }
     })
 }
 
-/// Deletes both tables.
+/// Adds the deletion of the IPv4 and the IPv6 table with this name to the batch.
 pub(super) fn remove(batch: &mut Batch, name: &str) {
     for table in tables(name) {
         // Add the table first, because deleting a missing one fails the batch.
-        batch.add_table(table, false);
+        let owned = false;
+        batch.add_table(table, owned);
         batch.delete_table(table);
     }
 }
 
-/// Replaces both tables completely.
+/// Adds commands to the batch that recreate the IPv4 and IPv6 load balancing tables. `balancer` has the frontends and
+/// backends, and `spec` the VIPs, which are balanced only until the deadlines in `leases`. If `owned`, only our netlink
+/// socket can modify the tables.
 pub(super) fn replace_all(
     batch: &mut Batch,
     name: &str,
-    (balanced, spec): (&BalancerSpec, &FenceSpec),
-    terms: &Terms,
+    (balancer, spec): (&BalancerSpec, &FenceSpec),
+    leases: &LeasesByIndex,
     owned: bool,
     now: ClockReading,
 ) {
-    for part in parts(name) {
-        recreate_table(batch, part, spec, owned);
-        let version = Version::of(part);
-        version.add_targets(batch, balanced);
-        version.write_held_addresses(batch, balanced, spec, terms, now);
+    for vip_table in vip_tables(name) {
+        recreate_table(batch, vip_table, spec, owned);
+        let version = Version::of(vip_table);
+        version.add_targets(batch, balancer);
+        version.write_held_addresses(batch, balancer, spec, leases, now);
         // Add the base chains last, so that no packet sees an incomplete table.
         version.add_base_chains(batch);
     }
 }
 
-/// Updates only the lease deadlines.
+/// Adds commands to the batch that update only the lease deadlines in the load balancing tables, which say until when
+/// this host balances each VIP.
 pub(super) fn write_deadlines(
     batch: &mut Batch,
     name: &str,
-    (balanced, spec): (&BalancerSpec, &FenceSpec),
-    terms: &Terms,
+    (balancer, spec): (&BalancerSpec, &FenceSpec),
+    leases: &LeasesByIndex,
     now: ClockReading,
 ) {
-    for part in parts(name) {
-        Version::of(part).write_held_addresses(batch, balanced, spec, terms, now);
+    for vip_table in vip_tables(name) {
+        Version::of(vip_table).write_held_addresses(batch, balancer, spec, leases, now);
     }
 }
 
@@ -250,7 +267,7 @@ type BackendNumbers = BTreeMap<TransportAddr, usize>;
 /// One IP version and its table.
 #[derive(Clone, Copy)]
 struct Version<'n> {
-    part: Part<'n>,
+    vip_table: VipTable<'n>,
     table: Table<'n>,
     v4: bool,
     /// The length of an address in 32-bit words.
@@ -258,9 +275,9 @@ struct Version<'n> {
 }
 
 impl<'n> Version<'n> {
-    fn of(part: Part<'n>) -> Self {
-        let v4 = part.v4;
-        Self { part, table: part.table, v4, words: if v4 { 1 } else { 4 } }
+    fn of(vip_table: VipTable<'n>) -> Self {
+        let v4 = vip_table.v4;
+        Self { vip_table, table: vip_table.table, v4, words: if v4 { 1 } else { 4 } }
     }
 
     fn has(&self, address: IpAddr) -> bool {
@@ -273,23 +290,26 @@ impl<'n> Version<'n> {
         Expression::Packet { offset, length: 4 * self.words, to }
     }
 
-    /// Adds the sets and chains of frontends and backends.
-    fn add_targets(&self, batch: &mut Batch, balanced: &BalancerSpec) {
+    /// Adds the nftables sets and chains for the frontends and backends of this IP version. A batch that is too large
+    /// for one transaction may be split wherever `allow_split` is called.
+    fn add_targets(&self, batch: &mut Batch, balancer: &BalancerSpec) {
         let table = self.table;
         let set = port_set(PORTS, self.v4);
         batch.add_set(table, set);
-        batch.add_set(table, Set { name: ELSEWHERE, ..set });
+        batch.add_set(table, Set { name: REMOTE_BACKENDS, ..set });
         batch.add_set(table, Set { name: FRONTENDS, map: true, ..set });
 
-        for &(address, port, protocol) in &balanced.elsewhere {
+        // Connections to the backends on other hosts are masqueraded.
+        for &(address, port, protocol) in &balancer.elsewhere {
             if self.has(address) {
                 batch.allow_split();
-                self.add_to_set(batch, ELSEWHERE, &key(address, port, protocol));
+                self.add_to_set(batch, REMOTE_BACKENDS, &key(address, port, protocol));
             }
         }
 
+        // Each backend gets a DNAT chain, and each frontend a chain that selects among those.
         let frontends: Vec<_> =
-            balanced.ports.iter().filter(|((vip, ..), _)| self.has(*vip)).collect();
+            balancer.ports.iter().filter(|((vip, ..), _)| self.has(*vip)).collect();
         let backends = number_backends(&frontends);
         for (server, number) in &backends {
             batch.allow_split();
@@ -300,6 +320,7 @@ impl<'n> Version<'n> {
             self.add_frontend(batch, number, *port, frontend, &backends);
         }
 
+        // This chain jumps to the frontend for the packet's destination address, protocol and port.
         batch.add_chain(table, BALANCE, None);
         let lookup = [Expression::Map(One, FRONTENDS)];
         batch.add_rule(table, BALANCE, &[&destination(self.v4)[..], &lookup].concat());
@@ -309,7 +330,8 @@ impl<'n> Version<'n> {
         batch.add_element(self.table, set, Element { key, verdict: None, lifetime: None });
     }
 
-    /// Adds a frontend's chains and set elements.
+    /// Adds the nftables chains of a frontend, which filter clients by source if it is restricted and then select a
+    /// backend, and enters the frontend in the table's sets. `number` makes its chain names unique.
     fn add_frontend(
         &self,
         batch: &mut Batch,
@@ -330,11 +352,12 @@ impl<'n> Version<'n> {
         let key = key(vip, port, protocol);
         let verdict = Some(Verdict::Goto(&chain));
         batch.add_element(self.table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
-        // A node address joins the VIPs, whose connections are masqueraded. Only the ports of real VIPs drop
-        // connections that have missed DNAT.
+
         if frontend.is_node_address {
+            // Only connections to an address in the set of VIPs are masqueraded. Real VIPs are in it already.
             self.add_to_set(batch, vip_set(self.v4), &octets(&vip));
         } else {
+            // New connections to the ports in this set are dropped if they reach the input hook without DNAT.
             self.add_to_set(batch, PORTS, &key);
         }
     }
@@ -353,6 +376,7 @@ impl<'n> Version<'n> {
         for range in sources {
             let mask = octets(&range.netmask());
             let network = octets(&range.network());
+            // `One` is an nftables register.
             let rule = [
                 self.load_source(One),
                 Mask(One, &mask),
@@ -375,7 +399,8 @@ impl<'n> Version<'n> {
 
         let address = octets(&address);
         let port = port.to_be_bytes();
-        // The address takes up to four words, and the port follows it.
+        // DNAT reads its target from nftables registers. The address takes up to four words from the register `One`,
+        // and the port follows it.
         let port_register = Register::Word(4);
         let dnat = [
             Count,
@@ -429,12 +454,14 @@ impl<'n> Version<'n> {
         };
         let slot_map = batch.add_unnamed(self.table, &verdicts);
 
+        // The rule hashes the client into the register `One`, and jumps to the backend chain in that slot.
         let mut selection = self.hash_client(frontend, verdicts.len() as u32);
         selection.push(Expression::MapUnnamed(One, slot_map));
         batch.add_rule(self.table, chain, &[&has_protocol[..], &selection].concat());
     }
 
-    /// The answer of a frontend without backends.
+    /// The nftables action for a connection to a frontend without backends: a drop if the frontend is silent, otherwise
+    /// a TCP reset or an ICMP error.
     fn refusal(&self, protocol: Protocol, frontend: &FrontendSpec) -> Expression<'static> {
         if frontend.silent {
             return Expression::Do(Verdict::Drop);
@@ -447,8 +474,10 @@ impl<'n> Version<'n> {
         })
     }
 
-    /// Hashes the client's address to a slot, together with its port if there is no affinity.
+    /// Builds the nftables expressions that hash a packet to one of `slots`. The hash covers the client's address and,
+    /// unless the frontend has session affinity, its port.
     fn hash_client(&self, frontend: &FrontendSpec, slots: u32) -> Vec<Expression<'static>> {
+        // The hash input is assembled in consecutive 32-bit registers, from word 4 on. `length` counts its bytes.
         let from = Register::Word(4);
         let mut expressions = vec![self.load_source(from)];
         let mut length = 4 * self.words;
@@ -465,20 +494,21 @@ impl<'n> Version<'n> {
         expressions
     }
 
-    /// Writes the held addresses and their deadlines.
+    /// Fills the nftables map of the addresses that this host balances now: each VIP with a valid lease until its
+    /// deadline, and this node's own frontend addresses permanently.
     fn write_held_addresses(
         &self,
         batch: &mut Batch,
-        balanced: &BalancerSpec,
+        balancer: &BalancerSpec,
         spec: &FenceSpec,
-        terms: &Terms,
+        leases: &LeasesByIndex,
         now: ClockReading,
     ) {
-        renew(batch, self.part, spec, terms, Verdict::Goto(BALANCE), now);
+        renew(batch, self.vip_table, spec, leases, Verdict::Goto(BALANCE), now);
 
         // A node address needs no lease, so it is always held.
         let mut node_addresses = BTreeSet::new();
-        for (&(address, ..), frontend) in &balanced.ports {
+        for (&(address, ..), frontend) in &balancer.ports {
             if frontend.is_node_address && self.has(address) {
                 node_addresses.insert(address);
             }
@@ -497,16 +527,21 @@ impl<'n> Version<'n> {
         self.add_drop_chain(batch);
     }
 
-    /// Adds the chains that lead arriving and local connections to the rules of their VIP.
+    /// Adds the two base chains for DNAT: "arriving" for packets from the network, and "own" for those of local
+    /// processes. Each jumps to the rules of the packet's destination if this host currently holds that VIP.
     fn add_translation_chains(&self, batch: &mut Batch) {
         use Expression::{Map, Packet};
 
-        // Look up the destination address in the IP header among the held addresses.
+        // The position of the destination address in the IP header.
         let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
         for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
             batch.add_chain(self.table, chain, Some(hook));
-            let rule = [Packet { offset, length, to: One }, Map(One, held_map(self.v4))];
-            batch.add_rule(self.table, chain, &[UNLESS_EXPIRED, rule].concat());
+            // Both expressions use the nftables register `One`.
+            let load_destination = Packet { offset, length, to: One };
+            let jump_if_held = Map(One, held_map(self.v4));
+            // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
+            let rule = [UNLESS_EXPIRED, [load_destination, jump_if_held]].concat();
+            batch.add_rule(self.table, chain, &rule);
         }
     }
 
@@ -514,39 +549,45 @@ impl<'n> Version<'n> {
     fn add_masquerade_chain(&self, batch: &mut Batch) {
         use Expression::{In, Masquerade, Track};
 
-        let target = if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
+        // Each match loads a value into the nftables register `One`, and then tests whether it is in a set.
+        let original_destination =
+            if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
+        let was_for_vip = [Track(original_destination, One), In(One, vip_set(self.v4))];
+        let load_backend = destination(self.v4);
+        let masquerade_if_remote = [In(One, REMOTE_BACKENDS), Masquerade];
+        // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
+        let rule =
+            [&UNLESS_EXPIRED[..], &was_for_vip, &load_backend, &masquerade_if_remote].concat();
+
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
-        let was_for_vip =
-            [UNLESS_EXPIRED, [Track(target, One), In(One, vip_set(self.v4))]].concat();
-        let masquerade_if_remote = [In(One, ELSEWHERE), Masquerade];
-        batch.add_rule(
-            self.table,
-            "leaving",
-            &[&was_for_vip, &destination(self.v4)[..], &masquerade_if_remote].concat(),
-        );
+        batch.add_rule(self.table, "leaving", &rule);
     }
 
-    /// Drops new connections that still have a frontend's address, because they have bypassed DNAT.
+    /// Adds an input chain that drops new connections which still have a frontend's address, because they have bypassed
+    /// DNAT.
     fn add_drop_chain(&self, batch: &mut Batch) {
         use Expression::{Compare, Do, In, Mask, Track};
 
+        // Each match loads a value into the nftables register `One` and tests it. `Track` loads a conntrack field.
         let new = NEW.to_ne_bytes();
         let is_new = [
             Track(ConntrackKey::State, One),
             Mask(One, &new),
             Compare(One, Comparison::Different, &[0; 4]),
         ];
-        let drop_if_frontend =
-            [&[In(One, PORTS)][..], &UNLESS_EXPIRED, &[Do(Verdict::Drop)]].concat();
+        let load_destination = destination(self.v4);
+        let is_frontend = [In(One, PORTS)];
+        let discard = [Do(Verdict::Drop)];
+        // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
+        let rule =
+            [&is_new[..], &load_destination, &is_frontend, &UNLESS_EXPIRED, &discard].concat();
+
         batch.add_chain(self.table, "missed", Some(Hook::Input));
-        batch.add_rule(
-            self.table,
-            "missed",
-            &[&is_new, &destination(self.v4)[..], &drop_if_frontend].concat(),
-        );
+        batch.add_rule(self.table, "missed", &rule);
     }
 }
 
+/// Gives each distinct backend of `frontends` a consecutive number, which names its nftables chain.
 fn number_backends(frontends: &[(&TransportAddr, &FrontendSpec)]) -> BackendNumbers {
     let mut numbers = BTreeMap::new();
     for ((_, _, protocol), frontend) in frontends {

@@ -77,7 +77,8 @@ impl DeliveryTables {
         self.error.as_deref()
     }
 
-    /// Replaces the targets of some frontends. `None` removes one.
+    /// Updates the DNAT rules of the frontends in `changes` to lead to their new local backends (targets). `None`
+    /// removes a frontend. If a table is missing or the incremental change fails, all tables are written anew.
     pub(crate) fn update(&mut self, changes: Vec<(TransportAddr, Option<Targets>)>) {
         let mut batch = Batch::new();
         let mut all_tables_exist = true;
@@ -104,7 +105,8 @@ impl DeliveryTables {
         }
     }
 
-    /// Writes the tables again if another program has flushed or replaced them. Returns whether it has.
+    /// Writes the DNAT tables again if another program has flushed or replaced them, or the last write failed. Returns
+    /// true if they needed that and are now restored.
     pub(crate) fn repair(&mut self) -> bool {
         let is_intact = self.written.iter().all(|(family, known)| self.identity(*family) == *known);
         if is_intact && self.error.is_none() {
@@ -132,7 +134,8 @@ impl DeliveryTables {
         Ok(has_found)
     }
 
-    /// Recreates the tables with all targets, and records the result in `error` and `written`.
+    /// Recreates the DNAT tables for all frontends, one for each IP version in use. Records any failure in `error`, and
+    /// each table's identity in `written`, by which a later flush or replacement is noticed.
     fn rewrite(&mut self) {
         let mut batch = Batch::new();
         let mut families = Vec::new();
@@ -149,6 +152,7 @@ impl DeliveryTables {
         self.written = families.into_iter().map(|family| (family, self.identity(family))).collect();
     }
 
+    /// Applies a batch to nftables. The netlink socket is kept for the next batch, unless this one fails.
     fn commit(&mut self, batch: Batch) -> Result<(), NetfilterError> {
         if batch.is_empty() {
             return Ok(());
@@ -163,6 +167,8 @@ impl DeliveryTables {
         Ok(())
     }
 
+    /// The kernel's handle of our table in this family, and its number of rules; `None` if it cannot be read. One of
+    /// the two changes if another program replaces or flushes the table.
     fn identity(&self, family: Family) -> Option<(u64, usize)> {
         self.filter.as_ref()?.identity(Table { family, name: &self.name })
     }
@@ -182,7 +188,10 @@ fn backends_by_label(targets: &Targets) -> BTreeMap<u32, SocketAddr> {
     targets.backends.iter().map(|backend| (label_of(*backend), *backend)).collect()
 }
 
-/// Adds to the batch the changes that turn a frontend's `old` targets into the `new` ones.
+/// Adds to the batch the changes that turn a frontend's `old` DNAT targets into the `new` ones.
+///
+/// The nftables map of backends is keyed by frontend and label, the hash with which the eBPF programs tag a packet to
+/// say which backend they have selected.
 fn write_targets(
     batch: &mut Batch,
     table: Table<'_>,
@@ -211,6 +220,7 @@ fn write_targets(
         }
     }
 
+    // The set `MARKED` lists the frontends whose connections need kube-proxy's mark to pass the firewall.
     if new.needs_mark && !old.needs_mark {
         batch.add_element(table, MARKED, Element { key: &frontend, verdict: None, lifetime: None });
     } else if old.needs_mark && !new.needs_mark {
@@ -218,20 +228,23 @@ fn write_targets(
     }
 }
 
+/// Adds commands to the batch that recreate a DNAT table with its chains, but without any frontend.
 fn create(batch: &mut Batch, table: Table<'_>) {
-    // Deleting a missing table would fail the batch.
-    batch.add_table(table, false);
+    // Add the table first, because deleting a missing one would fail the batch.
+    let owned = false;
+    batch.add_table(table, owned);
     batch.delete_table(table);
-    batch.add_table(table, false);
+    batch.add_table(table, owned);
 
     add_translation(batch, table);
     add_marking(batch, table);
 }
 
-/// Adds the map from frontend and label to backend, and the chain that applies DNAT from it.
+/// Adds the nftables map from frontend and label to backend, and the chain that applies DNAT from it. A label is the
+/// hash of a backend, with which the eBPF programs tag a packet to say which backend they have selected.
 fn add_translation(batch: &mut Batch, table: Table<'_>) {
     const CHAIN: &str = "translate";
-    /// The bits that each part takes in the type of a concatenation.
+    /// `nft` encodes the type of a concatenation as one number, with this many bits for the type of each part.
     const TYPE_BITS: u32 = 6;
     /// Types of `nft`.
     const CLASS_ID: u32 = 23;
@@ -240,11 +253,12 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };
 
-    // A key is the address, protocol and port of a frontend, and a label.
+    // A key is the address, protocol and port of a frontend, followed by a label of four bytes. Shifting the type left
+    // makes room for the label's type.
     let ports = port_set(BACKENDS, v4);
     let keys = Set { kind: ports.kind << TYPE_BITS | CLASS_ID, length: ports.length + 4, ..ports };
 
-    // A value is the address and port of a backend.
+    // A value is the address and port of a backend. The address's type is the first of the three in `ports.kind`.
     let address_type = ports.kind >> (2 * TYPE_BITS);
     let value_type = address_type << TYPE_BITS | INET_SERVICE;
     let value_length = 4 * (address_words + 1);
@@ -260,17 +274,24 @@ fn add_translation(batch: &mut Batch, table: Table<'_>) {
     ];
     batch.add_rule(table, CHAIN, &label_from_mac);
 
-    // The label follows the frontend's address, protocol and port in the key.
+    // The key is assembled in consecutive 32-bit registers, starting at `One`: the destination address, then a word
+    // each for protocol, port and label. The lookup overwrites it with the backend's address and port.
+    let label_register = Word(address_words + 2);
+    let backend_port_register = Word(address_words);
     let translation = [
-        Load(Meta::Priority, Word(address_words + 2)),
+        Load(Meta::Priority, label_register),
         Value(One, BACKENDS),
-        Translate { v4, address: One, port: Word(address_words) },
+        Translate { v4, address: One, port: backend_port_register },
     ];
     batch.add_rule(table, CHAIN, &[destination(v4), translation].concat());
 }
 
-/// Adds the chains that lend kube-proxy's mark to new connections of the frontends in `MARKED`, only while they pass
-/// the chain FORWARD.
+/// Adds two chains that set kube-proxy's firewall mark on new connections of the frontends in `MARKED` just before the
+/// chain FORWARD, and clear it just after.
+///
+/// FORWARD may accept only marked connections, but a mark that stayed would make kube-proxy masquerade them. The first
+/// chain also sets the packet's priority to [`LENT_PRIORITY`], so that the second clears only the marks that were
+/// "lent" in this way.
 fn add_marking(batch: &mut Batch, table: Table<'_>) {
     let v4 = table.family == Family::Ipv4;
     let address_words = if v4 { 1 } else { 4 };
@@ -283,18 +304,20 @@ fn add_marking(batch: &mut Batch, table: Table<'_>) {
 
     batch.add_set(table, port_set(MARKED, v4));
 
+    // Each match loads a value into the nftables register `One` and tests it. `Track` loads a conntrack field.
     let is_new = [Track(ConntrackKey::State, One), Mask(One, &new), Compare(One, Different, &zero)];
     let is_translated =
         [Track(ConntrackKey::Status, One), Mask(One, &translated), Compare(One, Different, &zero)];
     // kube-proxy's own connections have the mark already, and keep it.
     let is_unmarked = [Load(Meta::Mark, One), Mask(One, &mark), Compare(One, Equal, &zero)];
+    // Assemble the original destination address, protocol and port in consecutive registers, and look them up.
     let is_listed = [
         Track(if v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 }, One),
         Load(Meta::Transport, Word(address_words)),
         Track(ConntrackKey::TargetPort, Word(address_words + 1)),
         In(One, MARKED),
     ];
-    let lend = [
+    let set_mark_and_priority = [
         Load(Meta::Mark, One),
         SetBits(One, &mark),
         SetMark(One),
@@ -307,7 +330,14 @@ fn add_marking(batch: &mut Batch, table: Table<'_>) {
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
         let number = [protocol as u8];
         let has_protocol = [Load(Meta::Transport, One), Compare(One, Equal, &number)];
-        let rule = [&has_protocol[..], &is_new, &is_translated, &is_unmarked, &is_listed, &lend];
+        let rule = [
+            &has_protocol[..],
+            &is_new,
+            &is_translated,
+            &is_unmarked,
+            &is_listed,
+            &set_mark_and_priority,
+        ];
         batch.add_rule(table, "lend-mark", &rule.concat());
     }
 

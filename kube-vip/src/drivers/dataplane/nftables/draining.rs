@@ -15,30 +15,31 @@ use crate::linux::netfilter::{Filter, NetfilterError};
 use crate::plan::{Backend, DataPlane, ForwardingPath};
 
 /// A frontend and one of its backends.
-type Member = (TransportAddr, SocketAddr);
+type FrontendBackend = (TransportAddr, SocketAddr);
 
 /// Tracks draining backends between reconciliations.
 #[derive(Default)]
 pub(crate) struct DrainingBackends {
     /// The usable UDP backends; `None` before the first call.
-    usable_udp: Option<BTreeSet<Member>>,
+    usable_udp: Option<BTreeSet<FrontendBackend>>,
     /// All backends of the last plan.
-    planned: BTreeSet<Member>,
+    previously_planned: BTreeSet<FrontendBackend>,
     /// The backends that are routed to only for their open connections, as those of a silent host are.
-    suspended: BTreeSet<Member>,
+    on_silent_hosts: BTreeSet<FrontendBackend>,
     vips: BTreeSet<IpAddr>,
     /// When each backend began to drain; `None` once its connections have been ended.
-    draining_since: BTreeMap<Member, Option<Instant>>,
+    draining_since: BTreeMap<FrontendBackend, Option<Instant>>,
 }
 
 impl DrainingBackends {
-    /// Deletes the conntrack entries of timed-out drains, unusable UDP backends, and UDP flows to removed VIPs.
+    /// Deletes the conntrack entries that would keep clients on a useless backend: those of backends whose drain has
+    /// timed out or whose host has died, of unusable UDP backends, and of UDP flows to removed VIPs.
     pub(crate) fn delete_stale_flows(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
-        let usable_udp = members(desired, |protocol, backend| {
+        let usable_udp = select_backends(desired, |protocol, backend| {
             protocol == Protocol::Udp && !backend.excluded && has_path(backend)
         });
         let mut ended = self.track_drains(desired);
-        ended.extend(self.track_suspensions(desired));
+        ended.extend(self.track_silent_hosts(desired));
 
         self.vips.extend(desired.vips.keys());
         let removed_vips: BTreeSet<IpAddr> =
@@ -53,6 +54,8 @@ impl DrainingBackends {
         if may_have_stale_flows {
             delete_flows(desired, &ended, &removed_vips, &usable_udp)?;
             self.vips.retain(|vip| !removed_vips.contains(vip));
+            // `None` records that these backends' connections have been ended, so that their drain does not time out
+            // again.
             self.draining_since.extend(ended.into_iter().map(|member| (member, None)));
         }
 
@@ -60,25 +63,32 @@ impl DrainingBackends {
         Ok(())
     }
 
-    /// Records the suspended backends, and returns those that were suspended and have now lost their path.
-    fn track_suspensions(&mut self, desired: &DataPlane) -> Vec<Member> {
-        // A silent host loses its path when it counts as dead. Another backend then resets its clients.
-        let unreachable = members(desired, |_, backend| backend.weight > 0 && !has_path(backend));
-        let lost = self.suspended.intersection(&unreachable).copied().collect();
+    /// Returns the backends whose host has just been declared dead, so that their connections can be ended.
+    ///
+    /// A host that stops answering first counts as silent: its backends get weight 0, but the kernel still routes their
+    /// open connections. When it counts as dead, they have their weight again, but no path.
+    fn track_silent_hosts(&mut self, desired: &DataPlane) -> Vec<FrontendBackend> {
+        let unreachable =
+            select_backends(desired, |_, backend| backend.weight > 0 && !has_path(backend));
+        let on_dead_hosts = self.on_silent_hosts.intersection(&unreachable).copied().collect();
 
-        self.suspended = members(desired, |_, backend| {
+        // Remember the backends that are in the first stage now, for the next call.
+        self.on_silent_hosts = select_backends(desired, |_, backend| {
             backend.weight == 0 && matches!(backend.way, ForwardingPath::Kernel(_))
         });
-        lost
+        on_dead_hosts
     }
 
-    /// Records when each backend began to drain, and returns those whose drain has timed out.
-    fn track_drains(&mut self, desired: &DataPlane) -> BTreeSet<Member> {
-        let serving = members(desired, |_, backend| backend.weight > 0);
-        let planned = members(desired, |_, _| true);
+    /// Records when each backend began to drain, and returns those whose drain has timed out. A backend drains if it
+    /// has weight 0 or has left the plan.
+    ///
+    /// In `draining_since`, the caller replaces the start time with `None` once it has ended the backend's connections.
+    fn track_drains(&mut self, desired: &DataPlane) -> BTreeSet<FrontendBackend> {
+        let serving = select_backends(desired, |_, backend| backend.weight > 0);
+        let now_planned = select_backends(desired, |_, _| true);
 
         let now = Instant::now();
-        for member in self.planned.union(&planned) {
+        for member in self.previously_planned.union(&now_planned) {
             if serving.contains(member) {
                 self.draining_since.remove(member);
             } else {
@@ -89,9 +99,9 @@ impl DrainingBackends {
         // A removed backend is remembered only while its connections have yet to be ended.
         self.draining_since.retain(|member, since| {
             let awaits_timeout = since.is_some() && desired.drain_timeout.is_some();
-            planned.contains(member) || awaits_timeout
+            now_planned.contains(member) || awaits_timeout
         });
-        self.planned = planned;
+        self.previously_planned = now_planned;
 
         let Some(timeout) = desired.drain_timeout else { return BTreeSet::new() };
         self.draining_since
@@ -107,26 +117,29 @@ fn has_path(backend: &Backend) -> bool {
 }
 
 /// The backends of all frontends that `is_wanted` selects.
-fn members(desired: &DataPlane, is_wanted: fn(Protocol, &Backend) -> bool) -> BTreeSet<Member> {
-    let mut members = BTreeSet::new();
+fn select_backends(
+    desired: &DataPlane,
+    is_wanted: fn(Protocol, &Backend) -> bool,
+) -> BTreeSet<FrontendBackend> {
+    let mut selected = BTreeSet::new();
     for (port, frontend) in desired.frontends.iter() {
         let (_, _, protocol) = *port;
         for (address, backend) in &frontend.backends {
             if is_wanted(protocol, backend) {
-                members.insert((*port, *address));
+                selected.insert((*port, *address));
             }
         }
     }
-    members
+    selected
 }
 
-/// Deletes all flows to the `ended` backends, and the UDP flows of frontends and `removed_vips` whose backend is not
-/// usable.
+/// Deletes conntrack entries: all those to the `ended` backends, and those of the UDP flows that this host has
+/// translated, for a frontend or one of the `removed_vips`, to a backend that is not in `usable_udp`.
 fn delete_flows(
     desired: &DataPlane,
-    ended: &BTreeSet<Member>,
+    ended: &BTreeSet<FrontendBackend>,
     removed_vips: &BTreeSet<IpAddr>,
-    usable_udp: &BTreeSet<Member>,
+    usable_udp: &BTreeSet<FrontendBackend>,
 ) -> Result<(), NetfilterError> {
     Filter::open()?.delete_connections(|connection| {
         let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
@@ -135,13 +148,14 @@ fn delete_flows(
 
         let vip = connection.target.ip();
         let port = (vip, connection.target.port(), protocol);
-        let member = (port, connection.server);
+        let backend = (port, connection.server);
 
         let is_balanced = desired.frontends.contains_key(&port) || removed_vips.contains(&vip);
         // A flow without DNAT goes to another host that owns the VIP.
-        let is_ours = is_balanced && connection.server != connection.target;
-        let is_lost = protocol == Protocol::Udp && is_ours && !usable_udp.contains(&member);
-        ended.contains(&member) || is_lost
+        let is_translated_here = is_balanced && connection.server != connection.target;
+        let is_stale_udp =
+            protocol == Protocol::Udp && is_translated_here && !usable_udp.contains(&backend);
+        ended.contains(&backend) || is_stale_udp
     })?;
     Ok(())
 }

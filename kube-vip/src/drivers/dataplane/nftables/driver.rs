@@ -25,7 +25,7 @@ pub(crate) struct NftDataPlane {
     /// Why the fence is not installed.
     last_error: Option<String>,
     /// Why load balancing is disabled.
-    unbalanced: Option<String>,
+    balancer_error: Option<String>,
     /// See [`FenceSpec::lifetime`].
     pub(crate) lifetime: Option<Duration>,
     drains: DrainingBackends,
@@ -39,13 +39,13 @@ impl NftDataPlane {
             Ok(nft_fence) => (Some(nft_fence), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        let unbalanced = last_error.clone();
+        let balancer_error = last_error.clone();
 
         Self {
             nft_fence,
             lease_indices: Ids::new(0, LEASES as u32),
             last_error,
-            unbalanced,
+            balancer_error,
             lifetime: None,
             drains: DrainingBackends::default(),
             untranslated: Untranslated::default(),
@@ -68,11 +68,12 @@ impl NftDataPlane {
     }
 
     /// Why load balancing is disabled.
-    pub(crate) fn unbalanced(&self) -> Option<&str> {
-        self.unbalanced.as_deref()
+    pub(crate) fn balancer_error(&self) -> Option<&str> {
+        self.balancer_error.as_deref()
     }
 
-    /// Blocks announcements of VIPs without a lease on these interfaces. Returns whether the fence is installed.
+    /// Installs the fence: nftables rules that keep this host from announcing any of `vips` on `interfaces` (names and
+    /// indices) unless it has a valid lease for it. Returns whether the rules are installed. A new failure is logged.
     pub(crate) fn set_vips<'v>(
         &mut self,
         interfaces: BTreeMap<String, u32>,
@@ -102,12 +103,15 @@ impl NftDataPlane {
         Ok(self.last_error.is_none())
     }
 
-    /// Ends lost leases, updates the rules, then starts new leases.
+    /// Ends lost leases, updates the nftables rules, starts new leases, and then deletes outdated conntrack entries.
+    ///
+    /// `self.nft_fence` writes all of this instance's rules, including those for load balancing. `fence` tracks the
+    /// leases, and passes their deadlines on to it.
     pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         self.end_lost_leases(desired, fence)?;
 
         if let Some(nft_fence) = &self.nft_fence {
-            nft_fence.balance(BalancerSpec::of(desired));
+            nft_fence.set_balancer(BalancerSpec::of(desired));
         }
 
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
@@ -119,18 +123,19 @@ impl NftDataPlane {
         }
 
         let Some(nft_fence) = &self.nft_fence else { return Ok(()) };
-        let unbalanced = nft_fence.flush();
-        if let Some(reason) = &unbalanced
-            && self.unbalanced != unbalanced
+        // This waits until the new leases and the load balancing rules are in the kernel.
+        let balancer_error = nft_fence.write_now();
+        if let Some(reason) = &balancer_error
+            && self.balancer_error != balancer_error
         {
             warn!(%reason, "load balancing is disabled");
         }
-        self.unbalanced = unbalanced;
+        self.balancer_error = balancer_error;
 
         if let Err(error) = self.untranslated.delete_entries(desired) {
             warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
         }
-        // This must follow the rule update, or new flows could still reach those backends.
+        // This must follow the rule update, or new flows could still reach the removed backends.
         if let Err(error) = self.drains.delete_stale_flows(desired) {
             warn!(%error, "failed to delete the conntrack entries of removed backends");
         }
@@ -142,23 +147,27 @@ impl NftDataPlane {
         let known: Vec<_> = self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
         let mut lost = Vec::new();
         for &(address, index) in &known {
-            let keeps_lease =
+            // This host holds a VIP if it was elected for it, or if all hosts share it.
+            let is_held_here =
                 desired.vips.get(&address).is_some_and(|vip| vip.grant.is_some() || is_shared(vip));
-            if !keeps_lease {
+            if !is_held_here {
                 lost.push((address, index));
             }
         }
         fence.give_up_each(&lost)?;
 
         for (vip, _) in known {
-            if !desired.has_lease(&vip) {
+            // A VIP keeps its index while it is in the plan, even if another host holds it.
+            let is_still_a_vip = desired.has_lease(&vip);
+            if !is_still_a_vip {
                 self.lease_indices.release(&vip);
             }
         }
         Ok(())
     }
 
-    /// Activates the granted leases, and unlimited ones for the VIPs that all hosts hold.
+    /// Starts the leases that let this host answer for and balance its VIPs. A VIP that the election has granted gets
+    /// the election's deadline. A routed VIP that all hosts share has no election, and gets no deadline.
     fn start_leases(&self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         for (vip, grant) in desired.leases() {
             if let (Some(grant), Some(index)) = (grant, self.lease_indices.get(vip)) {
@@ -175,12 +184,13 @@ impl NftDataPlane {
         Ok(())
     }
 
-    /// Restarts the rules' lifetime. The writer logs a failure.
+    /// Extends the lifetime of the rules, if they have one, by writing them again. A failure is logged by the thread
+    /// that writes them.
     pub(crate) fn refresh(&self) {
         if let Some(nft_fence) = &self.nft_fence
             && self.lifetime.is_some()
         {
-            nft_fence.flush();
+            nft_fence.write_now();
         }
     }
 

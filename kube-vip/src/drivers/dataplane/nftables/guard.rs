@@ -42,7 +42,9 @@ impl Guard {
         Self { vips: vips.collect(), ports: desired.service_proxy_ports.clone() }
     }
 
-    /// Replaces the tables, which take effect with [`refresh`](Self::refresh).
+    /// Adds commands to the batch that recreate the guard tables, which drop new connections to the ports of a VIP that
+    /// no Service has. They take effect with [`refresh`](Self::refresh). If `owned`, only our netlink socket can modify
+    /// them.
     pub(super) fn write(&self, batch: &mut Batch, name: &str, owned: bool) {
         balance::remove(batch, name);
         for (table, v4) in self.tables(name) {
@@ -60,15 +62,16 @@ impl Guard {
         }
     }
 
-    /// The tables that have VIPs, with true for IPv4.
+    /// The guard table of each IP version that has a guarded VIP, as `(table, is_ipv4)`.
     fn tables<'n>(&self, name: &'n str) -> impl Iterator<Item = (Table<'n>, bool)> {
         let tables =
             balance::tables(name).into_iter().map(|table| (table, table.family == Family::Ipv4));
         tables.filter(|(_, v4)| self.vips.iter().any(|vip| vip.is_ipv4() == *v4))
     }
 
+    /// Adds two nftables sets for one IP version: the guarded VIPs, and those of their ports that stay open.
     fn add_sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
-        // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
+        // The key's type (`TYPE_IPADDR` or `TYPE_IP6ADDR` of nft) and its length in bytes.
         let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
         batch.add_set(table, Set { name: VIPS, kind, length, map: false, timeout: false });
         batch.add_set(table, port_set(PORTS, v4));
@@ -96,8 +99,12 @@ fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
 
     let icmp = [if v4 { ICMP } else { ICMPV6 }];
     let [address, protocol, port] = destination(v4);
+
+    // Each match loads a value into the nftables register `One` and tests it.
     let allowed: [&[Expression<'_>]; 4] = [
+        // An open port.
         &[address, protocol, port, In(One, PORTS)],
+        // A connection that conntrack knows.
         &[
             Track(ConntrackKey::State, One),
             Mask(One, &ESTABLISHED_OR_RELATED),
@@ -111,6 +118,7 @@ fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
     for condition in allowed {
         batch.add_rule(table, GUARD, &[condition, &[Do(Verdict::Accept)]].concat());
     }
+    // `UNLESS_EXPIRED` disables the drop once the agent has stopped refreshing the table.
     batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, [Count, Do(Verdict::Drop)]].concat());
 
     batch.add_chain(table, ENTRY, Some(Hook::Prerouting));

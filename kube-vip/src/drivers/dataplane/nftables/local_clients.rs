@@ -6,7 +6,7 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 use super::balance::{self, BalancerSpec};
-use super::rules::{ClockReading, FenceSpec, Terms};
+use super::rules::{ClockReading, FenceSpec, LeasesByIndex};
 use crate::linux::netfilter::expiry;
 use crate::linux::netfilter::{Batch, Filter};
 use crate::plan::DataPlane;
@@ -23,7 +23,8 @@ pub(crate) struct LocalClientRules {
 }
 
 impl LocalClientRules {
-    /// Writes no rules yet.
+    /// Prepares the nftables rules that balance this host's own connections. Nothing is written until
+    /// [`apply`](Self::apply).
     pub(crate) fn of(instance: &str) -> Self {
         Self {
             name: balance::name(instance),
@@ -33,7 +34,8 @@ impl LocalClientRules {
         }
     }
 
-    /// Installs the rules if `is_needed`, and removes them otherwise.
+    /// Installs the nftables rules that balance this host's own connections if `is_needed`, and removes them otherwise.
+    /// A failure is logged once, and the next call retries.
     pub(crate) fn apply(&mut self, desired: &DataPlane, is_needed: bool) {
         let wanted = if is_needed {
             BalancerSpec::for_own_clients(desired)
@@ -76,7 +78,14 @@ impl LocalClientRules {
         let spec = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
         let now = ClockReading::now();
         let owned = false;
-        balance::replace_all(&mut batch, &self.name, (wanted, &spec), &Terms::new(), owned, now);
+        balance::replace_all(
+            &mut batch,
+            &self.name,
+            (wanted, &spec),
+            &LeasesByIndex::new(),
+            owned,
+            now,
+        );
         batch
     }
 

@@ -32,7 +32,7 @@ use std::time::Duration;
 use kube_vip_common::lease::Lease;
 use tracing::{info, warn};
 
-use self::rules::{ClockReading, Terms};
+use self::rules::{ClockReading, LeasesByIndex};
 use self::writer::Writer;
 use crate::linux::boot_time;
 use crate::linux::netfilter::{Batch, Filter, NetfilterError};
@@ -71,15 +71,15 @@ struct Shared {
 #[derive(Default)]
 struct State {
     spec: FenceSpec,
-    terms: Terms,
+    leases: LeasesByIndex,
     /// The desired load balancing; `None` keeps a previous agent's rules.
-    balanced: Option<Arc<BalancerSpec>>,
+    balancer: Option<Arc<BalancerSpec>>,
     /// Why the kernel rejected the load balancing rules.
-    unbalanced: Option<String>,
+    balancer_error: Option<String>,
     /// The leases that the kernel has acknowledged.
-    written: Terms,
+    written: LeasesByIndex,
     /// The leases in flight, including those of failed writes that may still have been applied.
-    sent: Terms,
+    sent: LeasesByIndex,
     requested_changes: u64,
     /// The number of requested changes that the writer has attempted.
     attempted_changes: u64,
@@ -90,25 +90,26 @@ struct State {
     fence_hook: Option<FenceHook>,
     /// Rejected load balancing rules should be retried.
     retry_balancer: bool,
-    closing: bool,
+    is_removing_rules: bool,
     /// The writer ends, and leaves the rules in place.
-    releasing: bool,
+    is_handing_over: bool,
 }
 
 impl State {
-    /// The requested, in-flight or written version of a lease, whichever ends last.
+    /// Returns the version of a lease that ends last, among the one that the kernel has acknowledged (`written`), the
+    /// one in flight (`sent`), and the requested one (`leases`).
     fn latest(&self, index: u32) -> Lease {
-        let all = [&self.written, &self.sent, &self.terms];
-        let known = all.into_iter().filter_map(|terms| terms.get(&index));
+        let all = [&self.written, &self.sent, &self.leases];
+        let known = all.into_iter().filter_map(|leases| leases.get(&index));
         known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
     }
 
-    /// The indices of the leases that have ended since the last write; `None` if there are none, or anything else needs
-    /// writing.
+    /// If the only pending change is that some leases have ended, returns their indices, so that a small nftables
+    /// transaction suffices. Returns `None` if no lease has ended, or anything else needs writing.
     fn only_ended(&self) -> Option<Vec<u32>> {
         let now = boot_time();
         let mut ended = Vec::new();
-        for (index, lease) in &self.terms {
+        for (index, lease) in &self.leases {
             if self.written.get(index) == Some(lease) {
                 continue;
             }
@@ -124,17 +125,17 @@ impl State {
         Some(ended)
     }
 
-    /// Copies what is to be written, and marks it as in flight. On a retry, `writer` forgets the rules that the kernel
-    /// has rejected.
+    /// Copies the state that the writer thread must write to nftables, and marks its leases as in flight. If a retry of
+    /// the load balancing rules was requested, makes `writer` forget that the kernel has rejected them.
     fn take_request(&mut self, writer: &mut Writer) -> WriteRequest {
         self.urgent = false;
         let request = WriteRequest {
             spec: self.spec.clone(),
-            terms: self.terms.clone(),
-            balanced: self.balanced.clone(),
+            leases: self.leases.clone(),
+            balancer: self.balancer.clone(),
             ended: self.only_ended(),
             change_number: self.requested_changes,
-            closing: self.closing,
+            is_removing_rules: self.is_removing_rules,
         };
 
         if std::mem::take(&mut self.retry_balancer) {
@@ -146,7 +147,7 @@ impl State {
 
     /// Marks the requested leases as in flight, keeping the later deadline of each.
     fn mark_sent(&mut self) {
-        for (index, lease) in &self.terms {
+        for (index, lease) in &self.leases {
             let sent = self.sent.entry(*index).or_insert(*lease);
             if lease.until > sent.until {
                 *sent = *lease;
@@ -154,7 +155,8 @@ impl State {
         }
     }
 
-    fn record_success(&mut self, written: Terms) {
+    /// Records that the kernel now has the leases in `written`, and logs the end of any earlier failure.
+    fn record_success(&mut self, written: LeasesByIndex) {
         if self.failure.take().is_some() {
             info!("nftables lease updates have recovered");
         }
@@ -162,6 +164,7 @@ impl State {
         self.sent.clear();
     }
 
+    /// Records a failed nftables write for the callers that wait for it. Only the first in a row is logged.
     fn record_failure(&mut self, error: &NetfilterError) {
         if self.failure.is_none() {
             warn!(%error, "failed to update the nftables fence; VIP leases will expire at their deadline");
@@ -178,19 +181,21 @@ impl State {
 /// The part of [`State`] that one write applies.
 struct WriteRequest {
     spec: FenceSpec,
-    terms: Terms,
-    balanced: Option<Arc<BalancerSpec>>,
+    leases: LeasesByIndex,
+    balancer: Option<Arc<BalancerSpec>>,
     /// See [`State::only_ended`].
     ended: Option<Vec<u32>>,
     /// The number of requested changes that this covers.
     change_number: u64,
-    closing: bool,
+    is_removing_rules: bool,
 }
 
 impl WriteRequest {
-    /// Applies the request. A full write sets `wall_offset` to the wall clock's present offset from boot time.
+    /// Writes this request to nftables: removes all rules, ends some leases, or writes everything. The rules hold
+    /// wall-clock deadlines, so a full write stores the wall clock's offset from boot time in `wall_offset`, by which a
+    /// later clock step is detected.
     fn write(&self, writer: &mut Writer, wall_offset: &mut u64) -> Result<(), NetfilterError> {
-        if self.closing {
+        if self.is_removing_rules {
             return writer.remove();
         }
         // Ending leases alone needs only a small transaction. If that fails, everything is written.
@@ -201,7 +206,7 @@ impl WriteRequest {
         }
 
         *wall_offset = ClockReading::now().wall_offset();
-        writer.write(&self.spec, self.balanced.as_ref(), &self.terms)
+        writer.write(&self.spec, self.balancer.as_ref(), &self.leases)
     }
 }
 
@@ -236,7 +241,8 @@ impl NftFence {
         Ok(Self(shared))
     }
 
-    /// Sets the fenced VIPs and interfaces, and waits for the write. VIPs without a lease are blocked.
+    /// Sets the VIPs and interfaces that the nftables rules cover, and waits until the kernel has them. This host can
+    /// then announce a VIP only while it has a lease for it.
     pub(crate) fn set_vips(&self, spec: FenceSpec) -> io::Result<()> {
         let mut state = self.0.lock();
         if state.spec == spec && state.failure.is_none() {
@@ -247,20 +253,20 @@ impl NftFence {
     }
 
     /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
-    pub(crate) fn balance(&self, balanced: BalancerSpec) {
+    pub(crate) fn set_balancer(&self, balancer: BalancerSpec) {
         let mut state = self.0.lock();
-        if state.balanced.as_deref() != Some(&balanced) {
-            state.balanced = Some(Arc::new(balanced));
+        if state.balancer.as_deref() != Some(&balancer) {
+            state.balancer = Some(Arc::new(balancer));
         }
     }
 
     /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
     /// is disabled.
-    pub(crate) fn flush(&self) -> Option<String> {
+    pub(crate) fn write_now(&self) -> Option<String> {
         let mut state = self.0.lock();
         state.retry_balancer = true;
         match self.0.write_and_wait(state, WRITE_TIMEOUT) {
-            Ok(()) => self.0.lock().unbalanced.clone(),
+            Ok(()) => self.0.lock().balancer_error.clone(),
             Err(error) => Some(error.to_string()),
         }
     }
@@ -287,14 +293,15 @@ impl NftFence {
     pub(crate) fn set(&self, index: u32, lease: Lease) -> io::Result<()> {
         let mut state = self.0.lock();
         let now = boot_time();
-        let held = state.written.get(&index).is_some_and(|old| old.holds_at(now));
-        if held && lease.holds_at(now) {
+        let is_valid_in_kernel = state.written.get(&index).is_some_and(|old| old.holds_at(now));
+        let is_renewal = is_valid_in_kernel && lease.holds_at(now);
+        if is_renewal {
             drop(state);
             self.queue(index, lease);
             return Ok(());
         }
 
-        state.terms.insert(index, lease);
+        state.leases.insert(index, lease);
         self.0.write_and_wait(state, LEASE_WRITE_TIMEOUT)
     }
 
@@ -306,7 +313,7 @@ impl NftFence {
         for &index in indices {
             let lease = state.latest(index);
             if lease.until > now {
-                state.terms.insert(index, Lease { until: now, ..lease });
+                state.leases.insert(index, Lease { until: now, ..lease });
                 count += 1;
             }
         }
@@ -321,22 +328,27 @@ impl NftFence {
     /// Starts or renews a lease without waiting, so that many share one transaction.
     pub(crate) fn queue(&self, index: u32, lease: Lease) {
         let mut state = self.0.lock();
-        state.terms.insert(index, lease);
+        state.leases.insert(index, lease);
         state.requested_changes += 1;
         self.0.requested.notify_one();
+    }
+
+    /// Leaves a lease out of future writes, without requesting one.
+    fn forget(&self, index: u32) {
+        self.0.lock().leases.remove(&index);
     }
 
     /// Removes all rules and leases.
     pub(crate) fn close(&self) -> io::Result<()> {
         let mut state = self.0.lock();
-        state.closing = true;
+        state.is_removing_rules = true;
         self.0.write_and_wait(state, WRITE_TIMEOUT)
     }
 
     /// Closes the writer's socket, which owns the tables, so that another process can change them.
     pub(crate) fn release(&self) {
         let mut state = self.0.lock();
-        state.releasing = true;
+        state.is_handing_over = true;
         let _ = self.0.write_and_wait(state, WRITE_TIMEOUT);
     }
 }
@@ -372,12 +384,15 @@ impl Shared {
         }
     }
 
-    /// Waits for a requested change, or for a wall-clock step that invalidates the deadlines.
+    /// Blocks the writer thread until a change is requested, or the wall clock is stepped. The rules hold lease
+    /// deadlines as wall-clock times, so a step means that they must be written again. `wall_offset` is the wall
+    /// clock's offset from boot time when they were written.
     fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
         while state.requested_changes == state.attempted_changes {
             let now = boot_time();
             let has_deadline = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
+            // Without a pending deadline, the clock need not be polled.
             if !state.written.values().any(has_deadline) {
                 state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
@@ -400,9 +415,11 @@ fn has_clock_stepped(old_offset: u64) -> bool {
     step.unsigned_abs() > CLOCK_STEP_THRESHOLD
 }
 
-/// The writer thread: writes each requested state to the kernel and publishes the result, until the fence is closed or
-/// released.
+/// The writer thread: writes each requested state to the kernel, and publishes the result in `shared`. It ends when it
+/// has removed the rules, or has handed them over to another agent.
 fn run(mut writer: Writer, shared: &Shared) {
+    // The offset of the wall clock from boot time at the last full write. The rules hold wall-clock deadlines, so they
+    // must be written again if that offset jumps.
     let mut wall_offset = 0;
     loop {
         let mut state = shared.wait_for_change(wall_offset);
@@ -413,11 +430,13 @@ fn run(mut writer: Writer, shared: &Shared) {
             state = shared.lock();
         }
 
-        if state.releasing {
+        if state.is_handing_over {
+            // Closing the writer's socket ends its ownership of the tables.
             drop(writer);
             state.failure =
                 Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
-            // All present and future requests fail at once.
+            // Callers wait until `attempted_changes` reaches their request's number. With the maximum, all present and
+            // future ones return at once, with the failure above.
             state.attempted_changes = u64::MAX;
             shared.done.notify_all();
             return;
@@ -429,18 +448,19 @@ fn run(mut writer: Writer, shared: &Shared) {
 
         let result = request.write(&mut writer, &mut wall_offset);
 
+        // Publish the result, and wake the callers that wait for it.
         let mut state = shared.lock();
-        state.unbalanced = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
+        state.balancer_error = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
         state.attempted_changes = request.change_number;
         match result {
-            Ok(()) if request.closing => state.record_success(Terms::new()),
-            Ok(()) => state.record_success(request.terms),
+            Ok(()) if request.is_removing_rules => state.record_success(LeasesByIndex::new()),
+            Ok(()) => state.record_success(request.leases),
             Err(error) => state.record_failure(&error),
         }
         state.fence_hook = writer.installed.as_ref().map(|fence| fence.options.fence_hook);
 
         shared.done.notify_all();
-        if request.closing {
+        if request.is_removing_rules {
             return;
         }
     }
@@ -456,13 +476,16 @@ pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
     }
 }
 
-fn remove(filter: &Filter, name: &str, balance: &str) -> Result<bool, NetfilterError> {
-    let copy = copy_name(balance);
-    let guard = guard::name(name);
-    let trace = format!("{name}.{TRACE}");
-    // Remove the load balancer first, and the fence last.
-    let names = [balance, &copy, &guard, &trace];
-    let tables = names.into_iter().flat_map(balance::tables).chain(rules::tables(name));
+/// Deletes an instance's nftables tables, and returns whether there were any. The fence, the tables that block VIPs
+/// without a lease, is deleted last.
+fn remove(filter: &Filter, fence_name: &str, balancer_name: &str) -> Result<bool, NetfilterError> {
+    let balancer_copy_name = copy_name(balancer_name);
+    let guard_name = guard::name(fence_name);
+    let trace_name = format!("{fence_name}.{TRACE}");
+
+    // Like the load balancer, each of these has an IPv4 and an IPv6 table.
+    let names = [balancer_name, &balancer_copy_name, &guard_name, &trace_name];
+    let tables = names.into_iter().flat_map(balance::tables).chain(rules::tables(fence_name));
 
     let mut found = false;
     for table in tables {

@@ -1,6 +1,7 @@
 //! Resets the segments that the eBPF programs deliver to the closed port, where the host's firewall would drop them.
 //!
-//! The rule admits nothing. It matches the TTL instead of the port, which another socket may get after the agent's exit.
+//! The rule admits nothing. It matches the TTL instead of the port, which another socket may get after the agent's
+//! exit.
 
 use kube_vip_common::mark::REFUSED_TTL;
 use tracing::warn;
@@ -35,7 +36,8 @@ impl ResetRules {
         Some(Self { name: table_name(instance), filter, unsupported: Vec::new() })
     }
 
-    /// Writes the rules if they are missing, as they are after a firewall has flushed the ruleset.
+    /// Writes the nftables rule for TCP resets for each IP version in use, if it is missing, as it is after a firewall
+    /// has flushed the ruleset. An IP version whose rule the kernel refuses is not tried again.
     pub(crate) fn ensure(&mut self, has_ipv6: bool) {
         for table in tables(&self.name) {
             let is_served = table.family == Family::Ipv4 || has_ipv6;
@@ -57,14 +59,17 @@ impl ResetRules {
     }
 }
 
-/// Recreates a table with the one rule that resets TCP segments whose TTL is `REFUSED_TTL`.
+/// Recreates a table with one rule, which resets TCP segments whose TTL is `REFUSED_TTL`. The eBPF programs mark the
+/// segments that they want reset in that way, because the host's firewall might otherwise drop them.
 fn write(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
-    // Deleting a missing table would fail the batch.
+    // Add the table first, because deleting a missing one would fail the batch.
+    let owned = false;
     let mut batch = Batch::new();
-    batch.add_table(table, false);
+    batch.add_table(table, owned);
     batch.delete_table(table);
-    batch.add_table(table, false);
+    batch.add_table(table, owned);
 
+    // The offset of the TTL or hop limit in the IP header. Each match loads a value into the register `One`.
     let ttl_offset = if table.family == Family::Ipv4 { 8 } else { 7 };
     let rule = [
         Packet { offset: ttl_offset, length: 1, to: One },

@@ -35,7 +35,7 @@ pub(crate) struct FenceSpec {
 }
 
 /// Leases by index.
-pub(super) type Terms = BTreeMap<u32, Lease>;
+pub(super) type LeasesByIndex = BTreeMap<u32, Lease>;
 
 /// The netfilter hook of the fence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,34 +81,36 @@ impl ClockReading {
         self.wall.wrapping_sub(self.boot)
     }
 
-    /// A lease's deadline; `None` if it has expired.
+    /// Converts a lease's deadline from boot time to the two forms that the nftables rules need: a wall-clock time, and
+    /// a timeout for a set element. Returns `None` if the lease has expired, or has less than a millisecond left.
     fn deadline(&self, lease: Lease) -> Option<Deadline> {
-        if lease.until == u64::MAX {
+        let is_unlimited = lease.until == u64::MAX;
+        if is_unlimited {
             return Some(Deadline { wall: u64::MAX, lifetime: None });
         }
         if !lease.holds_at(self.boot) {
             return None;
         }
 
-        let left = lease.until.checked_sub(self.boot)?;
-        let lifetime = Duration::from_millis(left / 1_000_000);
+        let nanos_left = lease.until.checked_sub(self.boot)?;
+        let lifetime = Duration::from_millis(nanos_left / 1_000_000);
         // nftables treats a zero timeout as infinite.
         if lifetime.is_zero() {
             return None;
         }
-        Some(Deadline { wall: self.wall.saturating_add(left), lifetime: Some(lifetime) })
+        Some(Deadline { wall: self.wall.saturating_add(nanos_left), lifetime: Some(lifetime) })
     }
 }
 
 /// A table and the IP versions of the VIPs that it handles.
 #[derive(Clone, Copy)]
-pub(super) struct Part<'n> {
+pub(super) struct VipTable<'n> {
     pub(super) table: Table<'n>,
     pub(super) v4: bool,
     pub(super) v6: bool,
 }
 
-impl Part<'_> {
+impl VipTable<'_> {
     fn has(&self, vip: &IpAddr) -> bool {
         if vip.is_ipv4() { self.v4 } else { self.v6 }
     }
@@ -119,18 +121,26 @@ impl Part<'_> {
     }
 }
 
-/// The fence's tables. Tunnels need one for each IP version of the outer packets, and each of those handles all VIPs.
-pub(super) fn parts<'n>(name: &'n str, spec: &FenceSpec, fence_hook: FenceHook) -> Vec<Part<'n>> {
-    let both = |family| Part { table: Table { family, name }, v4: true, v6: true };
+/// The nftables tables that keep this host from announcing VIPs without a lease, each with the IP versions of the VIPs
+/// that it handles.
+pub(super) fn vip_tables<'n>(
+    name: &'n str,
+    spec: &FenceSpec,
+    fence_hook: FenceHook,
+) -> Vec<VipTable<'n>> {
+    let table = |family| Table { family, name };
+    let for_all_vips = |family| VipTable { table: table(family), v4: true, v6: true };
     if spec.tunnels {
-        return vec![both(Family::Ipv4), both(Family::Ipv6)];
+        // A table's family is that of a tunnel's outer packets, which need not be the family of its VIP.
+        return vec![for_all_vips(Family::Ipv4), for_all_vips(Family::Ipv6)];
     }
 
     match fence_hook {
-        FenceHook::Egress => vec![both(Family::Device)],
-        FenceHook::Output => {
-            vec![Part { v6: false, ..both(Family::Arp) }, Part { v4: false, ..both(Family::Ipv6) }]
-        }
+        FenceHook::Egress => vec![for_all_vips(Family::Device)],
+        FenceHook::Output => vec![
+            VipTable { table: table(Family::Arp), v4: true, v6: false },
+            VipTable { table: table(Family::Ipv6), v4: false, v6: true },
+        ],
     }
 }
 
@@ -139,29 +149,32 @@ pub(super) fn tables(name: &str) -> [Table<'_>; 4] {
     [Family::Device, Family::Arp, Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
-/// Builds a batch that replaces the fence tables completely.
+/// Builds a batch that recreates the fence: the nftables tables that keep this host from announcing a VIP in `spec`
+/// unless it has a valid lease for it.
 pub(super) fn replace_all(
     name: &str,
     spec: &FenceSpec,
-    terms: &Terms,
+    leases: &LeasesByIndex,
     options: FenceOptions,
     now: ClockReading,
 ) -> Batch {
     let FenceOptions { fence_hook, owned } = options;
     let mut batch = Batch::new();
-    for part in parts(name, spec, fence_hook) {
-        recreate_table(&mut batch, part, spec, owned);
-        renew(&mut batch, part, spec, terms, Verdict::Accept, now);
+    for vip_table in vip_tables(name, spec, fence_hook) {
+        recreate_table(&mut batch, vip_table, spec, owned);
+        renew(&mut batch, vip_table, spec, leases, Verdict::Accept, now);
     }
 
     // Add the base chains last, so that no packet sees an incomplete table.
-    for part in parts(name, spec, fence_hook) {
-        add_claims_chain(&mut batch, part.table, spec);
+    for vip_table in vip_tables(name, spec, fence_hook) {
+        add_claims_chain(&mut batch, vip_table.table, spec);
     }
     batch
 }
 
-/// Adds the base chain that sends claims of a held VIP to its lease chain, and drops those of any other VIP.
+/// Adds the base chain that filters "claims", the outgoing packets that tell the network that this host has a VIP, such
+/// as ARP replies. If this host holds the VIP, the packet goes on to a chain that checks the lease's deadline. Claims
+/// of any other VIP are dropped.
 fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     if spec.tunnels {
         batch.add_chain(table, CLAIMS, Some(Hook::OutputFirst));
@@ -173,6 +186,7 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     let hook = match table.family {
         Family::Device => Hook::Egress(&devices),
         Family::Arp => Hook::ArpOutput,
+        // Only tunnels have an IPv4 table, and they were handled above.
         Family::Ipv4 | Family::Ipv6 => Hook::Ipv6Output,
     };
     batch.add_chain(table, CLAIMS, Some(hook));
@@ -183,42 +197,51 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
 
         let is_vip = [Expression::In(Register::One, vip_set(v4))];
         let discard = [Expression::Do(Verdict::Drop)];
+        // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
         batch.add_rule(table, CLAIMS, &[&matcher[..], &is_vip, &UNLESS_EXPIRED, &discard].concat());
     }
 }
 
-/// Updates only the lease deadlines.
+/// Adds commands to the batch that update only the lease deadlines in the fence tables, which say until when this host
+/// may announce each VIP.
 pub(super) fn write_deadlines(
     batch: &mut Batch,
     name: &str,
     spec: &FenceSpec,
-    terms: &Terms,
+    leases: &LeasesByIndex,
     fence_hook: FenceHook,
     now: ClockReading,
 ) {
-    for part in parts(name, spec, fence_hook) {
-        renew(batch, part, spec, terms, Verdict::Accept, now);
+    for vip_table in vip_tables(name, spec, fence_hook) {
+        renew(batch, vip_table, spec, leases, Verdict::Accept, now);
     }
 }
 
-/// Recreates a table with all VIPs and no leases.
-pub(super) fn recreate_table(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, owned: bool) {
-    let table = part.table;
+/// Adds commands to the batch that recreate a table with a set of all VIPs, an empty map of the VIPs that this host
+/// holds, and an empty chain for each VIP's lease. [`renew`] fills the map and the chains. If `owned`, only our netlink
+/// socket can modify the table.
+pub(super) fn recreate_table(
+    batch: &mut Batch,
+    vip_table: VipTable<'_>,
+    spec: &FenceSpec,
+    owned: bool,
+) {
+    let table = vip_table.table;
     // Add the table first, because deleting a missing one fails the batch.
     batch.add_table(table, false);
     batch.delete_table(table);
     batch.add_table(table, owned);
     expiry::add_set(batch, table);
 
-    for v4 in part.versions() {
-        // `TYPE_IPADDR` and `TYPE_IP6ADDR` of nft.
+    for v4 in vip_table.versions() {
+        // The key's type (`TYPE_IPADDR` or `TYPE_IP6ADDR` of nft) and its length in bytes.
         let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
         let set = Set { name: vip_set(v4), kind, length, map: false, timeout: false };
         batch.add_set(table, set);
         batch.add_set(table, Set { name: held_map(v4), map: true, timeout: true, ..set });
     }
 
-    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
+    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| vip_table.has(vip)) {
         batch.add_chain(table, &lease_chain(*lease), None);
         let element = Element { key: &octets(vip), verdict: None, lifetime: None };
         batch.add_element(table, vip_set(vip.is_ipv4()), element);
@@ -241,34 +264,38 @@ pub(super) fn held_map(v4: bool) -> &'static str {
     if v4 { "held4" } else { "held6" }
 }
 
-/// Writes the held VIPs and their deadlines.
+/// Adds commands to the batch that rewrite the lease deadlines of a table's VIPs.
+///
+/// Each VIP with a valid lease gets an element in the map of held VIPs, which times out with the lease and leads to the
+/// VIP's chain. That chain applies the verdict `while_valid` until the wall-clock deadline, and otherwise drops.
 pub(super) fn renew(
     batch: &mut Batch,
-    part: Part<'_>,
+    vip_table: VipTable<'_>,
     spec: &FenceSpec,
-    terms: &Terms,
+    leases: &LeasesByIndex,
     while_valid: Verdict<'_>,
     now: ClockReading,
 ) {
     use Expression::{Compare, Do, Load, NetworkOrder};
 
-    let table = part.table;
+    let table = vip_table.table;
     expiry::refresh(batch, table, spec.lifetime);
-    for v4 in part.versions() {
+    for v4 in vip_table.versions() {
         batch.empty_set(table, held_map(v4));
     }
 
-    for (vip, index) in spec.vips.iter().filter(|(vip, _)| part.has(vip)) {
+    for (vip, index) in spec.vips.iter().filter(|(vip, _)| vip_table.has(vip)) {
         let chain = lease_chain(*index);
         batch.empty_chain(table, &chain);
 
-        if let Some(lease) = terms.get(index)
+        if let Some(lease) = leases.get(index)
             && let Some(deadline) = now.deadline(*lease)
         {
             let verdict = Some(Verdict::Goto(&chain));
             let element = Element { key: &octets(vip), verdict, lifetime: deadline.lifetime };
             batch.add_element(table, held_map(vip.is_ipv4()), element);
 
+            // nftables compares bytes, so both times must be big-endian.
             let rule = [
                 Load(Meta::Time, Register::One),
                 NetworkOrder(Register::One),
@@ -281,18 +308,27 @@ pub(super) fn renew(
     }
 }
 
-/// Makes these leases' chains drop, as they would after their deadline.
-pub(super) fn end(batch: &mut Batch, part: Part<'_>, spec: &FenceSpec, leases: &[u32]) {
-    let has_ended = |lease| leases.binary_search(lease).is_ok();
-    for (_, lease) in spec.vips.iter().filter(|(vip, lease)| part.has(vip) && has_ended(lease)) {
-        batch.empty_chain(part.table, &lease_chain(*lease));
-        batch.add_rule(part.table, &lease_chain(*lease), &[Expression::Do(Verdict::Drop)]);
+/// Adds commands to the batch that end the leases with these indices, which must be sorted. Their chains then drop
+/// every packet, as they would after the deadline.
+pub(super) fn end(
+    batch: &mut Batch,
+    vip_table: VipTable<'_>,
+    spec: &FenceSpec,
+    lease_indices: &[u32],
+) {
+    for (vip, index) in &spec.vips {
+        if vip_table.has(vip) && lease_indices.binary_search(index).is_ok() {
+            let chain = lease_chain(*index);
+            batch.empty_chain(vip_table.table, &chain);
+            batch.add_rule(vip_table.table, &chain, &[Expression::Do(Verdict::Drop)]);
+        }
     }
 }
 
-/// The matches for packets that claim a VIP: by ARP sender address, or by ICMP source address, which covers neighbour
-/// discovery. Both the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent advertise an address from that
-/// address.
+/// The matches for the outgoing packets that tell the network that this host has an address, in a table of this family.
+///
+/// ARP is matched by its sender address, and ICMP by its source address. That covers neighbour advertisements, because
+/// the kernel (`ndisc_send_na` in net/ipv6/ndisc.c) and the agent use the advertised address as their source.
 fn claims(family: Family) -> Vec<Claim> {
     const ETHERTYPE_ARP: &[u8] = &[0x08, 0x06];
     const ETHERTYPE_IPV4: &[u8] = &[0x08, 0x00];
@@ -300,7 +336,7 @@ fn claims(family: Family) -> Vec<Claim> {
 
     match family {
         Family::Arp => vec![Claim::arp()],
-        // The ARP table covers IPv4.
+        // This is never called for an IPv4 table, because the ARP table handles the IPv4 VIPs.
         Family::Ipv4 | Family::Ipv6 => vec![Claim::icmpv6()],
         Family::Device => vec![
             Claim::arp().with_ethertype(ETHERTYPE_ARP),
@@ -324,6 +360,8 @@ impl Claim {
         Self { v4: true, matcher: vec![sender_address] }
     }
 
+    /// Matches the ICMP messages that show that this host has their source address, such as echo replies. The last
+    /// expression loads that address, which the caller's rule then looks up among the VIPs.
     fn icmp() -> Self {
         const ICMP: &[u8] = &[1];
         const FRAGMENT_OFFSET_MASK: &[u8] = &[0x1f, 0xff];
@@ -331,6 +369,7 @@ impl Claim {
         const ECHO_REQUEST: &[u8] = &[8, 0];
         const FRAGMENTATION_NEEDED: &[u8] = &[3, 4];
 
+        // The offset and length of each field, counted from the start of an IPv4 header without options.
         let protocol = load(9, 1);
         let fragment = load(6, 2);
         let source = load(12, 4);
@@ -340,23 +379,28 @@ impl Claim {
         // Later fragments have no ICMP header (RFC 791 §3.2).
         let is_first =
             [fragment, Expression::Mask(Register::One, FRAGMENT_OFFSET_MASK), equals(&[0, 0])];
-        // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+        // Any node may send echo requests and "too big" errors from a VIP that Pods use as their egress address.
+        // Neither says that the node has the VIP.
         let is_claim =
             [type_and_code, differs(ECHO_REQUEST), type_and_code, differs(FRAGMENTATION_NEEDED)];
         Self { v4: true, matcher: [&is_icmp[..], &is_first, &is_claim, &[source]].concat() }
     }
 
+    /// Matches the ICMPv6 messages that show that this host has their source address, such as neighbour advertisements.
+    /// The last expression loads that address, which the caller's rule then looks up among the VIPs.
     fn icmpv6() -> Self {
         const ICMPV6: &[u8] = &[58];
         const ECHO_REQUEST: &[u8] = &[128];
         const PACKET_TOO_BIG: &[u8] = &[2];
 
+        // The offset and length of each field, counted from the start of the IPv6 header.
         let next_header = load(6, 1);
         let source = load(8, 16);
         let icmp_type = load(40, 1);
 
         let is_icmpv6 = [next_header, equals(ICMPV6)];
-        // Egress sends echo requests and "too big" errors from a VIP on any node. Neither claims the address.
+        // Any node may send echo requests and "too big" errors from a VIP that Pods use as their egress address.
+        // Neither says that the node has the VIP.
         let is_claim = [icmp_type, differs(ECHO_REQUEST), icmp_type, differs(PACKET_TOO_BIG)];
         Self { v4: false, matcher: [&is_icmpv6[..], &is_claim, &[source]].concat() }
     }

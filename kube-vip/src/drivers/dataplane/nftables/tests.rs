@@ -58,8 +58,8 @@ impl Bench {
     /// Installs the fence with both leases ending `left` nanoseconds after `now`.
     fn put(&self, filter: &Filter, options: FenceOptions, left: u64, now: ClockReading) {
         let lease = Lease { since: 0, until: now.boot + left, epoch: 1 };
-        let terms = Terms::from([(0, lease), (1, lease)]);
-        filter.change(rules::replace_all("test", &self.spec, &terms, options, now)).unwrap();
+        let leases = LeasesByIndex::from([(0, lease), (1, lease)]);
+        filter.change(rules::replace_all("test", &self.spec, &leases, options, now)).unwrap();
     }
 }
 
@@ -215,10 +215,10 @@ fn balancing_rules_load_and_round_trip_through_nft() {
         let bench = Bench::new();
         let nft_fence = NftFence::open("test").unwrap();
         nft_fence.set_vips(bench.spec.clone()).unwrap();
-        nft_fence.balance(balanced());
+        nft_fence.set_balancer(balanced());
         let now = boot_time();
         nft_fence.set(0, Lease { since: now, until: now + 60_000 * MS, epoch: 1 }).unwrap();
-        assert_eq!(nft_fence.flush(), None);
+        assert_eq!(nft_fence.write_now(), None);
         let list = || {
             let output = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
             String::from_utf8(output.stdout).unwrap()
@@ -245,8 +245,8 @@ fn balancing_rules_load_and_round_trip_through_nft() {
         let error = String::from_utf8_lossy(&output.stderr);
         assert!(output.status.success(), "{error}\n{rules}");
         // Without frontends, the tables are removed.
-        nft_fence.balance(BalancerSpec::default());
-        assert_eq!(nft_fence.flush(), None);
+        nft_fence.set_balancer(BalancerSpec::default());
+        assert_eq!(nft_fence.write_now(), None);
         assert!(!list().contains("balance"));
         nft_fence.close().unwrap();
     });
@@ -268,7 +268,7 @@ fn many_leases_end_in_one_transaction() {
             fence.offer(vip, Term { epoch: 1, until: u64::MAX }).unwrap();
             fence.take_up(vip, *index, 1).unwrap();
         }
-        rules.flush();
+        rules.write_now();
         assert_eq!(bench.answering(), VIPS);
         let requests = rules.0.lock().requested_changes;
         fence.withdraw_all(&Vec::from_iter(bench.spec.vips.keys().copied())).unwrap();
@@ -289,13 +289,13 @@ fn renewal_is_much_faster_than_the_renewal_interval() {
                 let began = Instant::now();
                 let now = ClockReading::now();
                 let lease = Lease { since: 0, until: now.boot + 180 * MS, epoch: 1 };
-                let terms = Terms::from([(0, lease), (1, lease)]);
+                let leases = LeasesByIndex::from([(0, lease), (1, lease)]);
                 let mut batch = Batch::new();
                 rules::write_deadlines(
                     &mut batch,
                     "test",
                     &bench.spec,
-                    &terms,
+                    &leases,
                     FenceHook::Egress,
                     now,
                 );

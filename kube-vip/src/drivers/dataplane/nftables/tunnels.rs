@@ -20,40 +20,50 @@ use crate::linux::netfilter::{
 /// A second set of tables, whose leases are numbered by listen port.
 pub(crate) struct TunnelFence {
     nft_fence: NftFence,
-    ports: BTreeMap<IpAddr, u32>,
+    lease_indices: BTreeMap<IpAddr, u32>,
 }
 
 impl TunnelFence {
     pub(crate) fn open(instance: &str) -> io::Result<Self> {
         let nft_fence = NftFence::open(&name(instance)).map_err(io::Error::other)?;
-        Ok(Self { nft_fence, ports: BTreeMap::new() })
+        Ok(Self { nft_fence, lease_indices: BTreeMap::new() })
     }
 
-    /// Changes the ports, and ends the leases of removed ones. Returns the call that writes the rules, which may wait for
-    /// nftables and so must run without the lock that elections need.
+    /// Sets the listen port of each VIP's WireGuard tunnel, and forgets the leases of the ports that are no longer
+    /// used.
+    ///
+    /// Returns a closure that writes the rules. That may wait for nftables, so the caller must run it after unlocking
+    /// the `Fence`, which elections need for their renewals.
     pub(crate) fn configure(
         &mut self,
         ports: &BTreeMap<IpAddr, u16>,
     ) -> impl FnOnce() -> io::Result<()> + use<> {
-        let ports: BTreeMap<_, _> =
+        // Each lease needs a unique index. A tunnel's listen port serves as that.
+        let lease_indices: BTreeMap<_, _> =
             ports.iter().map(|(vip, port)| (*vip, u32::from(*port))).collect();
-        // A tunnel's lease index is its listen port.
-        for (vip, old_port) in &self.ports {
-            if ports.get(vip) != Some(old_port) {
-                self.nft_fence.0.lock().terms.remove(old_port);
+        for (vip, old_index) in &self.lease_indices {
+            if lease_indices.get(vip) != Some(old_index) {
+                self.nft_fence.forget(*old_index);
             }
         }
-        self.ports.clone_from(&ports);
+        self.lease_indices.clone_from(&lease_indices);
 
         let nft_fence = self.nft_fence.clone();
-        move || nft_fence.set_vips(FenceSpec { vips: ports, tunnels: true, ..FenceSpec::default() })
+        move || {
+            nft_fence.set_vips(FenceSpec {
+                vips: lease_indices,
+                tunnels: true,
+                ..FenceSpec::default()
+            })
+        }
     }
 
-    /// Sets a VIP's lease. The default one ends it.
+    /// Lets a VIP's WireGuard tunnel send until the deadline of `lease`. A deadline in the past blocks the tunnel. Does
+    /// nothing if the VIP has no tunnel, or the deadline is unchanged.
     pub(crate) fn set(&self, vip: &IpAddr, lease: Lease) -> io::Result<()> {
-        match self.ports.get(vip) {
-            Some(port) if self.nft_fence.get(*port).until != lease.until => {
-                self.nft_fence.set(*port, lease)
+        match self.lease_indices.get(vip) {
+            Some(index) if self.nft_fence.get(*index).until != lease.until => {
+                self.nft_fence.set(*index, lease)
             }
             _ => Ok(()),
         }
@@ -61,7 +71,9 @@ impl TunnelFence {
 
     /// Whether the kernel lets a VIP's tunnel send.
     pub(crate) fn is_open(&self, vip: &IpAddr, now: u64) -> bool {
-        self.ports.get(vip).is_some_and(|port| self.nft_fence.written(*port).holds_at(now))
+        self.lease_indices
+            .get(vip)
+            .is_some_and(|index| self.nft_fence.written(*index).holds_at(now))
     }
 
     pub(crate) fn close(self) -> io::Result<()> {
@@ -78,8 +90,8 @@ fn name(instance: &str) -> String {
     format!("{instance}.tunnels")
 }
 
-/// Adds two rules for each tunnel: its encrypted packets go to the VIP's lease chain if that is held, and are dropped
-/// otherwise.
+/// Adds two rules for each VIP's WireGuard tunnel. If this host holds the VIP, the tunnel's encrypted packets go to the
+/// chain that checks its lease's deadline. Otherwise they are dropped.
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
     use Expression::{Compare, Do, Load, Map, Put, Segment};
     use Register::One;
@@ -90,6 +102,8 @@ pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: 
     for (vip, port) in &spec.vips {
         let port = (*port as u16).to_be_bytes();
         let address = octets(vip);
+        // Encrypted packets are UDP, with the tunnels' firewall mark and the listen port as their source port. Each
+        // match loads a value into the nftables register `One` and tests it.
         let encrypted = [
             Load(Meta::Mark, One),
             Compare(One, Comparison::Equal, &mark),
@@ -98,9 +112,9 @@ pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: 
             Segment { offset: 0, length: 2, to: One },
             Compare(One, Comparison::Equal, &port),
         ];
-        let held = [Put(One, &address), Map(One, held_map(vip.is_ipv4()))];
+        let jump_if_held = [Put(One, &address), Map(One, held_map(vip.is_ipv4()))];
 
-        batch.add_rule(table, chain, &[&encrypted[..], &held].concat());
+        batch.add_rule(table, chain, &[&encrypted[..], &jump_if_held].concat());
         batch.add_rule(table, chain, &[&encrypted[..], &[Do(Verdict::Drop)]].concat());
     }
 }

@@ -16,7 +16,8 @@ pub(crate) struct Untranslated {
 }
 
 impl Untranslated {
-    /// Deletes unreplied conntrack entries without NAT for newly balanced VIPs.
+    /// Deletes the conntrack entries of connections that began just before this host started to balance their VIP. NAT
+    /// is decided on a connection's first packet, so their retransmissions would otherwise never reach a backend.
     pub(crate) fn delete_entries(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
         let mut balanced = BTreeSet::new();
         let mut new_ports = BTreeSet::new();
@@ -34,8 +35,9 @@ impl Untranslated {
 
         if !new_ports.is_empty() {
             Filter::open()?.delete_connections(|connection| {
+                let is_untranslated = connection.server == connection.target;
                 !connection.is_replied
-                    && connection.server == connection.target
+                    && is_untranslated
                     && new_ports.contains(&(connection.target, connection.protocol))
             })?;
         }

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use super::balance::{self, BalancerSpec};
-use super::rules::{self, ClockReading, FenceHook, FenceOptions, FenceSpec, Terms};
+use super::rules::{self, ClockReading, FenceHook, FenceOptions, FenceSpec, LeasesByIndex};
 use super::{copy_name, guard, is_hook_forced, name, remove};
 use crate::linux::netfilter::{Batch, Filter, NetfilterError};
 
@@ -12,10 +12,10 @@ pub(super) struct Writer {
     filter: Filter,
     name: String,
     /// The name of the load balancing tables.
-    balance: String,
+    balancer_table_name: String,
     pub installed: Option<InstalledFence>,
     /// The inputs of the installed load balancing rules.
-    balanced: Option<Arc<BalancerSpec>>,
+    installed_balancer: Option<Arc<BalancerSpec>>,
     pub rejected: Option<RejectedBalancer>,
     /// Looked for once, because that delays the renewal of leases.
     missing_modules: OnceCell<Vec<&'static str>>,
@@ -38,9 +38,9 @@ impl Writer {
         Ok(Self {
             filter: Filter::open()?,
             name: name(instance),
-            balance: balance::name(instance),
+            balancer_table_name: balance::name(instance),
             installed: None,
-            balanced: None,
+            installed_balancer: None,
             rejected: None,
             missing_modules: OnceCell::new(),
         })
@@ -52,112 +52,125 @@ impl Writer {
         (installed.spec == *spec).then_some(installed.options)
     }
 
-    /// Ends the leases, which are sorted, without rewriting the others. Returns whether that worked.
-    pub(super) fn end(&self, spec: &FenceSpec, leases: &[u32]) -> bool {
+    /// Ends the leases with these indices, which must be sorted, in a small transaction that leaves the other rules
+    /// alone. Returns false if that was not possible, so that the caller must write everything.
+    pub(super) fn end(&self, spec: &FenceSpec, lease_indices: &[u32]) -> bool {
         let Some(options) = self.options_if_installed(spec) else { return false };
 
-        let mut batch = Batch::new();
-        for part in rules::parts(&self.name, spec, options.fence_hook) {
-            rules::end(&mut batch, part, spec, leases);
+        let affects_any_vip =
+            spec.vips.values().any(|index| lease_indices.binary_search(index).is_ok());
+        if !affects_any_vip {
+            return false;
         }
-        if let Some(balanced) = &self.balanced {
-            let spec = balanced.restrict(spec);
-            for part in balance::parts(&self.balance) {
-                rules::end(&mut batch, part, &spec, leases);
+
+        // A lease has a chain in the tables that filter announcements, and another in those that balance connections.
+        let mut batch = Batch::new();
+        for vip_table in rules::vip_tables(&self.name, spec, options.fence_hook) {
+            rules::end(&mut batch, vip_table, spec, lease_indices);
+        }
+        if let Some(balancer) = &self.installed_balancer {
+            let balanced_vips = balancer.fence_of_balanced_vips(spec);
+            for vip_table in balance::vip_tables(&self.balancer_table_name) {
+                rules::end(&mut batch, vip_table, &balanced_vips, lease_indices);
             }
         }
 
-        let affects_any_vip = spec.vips.values().any(|lease| leases.binary_search(lease).is_ok());
-        affects_any_vip && self.filter.change(batch).is_ok()
+        self.filter.change(batch).is_ok()
     }
 
-    /// Writes the fence and the load balancing rules. Only a failure of the fence is an error. Rejected balancing rules
-    /// are recorded in `rejected`, and not tried again until that is cleared.
+    /// Writes the fence, which blocks announcements of the VIPs in `spec` without a valid lease, and the load balancing
+    /// rules. Only a failure of the fence is an error. Balancing rules that the kernel rejects are recorded in
+    /// `self.rejected`, and not tried again until that is cleared.
     pub(super) fn write(
         &mut self,
         spec: &FenceSpec,
-        balanced: Option<&Arc<BalancerSpec>>,
-        terms: &Terms,
+        requested_balancer: Option<&Arc<BalancerSpec>>,
+        leases: &LeasesByIndex,
     ) -> Result<(), NetfilterError> {
         let now = ClockReading::now();
-        let rejected = self.rejected.as_ref().map(|rejected| &rejected.spec);
-        let balanced = if balanced == rejected { None } else { balanced };
+        let rejected_balancer = self.rejected.as_ref().map(|rejected| &rejected.spec);
+        let balancer =
+            if requested_balancer == rejected_balancer { None } else { requested_balancer };
 
         // An unchanged fence needs only new deadlines. If that fails, its tables are rebuilt below.
         if let Some(options) = self.options_if_installed(spec) {
             let mut batch = Batch::new();
-            rules::write_deadlines(&mut batch, &self.name, spec, terms, options.fence_hook, now);
-            self.add_balancer(&mut batch, spec, balanced, terms, now);
+            rules::write_deadlines(&mut batch, &self.name, spec, leases, options.fence_hook, now);
+            self.add_balancer(&mut batch, spec, balancer, leases, now);
             if self.filter.change(batch).is_ok() {
-                self.balanced = balanced.cloned();
+                self.installed_balancer = balancer.cloned();
                 return Ok(());
             }
         }
 
-        self.replace_fence(spec, terms, now)?;
+        self.replace_fence(spec, leases, now)?;
 
         // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
-        self.balanced = None;
-        let Some(wanted) = balanced else { return Ok(()) };
-        self.replace_balancer(spec, wanted, terms, now);
+        self.installed_balancer = None;
+        let Some(balancer) = balancer else { return Ok(()) };
+        self.replace_balancer(spec, balancer, leases, now);
         Ok(())
     }
 
-    /// Writes the load balancing rules alone, and records them in `balanced`, or in `rejected` if that fails.
+    /// Writes the load balancing rules alone, and records them in `installed_balancer`, or in `rejected` if that fails.
     fn replace_balancer(
         &mut self,
         spec: &FenceSpec,
-        wanted: &Arc<BalancerSpec>,
-        terms: &Terms,
+        balancer: &Arc<BalancerSpec>,
+        leases: &LeasesByIndex,
         now: ClockReading,
     ) {
         let mut batch = Batch::new();
-        self.add_balancer(&mut batch, spec, Some(wanted), terms, now);
+        self.add_balancer(&mut batch, spec, Some(balancer), leases, now);
 
         let mut result = self.filter.change(batch);
         if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
-            result = self.write_balancer_in_parts(spec, wanted, terms, now);
+            result = self.write_balancer_in_parts(spec, balancer, leases, now);
         }
         match result {
-            Ok(()) => self.balanced = Some(Arc::clone(wanted)),
+            Ok(()) => self.installed_balancer = Some(Arc::clone(balancer)),
             Err(error) => {
                 let reason = self.explain(&error);
-                self.rejected = Some(RejectedBalancer { spec: Arc::clone(wanted), reason });
+                self.rejected = Some(RejectedBalancer { spec: Arc::clone(balancer), reason });
             }
         }
     }
 
-    /// Writes rules that exceed the socket's buffer in several transactions. A copy balances while the tables are
-    /// incomplete: without a NAT chain, the kernel would reset even the open connections.
+    /// Writes load balancing rules that exceed the socket's buffer, in several transactions.
+    ///
+    /// The tables are incomplete between those transactions, and without a NAT chain the kernel would reset even open
+    /// connections. So a temporary copy of the new rules is written first, and removed at the end.
     fn write_balancer_in_parts(
         &self,
         spec: &FenceSpec,
-        wanted: &Arc<BalancerSpec>,
-        terms: &Terms,
+        balancer: &Arc<BalancerSpec>,
+        leases: &LeasesByIndex,
         now: ClockReading,
     ) -> Result<(), NetfilterError> {
-        let copy = copy_name(&self.balance);
+        let copy_table_name = copy_name(&self.balancer_table_name);
 
         let mut batch = Batch::new();
-        let owned = false;
+        let is_owned_by_socket = false;
         balance::replace_all(
             &mut batch,
-            &copy,
-            (wanted, &wanted.restrict(spec)),
-            terms,
-            owned,
+            &copy_table_name,
+            (balancer, &balancer.fence_of_balanced_vips(spec)),
+            leases,
+            is_owned_by_socket,
             now,
         );
+        // A new transaction may begin here, between the finished copy and the real tables.
         batch.allow_split();
-        self.add_balancer(&mut batch, spec, Some(wanted), terms, now);
+        self.add_balancer(&mut batch, spec, Some(balancer), leases, now);
         let result = batch.into_parts().into_iter().try_for_each(|part| self.filter.change(part));
 
         let mut removal = Batch::new();
-        balance::remove(&mut removal, &copy);
+        balance::remove(&mut removal, &copy_table_name);
         result.and(self.filter.change(removal))
     }
 
-    /// Names the kernel modules whose absence has caused an error, if any.
+    /// Describes why the kernel has rejected the load balancing rules: by the missing NAT modules if there are any, and
+    /// otherwise by `error` itself.
     fn explain(&self, error: &NetfilterError) -> String {
         let missing = self.missing_modules.get_or_init(|| self.filter.missing_nat_modules());
         if missing.is_empty() {
@@ -170,7 +183,7 @@ impl Writer {
     fn replace_fence(
         &mut self,
         spec: &FenceSpec,
-        terms: &Terms,
+        leases: &LeasesByIndex,
         now: ClockReading,
     ) -> Result<(), NetfilterError> {
         // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
@@ -178,7 +191,7 @@ impl Writer {
 
         let mut first_error = None;
         for options in known.into_iter().chain(options_by_preference()) {
-            let batch = rules::replace_all(&self.name, spec, terms, options, now);
+            let batch = rules::replace_all(&self.name, spec, leases, options, now);
             match self.filter.change(batch) {
                 Ok(()) => {
                     self.installed = Some(InstalledFence { spec: spec.clone(), options });
@@ -192,46 +205,65 @@ impl Writer {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Adds the load balancing rules to the batch, or only their deadlines if the rules are unchanged.
+    /// Adds the load balancing rules for `balancer` to the batch, or only the deadlines of their `leases` if the
+    /// installed rules are the same.
     fn add_balancer(
         &self,
         batch: &mut Batch,
         spec: &FenceSpec,
-        balanced: Option<&Arc<BalancerSpec>>,
-        terms: &Terms,
+        balancer: Option<&Arc<BalancerSpec>>,
+        leases: &LeasesByIndex,
         now: ClockReading,
     ) {
-        let Some(wanted) = balanced else { return };
-        let is_unchanged = self.balanced.as_ref() == Some(wanted);
-        let owned = self.installed.as_ref().is_some_and(|installed| installed.options.owned);
+        let Some(balancer) = balancer else { return };
+        let is_unchanged = self.installed_balancer.as_ref() == Some(balancer);
+        let is_owned_by_socket =
+            self.installed.as_ref().is_some_and(|installed| installed.options.owned);
 
+        // The guard is a separate table, which drops connections to the ports of a VIP that no Service has.
         let guard_table = guard::name(&self.name);
-        let has_same_guard =
-            self.balanced.as_ref().is_some_and(|old| is_unchanged || old.guard == wanted.guard);
+        let has_same_guard = self
+            .installed_balancer
+            .as_ref()
+            .is_some_and(|old| is_unchanged || old.guard == balancer.guard);
         if !has_same_guard {
-            wanted.guard.write(batch, &guard_table, owned);
+            balancer.guard.write(batch, &guard_table, is_owned_by_socket);
         }
-        wanted.guard.refresh(batch, &guard_table, spec.lifetime);
+        balancer.guard.refresh(batch, &guard_table, spec.lifetime);
 
-        let spec = &wanted.restrict(spec);
-        if wanted.is_empty() {
+        let balanced_vips = &balancer.fence_of_balanced_vips(spec);
+        if balancer.is_empty() {
             if !is_unchanged {
-                balance::remove(batch, &self.balance);
+                balance::remove(batch, &self.balancer_table_name);
             }
         } else if is_unchanged {
-            balance::write_deadlines(batch, &self.balance, (wanted, spec), terms, now);
+            balance::write_deadlines(
+                batch,
+                &self.balancer_table_name,
+                (balancer, balanced_vips),
+                leases,
+                now,
+            );
         } else {
-            balance::replace_all(batch, &self.balance, (wanted, spec), terms, owned, now);
+            balance::replace_all(
+                batch,
+                &self.balancer_table_name,
+                (balancer, balanced_vips),
+                leases,
+                is_owned_by_socket,
+                now,
+            );
         }
     }
 
     pub(super) fn remove(&mut self) -> Result<(), NetfilterError> {
         self.installed = None;
-        remove(&self.filter, &self.name, &self.balance).map(drop)
+        remove(&self.filter, &self.name, &self.balancer_table_name).map(drop)
     }
 }
 
-/// The fence options to try, best first.
+/// The variants of the fence tables to try, best first. The netdev egress hook sees all frames but needs Linux 5.16. An
+/// `owned` table can be modified only by our netlink socket, which not every kernel supports.
 fn options_by_preference() -> impl Iterator<Item = FenceOptions> {
     let hooks: &[FenceHook] = if is_hook_forced("output") {
         &[FenceHook::Output]

@@ -13,7 +13,8 @@ use crate::view::Link;
 const RECEIVING_INTERFACE: &str = "1";
 
 impl Sysctls {
-    /// Makes each interface answer only for its own addresses. Unnumbered interfaces depend on answering for others.
+    /// Makes each interface with an IPv4 network answer ARP only for its own addresses. Unnumbered interfaces are left
+    /// alone, because they depend on answering for the addresses of others. Returns an error message on failure.
     pub(crate) fn confine_arp(&mut self, links: &BTreeMap<String, Link>) -> Option<String> {
         let numbered = links.iter().filter(|(name, link)| {
             *name != "lo"

@@ -11,27 +11,30 @@ use crate::view::IpForwarding;
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
 
 impl Sysctls {
-    /// Enables forwarding on these interfaces for the requested IP versions.
+    /// Enables forwarding on these interfaces for the requested IP versions. The result has an error message for each
+    /// version that has failed.
     pub(crate) fn enable_forwarding(
         &mut self,
         [v4, v6]: [bool; 2],
         interfaces: &[&String],
     ) -> IpForwarding {
-        let mut forwarding = IpForwarding { v4: None, v6: None };
+        let mut errors = IpForwarding { v4: None, v6: None };
         if v4 {
-            forwarding.v4 = self.switch_on(paths(IPV4, interfaces, "forwarding")).err();
+            errors.v4 = self.switch_on(paths(IPV4, interfaces, "forwarding")).err();
         }
         if v6 {
             let by_interface = paths(IPV6, interfaces, "force_forwarding");
-            forwarding.v6 = self.enable_ipv6_forwarding(by_interface).err();
+            errors.v6 = self.enable_ipv6_forwarding(by_interface).err();
         }
 
-        // Traced connections arrive on `lo`, and must meet the same forward chains. Clients do not depend on this.
+        // The agent's test connections for tracing the firewall arrive on `lo`, and must be forwarded like those of
+        // clients. A failure is ignored, because only that diagnosis depends on it.
         let loopback = Path::new(IPV4).join("lo/forwarding");
-        if v4 && forwarding.v4.is_none() && !is_on(&loopback) {
+        let is_ipv4_enabled = v4 && errors.v4.is_none();
+        if is_ipv4_enabled && !is_on(&loopback) {
             let _ = self.set(&loopback, "1");
         }
-        forwarding
+        errors
     }
 
     /// Enables IPv6 forwarding, unless that would remove an advertised default route. Prefers the per-interface
@@ -56,6 +59,7 @@ impl Sysctls {
         }
     }
 
+    /// Sets each of these forwarding sysctls to 1, unless it is on already.
     fn switch_on(&mut self, switches: Vec<PathBuf>) -> Result<(), String> {
         for path in switches.into_iter().filter(|path| !is_on(path)) {
             self.set(&path, "1")?;

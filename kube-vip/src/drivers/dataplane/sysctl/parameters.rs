@@ -29,12 +29,16 @@ impl Sysctls {
         let record = run_dir.join(format!("{instance}.forwarding"));
         let text = fs::read_to_string(&record).unwrap_or_default();
 
-        let lines = text.lines().filter_map(|line| line.rsplit_once(' '));
-        let changed = lines.map(|(path, old)| (PathBuf::from(path), old.to_owned()));
-        // Validate the file, because other users may be able to write it and this process is privileged.
-        let changed = changed
-            .filter(|(path, old)| is_parameter(path) && matches!(old.as_str(), "0" | "1" | "2"));
-        Self { record, changed: changed.collect() }
+        // Each line has a sysctl's path and its original value.
+        let mut changed = BTreeMap::new();
+        for line in text.lines() {
+            let Some((path, original)) = line.rsplit_once(' ') else { continue };
+            // Validate the file, because other users may be able to write it and this process is privileged.
+            if is_parameter(Path::new(path)) && matches!(original, "0" | "1" | "2") {
+                changed.insert(PathBuf::from(path), original.to_owned());
+            }
+        }
+        Self { record, changed }
     }
 
     /// Restores the original values, and returns a message for each.
@@ -89,6 +93,7 @@ impl Sysctls {
         Ok(())
     }
 
+    /// Writes the path and original value of each changed sysctl to the state file, one per line.
     fn save(&self) -> io::Result<()> {
         let text: String =
             self.changed.iter().map(|(path, old)| format!("{} {old}\n", path.display())).collect();
@@ -108,7 +113,8 @@ fn write(path: &Path, value: &str) -> io::Result<()> {
     if write_by_netlink(path, value).is_some() { Ok(()) } else { Err(error) }
 }
 
-/// Returns `None` if netlink cannot set the sysctl, or fails to.
+/// Sets a per-interface IPv4 sysctl through netlink, for when its file under `/proc/sys` cannot be written. Returns
+/// `None` if netlink cannot set that sysctl, or fails to.
 fn write_by_netlink(path: &Path, value: &str) -> Option<()> {
     let (interface, parameter) = path.strip_prefix(IPV4).ok()?.to_str()?.split_once('/')?;
     let (_, number) = BY_NETLINK.into_iter().find(|(known, _)| *known == parameter)?;
@@ -124,6 +130,7 @@ fn is_parameter(path: &Path) -> bool {
 /// Converts a path under `/proc/sys` to its dotted sysctl name.
 pub(crate) fn name(path: &Path) -> String {
     let path = path.strip_prefix("/proc/sys").unwrap_or(path);
+    // In a sysctl name, a dot within a component, as in the interface `eth0.100`, is written as a slash.
     let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy().replace('.', "/")).collect();
     parts.join(".")
 }

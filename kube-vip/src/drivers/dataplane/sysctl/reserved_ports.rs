@@ -38,7 +38,8 @@ impl PortReservation {
         self.has_failed = result.is_err();
     }
 
-    /// Adds the NAT ports within the ephemeral range to the sysctl, and saves those that it did not have.
+    /// Adds the NAT source ports that lie in the kernel's ephemeral range to `ip_local_reserved_ports`, so that no
+    /// local socket gets one. The ports that were not reserved before are saved to a state file, to be released later.
     fn reserve(&self, nat_ports: PortRange) -> io::Result<()> {
         let Some(ephemeral) = ephemeral_ports() else { return Ok(()) };
         let overlap = PortRange {

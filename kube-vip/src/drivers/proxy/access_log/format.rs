@@ -16,6 +16,7 @@ struct Line {
     is_json: bool,
 }
 
+/// Formats one access log line, as JSON or as `key=value` pairs. `total` is the duration of the connection or request.
 pub(super) fn line(record: &Record, format: LogFormat, now: Timestamp, total: Duration) -> String {
     let mut line = Line { text: String::with_capacity(256), is_json: format == LogFormat::Json };
 
@@ -66,14 +67,17 @@ impl Line {
         self.number("total_ms", total.as_millis() as u64);
     }
 
+    /// Starts a field: writes the separator from the previous field (or JSON's opening brace), the key, and the `:` or
+    /// `=`.
     fn key(&mut self, key: &str) {
-        let (before, after) = match (self.is_json, self.text.is_empty()) {
-            (true, true) => ("{\"", "\":"),
-            (true, false) => (",\"", "\":"),
-            (false, true) => ("", "="),
-            (false, false) => (" ", "="),
-        };
-        self.text.extend([before, key, after]);
+        let is_first = self.text.is_empty();
+        if self.is_json {
+            let separator = if is_first { "{" } else { "," };
+            self.text.extend([separator, "\"", key, "\":"]);
+        } else {
+            let separator = if is_first { "" } else { " " };
+            self.text.extend([separator, key, "="]);
+        }
     }
 
     fn number(&mut self, key: &str, value: u64) {
@@ -81,7 +85,7 @@ impl Line {
         let _ = write!(self.text, "{value}");
     }
 
-    /// For a value that needs no escaping.
+    /// Writes a field whose value needs no escaping. It is quoted only in JSON.
     fn word(&mut self, key: &str, value: impl Display) {
         let quote = if self.is_json { "\"" } else { "" };
         self.key(key);

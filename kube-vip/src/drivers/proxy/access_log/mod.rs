@@ -95,17 +95,19 @@ impl Record {
             status: None,
             bytes_in: 0,
             bytes_out: 0,
-            // A request that nothing else ends was abandoned.
+            // Unless another outcome is recorded later, the client has abandoned the request.
             end: End::ClientClosed,
         }
     }
 
+    /// Remembers the HTTP method and target for the log line. They are copied only if the access log is enabled.
     pub(super) fn set_request(&mut self, method: &Method, target: &Uri) {
         if self.settings.options.proxy.access_log.is_some() {
             self.request = Some(Box::new((method.clone(), target.clone())));
         }
     }
 
+    /// Records an attempt to connect to `server`. The first attempt also marks the end of the wait for a server.
     pub(super) fn begin_attempt(&mut self, server: SocketAddr, now: Instant) {
         self.server = Some(server);
         self.attempts = self.attempts.saturating_add(1);
@@ -123,6 +125,7 @@ impl Record {
 }
 
 impl Drop for Record {
+    /// Writes the access log line, if that log is enabled.
     fn drop(&mut self) {
         if let Some(format) = self.settings.options.proxy.access_log {
             let line = format::line(self, format, jiff::Timestamp::now(), self.started.elapsed());

@@ -64,6 +64,7 @@ pub(crate) fn flush_access_log() {
 fn run() {
     let mut has_warned = false;
     loop {
+        // Wait for a first line, and then a little longer for more.
         let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.is_writing);
         drop(queue.unwrap_or_else(PoisonError::into_inner));
         thread::sleep(BATCH_TIME);
@@ -72,7 +73,8 @@ fn run() {
         let unwritten = write(&batch);
 
         let mut queue = lock(&QUEUE);
-        queue.dropped += unwritten.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let unwritten_lines = unwritten.iter().filter(|byte| **byte == b'\n').count();
+        queue.dropped += unwritten_lines as u64;
         let has_dropped = queue.dropped > 0;
         if queue.pending.is_empty() {
             queue.is_writing = false;
@@ -87,13 +89,16 @@ fn run() {
     }
 }
 
-/// Writes lines to standard output. Returns what could not be written. A draining agent shares the output, so each
-/// write has whole lines, and is small enough to be atomic (pipe(7)).
+/// Writes lines to standard output, and returns what could not be written.
+///
+/// A previous agent that is still draining may share the output. So each write has whole lines, and is small enough to
+/// be atomic (pipe(7)).
 fn write(mut lines: &[u8]) -> &[u8] {
     while !lines.is_empty() {
         let window = &lines[..lines.len().min(libc::PIPE_BUF)];
-        let length =
-            window.iter().rposition(|byte| *byte == b'\n').map_or(window.len(), |last| last + 1);
+        let last_newline = window.iter().rposition(|byte| *byte == b'\n');
+        let length = last_newline.map_or(window.len(), |index| index + 1);
+
         await_room();
         if io::stdout().write_all(&lines[..length]).is_err() {
             break;
@@ -103,8 +108,11 @@ fn write(mut lines: &[u8]) -> &[u8] {
     lines
 }
 
-/// Under systemd, standard error is the same socket, and filling it would block the agent at its next message. A Unix
-/// socket is writable only while three quarters of its buffer are free (`unix_writable`, `net/unix/af_unix.c`).
+/// Blocks until standard output is writable, so that the access log never fills its buffer.
+///
+/// Under systemd, standard output and standard error share one Unix socket, and a full buffer would block the agent at
+/// its next log message. Such a socket counts as writable only while three quarters of its buffer are free
+/// (`unix_writable`, `net/unix/af_unix.c`).
 fn await_room() {
     let output = io::stdout();
     let _ = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLOUT)], PollTimeout::NONE);

@@ -72,13 +72,17 @@ impl Activity {
         lock(&self.0)
     }
 
-    /// When the connection times out, and with which end.
+    /// Returns when the client's connection times out in its current phase, and the kind of timeout for the access log.
+    ///
+    /// Returns `None` if that timeout is not configured, or while a request waits for a backend, which has timeouts of
+    /// its own.
     pub(super) fn deadline(&self, settings: &Settings) -> Option<(Instant, End)> {
         let state = self.state();
         let timeouts = settings.timeouts();
 
         let (since, limit, end) = match state.phase {
             Phase::Tunnel => (state.last_progress, timeouts.idle()?, End::IdleTimeout),
+            // The client is not reading what the proxy writes.
             _ if state.is_blocked => (state.last_progress, timeouts.client?, End::ClientTimeout),
             Phase::New | Phase::RequestHead => {
                 (state.phase_started, settings.request_timeout(), End::ClientTimeout)
@@ -104,7 +108,10 @@ impl Activity {
         Some(state.last_progress.max(sent) + limit)
     }
 
-    /// Notes a timeout. Returns it if it ends a request that has no record yet.
+    /// Records that the connection has timed out with `end`.
+    ///
+    /// Returns `end` if that happened in the middle of a request's head. Such a request has no access log record yet,
+    /// so the caller must log it.
     pub(super) fn time_out(&self, end: End) -> Option<End> {
         let mut state = self.state();
         state.timeout = Some(end);
@@ -131,6 +138,9 @@ impl State {
         begins_request
     }
 
+    /// Records a write to the client. `is_blocked` means that the socket could take no data.
+    ///
+    /// The first blocked write restarts the timeout, like a successful one. Further blocked writes do not.
     fn note_write(&mut self, is_blocked: bool) {
         let stays_blocked = is_blocked && self.is_blocked;
         if !stays_blocked {
@@ -159,7 +169,7 @@ impl Drop for WatchedStream {
     fn drop(&mut self) {
         let state = self.activity.state();
         match state.timeout {
-            // A close would pass a response without a length off as whole.
+            // After a normal close, the client would take a truncated response without a length for complete.
             Some(End::ServerTimeout) => socket::reset_on_close(&self.stream),
             Some(_) if state.phase == Phase::RequestHead => {
                 drop(self.stream.try_write(TIMEOUT_RESPONSE));

@@ -19,43 +19,53 @@ use tokio::time::timeout;
 use super::activity::{Activity, Phase, Upload};
 use super::pool::Connection;
 use crate::drivers::proxy::access_log::{End, Record};
-use crate::drivers::proxy::selector::Assignment;
+use crate::drivers::proxy::selector::ServerReservation;
 
 type Polled<E> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
 /// A server need not answer `Expect`, so the body follows after this time anyway (RFC 9110 §10.1.1).
-const CONSENT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct RequestBody {
     /// `None` if it is empty.
     source: Option<(Incoming, Activity)>,
     /// The wait for the server's `100 Continue`. hyper sends its own to the client once the body is read.
-    consent: Option<BoxFuture<'static, ()>>,
+    continue_wait: Option<BoxFuture<'static, ()>>,
 }
 
 impl RequestBody {
-    pub(super) const EMPTY: Self = Self { source: None, consent: None };
+    pub(super) const EMPTY: Self = Self { source: None, continue_wait: None };
 
-    pub(super) fn new(body: Incoming, activity: &Activity, consent: Option<Arc<Notify>>) -> Self {
+    /// Wraps a client's request body.
+    ///
+    /// If the client expects `100 Continue`, `continue_received` is notified when the server has sent that. The body is
+    /// held back until then, or until a timeout.
+    pub(super) fn new(
+        body: Incoming,
+        activity: &Activity,
+        continue_received: Option<Arc<Notify>>,
+    ) -> Self {
         let is_running = !body.is_end_stream();
         activity.state().upload = Upload { is_running, ..Upload::default() };
 
-        let consent = consent.map(|consent| {
-            async move { timeout(CONSENT_TIMEOUT, consent.notified()).await.unwrap_or_default() }.boxed()
-        });
-        Self { source: is_running.then(|| (body, activity.clone())), consent }
+        let continue_wait = continue_received.map(|received| wait_for_continue(received).boxed());
+        Self { source: is_running.then(|| (body, activity.clone())), continue_wait }
     }
+}
+
+async fn wait_for_continue(received: Arc<Notify>) {
+    let _ = timeout(CONTINUE_TIMEOUT, received.notified()).await;
 }
 
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    /// Passes on the client's body once the server has consented, and records the progress of the upload.
+    /// Passes on the client's body once any wait for `100 Continue` is over, and records the progress of the upload.
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
-        if let Some(consent) = &mut self.consent {
-            ready!(consent.as_mut().poll(context));
-            self.consent = None;
+        if let Some(continue_wait) = &mut self.continue_wait {
+            ready!(continue_wait.as_mut().poll(context));
+            self.continue_wait = None;
         }
 
         let Some((body, activity)) = &mut self.source else { return Poll::Ready(None) };
@@ -92,16 +102,20 @@ pub(super) struct ResponseBody {
     activity: Activity,
     /// `None` if a tunnel has it.
     record: Option<Record>,
-    upstream: Option<(Connection, Assignment)>,
+    upstream: Option<(Connection, ServerReservation)>,
     end: Option<End>,
 }
 
 impl ResponseBody {
+    /// Wraps a response body, and marks the client's connection as being in its response phase.
+    ///
+    /// The body keeps the access log `record` and the backend's connection and reserved place (`upstream`) until it is
+    /// dropped. `upstream` is `None` for the proxy's own responses and for tunnels.
     pub(super) fn new(
         content: Content,
         activity: &Activity,
         record: Option<Record>,
-        upstream: Option<(Connection, Assignment)>,
+        upstream: Option<(Connection, ServerReservation)>,
     ) -> Self {
         activity.state().enter(Phase::Response);
         Self { content, activity: activity.clone(), record, upstream, end: None }
@@ -112,6 +126,7 @@ impl Body for ResponseBody {
     type Data = Bytes;
     type Error = <Content as Body>::Error;
 
+    /// Passes on the next frame, counts its bytes for the access log, and notes how the body ends.
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Polled<Self::Error> {
         let frame = ready!(Pin::new(&mut self.content).poll_frame(context));
 
@@ -121,6 +136,7 @@ impl Body for ResponseBody {
                     record.bytes_out += length(frame);
                 }
             }
+            // A frame without data has the trailers, which come last.
             Some(Ok(_)) | None => self.end = Some(End::Done),
             Some(Err(_)) => self.end = Some(End::ServerReset),
         }
@@ -148,16 +164,17 @@ impl Drop for ResponseBody {
         let Some(record) = &mut self.record else { return };
         record.bytes_in = upload.bytes;
 
-        // The record of the proxy's own answer already has its cause.
-        let Some((connection, assignment)) = self.upstream.take() else { return };
+        // A response without a backend was made by the proxy itself, which has already set `record.end`.
+        let Some((connection, reservation)) = self.upstream.take() else { return };
         let is_empty = self.content.is_end_stream();
         record.end = self.end.unwrap_or(if is_empty { End::Done } else { end_if_cut_short });
 
-        // A queued request should find the connection in the pool.
+        // Return the connection to the pool first. Dropping the reservation frees a place on the server, which may
+        // start a queued request that can then reuse the connection.
         if record.end == End::Done && !upload.is_running {
             connection.release();
         }
-        drop(assignment);
+        drop(reservation);
     }
 }
 
@@ -166,7 +183,7 @@ pub(super) struct Tunnel {
     pub(super) client: OnUpgrade,
     pub(super) server: OnUpgrade,
     pub(super) activity: Activity,
-    pub(super) assignment: Assignment,
+    pub(super) reservation: ServerReservation,
     pub(super) record: Record,
 }
 
@@ -180,7 +197,7 @@ impl Tunnel {
         let mut server = TokioIo::new(server);
         self.activity.state().enter(Phase::Tunnel);
 
-        // This stays if the timeout drops the tunnel.
+        // An idle timeout simply drops this future, so record that outcome in advance.
         self.record.end = End::IdleTimeout;
         tokio::select! {
             result = copy_bidirectional(&mut client, &mut server) => match result {
@@ -191,7 +208,7 @@ impl Tunnel {
                 }
                 Err(_) => self.record.end = End::TunnelReset,
             },
-            () = self.assignment.server.revoked() => self.record.end = End::Revoked,
+            () = self.reservation.server.revoked() => self.record.end = End::Revoked,
         }
     }
 }

@@ -19,13 +19,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::activity::Activity;
 use super::body::{Content, RequestBody, ResponseBody, Tunnel};
 use super::interim::Interim;
-use super::pool::{Connection, Origin, Pool};
+use super::pool::{Connection, ConnectionPolicy, Pool};
 use super::{gateway, headers, request};
 use crate::drivers::proxy::access_log::{End, Record};
 use crate::drivers::proxy::attempts::Attempts;
 use crate::drivers::proxy::listener::Session;
 use crate::drivers::proxy::lock;
-use crate::drivers::proxy::selector::{Assignment, Server};
+use crate::drivers::proxy::selector::{Server, ServerReservation};
 use crate::drivers::proxy::settings::{Mode, Settings};
 use crate::drivers::proxy::timer::poll_deadline;
 use crate::linux::tcp;
@@ -38,8 +38,8 @@ pub(super) struct Exchange {
     shared_pool: Arc<Pool>,
     /// For connections that speak for this client alone.
     own_pool: OnceLock<Arc<Pool>>,
-    /// The client has logged in to one connection, as with NTLM.
-    has_logged_in: AtomicBool,
+    /// The client uses authentication that is bound to one backend connection, such as NTLM.
+    has_connection_auth: AtomicBool,
     has_answered: AtomicBool,
     tunnel: Mutex<Option<Box<Tunnel>>>,
 }
@@ -69,7 +69,7 @@ pub(super) enum ProxyError {
 }
 
 /// A backend's response, and what stays in use until its end.
-type Forwarded = (Response<Incoming>, Connection, Assignment);
+type Forwarded = (Response<Incoming>, Connection, ServerReservation);
 
 /// Why sending has failed, and the request if none of it was sent.
 type SendFailure = (ProxyError, Option<Request<RequestBody>>);
@@ -121,7 +121,7 @@ impl Exchange {
             session,
             shared_pool,
             own_pool: OnceLock::new(),
-            has_logged_in: AtomicBool::new(false),
+            has_connection_auth: AtomicBool::new(false),
             has_answered: AtomicBool::new(false),
             tunnel: Mutex::new(None),
         }
@@ -154,13 +154,17 @@ impl Exchange {
 
         // After an early response, the rest of the request may never be read.
         let is_early = self.activity.state().upload.is_running;
-        if (is_early || self.session.is_outdated()) && lock(&self.tunnel).is_none() {
+        let should_close = is_early || self.session.is_outdated();
+        if should_close && lock(&self.tunnel).is_none() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
     }
 
-    /// The proxy's own answer to a failed request. A stale connection gets none: its error is returned.
+    /// Builds the proxy's error page for a failed request, and counts and logs the failure.
+    ///
+    /// For [`ProxyError::Stale`], where the backend had closed a reused connection, the error is returned instead. That
+    /// closes the client's connection without an answer, which tells it that it may retry.
     fn error_response(
         &self,
         error: ProxyError,
@@ -185,6 +189,8 @@ impl Exchange {
         Ok(self.own_response(response, record))
     }
 
+    /// Wraps a response that the proxy has made itself, without a backend, and notes its status in the access log
+    /// `record`.
     fn own_response(
         &self,
         response: Response<Full<Bytes>>,
@@ -196,8 +202,10 @@ impl Exchange {
         response.map(|body| ResponseBody::new(Either::Right(body), &self.activity, record, None))
     }
 
-    /// Validates, rewrites and forwards a request, and returns the backend's response. On success, the response or its
-    /// tunnel takes the record out of `record_slot`.
+    /// Validates, rewrites and forwards a request, and returns the backend's response.
+    ///
+    /// `record_slot` must hold the request's access log record. On success, the response or its tunnel takes that out.
+    /// On failure it stays, for the caller's error page.
     async fn answer(
         &self,
         mut request: Request<Incoming>,
@@ -215,9 +223,10 @@ impl Exchange {
 
         let expects_continue =
             settings.mode == Mode::Http && request.headers().contains_key(header::EXPECT);
-        let consent = expects_continue.then(Arc::default);
+        // The request's body waits for this signal, which the backend's `100 Continue` triggers.
+        let continue_received = expects_continue.then(Arc::default);
         // Interim responses reach the client for as long as this guard lives.
-        let _pending = self.interim.forward_for(&mut request, consent.clone());
+        let _interim_guard = self.interim.forward_for(&mut request, continue_received.clone());
 
         let protocol = headers::upgrade(request.headers());
         let is_connect = request.method() == Method::CONNECT;
@@ -225,11 +234,12 @@ impl Exchange {
             (protocol.is_some() || is_connect).then(|| hyper::upgrade::on(&mut request));
 
         let (mut parts, body) = request.into_parts();
-        self.rewrite(&mut parts, protocol, settings);
-        let body = RequestBody::new(body, &self.activity, consent);
-        let (mut response, connection, assignment) =
+        self.rewrite_request_headers(&mut parts, protocol, settings);
+        let body = RequestBody::new(body, &self.activity, continue_received);
+        let (mut response, connection, reservation) =
             self.forward(parts, body, settings, record).await?;
 
+        // The backend may turn the connection into a tunnel only if the client has asked for that.
         let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let is_tunnel = has_switched || (is_connect && response.status().is_success());
         let is_unrequested_tunnel = is_tunnel && client_upgrade.is_none();
@@ -240,42 +250,54 @@ impl Exchange {
         rewrite_response(&mut response, settings.mode);
 
         if is_tunnel {
-            // hyper refuses to send it (RFC 9110 §8.6).
+            // A response that opens a tunnel must not have this header (RFC 9110 §8.6), and hyper enforces that.
             response.headers_mut().remove(header::CONTENT_LENGTH);
         }
 
         let tunnel_client = if is_tunnel { client_upgrade } else { None };
-        Ok(self.client_response((response, connection, assignment), tunnel_client, record_slot))
+        Ok(self.client_response((response, connection, reservation), tunnel_client, record_slot))
     }
 
-    /// Wraps a backend's response for the client. With `tunnel_client`, a new tunnel takes over the record and the
-    /// assignment; otherwise the response's body keeps them.
+    /// Wraps a backend's response for the client, and starts a tunnel if there is a `tunnel_client`.
+    ///
+    /// The access log record and the reserved place on the server must live until the exchange ends. So they pass to
+    /// the tunnel if there is one, and otherwise to the response's body.
     fn client_response(
         &self,
-        (mut response, connection, assignment): Forwarded,
+        (mut response, connection, reservation): Forwarded,
         tunnel_client: Option<OnUpgrade>,
         record_slot: &mut Option<Record>,
     ) -> Response<ResponseBody> {
-        let mut upstream = Some((connection, assignment));
-        if let Some(client) = tunnel_client
-            && let (Some(record), Some((_, assignment))) = (record_slot.take(), upstream.take())
-        {
+        let Some(client) = tunnel_client else {
+            let record = record_slot.take();
+            let upstream = Some((connection, reservation));
+            return response.map(|body| {
+                ResponseBody::new(Content::Left(body), &self.activity, record, upstream)
+            });
+        };
+
+        // A tunnel's connection never returns to the pool.
+        drop(connection);
+        if let Some(record) = record_slot.take() {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
             *lock(&self.tunnel) =
-                Some(Box::new(Tunnel { client, server, activity, assignment, record }));
+                Some(Box::new(Tunnel { client, server, activity, reservation, record }));
         }
-
-        let record = record_slot.take();
-        response
-            .map(|body| ResponseBody::new(Content::Left(body), &self.activity, record, upstream))
+        response.map(|body| ResponseBody::new(Content::Left(body), &self.activity, None, None))
     }
 
-    /// Adapts a request's headers for the backend, and notes whether it logs in the connection. `protocol` is the
-    /// requested upgrade.
-    fn rewrite(&self, parts: &mut Parts, protocol: Option<HeaderValue>, settings: &Settings) {
+    /// Adapts a request's headers for the backend. `protocol` is the upgrade that it asks for, if any.
+    ///
+    /// Also notes whether it uses authentication that is bound to the connection, such as NTLM.
+    fn rewrite_request_headers(
+        &self,
+        parts: &mut Parts,
+        protocol: Option<HeaderValue>,
+        settings: &Settings,
+    ) {
         if headers::authenticates_connection(&parts.headers) {
-            self.has_logged_in.store(true, Ordering::Relaxed);
+            self.has_connection_auth.store(true, Ordering::Relaxed);
         }
 
         let client = self.session.client.address.ip().to_canonical();
@@ -283,7 +305,7 @@ impl Exchange {
             return gateway::rewrite_headers(parts, client, protocol);
         }
 
-        // An upgrade describes the connection to the server too.
+        // Hop-by-hop headers are not forwarded, unless they ask for an upgrade, which the server must agree to.
         if protocol.is_none() {
             headers::strip_connection(&mut parts.headers);
         }
@@ -295,8 +317,11 @@ impl Exchange {
         }
     }
 
-    /// Sends the request and returns the response. After a failure it tries again, if nothing was sent, or if the
-    /// request is safe to repeat and its idle connection was dead.
+    /// Sends the request to a backend, and returns the response with the connection and the reserved place on the
+    /// server.
+    ///
+    /// After a failure it tries again if nothing was sent, or if the request is safe to repeat and the idle connection
+    /// that it reused was dead.
     async fn forward(
         &self,
         parts: Parts,
@@ -304,94 +329,104 @@ impl Exchange {
         settings: &Settings,
         record: &mut Record,
     ) -> Result<Forwarded, ProxyError> {
-        let repeatable = (parts.method.is_safe() && body.is_end_stream()).then(|| parts.clone());
-        let mut origin = self.first_origin(&parts, settings.mode);
+        // Only a request with a safe method and no body can be sent twice, so keep a copy of its head.
+        let is_repeatable = parts.method.is_safe() && body.is_end_stream();
+        let repeatable = is_repeatable.then(|| parts.clone());
+        let mut policy = self.first_connection_policy(&parts, settings.mode);
         let mut request = Request::from_parts(parts, body);
         let mut attempts = Attempts::new(&self.session, settings);
 
         loop {
-            let (mut connection, assignment) =
-                self.connect(&mut attempts, origin, settings, record).await?;
+            let (mut connection, reservation) =
+                self.connect(&mut attempts, policy, settings, record).await?;
             if settings.mode == Mode::Gateway {
                 gateway::address_to(&mut request, &connection.server.target)?;
             }
 
-            // No handshake has shown that the server of an idle connection still lives.
-            let may_time_out = connection.is_reused
-                && repeatable.is_some()
-                && !self.has_logged_in.load(Ordering::Relaxed);
+            // The server behind an idle connection may have died unnoticed. Give up on it early if it does not
+            // acknowledge the request, provided that the request can be repeated on another connection.
+            let uses_ack_timeout = connection.is_reused
+                && is_repeatable
+                && !self.has_connection_auth.load(Ordering::Relaxed);
             let server = Arc::clone(&connection.server);
-            let unacknowledged =
+            let ack_timeout =
                 acknowledgement_timeout(connection.socket, &server, &attempts, settings);
             let sent = tokio::select! {
                 biased;
                 sent = self.send(&mut connection, request, settings) => sent,
-                () = unacknowledged, if may_time_out => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
+                () = ack_timeout, if uses_ack_timeout => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
             };
             let (error, unsent) = match sent {
-                Ok(response) => return Ok((response, connection, assignment)),
+                Ok(response) => return Ok((response, connection, reservation)),
                 Err(failure) => failure,
             };
-            drop(assignment);
+            drop(reservation);
 
-            let is_silent = matches!(error, ProxyError::Unreachable(_));
+            let has_timed_out = matches!(error, ProxyError::Unreachable(_));
             request =
                 request_to_retry((error, unsent), repeatable.as_ref(), &connection, settings.mode)?;
 
             // Other idle connections may be just as dead.
-            if origin == Origin::IdleOrNew {
-                origin = Origin::New;
+            if policy == ConnectionPolicy::IdleOrNew {
+                policy = ConnectionPolicy::New;
             }
             // An idle connection that was merely closed does not count against its server.
-            if is_silent || !connection.is_reused {
-                let end = if is_silent { End::ConnectTimeout } else { End::ConnectFailed };
+            if has_timed_out || !connection.is_reused {
+                let end = if has_timed_out { End::ConnectTimeout } else { End::ConnectFailed };
                 Box::pin(attempts.prepare_retry(server, end, Instant::now())).await?;
             }
         }
     }
 
     /// Whether a request's first attempt may use an idle connection, or needs a new one.
-    fn first_origin(&self, parts: &Parts, mode: Mode) -> Origin {
+    fn first_connection_policy(&self, parts: &Parts, mode: Mode) -> ConnectionPolicy {
         if parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE) {
-            return Origin::NewForTunnel;
+            return ConnectionPolicy::NewForTunnel;
         }
 
-        // An idle connection's server may be gone. A client expects that only of a connection that it has used.
+        // The server may have closed an idle connection, and the proxy then closes the client's without an answer.
+        // Clients retry that only on a connection that has served a request before, so their first request gets a new
+        // one. In gateway mode, the client gets an error page instead.
         if mode == Mode::Gateway || self.has_answered.load(Ordering::Relaxed) {
-            Origin::IdleOrNew
+            ConnectionPolicy::IdleOrNew
         } else {
-            Origin::New
+            ConnectionPolicy::New
         }
     }
 
-    /// Gets a connection to a backend: the one that the client has logged in to, or else an idle or new one as `origin`
-    /// allows.
+    /// Gets a connection to a backend: an idle or a new one, as `policy` allows.
+    ///
+    /// A client whose authentication is bound to a connection, as with NTLM, gets that same connection while it is
+    /// open.
     async fn connect(
         &self,
         attempts: &mut Attempts<'_>,
-        origin: Origin,
+        policy: ConnectionPolicy,
         settings: &Settings,
         record: &mut Record,
-    ) -> Result<(Connection, Assignment), End> {
-        let has_logged_in = self.has_logged_in.load(Ordering::Relaxed);
-        let is_private = has_logged_in || settings.options.proxy_protocol.is_some();
+    ) -> Result<(Connection, ServerReservation), End> {
+        let has_connection_auth = self.has_connection_auth.load(Ordering::Relaxed);
+        // A connection that is authenticated, or has a PROXY protocol header, must not serve other clients.
+        let is_private = has_connection_auth || settings.options.proxy_protocol.is_some();
         let pool =
             if is_private { self.own_pool.get_or_init(Arc::default) } else { &self.shared_pool };
 
-        if has_logged_in && let Some(connection) = pool.take(None).await {
+        // The client's own pool has only its authenticated connection, whichever server that leads to.
+        let any_server = None;
+        if has_connection_auth && let Some(connection) = pool.take(any_server).await {
             record.begin_attempt(connection.server.target.address, Instant::now());
             record.connected();
-            let assignment = self.session.selector.assign_to(&connection.server);
-            return Ok((connection, assignment));
+            let reservation = self.session.selector.assign_to(&connection.server);
+            return Ok((connection, reservation));
         }
 
         let open = |server| async move {
-            if origin == Origin::IdleOrNew
+            if policy == ConnectionPolicy::IdleOrNew
                 && let Some(connection) = pool.take(Some(&server)).await
             {
                 return Ok(connection);
             }
-            Box::pin(pool.open(server, self.session.client, origin, settings)).await
+            Box::pin(pool.open(server, self.session.client, policy, settings)).await
         };
         attempts.connect(record, open).await
     }
@@ -448,19 +483,29 @@ fn request_to_retry(
     connection: &Connection,
     mode: Mode,
 ) -> Result<Request<RequestBody>, ProxyError> {
-    let is_silent = matches!(error, ProxyError::Unreachable(_));
-    let is_stale = connection.is_reused && matches!(error, ProxyError::Broken);
-    match (unsent, repeatable) {
-        (Some(unsent), _) => Ok(unsent),
-        (None, Some(parts)) if is_stale || is_silent => {
-            Ok(Request::from_parts(parts.clone(), RequestBody::EMPTY))
-        }
-        (None, _) if is_stale && mode != Mode::Gateway => Err(ProxyError::Stale),
-        (None, _) => Err(error),
+    // A request of which nothing was sent can always be tried again.
+    if let Some(request) = unsent {
+        return Ok(request);
     }
+
+    let was_not_acknowledged = matches!(error, ProxyError::Unreachable(_));
+    let was_closed_while_idle = connection.is_reused && matches!(error, ProxyError::Broken);
+    if let Some(parts) = repeatable
+        && (was_closed_while_idle || was_not_acknowledged)
+    {
+        return Ok(Request::from_parts(parts.clone(), RequestBody::EMPTY));
+    }
+
+    // `Stale` closes the client's connection without an answer, which leaves the retry to the client. Gateway mode
+    // always answers with an error page.
+    if was_closed_while_idle && mode != Mode::Gateway {
+        return Err(ProxyError::Stale);
+    }
+    Err(error)
 }
 
-/// Completes if the server has not acknowledged the request within the connect timeout, and should be given up.
+/// Completes if the server's TCP stack has not acknowledged the request within the connect timeout, and either another
+/// server can be tried or this one is known not to answer. Otherwise it never completes.
 async fn acknowledgement_timeout(
     socket: RawFd,
     server: &Arc<Server>,
@@ -469,7 +514,7 @@ async fn acknowledgement_timeout(
 ) {
     sleep(settings.connect_timeout()).await;
 
-    // With no other server to try, a lost packet is no reason to give up.
+    // Without another server to try, a lost packet is no reason to give up.
     let gives_up =
         tcp::awaits_acknowledgement(socket) && (attempts.would_leave(server) || server.is_silent());
     if !gives_up {

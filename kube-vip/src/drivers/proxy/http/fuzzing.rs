@@ -10,7 +10,9 @@ use crate::drivers::proxy::settings::Mode;
 
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
-/// Processes `bytes` as a request head: method and target, then one header per line.
+/// Fuzz target: parses `bytes` as a request head, rewrites its headers for a backend, and checks the result.
+///
+/// The input has the method and target on its first line, and then one header per line.
 pub fn http(bytes: &[u8]) {
     let Some(mut request) = read(bytes) else { return };
     if request::check(&request, Mode::Gateway).is_err()
@@ -21,23 +23,26 @@ pub fn http(bytes: &[u8]) {
 
     let protocol = headers::upgrade(request.headers());
     let (mut parts, ()) = request.into_parts();
-    let asked = parts.headers.clone();
+    let original = parts.headers.clone();
     gateway::rewrite_headers(&mut parts, CLIENT, protocol.clone());
 
-    let passed = &parts.headers;
+    // No hop-by-hop header may reach the backend, except those of an upgrade.
+    let forwarded = &parts.headers;
     let is_upgrade_header =
         |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);
     for name in [header::TE, header::TRANSFER_ENCODING, header::PROXY_AUTHORIZATION] {
-        assert!(!passed.contains_key(name));
+        assert!(!forwarded.contains_key(name));
     }
-    for name in listed(&asked).filter(|name| !is_upgrade_header(name) && !is_forwarded_header(name))
-    {
-        assert!(!passed.contains_key(&name), "{name}");
+    for name in connection_header_names(&original) {
+        if !is_upgrade_header(&name) && !is_forwarded_header(&name) {
+            assert!(!forwarded.contains_key(&name), "{name}");
+        }
     }
-    assert_eq!(passed.get(header::UPGRADE), protocol.as_ref());
-    assert_eq!(passed.get(header::CONNECTION).is_some(), protocol.is_some());
+    assert_eq!(forwarded.get(header::UPGRADE), protocol.as_ref());
+    assert_eq!(forwarded.get(header::CONNECTION).is_some(), protocol.is_some());
 
-    let mut forwarded_for = passed.get_all("x-forwarded-for").iter();
+    // There must be exactly one `X-Forwarded-For` line, which ends with the client's address.
+    let mut forwarded_for = forwarded.get_all("x-forwarded-for").iter();
     let chain = forwarded_for.next_back();
     assert!(chain.is_some_and(|chain| chain.as_bytes().ends_with(b"192.0.2.1")));
     assert!(forwarded_for.next().is_none());
@@ -48,21 +53,23 @@ fn is_forwarded_header(name: &HeaderName) -> bool {
     name.as_str().starts_with("x-forwarded-")
 }
 
-fn listed(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
+/// Returns the header names that the `Connection` header lists.
+fn connection_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let lines = headers.get_all(header::CONNECTION).iter();
     let words = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b','));
     words.filter_map(|word| HeaderName::from_bytes(word.trim_ascii()).ok())
 }
 
+/// Parses fuzzer input as a request: a line with the method and the target, and then one `name: value` header per line.
 fn read(bytes: &[u8]) -> Option<Request<()>> {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next()?.splitn(2, |byte| *byte == b' ');
     let request = Request::builder().method(words.next()?).uri(words.next()?);
     let mut request = request.version(Version::HTTP_11).body(()).ok()?;
     for line in lines {
-        let at = line.iter().position(|byte| *byte == b':')?;
-        let name = HeaderName::from_bytes(&line[..at]).ok()?;
-        let value = HeaderValue::from_bytes(line[at + 1..].trim_ascii()).ok()?;
+        let colon = line.iter().position(|byte| *byte == b':')?;
+        let name = HeaderName::from_bytes(&line[..colon]).ok()?;
+        let value = HeaderValue::from_bytes(line[colon + 1..].trim_ascii()).ok()?;
         request.headers_mut().append(name, value);
     }
     Some(request)

@@ -36,7 +36,8 @@ fn host(parts: &Parts) -> Option<HeaderValue> {
     target.or_else(|| parts.headers.get(header::HOST).cloned())
 }
 
-/// Gives a request the backend's host and path.
+/// Addresses a request to `backend`: sets its `Host` header, and puts the path prefix of the backend's URL before the
+/// requested path.
 pub(super) fn address_to<B>(
     request: &mut Request<B>,
     backend: &HttpBackend,
@@ -51,9 +52,10 @@ pub(super) fn address_to<B>(
         Some(Target(path)) => path.clone(),
         None => request.uri().path_and_query().map_or("/", PathAndQuery::as_str).to_owned(),
     };
-    let whole = if path == "*" { path.clone() } else { format!("{}{path}", backend.prefix) };
+    let prefixed_path =
+        if path == "*" { path.clone() } else { format!("{}{path}", backend.prefix) };
 
-    *request.uri_mut() = whole.parse::<Uri>().map_err(|_| INVALID)?;
+    *request.uri_mut() = prefixed_path.parse::<Uri>().map_err(|_| INVALID)?;
     request.extensions_mut().insert(Target(path));
     Ok(())
 }

@@ -38,16 +38,18 @@ pub(super) fn strip(headers: &mut HeaderMap) {
     }
 }
 
-/// Removes the headers that describe the connection.
+/// Removes the headers that concern only one connection: the standard ones, and any that `Connection` lists.
 pub(super) fn strip_connection(headers: &mut HeaderMap) {
-    let further = listed(headers).filter(|name| !name.eq_ignore_ascii_case(b"keep-alive"));
-    let further: Vec<_> = further.filter_map(|name| HeaderName::from_bytes(name).ok()).collect();
-    for name in further.iter().chain(&OF_CONNECTION) {
+    let tokens = listed(headers).filter(|name| !name.eq_ignore_ascii_case(b"keep-alive"));
+    let listed_names: Vec<_> =
+        tokens.filter_map(|name| HeaderName::from_bytes(name).ok()).collect();
+    for name in listed_names.iter().chain(&OF_CONNECTION) {
         headers.remove(name);
     }
 }
 
-/// Whether a request logs its whole connection in (RFC 4559 §6), which other clients must then never get.
+/// Whether a request uses NTLM or Negotiate authentication. These authenticate the whole connection (RFC 4559 §6),
+/// which must then never be reused for another client.
 pub(super) fn authenticates_connection(headers: &HeaderMap) -> bool {
     for name in [header::AUTHORIZATION, header::PROXY_AUTHORIZATION] {
         for value in headers.get_all(name) {
@@ -76,14 +78,15 @@ pub(super) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
 /// Appends `client` to `X-Forwarded-For`, and sets `X-Forwarded-Host` and `X-Forwarded-Proto`.
 pub(super) fn set_forwarded(headers: &mut HeaderMap, client: IpAddr, host: Option<&HeaderValue>) {
     let mut chain: Vec<u8> = Vec::new();
-    for before in headers.get_all(FORWARDED_FOR) {
-        chain.extend_from_slice(before.as_bytes());
+    for earlier_hops in headers.get_all(FORWARDED_FOR) {
+        chain.extend_from_slice(earlier_hops.as_bytes());
         chain.extend_from_slice(b", ");
     }
     chain.extend_from_slice(client.to_canonical().to_string().as_bytes());
     if let Ok(chain) = HeaderValue::from_bytes(&chain) {
         headers.insert(FORWARDED_FOR, chain);
     }
+
     match host {
         Some(host) => headers.insert(FORWARDED_HOST, host.clone()),
         None => headers.remove(FORWARDED_HOST),

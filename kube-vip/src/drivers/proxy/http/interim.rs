@@ -34,8 +34,8 @@ struct Shared {
 #[derive(Default)]
 struct Queue {
     bytes: BytesMut,
-    /// Sequence number of the current request, used to discard late responses from an abandoned backend.
-    request: u64,
+    /// Counts up with each request, and is used to discard late responses from an abandoned backend.
+    current_request_id: u64,
 }
 
 /// Guard for a request in flight. Dropping it stops queueing that request's interim responses.
@@ -43,37 +43,41 @@ pub(super) struct PendingRequest(Interim);
 
 impl Drop for PendingRequest {
     fn drop(&mut self) {
-        self.0.queue().request += 1;
+        // Only responses to the current request are queued, so a new id shuts out late responses to this one.
+        self.0.queue().current_request_id += 1;
     }
 }
 
 impl Interim {
-    /// Forwards the backend's interim responses to `request` until the guard is dropped. A 100 notifies `consent`.
+    /// Arranges that the interim responses which the backend sends for `request` reach the client, until the returned
+    /// guard is dropped.
+    ///
+    /// A `100 Continue` is not forwarded, but notifies `continue_received`.
     pub(super) fn forward_for<B>(
         &self,
         request: &mut Request<B>,
-        consent: Option<Arc<Notify>>,
+        continue_received: Option<Arc<Notify>>,
     ) -> PendingRequest {
-        let unanswered = PendingRequest(self.clone());
+        let guard = PendingRequest(self.clone());
         // HTTP/1.0 clients must not receive 1xx responses (RFC 9110 §15.2).
         if request.version() < Version::HTTP_11 {
-            return unanswered;
+            return guard;
         }
 
         let interim = self.clone();
-        let number = self.queue().request;
+        let request_id = self.queue().current_request_id;
         hyper::ext::on_informational(request, move |response| {
             // hyper sends 100 itself, and 101 is handled as the final response.
             let status = response.status();
             let is_forwarded =
                 !matches!(status, StatusCode::CONTINUE | StatusCode::SWITCHING_PROTOCOLS);
             if is_forwarded {
-                interim.enqueue(number, status, response.headers());
-            } else if let Some(consent) = &consent {
-                consent.notify_one();
+                interim.enqueue(request_id, status, response.headers());
+            } else if let Some(continue_received) = &continue_received {
+                continue_received.notify_one();
             }
         });
-        unanswered
+        guard
     }
 
     /// Never returns. Poll it alongside the response, so that the connection's task wakes up to flush the queue.
@@ -83,8 +87,8 @@ impl Interim {
         }
     }
 
-    /// Serializes and queues an interim response to request `number`, unless that request is over or the queue is full.
-    fn enqueue(&self, number: u64, status: StatusCode, headers: &HeaderMap) {
+    /// Serializes and queues an interim response, unless its request is over or the queue is full.
+    fn enqueue(&self, request_id: u64, status: StatusCode, headers: &HeaderMap) {
         let mut headers = headers.clone();
         headers::strip(&mut headers);
 
@@ -100,7 +104,7 @@ impl Interim {
 
         let mut queue = self.queue();
         let has_room = queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES;
-        if queue.request == number && has_room {
+        if queue.current_request_id == request_id && has_room {
             queue.bytes.extend_from_slice(&head);
             self.0.more.notify_one();
         }
@@ -153,6 +157,8 @@ impl<S: Read + Unpin> Read for Connection<S> {
 }
 
 impl<S: Write + Unpin> Write for Connection<S> {
+    /// Writes any queued interim (1xx) responses first, and then `bytes`. No interim response may follow until the next
+    /// flush.
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -164,6 +170,8 @@ impl<S: Write + Unpin> Write for Connection<S> {
         Poll::Ready(Ok(written))
     }
 
+    /// Writes any queued interim (1xx) responses first, and then `parts`. No interim response may follow until the next
+    /// flush.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -179,7 +187,10 @@ impl<S: Write + Unpin> Write for Connection<S> {
         self.stream.is_write_vectored()
     }
 
-    /// hyper flushes only once its write buffer is empty.
+    /// Writes the queued interim (1xx) responses, and flushes the stream.
+    ///
+    /// hyper flushes only once its write buffer is empty, so they cannot end up inside something that it has half
+    /// written.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_mid_message = false;
         ready!(self.poll_interim(cx))?;

@@ -47,8 +47,10 @@ pub(super) async fn serve(
 ) {
     let client = session.client.address;
     if !settings.admits(client.ip().to_canonical()) {
-        // Dropping the record writes its line to the access log.
-        Record::new(settings, client).end = End::Denied;
+        let mut record = Record::new(settings, client);
+        record.end = End::Denied;
+        // Dropping a record writes its line to the access log.
+        drop(record);
         socket::reset_on_close(&stream);
         return;
     }
@@ -58,26 +60,34 @@ pub(super) async fn serve(
     let mut served = pin!(serve_requests(stream, &exchange, &settings));
     let mut timer = pin!(sleep_until(Instant::now() + settings.request_timeout()));
 
-    // The connection's progress happens in this task, so the deadline is current after each poll.
-    let unlogged_end = poll_fn(|context| {
-        if let Poll::Ready(end) = served.as_mut().poll(context) {
-            return Poll::Ready(end);
+    // Serve the connection until it ends or times out. This is polled by hand because the deadline depends on the
+    // connection's progress, and must be read anew after each poll.
+    let failure_to_log = poll_fn(|context| {
+        if let Poll::Ready(failure) = served.as_mut().poll(context) {
+            return Poll::Ready(failure);
         }
 
-        let Some((deadline, end)) = activity.deadline(&settings) else { return Poll::Pending };
+        let Some((deadline, timeout_kind)) = activity.deadline(&settings) else {
+            return Poll::Pending;
+        };
         ready!(poll_deadline(timer.as_mut(), context, deadline));
-        Poll::Ready(activity.time_out(end).map(|end| (end, StatusCode::REQUEST_TIMEOUT)))
-    });
+        let timeout_in_request_head = activity.time_out(timeout_kind);
+        Poll::Ready(timeout_in_request_head.map(|kind| (kind, StatusCode::REQUEST_TIMEOUT)))
+    })
+    .await;
 
-    // A request that failed before its head was complete has no record yet, so one is logged here.
-    if let Some((end, status)) = unlogged_end.await {
+    // A request that failed before its head was complete has no access log record yet. This one is written as it drops.
+    if let Some((end, status)) = failure_to_log {
         let mut record = Record::new(Arc::clone(&settings), client);
         record.answered(status);
         record.end = end;
     }
 }
 
-/// Serves the connection's requests, and then its tunnel, if any. Returns a failure that no request's record has.
+/// Serves the connection's requests, and then its tunnel, if any.
+///
+/// Each request logs its own outcome. The exception is one that cannot be parsed: its failure and status are returned,
+/// for the caller to log.
 async fn serve_requests(
     stream: TcpStream,
     exchange: &Exchange,
@@ -109,6 +119,8 @@ async fn serve_requests(
         return error.is_parse().then_some((End::BadRequest, status));
     }
 
-    Box::pin(exchange.take_tunnel()?.run()).await;
+    if let Some(tunnel) = exchange.take_tunnel() {
+        Box::pin(tunnel.run()).await;
+    }
     None
 }

@@ -31,9 +31,9 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const MAX_IDLE: usize = 256;
 
-/// Where a request gets its connection.
+/// Whether a request may reuse an idle connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Origin {
+pub(super) enum ConnectionPolicy {
     IdleOrNew,
     New,
     NewForTunnel,
@@ -65,7 +65,8 @@ struct Idle {
 }
 
 impl Pool {
-    /// The most recently used connection to `server`, or to any.
+    /// Takes the most recently used idle connection to `server` out of the pool, or to any server if that is `None`.
+    /// Connections that turn out to be expired or closed are discarded on the way.
     pub(super) async fn take(&self, server: Option<&Arc<Server>>) -> Option<Connection> {
         loop {
             let (since, mut connection) = {
@@ -87,24 +88,26 @@ impl Pool {
         self: &Arc<Self>,
         server: Arc<Server>,
         client: Client,
-        origin: Origin,
+        policy: ConnectionPolicy,
         settings: &Settings,
     ) -> io::Result<Connection> {
+        let is_for_tunnel = policy == ConnectionPolicy::NewForTunnel;
         let stream = socket::connect(&server, client, settings).await?;
         let options = SockRef::from(&stream);
         socket::enable_keepalive(&options);
         if settings.mode == Mode::Gateway {
             options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
-        } else if origin != Origin::NewForTunnel {
-            // Each client opens a connection, so TIME-WAIT would use up the ports. Only a tunnel closes with data to
-            // send.
+        } else if !is_for_tunnel {
+            // Close with a reset, because each client opens a connection, and TIME-WAIT would use up the ports. A
+            // tunnel (CONNECT or an upgrade) is exempt, since a reset would discard data that it has yet to send.
             socket::reset_on_close(&stream);
         }
 
         let socket = stream.as_raw_fd();
         let tls_trust = if server.target.tls { server.trust.as_ref() } else { None };
         let sender = match tls_trust {
-            None if origin == Origin::NewForTunnel => handshake(stream, &server).await?,
+            None if is_for_tunnel => handshake(stream, &server).await?,
+            // The wrapper hides write errors, so that hyper still reads a response that the server has sent early.
             None => handshake(ServerStream(stream), &server).await?,
             Some(trust) => {
                 let name = ServerName::try_from(server.target.host().to_owned());
@@ -115,6 +118,7 @@ impl Pool {
         Ok(Connection { sender, server, is_reused: false, socket, pool: Arc::downgrade(self) })
     }
 
+    /// Returns a TLS connector that verifies servers with `trust`. Its settings are cached for each `Trust`.
     fn connector(&self, trust: &Trust) -> io::Result<TlsConnector> {
         let mut tls = lock(&self.tls);
         let settings =

@@ -57,14 +57,17 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<Respons
     if !matches!(*request.method(), Method::TRACE | Method::OPTIONS) {
         return None;
     }
-    let left = request.headers().get(header::MAX_FORWARDS)?.to_str().ok()?.parse::<u32>().ok()?;
-    let Some(left) = left.checked_sub(1) else {
+
+    let value = request.headers().get(header::MAX_FORWARDS)?;
+    let max_forwards: u32 = value.to_str().ok()?.parse().ok()?;
+    let Some(remaining) = max_forwards.checked_sub(1) else {
         return Some(match *request.method() {
             Method::TRACE => trace_response(request),
             _ => Response::new(Full::default()),
         });
     };
-    request.headers_mut().insert(header::MAX_FORWARDS, left.into());
+
+    request.headers_mut().insert(header::MAX_FORWARDS, remaining.into());
     None
 }
 

@@ -29,6 +29,10 @@ impl AsyncWrite for ServerStream {
         self.poll_write_vectored(context, &[IoSlice::new(bytes)])
     }
 
+    /// Reports a failed write as complete, on purpose.
+    ///
+    /// The server may have answered and closed before reading the whole request. At a write error, hyper would give up
+    /// without reading that answer. A broken connection still shows when it is read.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

@@ -22,6 +22,7 @@ pub(super) fn escape(bytes: &[u8]) -> Option<Vec<u8>> {
     Some(line)
 }
 
+/// Returns the percent-encoding of a character that hyper refuses in a request target, or `None` for any other.
 fn escaped(byte: u8) -> Option<&'static [u8]> {
     match byte {
         b'"' => Some(b"%22"),

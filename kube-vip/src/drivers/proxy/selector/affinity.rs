@@ -25,6 +25,10 @@ impl Clients {
         self.0.get(&client).map(|entry| entry.server)
     }
 
+    /// Remembers `server` as the client's server for `lifetime`, for session affinity. A new client is ignored if the
+    /// table is full.
+    ///
+    /// An entry is confirmed once the client has reached its server. It stays so only if the server is unchanged.
     pub(super) fn insert(&mut self, client: IpAddr, server: ServerId, lifetime: Duration) {
         let old = self.0.get(&client);
         let is_confirmed = old.is_some_and(|old| old.server == server && old.is_confirmed);
@@ -35,6 +39,7 @@ impl Clients {
         }
     }
 
+    /// Records that `client` has connected to `server`, which binds it to that server if it is still the assigned one.
     pub(super) fn confirm(&mut self, client: IpAddr, server: ServerId) {
         if let Some(entry) = self.0.get_mut(&client)
             && entry.server == server
@@ -43,7 +48,10 @@ impl Clients {
         }
     }
 
-    /// A client for which there is no room belongs to the server that its hash selects.
+    /// Whether a client is bound to its server, because a connection to that server has succeeded.
+    ///
+    /// If the table is full, a client without an entry also counts as bound. No other choice could be stored for it, so
+    /// it stays with the server that its hash selects.
     pub(super) fn is_confirmed(&self, client: IpAddr) -> bool {
         match self.0.get(&client) {
             Some(entry) => entry.is_confirmed,
@@ -51,7 +59,8 @@ impl Clients {
         }
     }
 
-    /// Each confirmed client, with its server and the time left.
+    /// Lists the session affinity entries of the clients that have reached their server, each with that server and the
+    /// time until it expires.
     pub(super) fn entries(&self) -> Vec<(IpAddr, ServerId, Duration)> {
         let now = Instant::now();
         let mut entries = Vec::new();

@@ -45,6 +45,8 @@ pub(super) struct Backend {
 }
 
 impl Server {
+    /// Returns the address at which to connect to this server for `client`. If the backend is configured to follow the
+    /// client's port, that is the port to which the client has connected.
     pub(in crate::drivers::proxy) fn address_for(
         &self,
         client: Client,
@@ -65,7 +67,8 @@ impl Server {
         self.is_silent.store(is_silent, Ordering::Relaxed);
     }
 
-    /// Completes when connections that are open now must end.
+    /// Returns a future that completes at the server's next revocation, which orders its open connections to end. It
+    /// never completes if the server is dropped without one.
     pub(in crate::drivers::proxy) fn revoked(&self) -> impl Future<Output = ()> + use<> {
         let mut revocation = self.revocation.subscribe();
         async move {
@@ -79,10 +82,12 @@ impl Server {
 impl Backend {
     pub(super) fn new(target: HttpBackend, trust: Option<Trust>) -> Self {
         let address = target.address;
+        // Binding normally succeeds only for this host's own addresses.
+        let is_local = UdpSocket::bind((address.ip(), 0)).is_ok();
         let server = Server {
             target,
             trust,
-            is_local: UdpSocket::bind((address.ip(), 0)).is_ok(),
+            is_local,
             open: AtomicU32::new(0),
             is_silent: AtomicBool::new(false),
             revocation: watch::Sender::new(()),
@@ -113,8 +118,9 @@ impl Backend {
         self.limit.is_none_or(|limit| self.open() < limit)
     }
 
+    /// Sets the backend's effective weight. A change resets its credit in the smooth weighted round robin.
     pub(super) fn set_share(&mut self, share: u16) {
-        // Credit from other weights would give one backend a long run.
+        // Credit that was earned with the old weight could make one backend win many times in a row.
         if self.share != share {
             self.share = share;
             self.credit = 0;
@@ -131,15 +137,23 @@ impl Backend {
         (u64::from(self.open()) << 16) / u64::from(self.share)
     }
 
-    /// Weighted rendezvous hashing, so that every host gives a client the same backend.
-    fn distance(&self, client: IpAddr) -> u64 {
+    /// The backend's score for a client in weighted rendezvous hashing. The backend with the lowest score wins, so
+    /// every host gives a client the same one.
+    fn rendezvous_score(&self, client: IpAddr) -> u64 {
+        // `plan::seed` is a hash function that gives the same result on all hosts.
         let hash = plan::seed(format!("{client} {}", SocketAddr::from(self.id)).as_bytes());
-        // Positive floats are ordered like their bits.
-        ((hash as f64 / u64::MAX as f64).ln().abs() / f64::from(self.share)).to_bits()
+        let uniform = hash as f64 / u64::MAX as f64;
+        // With -ln(uniform) / weight, each backend wins in proportion to its weight.
+        let score = uniform.ln().abs() / f64::from(self.share);
+        // Positive floats are ordered like their bits, which, unlike floats, are `Ord`.
+        score.to_bits()
     }
 }
 
-/// Chooses among backends with a share. Only `source` and `single` may choose one without room.
+/// Chooses one of the `candidates` by the configured algorithm. They must all have a weight (`share`) above zero.
+///
+/// Backends at their connection limit are skipped, except by the algorithms `source` and `single`, for which the client
+/// has to wait for one particular backend.
 pub(super) fn choose<'a>(
     mut candidates: Vec<&'a mut Backend>,
     settings: &Settings,
@@ -158,14 +172,16 @@ pub(super) fn choose<'a>(
             round_robin(candidates)
         }
         _ if settings.is_sticky() => {
-            candidates.into_iter().min_by_key(|backend| backend.distance(client))
+            candidates.into_iter().min_by_key(|backend| backend.rendezvous_score(client))
         }
         _ => round_robin(candidates),
     }
 }
 
-/// Smooth weighted round robin: each backend earns its share as credit, and the one with the most is chosen and pays
-/// the total.
+/// Picks a backend by smooth weighted round robin.
+///
+/// Each candidate's credit grows by its weight (`share`). The first one with the most credit wins, and its credit is
+/// reduced by the sum of all weights.
 fn round_robin(mut candidates: Vec<&mut Backend>) -> Option<&mut Backend> {
     let mut total = 0;
     for backend in &mut candidates {

@@ -31,7 +31,7 @@ use crate::plan::Proxy;
 pub(super) struct Selector(Mutex<State>);
 
 /// Counts as a connection of its server until it is dropped.
-pub(super) struct Assignment {
+pub(super) struct ServerReservation {
     pub(super) server: Arc<Server>,
     selector: Arc<Selector>,
 }
@@ -67,6 +67,8 @@ impl Selector {
         Arc::clone(&lock(&self.0).settings)
     }
 
+    /// Applies a load balancer's new backends and settings, and then serves the queued clients for which there is room
+    /// now.
     pub(super) fn update(
         self: &Arc<Self>,
         proxy: &Proxy,
@@ -75,10 +77,13 @@ impl Selector {
     ) {
         let mut state = lock(&self.0);
         state.update(proxy, settings, groups, Instant::now());
-        self.serve_queue(state, None);
+
+        let freed_server = None;
+        self.serve_queue(state, freed_server);
     }
 
-    /// Starts the `drainTimeout` of a load balancer that was removed, or checks it.
+    /// Drains all backends of a load balancer that was removed. The first call starts the `drainTimeout`, and a call
+    /// after it has passed ends the remaining connections.
     pub(super) fn drain(&self) {
         let mut state = lock(&self.0);
         let now = Instant::now();
@@ -88,27 +93,29 @@ impl Selector {
         state.end_drains(now);
     }
 
-    /// Finds a server other than the `avoided` ones, and waits for room on it.
+    /// Reserves a place for `client` on a server other than the `avoided` ones.
+    ///
+    /// If the suitable servers are at their connection limits, the client waits in the queue, up to the queue timeout.
     pub(super) async fn assign(
         self: &Arc<Self>,
         client: IpAddr,
         avoided: &[Arc<Server>],
-    ) -> Result<Assignment, End> {
-        let (turn, queue_timeout) = {
+    ) -> Result<ServerReservation, End> {
+        let (receiver, queue_timeout) = {
             let mut state = lock(&self.0);
             let awaited = match state.choose(client, avoided) {
-                Choice::Server(server) => return Ok(self.assignment(server)),
+                Choice::Server(server) => return Ok(self.reservation(server)),
                 Choice::Nobody => return Err(End::NoServer),
                 Choice::Full(awaited) => awaited,
             };
 
-            let (sender, turn) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             state.enqueue(Waiter { client, avoided: avoided.to_vec(), awaited, sender });
-            (turn, state.settings.queue_timeout())
+            (receiver, state.settings.queue_timeout())
         };
 
-        match timeout(queue_timeout, turn).await {
-            Ok(Ok(assignment)) => Ok(assignment),
+        match timeout(queue_timeout, receiver).await {
+            Ok(Ok(reservation)) => Ok(reservation),
             // The queue drops a waiter for which no server is left.
             Ok(Err(_)) => Err(End::NoServer),
             Err(_) => Err(End::QueueTimeout),
@@ -120,10 +127,13 @@ impl Selector {
         lock(&self.0).backends.iter().any(|backend| state::is_candidate(backend, avoided))
     }
 
-    /// Whether a client with session affinity has yet to reach its server.
-    pub(super) fn is_unconfirmed(&self, client: IpAddr) -> bool {
+    /// Whether a client with session affinity has not yet connected successfully to the server that was chosen for it.
+    /// Until it has, it may be moved to another.
+    pub(super) fn is_new_client(&self, client: IpAddr) -> bool {
         let state = lock(&self.0);
-        !lock(&state.clients).is_confirmed(client)
+        // The table has a lock of its own, because the load balancers of an affinity group share it.
+        let affinity_table = lock(&state.clients);
+        !affinity_table.is_confirmed(client)
     }
 
     /// Notes that a client with session affinity has reached a server.
@@ -135,32 +145,37 @@ impl Selector {
         }
     }
 
-    /// Gives an unconfirmed client the next server after one that has failed, since hashing would choose that again.
-    pub(super) fn pass_on(&self, client: IpAddr, failed: &Arc<Server>) {
-        lock(&self.0).pass_on(client, failed);
+    /// Assigns a client with session affinity to the server after `failed`, unless it has connected to its server
+    /// before.
+    ///
+    /// Without this, the client's hash would select the failed server again.
+    pub(super) fn move_new_client(&self, client: IpAddr, failed: &Arc<Server>) {
+        lock(&self.0).move_new_client(client, failed);
     }
 
     /// Counts a request that must use this server, whatever its state.
-    pub(super) fn assign_to(self: &Arc<Self>, server: &Arc<Server>) -> Assignment {
+    pub(super) fn assign_to(self: &Arc<Self>, server: &Arc<Server>) -> ServerReservation {
         server.open.fetch_add(1, Ordering::Relaxed);
-        self.assignment(Arc::clone(server))
+        self.reservation(Arc::clone(server))
     }
 
-    fn assignment(self: &Arc<Self>, server: Arc<Server>) -> Assignment {
-        Assignment { server, selector: Arc::clone(self) }
+    fn reservation(self: &Arc<Self>, server: Arc<Server>) -> ServerReservation {
+        ServerReservation { server, selector: Arc::clone(self) }
     }
 
-    /// Gives free room to those who wait. `freed` is the only server that has gained some, if that is known.
+    /// Hands server reservations to the queued clients for which there is room now. `freed` is the only server that has
+    /// gained room, if that is known.
     fn serve_queue(self: &Arc<Self>, mut state: MutexGuard<'_, State>, freed: Option<&Server>) {
         let served = state.take_served(freed);
 
-        // An assignment that nobody waits for any more takes the lock as it is dropped.
+        // Unlock first. If a client has stopped waiting, its reservation is dropped here, which takes the lock.
         drop(state);
         for (waiter, server) in served {
-            let _ = waiter.sender.send(self.assignment(server));
+            let _ = waiter.sender.send(self.reservation(server));
         }
     }
 
+    /// Returns the number of open connections of each server, and the number of queued clients.
     pub(super) fn load(&self) -> Load {
         let state = lock(&self.0);
         let mut load = Load { queued: state.queued() as u64, ..Load::default() };
@@ -170,12 +185,14 @@ impl Selector {
         load
     }
 
+    /// Exports which clients are bound to which server, for the agent that replaces this one.
     pub(super) fn sessions(&self) -> Sessions {
         let state = lock(&self.0);
         let clients = lock(&state.clients).entries();
         Sessions { clients, last: state.last }
     }
 
+    /// Imports which clients are bound to which server, as the previous agent has exported it with [`Self::sessions`].
     pub(super) fn restore(&self, sessions: Sessions) {
         let mut state = lock(&self.0);
         state.last = sessions.last;
@@ -187,6 +204,8 @@ impl Selector {
         }
     }
 
+    /// Exports each server's current weight, state and URL. A previous agent that is still draining its connections
+    /// applies them with [`Self::follow`], because it runs no health checks of its own.
     pub(super) fn verdicts(&self) -> BTreeMap<SocketAddr, Verdict> {
         let mut verdicts = BTreeMap::new();
         for backend in &lock(&self.0).backends {
@@ -198,9 +217,12 @@ impl Selector {
         verdicts
     }
 
-    /// Applies another selector's verdicts, which may add and remove servers.
+    /// Adopts the servers, weights and health that another selector has, as exported by [`Self::verdicts`].
+    ///
+    /// After an upgrade, the old agent runs no health checks of its own, and follows its successor this way.
     pub(super) fn follow(self: &Arc<Self>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
         let mut state = lock(&self.0);
+        // Add the servers that are new. They use the same TLS trust settings as the existing ones.
         let trust = state.backends.first().and_then(|backend| backend.server.trust.clone());
         for (&address, verdict) in verdicts {
             if !state.backends.iter().any(|backend| backend.address() == address) {
@@ -211,6 +233,7 @@ impl Selector {
         }
 
         for backend in &mut state.backends {
+            // A server that the other selector no longer has gets no new connections.
             let Some(verdict) = verdicts.get(&backend.address()) else {
                 backend.set_share(0);
                 backend.is_pending = false;
@@ -220,14 +243,19 @@ impl Selector {
             backend.set_share(verdict.share);
             backend.is_pending = verdict.is_pending;
             if verdict.is_revoked {
+                // End its open connections.
                 backend.revoke();
             }
         }
-        self.serve_queue(state, None);
+
+        // Any server may now have room for queued clients.
+        let freed_server = None;
+        self.serve_queue(state, freed_server);
     }
 }
 
-impl Drop for Assignment {
+impl Drop for ServerReservation {
+    /// Frees the place on the server, and offers it to the queued clients.
     fn drop(&mut self) {
         let state = lock(&self.selector.0);
         self.server.open.fetch_sub(1, Ordering::Relaxed);

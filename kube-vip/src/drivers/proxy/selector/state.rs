@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::Assignment;
+use super::ServerReservation;
 use super::affinity::{Clients, Groups, ServerId};
 use super::backend::{self, Backend, Server};
 use crate::config::{Algorithm, HttpBackend};
@@ -40,7 +40,7 @@ pub(super) struct Waiter {
     pub(super) avoided: Vec<Arc<Server>>,
     /// As in [`Choice::Full`].
     pub(super) awaited: Option<SocketAddr>,
-    pub(super) sender: oneshot::Sender<Assignment>,
+    pub(super) sender: oneshot::Sender<ServerReservation>,
 }
 
 impl Waiter {
@@ -60,6 +60,10 @@ struct Eligible<'a> {
 }
 
 impl<'a> Eligible<'a> {
+    /// Sorts out which of the `backends`, other than the `avoided` ones, a client may get: its previous backend
+    /// (`previous_id`) if that is still usable, and the candidates with a weight (`share`) above zero.
+    ///
+    /// A backend without weight stays usable for its previous clients if it is configured to keep them.
     fn among(
         backends: &'a mut [Backend],
         previous_id: Option<ServerId>,
@@ -93,6 +97,8 @@ fn is_avoided(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
 }
 
 impl State {
+    /// Applies a load balancer's new settings and backends. Also removes expired session affinity entries, and ends the
+    /// connections of backends whose drain timeout has passed.
     pub(super) fn update(
         &mut self,
         proxy: &Proxy,
@@ -100,6 +106,7 @@ impl State {
         groups: &mut Groups,
         now: Instant,
     ) {
+        // The load balancers of an affinity group share one table of clients. Without a group, the table is private.
         let group = &settings.options.affinity_group;
         if self.settings.options.affinity_group != *group {
             self.clients = group.as_ref().map(|name| groups.join(name)).unwrap_or_default();
@@ -119,11 +126,13 @@ impl State {
             old.insert((backend.server.target.clone(), backend.server.trust.clone()), backend);
         }
 
-        // Where the ports differ, the backends at one address are told apart by their order.
+        // A backend's id selects it for sticky clients. In an affinity group, or with the algorithm `source`, load
+        // balancers with different ports must agree on the ids. So instead of the port, the id then has the backend's
+        // position among those with the same IP address.
         let options = &self.settings.options;
-        let ignores_ports =
+        let ids_use_position =
             options.affinity_group.is_some() || options.algorithm == Algorithm::Source;
-        let mut counts_by_ip = BTreeMap::new();
+        let mut backends_per_ip = BTreeMap::new();
 
         for upstream in &proxy.upstreams {
             // A change of weight does not make it another backend.
@@ -134,9 +143,10 @@ impl State {
             let mut backend = known.unwrap_or_else(|| Backend::new(target, trust));
 
             let address = backend.address();
-            let count: &mut u16 = counts_by_ip.entry(address.ip()).or_default();
-            *count = count.saturating_add(1);
-            backend.id = (address.ip(), if ignores_ports { *count } else { address.port() });
+            let position: &mut u16 = backends_per_ip.entry(address.ip()).or_default();
+            *position = position.saturating_add(1);
+            let port_or_position = if ids_use_position { *position } else { address.port() };
+            backend.id = (address.ip(), port_or_position);
 
             update_backend(&mut backend, upstream, &self.settings, now);
             self.backends.push(backend);
@@ -151,6 +161,8 @@ impl State {
         }
     }
 
+    /// Ends the open connections of each backend that has been draining for longer than the drain timeout, if one is
+    /// set.
     pub(super) fn end_drains(&mut self, now: Instant) {
         let Some(limit) = self.settings.drain_timeout else { return };
         for backend in &mut self.backends {
@@ -161,7 +173,11 @@ impl State {
     }
 
     /// Picks a server for `client`, other than the `avoided` ones, and counts the connection. The client's previous
-    /// server wins while it is usable.
+    /// server wins while it is usable. With the algorithm `single`, that is the server of the last connection of any
+    /// client.
+    ///
+    /// Returns `Full` if the client should queue, with the address of the server if it must wait for a particular one,
+    /// and `Nobody` if no server is usable.
     pub(super) fn choose(&mut self, client: IpAddr, avoided: &[Arc<Server>]) -> Choice {
         let settings = &*self.settings;
         let is_single = settings.options.algorithm == Algorithm::Single;
@@ -197,8 +213,9 @@ impl State {
         Choice::Server(Arc::clone(&backend.server))
     }
 
-    /// Moves an unconfirmed client from the `failed` server to the next one with a share.
-    pub(super) fn pass_on(&mut self, client: IpAddr, failed: &Arc<Server>) {
+    /// Reassigns a client with session affinity from the `failed` server to the next one in the list that has a weight.
+    /// Does nothing if the client has connected to its server before, and so is bound to it.
+    pub(super) fn move_new_client(&mut self, client: IpAddr, failed: &Arc<Server>) {
         let Some(lifetime) = self.settings.affinity else { return };
         let is_failed = |backend: &Backend| Arc::ptr_eq(&backend.server, failed);
         let Some(position) = self.backends.iter().position(is_failed) else { return };
@@ -215,8 +232,9 @@ impl State {
         }
     }
 
+    /// Appends a client to the queue, after removing those at its front that have stopped waiting.
     pub(super) fn enqueue(&mut self, waiter: Waiter) {
-        // Those who have timed out are at the front.
+        // Clients that have timed out are the oldest, so they are at the front.
         while self.queue.pop_front_if(|first| first.sender.is_closed()).is_some() {}
         self.queue.push_back(waiter);
     }
@@ -225,30 +243,34 @@ impl State {
         self.queue.iter().filter(|waiter| !waiter.sender.is_closed()).count()
     }
 
-    /// Removes the waiters that now have a server, in their order. `freed` is the server that has room for one more
-    /// connection; with `None`, any may have room.
+    /// Finds servers for the queued clients, in their order, and removes and returns those that get one.
     ///
-    /// Those who wait for one server fail with it if no other is usable. The others wait for a server to return, as in
-    /// HAProxy.
+    /// `freed` is the server that has room for one more connection. With `None`, any server may have room.
+    ///
+    /// If no server is usable at all, a waiter that takes any server stays queued until one returns, as in HAProxy. One
+    /// that waits for a particular server, or avoids some, is dropped.
     pub(super) fn take_served(&mut self, freed: Option<&Server>) -> Vec<(Waiter, Arc<Server>)> {
         let freed = freed.map(|server| server.target.address);
         let mut served = Vec::new();
         let mut index = 0;
 
         while let Some(waiter) = self.queue.get(index) {
-            let awaits_another =
-                freed.zip(waiter.awaited).is_some_and(|(freed, awaited)| freed != awaited);
-            if awaits_another {
+            let awaits_other_server = match (freed, waiter.awaited) {
+                (Some(freed), Some(awaited)) => freed != awaited,
+                _ => false,
+            };
+            if awaits_other_server {
                 index += 1;
                 continue;
             }
 
+            // Take the waiter out, since `choose` needs `self`. If it must go on waiting, it returns to the same place.
             let Some(mut waiter) = self.queue.remove(index) else { break };
             if waiter.sender.is_closed() {
                 continue;
             }
 
-            let is_room_used_up = match self.choose(waiter.client, &waiter.avoided) {
+            let is_no_room_left = match self.choose(waiter.client, &waiter.avoided) {
                 Choice::Server(server) => {
                     served.push((waiter, server));
                     true
@@ -263,15 +285,16 @@ impl State {
                 }
                 Choice::Full(awaited) => {
                     waiter.awaited = awaited;
-                    let has_tried_all_servers = waiter.takes_any_server();
+                    // If a waiter that takes any server finds no room, those behind it will find none either.
+                    let are_all_servers_full = waiter.takes_any_server();
                     self.queue.insert(index, waiter);
                     index += 1;
-                    has_tried_all_servers
+                    are_all_servers_full
                 }
             };
 
-            // One connection's room serves one waiter.
-            if freed.is_some() && is_room_used_up {
+            // A single freed place serves at most one waiter.
+            if freed.is_some() && is_no_room_left {
                 break;
             }
         }

@@ -38,12 +38,12 @@ fn selector(keys: &str, weights: &[u16]) -> Arc<Selector> {
     selector
 }
 
-fn assign(selector: &Arc<Selector>, client: IpAddr) -> Assignment {
+fn assign(selector: &Arc<Selector>, client: IpAddr) -> ServerReservation {
     selector.assign(client, &[]).now_or_never().unwrap().ok().unwrap()
 }
 
-fn number(assignment: &Assignment) -> u8 {
-    let IpAddr::V4(address) = assignment.server.target.address.ip() else { unreachable!() };
+fn number(reservation: &ServerReservation) -> u8 {
+    let IpAddr::V4(address) = reservation.server.target.address.ip() else { unreachable!() };
     address.octets()[3]
 }
 
@@ -148,15 +148,15 @@ fn a_successor_keeps_the_server_of_single() {
 fn a_successor_binds_only_clients_that_have_reached_their_server() {
     const KEYS: &str = "sessionAffinity: ClientIP";
     let old = selector(KEYS, &[1, 1]);
-    let assignment = assign(&old, CLIENT);
+    let reservation = assign(&old, CLIENT);
 
     let new = selector(KEYS, &[1, 1]);
     new.restore(old.sessions());
-    assert!(new.is_unconfirmed(CLIENT));
+    assert!(new.is_new_client(CLIENT));
 
-    old.confirm(CLIENT, &assignment.server);
+    old.confirm(CLIENT, &reservation.server);
     new.restore(old.sessions());
-    assert!(!new.is_unconfirmed(CLIENT));
+    assert!(!new.is_new_client(CLIENT));
 }
 
 #[test]

@@ -11,7 +11,7 @@ use self::relay::Relay;
 use super::access_log::{End, Record};
 use super::attempts::Attempts;
 use super::listener::Session;
-use super::selector::Assignment;
+use super::selector::ServerReservation;
 use super::settings::Settings;
 use super::socket;
 
@@ -21,7 +21,7 @@ pub(super) async fn serve(client: TcpStream, session: Session, settings: Arc<Set
     let mut record = Record::new(Arc::clone(&settings), session.client.address);
 
     // Boxed, so that an open connection does not keep the memory for its attempts.
-    let (server, assignment) = match Box::pin(connect(&session, &settings, &mut record)).await {
+    let (server, reservation) = match Box::pin(connect(&session, &settings, &mut record)).await {
         Ok(connected) => connected,
         Err(end) => {
             session.traffic().failed.fetch_add(1, Ordering::Relaxed);
@@ -35,17 +35,19 @@ pub(super) async fn serve(client: TcpStream, session: Session, settings: Arc<Set
     record.end = tokio::select! {
         biased;
         end = relay.run(settings.timeouts()) => end,
-        () = assignment.server.revoked() => End::Revoked,
+        () = reservation.server.revoked() => End::Revoked,
     };
     record.bytes_in = relay.bytes_from_client();
     record.bytes_out = relay.bytes_from_server();
 }
 
+/// Connects to a backend for the session's client, with retries. Fails with `Denied` if the client is outside the
+/// allowed source ranges.
 async fn connect(
     session: &Session,
     settings: &Settings,
     record: &mut Record,
-) -> Result<(TcpStream, Assignment), End> {
+) -> Result<(TcpStream, ServerReservation), End> {
     if !settings.admits(session.client.address.ip().to_canonical()) {
         return Err(End::Denied);
     }

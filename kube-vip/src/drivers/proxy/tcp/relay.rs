@@ -33,7 +33,7 @@ pub(super) struct Relay {
     response: Direction,
     /// Which side has closed first.
     first_close: Option<End>,
-    is_finished: bool,
+    closes_gracefully: bool,
 }
 
 impl Relay {
@@ -44,7 +44,7 @@ impl Relay {
             request: Direction::default(),
             response: Direction::default(),
             first_close: None,
-            is_finished: false,
+            closes_gracefully: false,
         }
     }
 
@@ -56,7 +56,11 @@ impl Relay {
         self.response.bytes
     }
 
-    /// Returns once both sides have closed, one has failed, or both were idle for too long. A half-close is passed on.
+    /// Copies bytes both ways until both sides have closed, one has failed, or both were idle for too long. A
+    /// half-close is passed on.
+    ///
+    /// TCP keepalives to the server are enabled only after [`KEEPALIVE_DELAY`], which spares short connections the
+    /// system calls.
     pub(super) async fn run(&mut self, timeouts: &Timeouts) -> End {
         let mut last_activity = Instant::now();
         let mut keepalive_at = Some(last_activity + KEEPALIVE_DELAY);
@@ -108,9 +112,9 @@ impl Relay {
             self.first_close.get_or_insert(End::ServerClosed);
         }
 
-        self.is_finished = request.is_closed && response.is_closed;
+        self.closes_gracefully = request.is_closed && response.is_closed;
         match self.first_close {
-            Some(end) if self.is_finished => Poll::Ready(end),
+            Some(end) if self.closes_gracefully => Poll::Ready(end),
             _ => Poll::Pending,
         }
     }
@@ -121,6 +125,8 @@ impl Relay {
             .map(|direction| (direction.bytes, direction.unsent.len(), direction.is_closed))
     }
 
+    /// Returns how long the connection may be idle. Once one side has closed, the FIN timeout of the other side
+    /// applies, if it is configured.
     fn idle_limit(&self, timeouts: &Timeouts) -> Option<Duration> {
         let half_closed = match self.first_close {
             Some(End::ServerClosed) => timeouts.client_fin,
@@ -130,7 +136,10 @@ impl Relay {
         half_closed.or(timeouts.idle())
     }
 
-    /// An idle connection is closed in order, unless that would hide a loss.
+    /// Ends the relay after the idle timeout, and returns the cause.
+    ///
+    /// If data is still undelivered, the side that does not read is to blame, and both sockets will be reset. Otherwise
+    /// they are closed normally.
     fn time_out(&mut self) -> End {
         if !self.response.unsent.is_empty() {
             return End::ClientTimeout;
@@ -139,14 +148,16 @@ impl Relay {
             return End::ServerTimeout;
         }
 
-        self.is_finished = true;
+        self.closes_gracefully = true;
         End::IdleTimeout
     }
 }
 
 impl Drop for Relay {
+    /// Resets both connections unless the relay has ended cleanly. After a normal close, a peer would take a truncated
+    /// stream for complete.
     fn drop(&mut self) {
-        if !self.is_finished {
+        if !self.closes_gracefully {
             socket::reset_on_close(&self.client);
             socket::reset_on_close(&self.server);
         }
@@ -206,7 +217,9 @@ impl Direction {
         Poll::Ready(())
     }
 
-    /// Closes this direction at the end of its stream. Fails if that end was really a reset.
+    /// Handles the end of this direction's input, by passing the FIN on to `to`.
+    ///
+    /// Fails instead if the sender has in fact reset the connection.
     fn pass_on_close(
         &mut self,
         context: &mut Context<'_>,
@@ -215,7 +228,8 @@ impl Direction {
     ) -> io::Result<()> {
         self.is_closed = true;
 
-        // A write in the other direction has consumed the reset's error.
+        // The kernel reports a reset only once. If the opposite direction got that error when it wrote to the sender's
+        // socket, this direction's read shows a plain end of stream.
         if let Some(error) = opposite.error {
             return Err(error.into());
         }
@@ -226,14 +240,17 @@ impl Direction {
         Ok(())
     }
 
-    /// Returns how many of `length` bytes a write has disposed of; after a failure, all of them. A failed write ends
-    /// only this direction. The other still delivers what that peer has sent.
+    /// Evaluates the result of writing `length` bytes, and returns how many of them need no further attempt.
+    ///
+    /// After an error that is all of them, because they are discarded. The error closes only this direction, so that
+    /// the other one can still deliver what the failed peer has sent.
     fn note_write(&mut self, written: io::Result<usize>, length: usize) -> usize {
         match written.map_err(|error| error.kind()) {
             Ok(count) => count,
             Err(io::ErrorKind::WouldBlock) => 0,
             Err(kind) => {
-                // `EPIPE` means that a FIN preceded the reset (`tcp_reset`).
+                // `EPIPE` means that the peer sent a FIN before its reset (`tcp_reset` in Linux). Its own stream is
+                // then complete, so the other direction need not fail.
                 self.error = (kind != io::ErrorKind::BrokenPipe).then_some(kind);
                 self.is_closed = true;
                 length

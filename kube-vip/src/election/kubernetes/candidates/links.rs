@@ -51,7 +51,7 @@ impl LeaseLinks<'_> {
 }
 
 impl Candidates {
-    /// Sets whether each candidate may own its Lease, from the carriers of the Lease's interfaces.
+    /// Decides for each Lease whether this host may own it, from the carrier state of the interfaces that its VIPs use.
     pub(super) fn follow_carriers(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
         let mut by_lease = self.links_by_lease(config, eligibility);
         let has_uplink = eligibility.has_carrier(&config.interface);
@@ -72,6 +72,7 @@ impl Candidates {
             } else {
                 Duration::ZERO
             };
+            // An owner holds on for that long. A standby whose carrier returns waits as long for the owner's.
             if owns {
                 candidate.carrier.min_timeout = delay;
                 candidate.carrier.return_delay = Duration::ZERO;
@@ -99,8 +100,8 @@ impl Candidates {
             let hands_over = carrier.update_handover(&links.interfaces, has_successor, now);
 
             // A stopping agent is not eligible, but keeps the Leases that it leaves to its successor.
-            let stays = self.is_eligible || candidate.restart_time.is_some();
-            candidate.set_eligible(stays && may_own && !hands_over);
+            let is_candidate = self.is_eligible || candidate.restart_time.is_some();
+            candidate.set_eligible(is_candidate && may_own && !hands_over);
         }
     }
 

@@ -94,7 +94,8 @@ impl Candidates {
         Self::in_group(config, candidacy, fence, link_down_policy, links, heartbeat, None)
     }
 
-    /// Like [`Self::new`]. With a `group`, Leases are also kept and taken over without the API server.
+    /// Like [`Self::new`], with an optional `group` through which the agents talk to each other directly. They can then
+    /// keep and take over Leases while the API server is down.
     pub(crate) fn in_group(
         config: &Config,
         candidacy: Candidacy,
@@ -104,6 +105,7 @@ impl Candidates {
         heartbeat: watch::Receiver<Instant>,
         group: Option<GroupTasks>,
     ) -> anyhow::Result<Self> {
+        // Revoke the ownership that a previous agent has left in the kernel.
         fence.end_left()?;
         let all_links = links.borrow().clone();
         let shared_watch = SharedWatch::default();
@@ -111,6 +113,7 @@ impl Candidates {
         let shared =
             candidacy.services.iter().flat_map(|services| services.leases.names()).collect();
 
+        // With Kubernetes Leases, watch the advertised number of shards, and start the registry of Service addresses.
         let mut first_shard = None;
         let mut registry = None;
         if let ElectionStore::Lease { settings: main, .. } = &candidacy.by {
@@ -175,7 +178,8 @@ impl Candidates {
         self.candidacy.by.key(lease.clone())
     }
 
-    /// The Leases that this host must be a candidate for.
+    /// The Leases for which this host must campaign: those that have VIPs or DHCP clients, all shards, and those that
+    /// the address registry needs. `None` is the main Lease.
     fn wanted_leases(&self, config: &Config) -> BTreeSet<Key> {
         let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
         if self.candidacy.always {
@@ -191,6 +195,7 @@ impl Candidates {
             wanted.extend(registry.ownership.lock().leases().map(|lease| self.key(lease)));
         }
 
+        // Another load balancer may need the Services' usual Leases for itself.
         if TakenLeases::of(config).services {
             for lease in &self.shared {
                 wanted.remove(&self.key(lease));
@@ -199,7 +204,7 @@ impl Candidates {
         wanted
     }
 
-    /// Starts and stops candidates.
+    /// Starts a candidate for each Lease that `config` newly needs, and stops those that are no longer needed.
     fn sync_candidates(&mut self, config: &Config) {
         let wanted = self.wanted_leases(config);
         self.stop_unwanted(&wanted);
@@ -226,7 +231,8 @@ impl Candidates {
         }
     }
 
-    /// Stops the candidates for all other Leases. Only the main Lease and the shards are released; the rest expire.
+    /// Stops the candidates whose Lease is not `wanted`. The main Lease and the shards are released; per-Service Leases
+    /// are left to expire.
     fn stop_unwanted(&mut self, wanted: &BTreeSet<Key>) {
         let unwanted = self.candidates.extract_if(.., |lease, _| !wanted.contains(lease));
         for (lease, candidate) in unwanted {
@@ -266,6 +272,8 @@ impl Candidates {
         candidate
     }
 
+    /// Creates the writer that passes the ownership of `lease` to the kernel and the address registry. If `is_guarded`,
+    /// the VIPs stay disabled after each acquisition until the number of shards has been checked.
     fn new_writer(&self, lease: Option<&LeaseName>, is_guarded: bool) -> Writer {
         let fence = self.fence.clone();
         let registry = self.registry.as_ref().map(|registry| registry.handle(lease));
@@ -295,7 +303,8 @@ impl Candidates {
         }
     }
 
-    /// The guard against `svc_leases` mismatches; `None` unless the Lease is a Service shard.
+    /// The checks that keep this host from overlapping with nodes that spread the Service addresses over another number
+    /// of Leases (`svc_leases`). `None` unless the Lease in `store` is one of these shards.
     fn shard_count_guard(&self, store: &ElectionStore) -> Option<Guard> {
         let ElectionStore::Lease { settings, .. } = store else { return None };
         let leases = self.assignment.rebalancer.as_ref()?.leases();
@@ -314,6 +323,7 @@ impl Candidates {
         Some(Guard { inspector, required_count })
     }
 
+    /// Decides for each Service Lease whether this host takes, waits for or leaves it, and tells its candidate.
     fn assign_leases(&mut self) {
         let unfit = self.unfit_peers();
         if let Some(rebalancer) = &mut self.assignment.rebalancer {
@@ -327,7 +337,10 @@ impl Candidates {
         self.set_participations(participations);
     }
 
-    /// See [`Rebalancer::unfit_peers`]. Any other node competes anyway, and wins against those peers.
+    /// The peers that this node must not leave its Leases to, because they are silent or have lost the API server.
+    ///
+    /// This matters only on a "spared" node, such as a cordoned one, which owns addresses as a last resort. Any other
+    /// node competes anyway, and wins against those peers.
     fn unfit_peers(&self) -> BTreeSet<String> {
         let is_spared = self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_spared);
         if !is_spared {
@@ -340,7 +353,8 @@ impl Candidates {
         peers
     }
 
-    /// Lets the health of this node's API server decide about the main Lease.
+    /// Decides from the health of this node's API server whether it competes for the main Lease, which has the control
+    /// plane's VIP. An owner whose server fails releases it.
     fn apply_server_health(&mut self, config: &Config, priority: Priority<'_>) {
         let Some(check) = plan::local_server(config) else { return };
         let Some(main) = self.candidates.get(&None) else { return };
@@ -363,6 +377,7 @@ impl Candidates {
             check_time: check.how.period + check.how.timeout,
         };
         let participation = self.server.participation(situation, Instant::now());
+        // With a preferred node, `apply_preference` passes the decision on.
         if config.features.preferred_node.is_none() {
             main.set_participation(participation);
         }
@@ -375,7 +390,8 @@ impl Candidates {
         self.server_participation = participation;
     }
 
-    /// Applies `cp_preferred_node` to the main Lease, unless this node's API server decides.
+    /// Steers the main Lease towards the node that `cp_preferred_node` names. If this node's own API server is
+    /// unhealthy, the decision that follows from that takes precedence.
     fn apply_preference(&mut self, config: &Config) {
         let Some(preferred) = &config.features.preferred_node else { return };
         let Some(main) = self.candidates.get(&None) else { return };
@@ -447,7 +463,8 @@ impl Election for Candidates {
         }
     }
 
-    /// Applies the address registry's current state to the candidates.
+    /// Before each plan, brings the candidates in line with the registry of Service addresses. It may require
+    /// "companion" Leases, which follow the owner of their address.
     fn settle(&mut self, config: &Config) {
         let Some(registry) = &self.registry else { return };
         let mut ownership = registry.ownership.lock();
@@ -456,7 +473,10 @@ impl Election for Candidates {
         drop(ownership);
 
         // A Service's `leaseName` must not affect who holds a Lease that others depend on.
-        participations.retain(|lease, _| !self.shared.contains(lease) && self.key(lease).is_some());
+        participations.retain(|lease, _| {
+            let is_shard_or_main = self.shared.contains(lease) || self.key(lease).is_none();
+            !is_shard_or_main
+        });
 
         self.set_participations(participations);
         self.sync_candidates(config);
@@ -511,6 +531,8 @@ impl Election for Candidates {
         self.silent_peers = peers;
     }
 
+    /// Gives other hosts a head start while this one still lacks the owner's flows. Also applies the local API server's
+    /// health and the preferred node to the main Lease.
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
         // Ignore `degraded`: if all candidates were degraded, all would wait for each other.
         self.reserve = priority.catching_up;
@@ -522,6 +544,8 @@ impl Election for Candidates {
         self.apply_preference(config);
     }
 
+    /// Stores the inputs for placing Service Leases on nodes. After a configuration change, the Leases are placed at
+    /// once instead of at the next tick.
     fn set_placement(&mut self, placement: Placement) {
         self.assignment.placement = placement;
         if std::mem::take(&mut self.is_placement_due) {
@@ -537,6 +561,8 @@ impl Election for Candidates {
         self.failover_delay = failover_delay;
     }
 
+    /// At shutdown, marks the Leases that this host keeps for the failover delay instead of releasing them, because the
+    /// agent may soon be back. These are the ones whose move would end connections through the service proxy.
     fn expect_restart(&mut self, config: &Config) {
         let Some(costs) = &self.assignment.costs else { return };
         // A kept Lease is one that this host owns without a record in the API server to back it.
@@ -572,6 +598,8 @@ impl Election for Candidates {
         })
     }
 
+    /// Waits until the state of a Lease or of the address registry has changed. It first pauses in proportion to the
+    /// last main loop iteration, so that a burst of changes is handled at once.
     fn changed(&mut self, LoopIteration { began, ended }: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let debounce = MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR);

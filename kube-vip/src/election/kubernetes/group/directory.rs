@@ -42,12 +42,13 @@ pub(super) struct Agent {
 }
 
 impl Agent {
-    /// Learns the agent's MAC addresses from a verified message. `source` is that of its frame.
+    /// Remembers the agent's MAC addresses, which it lists in its verified messages. `source` is the Ethernet source of
+    /// the frame, if the message came in one.
     fn learn_macs(&mut self, envelope: &Envelope<'_>, source: Option<Mac>) {
         let macs = match (envelope.macs(), source) {
             (Some(listed), _) => listed,
-            // Any neighbour can repeat a message. Its frame's source counts only for an earlier release, and only if
-            // the message is known to be new.
+            // Older versions list none, so the frame's source must do. Any neighbour could replay a message, so that
+            // counts only if an earlier message proves this one to be new.
             (None, Some(source)) if self.last.is_some() => vec![source],
             (None, _) => return,
         };
@@ -89,7 +90,10 @@ impl Directory {
         Self { node, own_key, has_services, agents, is_published: false, strict_node: None }
     }
 
-    /// Adds or updates an agent. This node's own card only shows whether its key is published.
+    /// Adds or updates the agent on `node` from its `card`, which has its public key, port and addresses. `is_expected`
+    /// means that it should be running.
+    ///
+    /// This node's own card is not stored; it only shows that its key has been published.
     pub(super) fn insert(&mut self, node: &str, card: Card, is_expected: bool) {
         if node == self.node {
             self.is_published |= card.key == self.own_key;
@@ -118,6 +122,8 @@ impl Directory {
     /// So is that of a deleted Node while it holds a Lease, since its host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
         self.strict_node = None;
+
+        // Only agents that serve Services are listed on Nodes. The others list themselves on the main Lease.
         if self.has_services {
             self.agents.retain(|node, _| nodes.contains_key(node) || is_holder(node));
             for agent in self.agents.values_mut() {
@@ -149,8 +155,9 @@ impl Directory {
         }
     }
 
+    /// Updates the agents from the `cards` on the main Lease, on which each agent publishes its key and addresses.
     pub(super) fn read_cards(&mut self, cards: &Cards) {
-        // A recreated Lease has none.
+        // A recreated Lease has no cards yet, which does not mean that the agents are gone.
         if !cards.is_empty() {
             self.agents.retain(|node, _| cards.contains_key(node));
         }
@@ -159,7 +166,8 @@ impl Directory {
         }
     }
 
-    /// Tells the group its members, and why it cannot work without the API server.
+    /// Passes the known agents to the election `group`, with the reason, if any, why it could not work without the API
+    /// server.
     pub(super) fn update(&self, group: &mut Group) {
         let members = self.agents.iter().map(|(node, agent)| (node.clone(), agent.is_expected));
         group.set_members(members.collect());
@@ -167,6 +175,7 @@ impl Directory {
         group.set_obstacle(self.obstacle());
     }
 
+    /// Why the agents could not keep their VIPs while the API server is down; `None` if they can.
     fn obstacle(&self) -> Option<String> {
         if let Some(node) = &self.strict_node {
             let name = self.annotation_name();
@@ -183,7 +192,8 @@ impl Directory {
         Some(format!("this agent's key is not on its {object} yet, so other agents cannot hear it"))
     }
 
-    /// Returns the sender's name and its message. `source` is the MAC address of a frame.
+    /// Verifies a received message against the known agents' keys, rejects replays, and returns the sender's name with
+    /// the message. `source` is the Ethernet source, if it came in a frame.
     pub(super) fn authenticate(
         &mut self,
         now: Duration,
@@ -197,7 +207,8 @@ impl Directory {
         if let Some(last) = &agent.last {
             let is_duplicate =
                 last.signature == *envelope.signature && now < last.at + DUPLICATE_WINDOW;
-            // The second copy still shows that its path works, but its claims were delivered with the first.
+            // Each message is sent both on the link and by UDP. The second copy shows that its path works, but its
+            // claims were delivered with the first.
             if is_duplicate {
                 return Ok((node, Message::new(last.has_api, Vec::new())));
             }

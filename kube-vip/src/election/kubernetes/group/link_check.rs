@@ -59,7 +59,8 @@ impl Check {
         self.round == ROUNDS && self.due <= now
     }
 
-    /// Sends one round of probes for the sampled addresses, unless a host has answered already.
+    /// Sends one round of ARP or neighbour discovery probes for the check's addresses, unless a host has answered
+    /// already. A periodic check probes only in its first round.
     fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
         let only_listens = self.is_periodic && self.round > 0;
         if only_listens || !self.outcome.answers.is_empty() {
@@ -93,7 +94,10 @@ pub(super) struct LinkChecker {
 }
 
 impl LinkChecker {
-    /// Starts a check, or adds the Lease to one that starts now for the same holder and interfaces.
+    /// Starts a check of whether any host answers for `samples`, the addresses that stand for a Lease.
+    ///
+    /// If another check starts at the same moment for the same holder and interfaces, the Lease shares its result
+    /// instead.
     pub(super) fn start(&mut self, now: Duration, request: CheckRequest, samples: Samples) {
         let CheckRequest { lease, holder, is_periodic, .. } = request;
         for check in &mut self.checks {
@@ -119,7 +123,8 @@ impl LinkChecker {
         self.checks.iter().map(|check| check.due).fold(closes_at, Duration::min)
     }
 
-    /// Sends the probes that are due on `links`, and returns the finished checks.
+    /// Advances the checks of who answers for a Lease's addresses: sends the probes that are due on `links`, and
+    /// returns the outcomes of the checks that have finished.
     pub(super) async fn poll(
         &mut self,
         links: &[Link],
@@ -135,19 +140,19 @@ impl LinkChecker {
         let finished = self.checks.extract_if(.., |check| check.is_finished(now));
         let outcomes = finished.map(|check| check.outcome).collect();
 
-        let mut needs_witness = false;
+        let mut needs_neighbour_answer = false;
         for check in self.checks.iter_mut().filter(|check| check.due <= now) {
             check.send_probes(self.socket.as_ref(), links);
             // Silence proves nothing unless this host receives at all, which a neighbour's answer would show.
             let is_link_silent = self.heard_at < check.outcome.started;
-            needs_witness |= check.round < WITNESS_ROUNDS && is_link_silent;
+            needs_neighbour_answer |= check.round < WITNESS_ROUNDS && is_link_silent;
             check.round += 1;
             check.due = now + ROUND_TIME;
         }
 
-        if needs_witness && self.asked_at + ROUND_TIME <= now {
+        if needs_neighbour_answer && self.asked_at + ROUND_TIME <= now {
             self.asked_at = now;
-            self.ask_witnesses(links, is_vip).await;
+            self.ask_neighbours(links, is_vip).await;
         }
         outcomes
     }
@@ -165,7 +170,8 @@ impl LinkChecker {
         }
     }
 
-    /// Asks for some neighbours without a check. Returns whether any is known; `None` if no answer could be heard.
+    /// Sends ARP or neighbour discovery requests to a few neighbours on `links`, to learn whether this host still
+    /// receives there. Returns whether any neighbour is known, or `None` if there is no socket for the answers.
     pub(super) async fn search(
         &mut self,
         links: &[Link],
@@ -174,7 +180,7 @@ impl LinkChecker {
         self.listen(links);
         // Without a socket, no answer could be heard.
         self.socket.as_ref()?;
-        Some(self.ask_witnesses(links, is_excluded).await)
+        Some(self.ask_neighbours(links, is_excluded).await)
     }
 
     fn close_socket_if_due(&mut self, now: Duration) {
@@ -186,8 +192,11 @@ impl LinkChecker {
         }
     }
 
-    /// Asks for the gateways, the last neighbour heard, then resolved ones at random. Returns whether any is resolved.
-    async fn ask_witnesses(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
+    /// Sends ARP or neighbour discovery requests to up to [`WITNESSES`] neighbours, whose answers would prove that this
+    /// host receives on the link. Gateways come first, then the last neighbour heard, then resolved ones at random.
+    ///
+    /// Returns whether a gateway or another resolved neighbour is known.
+    async fn ask_neighbours(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
         let Some(socket) = &self.socket else { return false };
 
         let mut known = neighbours::gateways().await.unwrap_or_default();
@@ -231,7 +240,8 @@ impl LinkChecker {
         self.socket.as_ref()?.try_receive(buffer).ok()
     }
 
-    /// Notes a frame, and returns its sender unless that is this host.
+    /// Records an ARP or neighbour discovery frame: it shows that the link works, and may answer a running check.
+    /// Returns whether a gateway or another host has sent it, or `None` if this host has.
     pub(super) fn handle_frame(
         &mut self,
         interface: u32,
@@ -254,7 +264,8 @@ impl LinkChecker {
         Some(if self.gateways.contains(&address) { Witness::Gateway } else { Witness::Other })
     }
 
-    /// Notes a host's claim to an address.
+    /// Records, in each check that probes `address`, that the host `mac` has answered for it. `interface` is where the
+    /// answer arrived, if that is known.
     pub(super) fn record_answer(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
         const MAX_ANSWERS: usize = 64;
         for Check { outcome, samples, .. } in &mut self.checks {

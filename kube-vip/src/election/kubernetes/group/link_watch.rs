@@ -73,7 +73,8 @@ struct Search {
 }
 
 impl LinkWatch {
-    /// Records a peer's message on `link`. It counts as missed on the peer's other links, at most once per round.
+    /// Records that a message from the peer `node` has arrived on `link`. It counts as a missed heartbeat on the peer's
+    /// other links, at most once per [`ROUND`].
     pub(super) fn hear_peer(&mut self, now: Duration, node: &str, link: u32) {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(node) {
             return;
@@ -88,6 +89,7 @@ impl LinkWatch {
         peer.ports.insert(link, Port { counted: now, ..Port::default() });
     }
 
+    /// Records that some other host was heard on `link`, which shows that this host's own port there works.
     pub(super) fn hear_neighbour(&mut self, link: u32) {
         if let Some(search) = self.searches.get_mut(&link) {
             search.has_heard = true;
@@ -104,6 +106,8 @@ impl LinkWatch {
             .collect()
     }
 
+    /// Records that the neighbours on `link` were asked to answer, and schedules the next request. It counts as
+    /// unanswered until one is heard. `has_neighbours` says whether any was known.
     pub(super) fn record_search(&mut self, now: Duration, link: u32, has_neighbours: bool) {
         let Some(search) = self.searches.get_mut(&link) else { return };
         search.has_neighbours |= has_neighbours;
@@ -113,7 +117,8 @@ impl LinkWatch {
         search.due = now + if is_urgent { FIRST_ROUND } else { ROUND };
     }
 
-    /// For how long this host's dead ports had been silent when they were noticed. Zero if probes have shown it.
+    /// Estimates for how long this host's failed ports had been dead when that was noticed. It is zero if probes have
+    /// shown the failure, because they are much faster than missed heartbeats.
     pub(super) fn detection_time(&self) -> Duration {
         if self.verdict.own.is_empty() {
             return Duration::ZERO;
@@ -133,7 +138,10 @@ impl LinkWatch {
         self.searches.values().map(|search| search.due).min().unwrap_or(Duration::MAX)
     }
 
-    /// Judges the `links` that have addresses to serve. `probes` returns `None` for a node that has left.
+    /// Finds the network ports, of this host or of its peers, that have failed although their carrier is up. Only the
+    /// interfaces in `links` are considered.
+    ///
+    /// `probes` returns a peer's probe results by interface, or `None` if the node has left.
     pub(super) fn judge(
         &mut self,
         now: Duration,
@@ -161,7 +169,8 @@ impl LinkWatch {
         &self.verdict
     }
 
-    /// Adds to the verdict either this host's port on `link`, or the ports of the peers that are lost there.
+    /// Decides who is at fault where `peers` are no longer heard on `link`, and adds that to the verdict. It is this
+    /// host's own port if no peer and no other neighbour is heard there, and otherwise the ports of the lost peers.
     fn judge_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>, previous: &DeadLinks) {
         let lost = count_peers(peers, Presence::Lost);
         let overdue = count_peers(peers, Presence::Overdue);
@@ -204,8 +213,10 @@ fn any_other_link_is(probes: &Probes, link: u32, wanted: Liveness) -> bool {
 }
 
 impl Port {
-    /// Decides whether the peer is still on `link`, from its probes and missed heartbeats. `is_heard` says whether it
-    /// has recently sent a message on any link.
+    /// Decides whether the peer is still reachable on `link`, from its probes and missed heartbeats. `is_heard` says
+    /// whether it has recently sent a message on any link.
+    ///
+    /// `Lost` means that it lives, but not on this link. `Absent` means that the whole host may be down.
     fn update_presence(&mut self, link: u32, probes: &Probes, is_heard: bool) -> Presence {
         let probe_here = probes.get(&link).copied().unwrap_or_default();
         let is_up_elsewhere = any_other_link_is(probes, link, Liveness::Up);

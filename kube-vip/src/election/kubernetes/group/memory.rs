@@ -43,7 +43,8 @@ impl Memory {
         if self.is_published && self.outage.is_none() { ROUND } else { 2 * BEAT }
     }
 
-    /// Gives a new `directory` and `group` what the previous agent knew.
+    /// Loads the state that the previous agent has saved into a new `directory` and `group`: the other agents, any API
+    /// outage, and each Lease's epoch. This lets an agent restart while the API server is down.
     pub(super) fn restore(self, directory: &mut Directory, group: &mut Group) {
         directory.is_published = self.is_published;
         for (node, agent) in &self.agents {
@@ -60,6 +61,8 @@ impl Memory {
         }
     }
 
+    /// Collects the state that the next agent needs to rejoin the group without the API server. `seed` is the private
+    /// key.
     fn capture(seed: &str, directory: &Directory, group: &Group) -> Self {
         let mut agents = BTreeMap::new();
         for (node, agent) in &directory.agents {

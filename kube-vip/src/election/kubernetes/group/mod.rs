@@ -141,6 +141,7 @@ fn load_or_generate(file: &StateFile) -> anyhow::Result<(wire::Key, Memory)> {
     Ok((seed, Memory::default()))
 }
 
+/// Opens the packet socket on which the agents broadcast their claims to Leases.
 fn open_claim_socket() -> std::io::Result<AsyncPacketSocket> {
     let socket = PacketSocket::open_for(ETHERTYPE)?;
     let _ = socket.reserve(QUEUED_FRAMES);
@@ -173,7 +174,10 @@ fn ethernet_index(links: &Links, name: &str) -> Option<u32> {
 }
 
 impl GroupTasks {
-    /// Continues with the key and members of this host's previous agent, if it has left them.
+    /// Starts the tasks through which this agent exchanges signed claims with the other agents, so that Leases keep an
+    /// owner while the API server is down.
+    ///
+    /// It continues with the key and the members that this host's previous agent has saved, if any.
     pub(crate) fn start(
         config: &Config,
         main: &Settings,
@@ -213,6 +217,7 @@ impl GroupTasks {
         shared.read_nodes(nodes.as_ref());
 
         let mut tasks = JoinSet::new();
+        // Without Services, an agent may have no permission for Nodes, so it publishes its key on the main Lease.
         if !has_services {
             let card = Card { key, port, addresses: Vec::new() };
             let server = main.server.clone();
@@ -271,7 +276,8 @@ impl AgentGroup {
         self.shared.config.send_replace(config.clone());
     }
 
-    /// Finds the interfaces of these Leases; `None` is the main one. A Lease without any has the first uplink.
+    /// Tells the group on which interfaces the addresses of each of `leases` are answered; `None` is the main Lease. A
+    /// Lease without addresses gets the main uplink, unless all VIPs are routed.
     pub(super) fn set_links<'a>(
         &self,
         leases: impl Iterator<Item = Option<&'a LeaseName>>,
@@ -296,6 +302,8 @@ impl AgentGroup {
         });
     }
 
+    /// Tells the group which Leases cannot move without ending connections. Their owner may be silent for
+    /// `failover_delay` before it is replaced.
     pub(super) fn set_move_costs(&self, costs: &MoveCosts, failover_delay: Duration) {
         let costly = costs.keys().map(|lease| self.lease_id(lease.as_ref())).collect();
         self.shared.group.with(|group| group.set_failover_delay(failover_delay, &costly));
@@ -325,7 +333,8 @@ impl AgentGroup {
         self.shared.group.with(|group| group.has_better_owner(now(), lease))
     }
 
-    /// Reads a version of the main Lease.
+    /// Updates the known agents from the annotations of the main Lease. Does nothing for agents that serve Services,
+    /// which are listed on their Nodes instead.
     pub(super) fn observe(&self, annotations: &BTreeMap<String, String>) {
         if self.shared.has_services {
             return;
@@ -410,6 +419,8 @@ impl AgentGroup {
         self.shared.group.with(|group| group.is_kept_elsewhere(now(), LeaseId::of(lease), duration))
     }
 
+    /// The group's state for the status: by which rule it elects without the API server, and for how long it has had
+    /// to.
     pub(crate) fn report(&self) -> GroupReport {
         self.shared.group.with(|group| GroupReport {
             rule: group.rule(now()),
@@ -426,6 +437,8 @@ impl Shared {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Updates the known agents from the latest Nodes, and passes them to the election. Does nothing until the Nodes
+    /// have been listed.
     fn read_nodes(&self, nodes: Option<&watch::Receiver<Option<Nodes>>>) {
         let Some(receiver) = nodes else { return };
         let latest = receiver.borrow();

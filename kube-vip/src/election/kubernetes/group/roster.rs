@@ -24,6 +24,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Parses the agents' cards, which have their keys and addresses, from the annotations of the main Lease. Invalid text
+/// gives none.
 pub(super) fn cards(annotations: &BTreeMap<String, String>) -> Cards {
     let Some(text) = annotations.get(ANNOTATION) else { return Cards::new() };
     let cards: Cards = serde_json::from_str(text).unwrap_or_default();
@@ -56,7 +58,8 @@ impl Roster<'_> {
         });
     }
 
-    /// Adds this agent's card. The holder also removes those of agents that are gone.
+    /// Returns the `cards` that the main Lease should list: with this agent's own key and addresses, and, if this host
+    /// holds the Lease, without the agents that have long been silent.
     fn amend(&self, mut cards: Cards) -> Cards {
         let node = &self.shared.node;
         if self.is_holder {
@@ -73,7 +76,8 @@ impl Roster<'_> {
     }
 }
 
-/// Writes the Lease whenever a version of it lacks the current card, or lists an agent that is gone.
+/// Keeps this agent's card, with its key and addresses, in an annotation of the main Lease. It writes whenever the
+/// Lease lacks the current card, or lists an agent that is gone.
 pub(super) async fn maintain(
     shared: Arc<Shared>,
     server: Access,

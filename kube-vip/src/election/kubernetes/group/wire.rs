@@ -61,7 +61,8 @@ impl Signer {
         STANDARD.encode(self.pair.public_key())
     }
 
-    /// Splits a message into datagrams.
+    /// Encodes the claims in `message` and this host's `macs` as signed datagrams of at most [`MAX_ENTRIES`] entries
+    /// each. A message without entries still gives one, as a heartbeat.
     pub(super) fn encode(&mut self, message: &Message, macs: &BTreeSet<Mac>) -> Vec<Vec<u8>> {
         let mut entries = Vec::new();
         for (LeaseId(lease), Claim { kind, epoch }) in &message.claims {
@@ -69,6 +70,7 @@ impl Signer {
             entries.put_u32(*epoch);
             entries.put_u8(*kind as u8);
         }
+        // A MAC address is padded to the size of a claim.
         for Mac(octets) in macs {
             entries.put_slice(octets);
             entries.put_bytes(0, 6);
@@ -109,6 +111,8 @@ pub(super) struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
+    /// Splits a datagram into its header fields, signed part and signature, without verifying it. Returns `None` if it
+    /// is malformed.
     pub(super) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let rest = bytes.strip_prefix(&PREFIX)?;
         let (&flags, rest) = rest.split_first()?;
@@ -122,7 +126,8 @@ impl<'a> Envelope<'a> {
         Some(Self { key, sequence, signature, flags, signed })
     }
 
-    /// The message, if its key has signed it. Claims of unknown kinds are skipped.
+    /// Verifies the signature with the key in the header, and decodes the message. Returns `None` if it is forged.
+    /// Claims of unknown kinds are skipped.
     pub(super) fn open(&self) -> Option<Message> {
         UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
 
@@ -137,7 +142,8 @@ impl<'a> Envelope<'a> {
         Some(Message::new(self.flags & HAS_API != 0, claims))
     }
 
-    /// The sender's MAC addresses, once [`Self::open`] has succeeded. `None` from an earlier release.
+    /// The MAC addresses that the sender lists; `None` if it is an older version that lists none. Trust them only after
+    /// [`Self::open`] has succeeded.
     pub(super) fn macs(&self) -> Option<Vec<Mac>> {
         if self.flags & LISTS_MACS == 0 {
             return None;

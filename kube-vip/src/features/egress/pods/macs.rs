@@ -29,10 +29,12 @@ pub(super) struct Macs {
 enum Entry {
     Seen((Mac, u32), Instant),
     /// `None` for a Pod behind a gateway.
-    Final(Option<(Mac, u32)>),
+    Confirmed(Option<(Mac, u32)>),
 }
 
 impl Macs {
+    /// Starts to follow the kernel's neighbour table, in which the Pods' MAC addresses are looked up. If that fails, it
+    /// logs a warning, and no MAC address is ever learned.
     pub(super) async fn start() -> Self {
         let wanted = watch::Sender::default();
         let hops = neighbours::follow(wanted.subscribe())
@@ -41,19 +43,20 @@ impl Macs {
         Self { wanted, hops: hops.ok(), entries: BTreeMap::new() }
     }
 
-    /// Fills in the confirmed MAC addresses.
+    /// Gives each Pod address its MAC address and interface, once the neighbour table has shown the same ones for long
+    /// enough. The addresses that are not yet confirmed are looked up further.
     pub(super) fn update(&mut self, pods: &mut [EgressPod]) {
-        let Some(hops) = &self.hops else { return };
-        let hops = hops.borrow().clone();
-        let old = std::mem::take(&mut self.entries);
+        let Some(neighbours) = &self.hops else { return };
+        let neighbours = neighbours.borrow().clone();
+        let old_entries = std::mem::take(&mut self.entries);
 
         let mut unconfirmed = BTreeSet::new();
         for EgressPod { sandbox, addresses, .. } in pods {
-            for (address, link) in addresses {
+            for (address, pod_mac) in addresses {
                 let key = (sandbox.clone(), *address);
-                let entry = advance(old.get(&key).copied(), hops.get(address));
-                if let Some(Entry::Final(found)) = entry {
-                    *link = found;
+                let entry = next_entry(old_entries.get(&key).copied(), neighbours.get(address));
+                if let Some(Entry::Confirmed(confirmed_mac)) = entry {
+                    *pod_mac = confirmed_mac;
                 } else {
                     unconfirmed.insert(*address);
                 }
@@ -65,8 +68,9 @@ impl Macs {
         send_if_changed(&self.wanted, unconfirmed);
     }
 
-    /// Waits until [`update`](Self::update) may learn more.
-    pub(super) async fn due(&self) {
+    /// Waits until it is worth calling [`update`](Self::update) again. That is never while all MAC addresses are
+    /// confirmed.
+    pub(super) async fn wait_for_next_lookup(&self) {
         if self.wanted.borrow().is_empty() {
             std::future::pending::<()>().await;
         }
@@ -74,23 +78,25 @@ impl Macs {
     }
 }
 
-/// The next state of a Pod's entry, given its current next hop. A MAC address is final once it has stayed the same for
-/// [`CONFIRMATION`].
-fn advance(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
-    if let Some(Entry::Final(_)) = entry {
+/// Advances what is known about a Pod's MAC address, given the kernel's current next `hop` to the Pod.
+///
+/// The address is confirmed once it and its interface have stayed the same for [`CONFIRMATION`]. A Pod behind a gateway
+/// is confirmed to have none. Returns `None` while the next hop is unresolved.
+fn next_entry(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
+    if let Some(Entry::Confirmed(_)) = entry {
         return entry;
     }
 
     let link = match hop {
         Some(&Hop::Neighbour { mac, interface }) => (mac, interface),
-        Some(Hop::Routed { .. }) => return Some(Entry::Final(None)),
+        Some(Hop::Routed { .. }) => return Some(Entry::Confirmed(None)),
         _ => return None,
     };
 
     match entry {
         Some(Entry::Seen(seen, since)) if seen == link => {
             let is_confirmed = since.elapsed() >= CONFIRMATION;
-            if is_confirmed { Some(Entry::Final(Some(link))) } else { entry }
+            if is_confirmed { Some(Entry::Confirmed(Some(link))) } else { entry }
         }
         _ => Some(Entry::Seen(link, Instant::now())),
     }

@@ -33,7 +33,8 @@ const RETRY: Duration = Duration::from_secs(3);
 
 type Watch<T> = Option<watch::Receiver<Option<T>>>;
 
-/// Uses the API server only while a Service has egress.
+/// Spawns a task that publishes this node's Pods that Services with egress select. It uses the API server only while a
+/// Service has egress.
 pub fn follow(
     api: NodePods,
     requests: watch::Receiver<Arc<Egress>>,
@@ -42,7 +43,10 @@ pub fn follow(
     follow_strictly(api, requests, is_strict)
 }
 
-/// Like [`follow`]. While `is_strict`, the result also has the Pods that no Service selects.
+/// Spawns a task that publishes this node's Pods that Services with egress select. While `is_strict` is true, the
+/// result also has the Pods that no Service selects.
+///
+/// The task uses the API server only while a Service has egress.
 pub(super) fn follow_strictly(
     mut api: NodePods,
     mut requests: watch::Receiver<Arc<Egress>>,
@@ -51,12 +55,16 @@ pub(super) fn follow_strictly(
     let (sender, receiver) = watch::channel(Arc::default());
     tokio::spawn(async move {
         while requests.wait_for(|egress| !egress.services.is_empty()).await.is_ok() {
-            let state = api.saved().clone();
-            let (listed, updates) = watch::channel(EgressPods::default());
+            // The follower reads the Pods from the API server. `saved::publish` saves each result and passes it on, or
+            // substitutes the saved Pods until there is one. Both end when no Service has egress any more.
+            let saved_state = api.saved().clone();
+            let (live_sender, live_pods) = watch::channel(EgressPods::default());
             tokio::select! {
-                () = Follower::default().run(&mut api, &mut requests, &mut is_strict, &listed) => {}
-                () = saved::publish(&state, updates, &sender) => {}
+                () = Follower::default().run(&mut api, &mut requests, &mut is_strict, &live_sender) => {}
+                () = saved::publish(&saved_state, live_pods, &sender) => {}
             }
+
+            // Withdraw the Pods until a Service has egress again.
             sender.send_replace(Arc::default());
         }
     });
@@ -76,8 +84,10 @@ struct Follower {
 }
 
 impl Follower {
-    /// Publishes the selected Pods after each change, and lists them periodically if they cannot be watched. Returns
-    /// when no Service has egress.
+    /// Publishes the selected Pods after each change. Returns when no Service has egress.
+    ///
+    /// If Pods cannot be watched, it lists them instead: periodically, soon after an EndpointSlice has changed, and
+    /// again after a failure.
     async fn run(
         mut self,
         api: &mut NodePods,
@@ -96,19 +106,23 @@ impl Follower {
             }
             self.watch_slices(api, &egress);
 
-            let includes_unselected = *is_strict.borrow_and_update();
+            // A strict Service blocks all unknown Pods, so every Pod must be reported, and soon.
+            let has_strict_service = *is_strict.borrow_and_update();
             let interval =
-                if includes_unselected { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
+                if has_strict_service { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
+            // The interval may have become shorter since the next list was scheduled.
             next_list_at = next_list_at.min(last_list_at + interval);
+
             if self.pod_watch.is_none() && next_list_at <= Instant::now() {
                 self.error = self.list(api).await.err();
                 last_list_at = Instant::now();
                 next_list_at = last_list_at + if self.error.is_some() { RETRY } else { interval };
             }
 
-            send_if_changed(sender, self.select(&egress, includes_unselected, &mut macs));
+            send_if_changed(sender, self.select(&egress, has_strict_service, &mut macs));
 
-            // Without a watch, poll only while there may be Pods, or if a list is due early.
+            // The slowest, routine list only serves to notice Pods that have ended, so it is skipped while there are
+            // none. An earlier one was scheduled for a reason: a changed slice, a failure or a strict Service.
             let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
             let is_due_early = next_list_at < last_list_at + MAX_LIST_INTERVAL;
             let polls = self.pod_watch.is_none() && (may_have_pods || is_due_early);
@@ -122,7 +136,7 @@ impl Follower {
                     next_list_at = last_list_at + MIN_LIST_INTERVAL;
                 }
                 () = sleep_until(next_list_at), if polls => {}
-                () = macs.due() => {}
+                () = macs.wait_for_next_lookup() => {}
             }
         }
     }
@@ -135,6 +149,8 @@ impl Follower {
         }
     }
 
+    /// Computes the Pods to publish, with their MAC addresses: those that a Service with egress selects, or all if
+    /// `includes_unselected`. The list is `None` until both the Pods and the EndpointSlices have been read.
     fn select(&self, egress: &Egress, includes_unselected: bool, macs: &mut Macs) -> EgressPods {
         let mut pods = match (&self.pods, &self.slices) {
             (Some(pods), Some(slices)) => {
@@ -148,6 +164,8 @@ impl Follower {
         EgressPods { pods, networks, error: self.error.clone() }
     }
 
+    /// Lists this node's Pods. The first successful call also reads the cluster's networks, and starts a watch of the
+    /// Pods if that is permitted.
     async fn list(&mut self, api: &mut NodePods) -> Result<(), String> {
         let pods = api.list().await?;
         if self.networks.is_none() {
@@ -160,6 +178,8 @@ impl Follower {
     }
 }
 
+/// Waits for the next value of an optional watch. Returns `None` if there is no watch, if it has ended, or if it has no
+/// value yet.
 async fn next<T: Clone>(watch: &mut Watch<T>) -> Option<T> {
     let watch = watch.as_mut()?;
     watch.changed().await.ok()?;

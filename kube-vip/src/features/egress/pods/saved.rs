@@ -29,34 +29,38 @@ struct SavedPod {
     addresses: BTreeMap<IpAddr, Option<([u8; 6], u32)>>,
 }
 
-/// Saves and publishes each value of `listed`, with the restored Pods until it has its own.
+/// Passes each value of `live` on to `sender`, and saves its Pods in `state` for a later agent.
+///
+/// While `live` has no Pods yet, as after a start during an outage of the API server, the Pods that an earlier agent
+/// has saved are sent instead.
 pub(super) async fn publish(
     state: &SavedState,
-    mut listed: watch::Receiver<EgressPods>,
+    mut live: watch::Receiver<EgressPods>,
     sender: &watch::Sender<Arc<EgressPods>>,
 ) {
-    let part = Part::<SavedPods>::optional(state, "egress-pods");
-    let mut restored = part.subscribe();
+    let saved_pods = Part::<SavedPods>::optional(state, "egress-pods");
+    let mut saved_changes = saved_pods.subscribe();
 
     loop {
-        let mut new = listed.borrow_and_update().clone();
+        let mut new = live.borrow_and_update().clone();
         if let Some(pods) = &new.pods {
             let pods = pods.iter().cloned().map(SavedPod::from).collect();
-            part.set(SavedPods { pods, networks: new.networks.clone() });
-        } else if let Some(SavedPods { pods, networks }) = part.get() {
+            saved_pods.set(SavedPods { pods, networks: new.networks.clone() });
+        } else if let Some(SavedPods { pods, networks }) = saved_pods.get() {
             new.pods = Some(pods.into_iter().map(SavedPod::into_pod).collect());
             new.networks = networks;
         }
         send_if_changed(sender, Arc::new(new));
 
         tokio::select! {
-            result = listed.changed() => if result.is_err() { return },
-            Ok(()) = restored.changed() => {}
+            result = live.changed() => if result.is_err() { return },
+            Ok(()) = saved_changes.changed() => {}
         }
     }
 }
 
 impl From<EgressPod> for SavedPod {
+    /// Converts a Pod to its saved form, in which each MAC address is plain bytes.
     fn from(EgressPod { sandbox, services, addresses }: EgressPod) -> Self {
         let addresses = addresses.into_iter();
         let addresses =
@@ -66,6 +70,7 @@ impl From<EgressPod> for SavedPod {
 }
 
 impl SavedPod {
+    /// Converts a saved Pod back, turning the bytes of each MAC address into a [`Mac`].
     fn into_pod(self) -> EgressPod {
         let Self { sandbox, services, addresses } = self;
         let addresses = addresses.into_iter();

@@ -9,7 +9,8 @@ use kube_vip_kubernetes::services::Name;
 use crate::config::{Egress, EgressService};
 use crate::view::EgressPod;
 
-/// Returns the Pods with the Services that select each, oldest Service first.
+/// Lists the Pods that Services with egress select, each with those Services, oldest first. With `includes_unselected`,
+/// the other Pods are listed too. The MAC addresses are filled in later.
 pub(super) fn select(
     egress: &Egress,
     pods: &Pods,
@@ -57,9 +58,15 @@ fn selects(
     service.selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
 }
 
-/// If two Pods report one address, one status is stale. Only termination shows which.
+/// Whether an address that `pod` reports really is that Pod's.
+///
+/// If several Pods report one address, some of their statuses are stale. The address then counts only for a Pod that is
+/// not terminating while all the others are.
 fn owns(pod: &Pod, address: &IpAddr, pods: &Pods) -> bool {
     let mut rivals =
         pods.values().filter(|other| other.uid != pod.uid && other.addresses.contains(address));
-    rivals.all(|rival| rival.is_terminating && !pod.is_terminating)
+    if pod.is_terminating {
+        return rivals.next().is_none();
+    }
+    rivals.all(|rival| rival.is_terminating)
 }

@@ -27,9 +27,23 @@ impl Field {
         }
     }
 
-    /// Limits `region` to the values from `first` to `last`. Only the bits in `mask` count. Missing bytes of any of
-    /// them are free, as in a prefix.
-    pub(super) fn limit(self, region: &mut Region, first: &[u8], last: &[u8], mask: &[u8]) {
+    /// Limits `region` to the values that equal `value` in the bits of `mask`.
+    pub(super) fn restrict_to_prefix(self, region: &mut Region, value: &[u8], mask: &[u8]) {
+        self.restrict_to_range(region, value, value, mask);
+    }
+
+    /// Limits this field of `region`, the destinations that a firewall rule matches, to the values from `first` to
+    /// `last`.
+    ///
+    /// The bounds are big-endian. Bits that are clear in `mask` may have any value, and so may trailing bytes that a
+    /// bound or the mask omits, as with a network prefix.
+    pub(super) fn restrict_to_range(
+        self,
+        region: &mut Region,
+        first: &[u8],
+        last: &[u8],
+        mask: &[u8],
+    ) {
         let mut low = 0_u128;
         let mut high = 0_u128;
         for index in 0..self.length() {

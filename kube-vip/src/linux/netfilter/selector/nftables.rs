@@ -33,7 +33,8 @@ struct Parser<'a> {
     is_ipv4: Option<bool>,
 }
 
-/// Finds out what a rule tests and does. `list_set` returns the elements of a set that the rule names.
+/// Works out which packets an nftables rule matches and what it does with them, by following its encoded `expressions`.
+/// `list_set` returns the elements of a set that the rule names.
 pub(crate) fn parse_rule(
     expressions: &[u8],
     mut list_set: impl FnMut(&str) -> Rc<ListedSet>,
@@ -52,8 +53,10 @@ pub(crate) fn parse_rule(
         let body = find(expression, nfta::EXPR_DATA).unwrap_or_default();
         let is_understood = parser.expression(name, body).is_some();
         if !is_understood {
+            // The expression may have overwritten any register, and the rule may match more or less than it seems to.
             parser.registers.clear();
             parser.selector.is_opaque = true;
+            // These two can select packets for any of the host's own addresses.
             parser.selector.may_mean_host |= matches!(name, "fib" | "socket");
         }
     }
@@ -66,13 +69,18 @@ pub(crate) fn parse_rule(
 }
 
 impl Parser<'_> {
-    /// Applies one expression to the registers and the selector; `None` if it is not understood.
+    /// Interprets one nftables expression, given by its kernel `name` and its attributes (`body`). Returns `None` if it
+    /// is not understood.
+    ///
+    /// The parser tracks which packet field each register holds, and collects the rule's conditions and action in
+    /// `self.selector`.
     fn expression(&mut self, name: &str, body: &[u8]) -> Option<()> {
         const OBJECT_CT_HELPER: u32 = 3;
         const FIB_BY_DESTINATION: u32 = 1 << 1;
 
         let follows_family = std::mem::take(&mut self.has_loaded_family);
         match name {
+            // These neither test nor load a field of interest. Some overwrite registers.
             "counter" | "log" | "byteorder" => {}
             "limit" | "quota" | "connlimit" => self.selector.is_conditional = true,
             "exthdr" | "numgen" | "rt" => self.registers.clear(),
@@ -95,11 +103,13 @@ impl Parser<'_> {
             }
             "objref" => {}
 
+            // These load or mask a register.
             "payload" => self.payload(body)?,
             "ct" => self.conntrack(body)?,
             "meta" => self.meta(body)?,
             "bitwise" => self.bitwise(body)?,
 
+            // These are conditions.
             "cmp" if follows_family => self.family(body)?,
             "cmp" => self.comparison(body)?,
             "range" => self.range(body)?,
@@ -110,6 +120,7 @@ impl Parser<'_> {
                 find(body, nfta::MATCH_INFO)?,
             ),
 
+            // These decide what happens to the packet.
             "immediate" => self.immediate(body)?,
             "reject" => self.selector.action = Action::Deny,
             "target" => xtables::add_target(
@@ -126,44 +137,70 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// Returns the offset of the register that an expression writes. Concatenations are loaded from left to right, so
-    /// that invalidates all later ones.
-    fn overwrite(&mut self, body: &[u8], attribute: u16) -> Option<usize> {
+    /// Forgets what was in the register that an expression writes, and returns that register's byte offset.
+    ///
+    /// Concatenations are loaded from left to right, so all later registers are forgotten too.
+    fn clear_destination_register(&mut self, body: &[u8], attribute: u16) -> Option<usize> {
         let offset = register(body, attribute)?;
         self.registers.retain(|loaded| loaded.offset < offset);
         Some(offset)
     }
 
-    fn load(&mut self, offset: usize, field: Field, length: usize) {
+    /// Notes that the registers hold `length` bytes of the packet's `field`, from the byte `offset` on.
+    fn record_load(&mut self, offset: usize, field: Field, length: usize) {
         self.registers.push(Loaded { offset, field, mask: vec![u8::MAX; length] });
     }
 
-    /// Records which field of the packet a `payload` expression loads.
+    /// Records which field of the packet a `payload` expression loads into a register.
     ///
-    /// A prefix of whole bytes is a shorter load, and `nft` may merge those of a source and a destination.
+    /// A load may be shorter than its field, because `nft` matches a prefix such as a /24 by loading only three bytes.
+    /// It may also be longer, because `nft` merges the loads of adjacent fields.
     fn payload(&mut self, body: &[u8]) -> Option<()> {
         const LINK: u32 = 0;
         const NETWORK: u32 = 1;
         const TRANSPORT: u32 = 2;
 
-        let offset = self.overwrite(body, nfta::PAYLOAD_DREG)?;
+        // The offsets of fields in their headers.
+        const DESTINATION_MAC: u32 = 0;
+        const SOURCE_MAC: u32 = 6;
+        const IPV4_PROTOCOL: u32 = 9;
+        const IPV4_SOURCE: u32 = 12;
+        const IPV4_DESTINATION: u32 = 16;
+        const IPV6_NEXT_HEADER: u32 = 6;
+        const IPV6_SOURCE: u32 = 8;
+        const IPV6_DESTINATION: u32 = 24;
+        const SOURCE_PORT: u32 = 0;
+        const DESTINATION_PORT: u32 = 2;
+
+        let register = self.clear_destination_register(body, nfta::PAYLOAD_DREG)?;
         let length = number(body, nfta::PAYLOAD_LEN)? as usize;
         let header = number(body, nfta::PAYLOAD_BASE)?;
         let header_offset = number(body, nfta::PAYLOAD_OFFSET)?;
 
-        // IPv4 has the protocol at 9 and the addresses at 12 and 16. IPv6 has them at 6, 8 and 24.
         match (header, header_offset, length) {
-            (LINK, 6, _) | (LINK, 0, 7..) => self.selector.reads_source_mac = true,
-            (NETWORK, 12, 1..=4) | (NETWORK, 8, 2..=16) => self.load(offset, Field::Source, length),
-            (NETWORK, 12, 5..=8) => {
-                self.load(offset, Field::Source, 4);
-                self.load(offset + 4, Field::Address4, length - 4);
+            (LINK, SOURCE_MAC, _) | (LINK, DESTINATION_MAC, 7..) => {
+                self.selector.reads_source_mac = true;
             }
-            (NETWORK, 16, 1..=4) => self.load(offset, Field::Address4, length),
-            (NETWORK, 24, 1..=16) => self.load(offset, Field::Address6, length),
-            (NETWORK, 6 | 9, 1) => self.load(offset, Field::Protocol, 1),
-            (TRANSPORT, 2, 2) => self.load(offset, Field::Port, 2),
-            (TRANSPORT, 0, 4) => self.load(offset + 2, Field::Port, 2),
+            (NETWORK, IPV4_SOURCE, 1..=4) | (NETWORK, IPV6_SOURCE, 2..=16) => {
+                self.record_load(register, Field::Source, length);
+            }
+            // One load of both the source and the destination address.
+            (NETWORK, IPV4_SOURCE, 5..=8) => {
+                self.record_load(register, Field::Source, 4);
+                self.record_load(register + 4, Field::Address4, length - 4);
+            }
+            (NETWORK, IPV4_DESTINATION, 1..=4) => {
+                self.record_load(register, Field::Address4, length);
+            }
+            (NETWORK, IPV6_DESTINATION, 1..=16) => {
+                self.record_load(register, Field::Address6, length);
+            }
+            (NETWORK, IPV6_NEXT_HEADER | IPV4_PROTOCOL, 1) => {
+                self.record_load(register, Field::Protocol, 1);
+            }
+            (TRANSPORT, DESTINATION_PORT, 2) => self.record_load(register, Field::Port, 2),
+            // One load of both ports, of which only the destination matters.
+            (TRANSPORT, SOURCE_PORT, 4) => self.record_load(register + 2, Field::Port, 2),
             _ => {}
         }
         Some(())
@@ -177,7 +214,7 @@ impl Parser<'_> {
         const DST_IP6: u32 = 22;
         const ORIGINAL: u8 = 0;
 
-        let offset = self.overwrite(body, nfta::CT_DREG)?;
+        let offset = self.clear_destination_register(body, nfta::CT_DREG)?;
         let key = number(body, nfta::CT_KEY)?;
         self.selector.reads_nat_status |= key == STATUS;
 
@@ -189,29 +226,32 @@ impl Parser<'_> {
             _ => return Some(()),
         };
         self.selector.reads_original = true;
-        self.load(offset, field, field.length());
+        self.record_load(offset, field, field.length());
         Some(())
     }
 
-    /// Records a `meta` expression that loads the IP version or the transport protocol.
+    /// Records a `meta` expression that loads the IP version or the transport protocol into a register, so that a later
+    /// comparison of that register can be understood.
     fn meta(&mut self, body: &[u8]) -> Option<()> {
         const NFPROTO: u32 = 15;
         const L4PROTO: u32 = 16;
 
-        let offset = self.overwrite(body, nfta::META_DREG)?;
+        let register = self.clear_destination_register(body, nfta::META_DREG)?;
         let key = number(body, nfta::META_KEY)?;
         self.has_loaded_family = key == NFPROTO;
         if key == L4PROTO {
-            self.load(offset, Field::Protocol, 1);
+            self.record_load(register, Field::Protocol, Field::Protocol.length());
         }
         Some(())
     }
 
+    /// Interprets a `bitwise` expression. If its source register holds a known packet field, the destination register
+    /// now holds that field with the expression's mask, as for a match on a network prefix.
     fn bitwise(&mut self, body: &[u8]) -> Option<()> {
         let source = register(body, nfta::BITWISE_SREG)?;
         let masked = self.registers.iter().find(|loaded| loaded.offset == source).cloned();
 
-        let offset = self.overwrite(body, nfta::BITWISE_DREG)?;
+        let offset = self.clear_destination_register(body, nfta::BITWISE_DREG)?;
         if let Some(Loaded { field, .. }) = masked {
             let mask = data(body, nfta::BITWISE_MASK)?.to_vec();
             self.registers.push(Loaded { offset, field, mask });
@@ -219,6 +259,8 @@ impl Parser<'_> {
         Some(())
     }
 
+    /// Interprets a `cmp` expression that follows a load of `meta nfproto`. A test for equality restricts the rule to
+    /// IPv4 or to IPv6.
     fn family(&mut self, body: &[u8]) -> Option<()> {
         const EQUAL: u32 = 0;
 
@@ -260,7 +302,9 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// Adds a `lookup` expression as a condition. The set is listed only if it has destinations or verdicts.
+    /// Adds a `lookup` expression, which tests registers against a set, as a condition of the rule.
+    ///
+    /// The set's elements are read from the kernel only if they decide about destinations or verdicts.
     fn lookup(&mut self, body: &[u8]) -> Option<()> {
         const INVERTED: u32 = 1;
         const VERDICT_REGISTER: u32 = 0;
@@ -273,12 +317,14 @@ impl Parser<'_> {
         let is_anonymous = name.starts_with("__");
 
         let fields = self.fields_from(offset);
-        let has_destination = fields.iter().any(|loaded| loaded.field != Field::Source);
+        // All fields but the source describe the destination: its address, port and protocol.
+        let tests_destination = fields.iter().any(|loaded| loaded.field != Field::Source);
         let set =
-            if has_destination || is_verdict_map { (self.list_set)(name) } else { Rc::default() };
+            if tests_destination || is_verdict_map { (self.list_set)(name) } else { Rc::default() };
 
-        // Packets and timeouts change a named set without a new generation of the ruleset.
-        if has_destination && !is_anonymous {
+        // The elements of a named set can change at any time without notice, through packets or timeouts. So the rule
+        // counts as not fully understood ("opaque"), and a set of addresses may come to include the host's own.
+        if tests_destination && !is_anonymous {
             self.selector.is_opaque = true;
             self.selector.may_mean_host |= fields.iter().any(|loaded| loaded.field.is_address());
         }
@@ -297,7 +343,7 @@ impl Parser<'_> {
         const ACCEPT: u32 = 1;
 
         let Some(verdict) = find(find(body, nfta::IMMEDIATE_DATA)?, nfta::DATA_VERDICT) else {
-            return self.overwrite(body, nfta::IMMEDIATE_DREG).map(drop);
+            return self.clear_destination_register(body, nfta::IMMEDIATE_DREG).map(drop);
         };
         self.selector.action = match number(verdict, nfta::VERDICT_CODE)? {
             DROP => Action::Deny,
@@ -316,32 +362,36 @@ impl Parser<'_> {
             .collect()
     }
 
-    /// Records that the rule compares the registers from `offset` on with these ranges of values.
-    fn add_condition(&mut self, offset: usize, values: &[Bounds], is_negated: bool) {
+    /// Records that the rule compares the packet fields in the registers, from the byte `register_offset` on, with
+    /// these ranges of values.
+    fn add_condition(&mut self, register_offset: usize, values: &[Bounds], is_negated: bool) {
         self.selector.is_conditional = true;
 
-        let mut fields = Vec::new();
-        for loaded in self.fields_from(offset) {
+        let mut destination_fields = Vec::new();
+        for loaded in self.fields_from(register_offset) {
             match loaded.field {
+                // For the source, it only matters whether the rule applies to the listed addresses or to all others.
                 Field::Source if is_negated => self.selector.sources = Sources::Unlisted,
                 Field::Source => self.selector.sources = Sources::Listed,
-                field if is_negated && !field.is_address() => {
-                    self.selector.is_opaque |= field == Field::Port;
-                }
-                _ => fields.push(loaded),
+                // Only addresses can be negated in a selector. A negated port makes the rule not fully understood, and
+                // a negated protocol is ignored.
+                Field::Port if is_negated => self.selector.is_opaque = true,
+                Field::Protocol if is_negated => {}
+                _ => destination_fields.push(loaded),
             }
         }
-        if fields.is_empty() {
+        if destination_fields.is_empty() {
             return;
         }
 
+        // Each range becomes one region of destinations. Its bounds concatenate the values of all fields.
         let mut regions = Vec::new();
         for (first, last) in values.iter().take(MAX_REGIONS) {
             let mut region = Region::default();
-            for Loaded { offset, field, mask } in &fields {
+            for Loaded { offset, field, mask } in &destination_fields {
                 let first = first.get(*offset..).unwrap_or_default();
                 let last = last.get(*offset..).unwrap_or_default();
-                field.limit(&mut region, first, last, mask);
+                field.restrict_to_range(&mut region, first, last, mask);
             }
             regions.push(region);
         }
@@ -351,7 +401,11 @@ impl Parser<'_> {
     }
 }
 
-/// The byte offset of a register (`nft_parse_register`, `net/netfilter/nf_tables_api.c`).
+/// Reads the register number in an expression's `attribute`, and returns its byte offset in the register file
+/// (`nft_parse_register`, `net/netfilter/nf_tables_api.c`).
+///
+/// Numbers 0 to 4 name 16-byte registers. Numbers from 8 on name 4-byte registers that overlay the same memory, from
+/// byte 16 on.
 fn register(body: &[u8], attribute: u16) -> Option<usize> {
     let offset = match number(body, attribute)? as usize {
         wide @ 0..=4 => wide * 16,
@@ -366,7 +420,8 @@ pub fn rule(bytes: &[u8]) {
     use crate::linux::netfilter::ruleset::read_elements;
 
     let set = Rc::new(ListedSet::new(read_elements(bytes).collect()));
-    parse_rule(find(bytes, 4).unwrap_or(bytes), |_| Rc::clone(&set));
+    let expressions = find(bytes, nfta::RULE_EXPRESSIONS).unwrap_or(bytes);
+    parse_rule(expressions, |_| Rc::clone(&set));
     for is_ipv4 in [true, false] {
         xtables::parse_entry(bytes, bytes, is_ipv4);
     }

@@ -61,15 +61,18 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     let destination_mask = fields.next()?;
 
     let mut selector = Selector::default();
-    selector.is_conditional = is_set(ip);
-    if is_set(source_mask) {
+    // A structure of only zeros matches every packet.
+    selector.is_conditional = has_nonzero_byte(ip);
+    // The rule applies only to the sources that it lists, or, if inverted, only to all others.
+    if has_nonzero_byte(source_mask) {
         let is_inverted = inverted & INVERTED_SOURCE != 0;
         selector.sources = if is_inverted { Sources::Unlisted } else { Sources::Listed };
     }
 
+    // The rule's destinations form a single region: a range of addresses and of protocols, at first unrestricted.
     let mut region = Region::default();
-    if is_set(destination_mask) {
-        field.limit(&mut region, destination, destination, destination_mask);
+    if has_nonzero_byte(destination_mask) {
+        field.restrict_to_prefix(&mut region, destination, destination_mask);
         selector.is_negated = inverted & INVERTED_DESTINATION != 0;
     }
     if protocol != 0 && inverted & INVERTED_PROTOCOL == 0 {
@@ -79,6 +82,10 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     Some(selector)
 }
 
+/// Adds what an iptables match (`-m name`) tests to `selector`, the summary of its rule. `info` is the match's kernel
+/// structure.
+///
+/// A match that is not understood marks the selector as opaque, meaning that it describes the rule only in part.
 pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
     if name == "comment" {
         return;
@@ -93,13 +100,17 @@ pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
     };
     selector.is_opaque |= !is_understood;
     selector.reads_source_mac |= name == "mac";
+    // These two can select packets for any of the host's own addresses.
     selector.may_mean_host |= matches!(name, "addrtype" | "socket");
 }
 
+/// Records what an iptables target (`-j name`) does in `selector`, the summary of its rule. `info` is the target's
+/// kernel structure. An unknown target is assumed to change the packet.
 pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
     const CT_NOTRACK: u16 = 1;
     const CT_HELPER_OFFSET: usize = 12;
 
+    // With `NFQUEUE`, a process decides, so the rule alone does not tell the outcome.
     selector.is_opaque |= name == "NFQUEUE";
     selector.action = match name {
         "LOG" | "NFLOG" | "TRACE" => Action::None,
@@ -151,18 +162,28 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// The ports of a `struct xt_multiport_v1`, which has their count at offset 1, the ports at 2, and range flags at 32.
+/// Reads the ports and port ranges of a `struct xt_multiport_v1`.
 fn listed_ports(info: &[u8]) -> Option<Vec<RangeInclusive<u16>>> {
+    // The offsets of the structure's fields.
+    const COUNT: usize = 1;
+    const PORTS: usize = 2;
+    const RANGE_FLAGS: usize = 32;
+
     let mut ranges = Vec::new();
-    for index in 0..usize::from(*info.get(1)?) {
-        let begins_range = *info.get(32 + index)? != 0;
-        let last = index + usize::from(begins_range);
-        ranges.push(short(info, 2 + 2 * index)?..=short(info, 2 + 2 * last)?);
+    for index in 0..usize::from(*info.get(COUNT)?) {
+        // A port whose flag is set begins a range that ends at the next port in the list.
+        let begins_range = *info.get(RANGE_FLAGS + index)? != 0;
+        let last_index = if begins_range { index + 1 } else { index };
+
+        let first = short(info, PORTS + index * size_of::<u16>())?;
+        let last = short(info, PORTS + last_index * size_of::<u16>())?;
+        ranges.push(first..=last);
     }
     Some(ranges)
 }
 
-/// `struct xt_set_info`. `None` unless the ipset is one of source addresses.
+/// Interprets an ipset match (`struct xt_set_info`): records whether the rule applies to the source addresses in the
+/// set, or to all others. Returns `None` if the match tests anything but the source address.
 fn add_set(selector: &mut Selector, info: &[u8]) -> Option<()> {
     const INVERTED: u8 = 1;
     const FIRST_IS_SOURCE: u8 = 2;
@@ -205,9 +226,10 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     if flags & ORIGINAL_ADDRESS != 0 {
         let address = &info[ORIGDST_ADDR..][..16];
         let mask = &info[ORIGDST_MASK..][..16];
-        // The structure does not name its family. A prefix of at most 32 bits is taken for IPv4.
-        let field = if is_set(&address[4..]) { Field::Address6 } else { Field::Address4 };
-        field.limit(&mut region, address, address, mask);
+        // The structure does not name its family. An IPv4 address fills only the first four bytes, so one with any
+        // later byte set is IPv6, and all others are taken for IPv4.
+        let field = if has_nonzero_byte(&address[4..]) { Field::Address6 } else { Field::Address4 };
+        field.restrict_to_prefix(&mut region, address, mask);
     }
     if flags & ORIGINAL_PORT != 0 {
         region.ports = Some(short(info, ORIGDST_PORT)?..=short(info, ORIGDST_PORT_HIGH)?);
@@ -216,7 +238,7 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     Some(())
 }
 
-fn is_set(bytes: &[u8]) -> bool {
+fn has_nonzero_byte(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 

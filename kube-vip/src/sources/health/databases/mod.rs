@@ -32,8 +32,10 @@ impl TlsChoice {
         self.uses_tls
     }
 
-    /// Switches TLS on or off if `result` may be due to the current choice. Returns whether to try
-    /// again at once, which happens only once between successes.
+    /// Records the `result` of a database login. If its failure may be due to the use or the lack of TLS, switches to
+    /// the opposite for the next attempt.
+    ///
+    /// Returns whether to try again at once, which happens only once between successes.
     pub(super) fn record(&mut self, result: &io::Result<()>) -> bool {
         let Err(error) = result else {
             self.was_rejected = false;
@@ -60,7 +62,7 @@ fn rejection(message: &[u8], may_concern_tls: bool) -> io::Error {
     io::Error::other(Rejection { message, may_concern_tls })
 }
 
-/// To be called when the server offers no TLS.
+/// Fails if the check requires TLS. Call this when the database server turns out to offer none.
 fn allow_plain_text(tls: &Tls) -> io::Result<()> {
     if tls.is_required {
         return Err(io::Error::other("the server offers no TLS"));
@@ -73,6 +75,8 @@ async fn send(stream: &mut Stream, parts: &[&[u8]]) -> io::Result<()> {
     stream.flush().await
 }
 
+/// Reads a message of exactly `length` bytes. A length above [`MAX_BYTES`] means that the server's answer was not a
+/// header of the expected protocol.
 async fn receive(stream: &mut Stream, length: u32) -> io::Result<Vec<u8>> {
     if length as usize > MAX_BYTES {
         return Err(io::Error::other("the server speaks another protocol"));

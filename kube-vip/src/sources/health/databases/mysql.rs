@@ -38,23 +38,25 @@ const MAX_SWITCHES: usize = 4;
 /// warning for each use of `sha256_password`, so a name that gets this plugin is given up.
 #[derive(Default)]
 pub(in super::super) struct UnknownUser {
-    abandoned_names: u8,
+    attempt: u8,
 }
 
 impl UnknownUser {
+    /// The user name to log in with: first the empty name, then `kube-vip-1`, `kube-vip-2` and so on.
     fn name(&self) -> String {
-        match self.abandoned_names {
+        match self.attempt {
             0 => String::new(),
             number => format!("kube-vip-{number}"),
         }
     }
 
-    fn abandon_name(&mut self) {
-        self.abandoned_names = self.abandoned_names.wrapping_add(1);
+    fn switch_to_next_name(&mut self) {
+        self.attempt = self.attempt.wrapping_add(1);
     }
 }
 
-/// Succeeds if the server greets and, given a `user`, admits that user without a password.
+/// Succeeds if the server sends a MySQL greeting and, given a `user`, admits that user without a password. Without a
+/// `user`, the check logs in as the made-up `unknown_user`, and ignores the result of the login.
 pub(in super::super) async fn check(
     stream: &mut Stream,
     user: Option<&str>,
@@ -74,14 +76,17 @@ pub(in super::super) async fn check(
         && offers_tls
     {
         capabilities |= CLIENT_SSL;
-        session.write(&options(capabilities)).await?;
+        session.write(&handshake_header(capabilities)).await?;
         tls.start(session.stream).await?;
     }
 
-    // The login comes before any verdict, because the server counts broken handshakes.
+    // Complete the login even if the check is going to fail, because the server blocks a host that breaks off too many
+    // handshakes.
     let login = session.log_in(capabilities, user.unwrap_or(&unknown_user.name())).await;
+    // The server logs a warning for each login with `sha256_password`. It assigns the plugins to unknown names at
+    // random, so another name may avoid that.
     if session.has_deprecated_plugin {
-        unknown_user.abandon_name();
+        unknown_user.switch_to_next_name();
     }
 
     if let Some(tls) = tls
@@ -92,16 +97,20 @@ pub(in super::super) async fn check(
     if user.is_some() { login } else { Ok(()) }
 }
 
-/// The lower 16 flags. They follow the server's version, a connection id, eight random bytes and a filler.
+/// Extracts the lower 16 capability flags from a MySQL server's greeting. Returns `None` if it is too short.
 fn server_capabilities(greeting: &[u8]) -> Option<u32> {
+    // The server's version is followed by its NUL, a connection id, eight random bytes and a filler.
+    const VERSION_END_TO_FLAGS: usize = 1 + 4 + 8 + 1;
+
     let version_end = greeting.iter().position(|byte| *byte == 0)?;
-    let flags = greeting.get(version_end + 14..)?.first_chunk()?;
+    let flags = greeting.get(version_end + VERSION_END_TO_FLAGS..)?.first_chunk()?;
     Some(u16::from_le_bytes(*flags).into())
 }
 
-/// An `SSLRequest`, which is also the start of a `HandshakeResponse41`.
-fn options(capabilities: u32) -> Vec<u8> {
-    [&capabilities.to_le_bytes()[..], &MAX_PACKET_SIZE.to_le_bytes(), &[UTF8_GENERAL_CI], &[0; 23]]
+/// Builds the fixed part of the client's `HandshakeResponse41`. Sent alone, it is an `SSLRequest`.
+fn handshake_header(capabilities: u32) -> Vec<u8> {
+    let filler = [0_u8; 23];
+    [&capabilities.to_le_bytes()[..], &MAX_PACKET_SIZE.to_le_bytes(), &[UTF8_GENERAL_CI], &filler]
         .concat()
 }
 
@@ -115,10 +124,12 @@ struct Session<'a> {
 impl Session<'_> {
     /// Logs in with an empty password, and quits if that succeeds.
     async fn log_in(&mut self, capabilities: u32, user: &str) -> io::Result<()> {
-        let mut response = options(capabilities);
+        // The handshake response ends with the user name, an empty password and the authentication plugin.
+        let mut response = handshake_header(capabilities);
         response.extend(format!("{user}\0\0mysql_native_password\0").bytes());
         self.write(&response).await?;
 
+        // The server may ask several times for the password, each time for another authentication plugin.
         for _ in 0..MAX_SWITCHES {
             match &self.read().await?[..] {
                 [OK, ..] => {
@@ -148,12 +159,15 @@ impl Session<'_> {
         match packet[..] {
             [ERROR, low, high, b'#', _, _, _, _, _, ref message @ ..]
             | [ERROR, low, high, ref message @ ..] => {
-                Err(rejection(message, TLS_ERRORS.contains(&u16::from_le_bytes([low, high]))))
+                let code = u16::from_le_bytes([low, high]);
+                let may_concern_tls = TLS_ERRORS.contains(&code);
+                Err(rejection(message, may_concern_tls))
             }
             _ => Ok(packet),
         }
     }
 
+    /// Sends `payload` as one MySQL packet, whose header has three bytes of length and then the sequence number.
     async fn write(&mut self, payload: &[u8]) -> io::Result<()> {
         let header = payload.len() as u32 | u32::from(self.sequence) << 24;
         self.sequence = self.sequence.wrapping_add(1);
@@ -161,12 +175,14 @@ impl Session<'_> {
     }
 }
 
-/// The answer to a plugin, whose name starts `request`.
+/// The authentication response that stands for an empty password. `request` is the server's request to switch the
+/// authentication plugin, and starts with the plugin's NUL-terminated name.
 fn empty_password(request: &[u8]) -> &'static [u8] {
     match request.split(|byte| *byte == 0).next() {
         Some(b"mysql_native_password") => b"",
         // A signature of any other length is a broken handshake.
         Some(b"client_ed25519") => &[0; 64],
+        // Other plugins, such as `sha256_password`, expect a NUL-terminated string.
         _ => b"\0",
     }
 }

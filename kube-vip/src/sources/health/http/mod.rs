@@ -21,13 +21,13 @@ use crate::text::quote;
 
 const MAX_HEADERS: usize = 256;
 
-/// Builds a check's request, with keep-alive if `held`. Configured headers replace the default
-/// ones.
+/// Builds the HTTP request of a health check. `keep_alive` asks the server to leave the connection open. Configured
+/// headers replace the default ones of the same name.
 pub(super) fn request(
     probe: &HttpProbe,
     test: &HttpTest,
     address: SocketAddr,
-    held: bool,
+    keep_alive: bool,
     is_http_1_0: bool,
 ) -> io::Result<Request<Empty<Bytes>>> {
     let host = probe.host.clone().unwrap_or_else(|| address.to_string());
@@ -37,12 +37,14 @@ pub(super) fn request(
         ("Host", &*host),
         ("User-Agent", concat!("kube-vip/", env!("CARGO_PKG_VERSION"))),
         ("Accept", "*/*"),
-        ("Connection", if held { "keep-alive" } else { "close" }),
+        ("Connection", if keep_alive { "keep-alive" } else { "close" }),
     ];
     if is_http_1_0 && probe.host.is_none() {
         headers.retain(|(name, _)| *name != "Host");
     }
-    headers.retain(|(name, _)| !configured.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)));
+    for (configured_name, _) in &configured {
+        headers.retain(|(name, _)| !name.eq_ignore_ascii_case(configured_name));
+    }
     headers.extend(configured);
 
     let method = test.method.as_deref().unwrap_or("GET");
@@ -93,6 +95,8 @@ pub(super) async fn perform(
     }
 }
 
+/// Returns the response's status if that is in one of the healthy ranges, and the body satisfies the test's pattern, if
+/// it has one. Otherwise returns an error that says what is wrong.
 async fn judge(
     response: Response<Incoming>,
     probe: &HttpProbe,
@@ -111,10 +115,13 @@ async fn judge(
     Ok(status)
 }
 
-/// Reads until the verdict is certain, or up to [`MAX_BYTES`]. As in HAProxy, a body that is cut short is judged by
-/// what has arrived.
+/// Succeeds if the response body matches `pattern`, or for a forbidden pattern, if it does not.
+///
+/// Reads only until the result is certain, and at most [`MAX_BYTES`]. As in HAProxy, a body that is cut short is judged
+/// by what has arrived.
 async fn judge_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
     let regex = compile(pattern)?;
+    // A pattern with an anchor such as `$` may stop matching when more bytes arrive.
     let is_first_match_final = !looks_at_end(pattern);
 
     let mut bytes = Vec::new();
@@ -133,7 +140,8 @@ async fn judge_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
         }
     }
 
-    if regex.is_match(&bytes) == pattern.is_forbidden {
+    let must_match = !pattern.is_forbidden;
+    if regex.is_match(&bytes) != must_match {
         let verb = if pattern.is_forbidden { "matches" } else { "does not match" };
         return Err(io::Error::other(format!("the body {verb} {}", quote(&pattern.regex))));
     }
@@ -145,6 +153,7 @@ fn looks_at_end(pattern: &Pattern) -> bool {
     ["$", r"\z", r"\b", r"\B", r"\>"].iter().any(|anchor| pattern.regex.contains(anchor))
 }
 
+/// Converts an error of hyper into one whose message is fit to report as a health check's failure.
 fn describe(error: &hyper::Error) -> io::Error {
     if error.is_parse() {
         return io::Error::other("invalid HTTP response");
@@ -155,13 +164,18 @@ fn describe(error: &hyper::Error) -> io::Error {
     }
 }
 
-/// Fuzz target: the status of a check that gets this response, if it passes.
+/// Runs an HTTP health check against a stream that replays `response`, for fuzzing. Returns the HTTP status if the
+/// check passes.
 #[cfg(feature = "testing")]
 pub(crate) fn status(response: &[u8]) -> Option<u16> {
     let probe = super::api_server::readyz();
     let mut test = HttpTest::default();
     test.body = Some(Pattern { regex: "ok".into(), is_forbidden: false });
-    let request = request(&probe, &test, ([192, 0, 2, 1], 80).into(), false, false).ok()?;
+
+    let address = SocketAddr::from(([192, 0, 2, 1], 80));
+    let keep_alive = false;
+    let is_http_1_0 = false;
+    let request = request(&probe, &test, address, keep_alive, is_http_1_0).ok()?;
 
     let response = io::Cursor::new(response.to_vec());
     let mut stream: Stream = Box::new(tokio::io::join(response, tokio::io::sink()));

@@ -47,6 +47,7 @@ impl AsyncWrite for Transport<'_> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        // `poll_read` holds back the response until the request is on its way, so it can continue now.
         self.has_sent = true;
         if let Some(reader) = self.reader.take() {
             reader.wake();

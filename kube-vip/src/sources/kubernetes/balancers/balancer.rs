@@ -29,26 +29,29 @@ pub(super) enum Balancer {
 }
 
 impl Balancer {
-    /// The writer of a Service's status; `None` if that is empty.
+    /// Identifies the load balancer that has written a Service's status, from the name of the status's field manager.
+    /// `None` if the status is empty.
     pub(super) fn of_status(service: &Service) -> Option<Self> {
         if service.ingress.is_empty() {
             return None;
         }
         let Some(manager) = service.annotations.get(Annotations::STATUS_MANAGER) else {
+            // With no sign of another writer, the status is attributed to kube-vip.
             return Some(Self::KubeVip);
         };
         if let Some(name) = manager.strip_prefix(Installation::MANAGER_PREFIX) {
             return Some(Self::Installation(name.to_owned()));
         }
 
-        // A Go program's field manager is the name of its executable.
-        let has_annotations =
+        // A Go program's field manager is the name of its executable, which may have been renamed. kube-vip is
+        // therefore also recognised by its annotations on the Service.
+        let has_kube_vip_annotations =
             service.has_own_addresses() || service.annotations.get("vipHost").is_some();
         Some(match manager {
             _ if manager.starts_with("metallb") => Self::Metallb,
             _ if manager.starts_with("k3s") || manager.starts_with("rke2") => Self::Servicelb,
             _ if manager.starts_with("cilium") => Self::Cilium,
-            _ if manager.starts_with("kube-vip") || has_annotations => Self::KubeVip,
+            _ if manager.starts_with("kube-vip") || has_kube_vip_annotations => Self::KubeVip,
             _ => Self::Other(manager.to_owned()),
         })
     }
@@ -97,7 +100,7 @@ pub(crate) struct Presence {
     pub(crate) has_our_lease: bool,
 }
 
-pub(super) type Presences = BTreeMap<Balancer, Presence>;
+pub(super) type OtherBalancers = BTreeMap<Balancer, Presence>;
 
 pub(super) fn class_of(service: &Service) -> &str {
     service.class.as_deref().unwrap_or(NO_CLASS)

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use kube_vip_kubernetes::services::{Annotations, Name, Service, Services};
 
 use super::TakenLeases;
-use super::balancer::{Balancer, Presence, Presences, State, class_of};
+use super::balancer::{Balancer, OtherBalancers, Presence, State, class_of};
 use super::identity::Identity;
 use crate::config::ServiceCondition;
 use crate::settings::Takeover;
@@ -17,96 +17,111 @@ use crate::status::condition::Code;
 
 pub(super) struct Filter {
     identity: Identity,
-    pub(super) rivals: Presences,
+    pub(super) competitors: OtherBalancers,
     /// The addresses that this installation held at the last survey.
-    pub(super) held: BTreeSet<IpAddr>,
+    pub(super) held_addresses: BTreeSet<IpAddr>,
     /// The Services that wait for a survey.
-    pub(super) unchecked: BTreeSet<Name>,
-    pub(super) input: Services,
-    /// The marked copies of the Services that are left.
-    left: BTreeMap<Name, Arc<Service>>,
-    pub(super) output: Services,
+    pub(super) awaiting_survey: BTreeSet<Name>,
+    pub(super) unmarked_services: Services,
+    /// The marked copies of the Services that are left to other load balancers.
+    left_to_others: BTreeMap<Name, Arc<Service>>,
+    /// All Services, with the marked copies in place of their originals.
+    pub(super) marked_services: Services,
 }
 
 impl Filter {
     pub(super) fn new(identity: Identity) -> Self {
         Self {
             identity,
-            rivals: Presences::new(),
-            held: BTreeSet::new(),
-            unchecked: BTreeSet::new(),
-            input: Services::new(),
-            left: BTreeMap::new(),
-            output: Services::new(),
+            competitors: OtherBalancers::new(),
+            held_addresses: BTreeSet::new(),
+            awaiting_survey: BTreeSet::new(),
+            unmarked_services: Services::new(),
+            left_to_others: BTreeMap::new(),
+            marked_services: Services::new(),
         }
     }
 
-    /// Judges the Services that have changed. `is_outdated` says that a load balancer may have been installed since
-    /// the last survey.
-    pub(super) fn set_services(&mut self, services: &Services, is_outdated: bool) {
-        let before = std::mem::replace(&mut self.input, services.clone());
+    /// Takes the current Services, and decides for each changed one whether to leave it to another load balancer.
+    ///
+    /// A survey is a search of the cluster for other load balancers. `is_survey_outdated` says that one may have been
+    /// installed since the last survey.
+    pub(super) fn set_services(&mut self, services: &Services, is_survey_outdated: bool) {
+        let before = std::mem::replace(&mut self.unmarked_services, services.clone());
         for change in before.changes(services) {
             let Some(service) = change.new else {
-                self.left.remove(change.key);
-                self.unchecked.remove(change.key);
+                self.left_to_others.remove(change.key);
+                self.awaiting_survey.remove(change.key);
                 continue;
             };
 
+            // A Service that was recreated under the same name counts as new.
             let old = change.old.filter(|old| old.uid == service.uid);
-            if self.needs_survey(old.map(|old| &**old), service, is_outdated) {
-                self.unchecked.insert(change.key.clone());
+            if self.needs_survey(old.map(|old| &**old), service, is_survey_outdated) {
+                self.awaiting_survey.insert(change.key.clone());
             }
             self.judge(change.key, service);
         }
-        self.update_output();
+        self.update_marked_services();
     }
 
-    /// Judges all Services, after a change to what is known.
+    /// Decides again for every Service whether to leave it to another load balancer. Call this when the knowledge about
+    /// those has changed.
     pub(super) fn judge_all(&mut self) {
-        for (name, service) in self.input.clone().iter() {
+        for (name, service) in self.unmarked_services.clone().iter() {
             self.judge(name, service);
         }
-        self.update_output();
+        self.update_marked_services();
     }
 
+    /// Returns which of the two election Leases, for serving Services and for allocating addresses, belong to Go
+    /// kube-vip or its cloud provider.
     pub(super) fn taken_leases(&self) -> TakenLeases {
-        let kube_vip = self.rivals.get(&Balancer::KubeVip);
+        let kube_vip = self.competitors.get(&Balancer::KubeVip);
         TakenLeases {
             services: kube_vip.is_some_and(|presence| presence.has_our_lease),
-            allocator: kube_vip.is_some() || self.rivals.contains_key(&Balancer::CloudProvider),
+            allocator: kube_vip.is_some()
+                || self.competitors.contains_key(&Balancer::CloudProvider),
         }
     }
 
-    /// Whether a Service that is left has a status from this load balancer.
+    /// Whether `balancer` has written the status of any Service that these agents leave to other load balancers.
     pub(super) fn has_services_of(&self, balancer: &Balancer) -> bool {
-        self.left.values().any(|service| Balancer::of_status(service).as_ref() == Some(balancer))
+        self.left_to_others
+            .values()
+            .any(|service| Balancer::of_status(service).as_ref() == Some(balancer))
     }
 
-    fn update_output(&mut self) {
-        self.output = self.input.clone();
-        self.output.extend(self.left.clone());
+    /// Rebuilds the list of all Services, in which those that are left to other load balancers carry a mark.
+    fn update_marked_services(&mut self) {
+        self.marked_services = self.unmarked_services.clone();
+        self.marked_services.extend(self.left_to_others.clone());
     }
 
-    /// Whether a changed Service may belong to a load balancer that is not known yet.
-    fn needs_survey(&self, old: Option<&Service>, new: &Service, is_outdated: bool) -> bool {
+    /// Whether a changed Service must wait for a survey, which is a search for other load balancers, because it may
+    /// belong to one that is not known yet. `is_survey_outdated` says that one may have been installed since the last
+    /// search.
+    fn needs_survey(&self, old: Option<&Service>, new: &Service, is_survey_outdated: bool) -> bool {
         if !self.identity.selects(new) {
             return false;
         }
 
-        if let Some(writer) = self.identity.foreign_writer(new) {
+        if let Some(writer) = self.identity.foreign_status_writer(new) {
             let is_new_writer = old.and_then(Balancer::of_status).as_ref() != Some(&writer);
-            return is_new_writer && !self.rivals.contains_key(&writer);
+            return is_new_writer && !self.competitors.contains_key(&writer);
         }
 
-        let is_contestable = old.is_none() && new.class.is_none();
-        is_contestable && is_outdated && self.identity.takeover != Takeover::Implied
+        // Any load balancer may take a new Service without a class. Agents that stand in for Go kube-vip serve it
+        // without waiting.
+        let is_new_without_class = old.is_none() && new.class.is_none();
+        is_new_without_class && is_survey_outdated && !self.identity.may_have_go_manifest()
     }
 
-    /// Keeps a marked copy of a Service that is left to another load balancer, and drops the copy
-    /// otherwise.
+    /// Decides whether to leave a Service to another load balancer. If so, stores a copy of it in `left_to_others`,
+    /// with annotations that make the agent ignore it and give the reason. If not, removes any such copy.
     fn judge(&mut self, name: &Name, service: &Service) {
         let Some((code, text)) = self.reason_to_leave(name, service) else {
-            self.left.remove(name);
+            self.left_to_others.remove(name);
             return;
         };
 
@@ -116,95 +131,122 @@ impl Filter {
             (Annotations::LEFT_REASON, code.name()),
             (Annotations::LEFT_MESSAGE, text.as_str()),
         ]);
-        if self.left.get(name).is_none_or(|old| **old != marked) {
-            self.left.insert(name.clone(), Arc::new(marked));
+        if self.left_to_others.get(name).is_none_or(|old| **old != marked) {
+            self.left_to_others.insert(name.clone(), Arc::new(marked));
         }
     }
 
-    /// Why these agents must not serve a Service, at least for now; `None` if they may.
+    /// Returns the code and message that say why this installation must leave a Service to another load balancer, at
+    /// least for now. Returns `None` if it may serve the Service.
     fn reason_to_leave(&self, name: &Name, service: &Service) -> Option<(Code, String)> {
-        let is_unchecked = self.unchecked.contains(name);
-        let is_undisputed = self.rivals.is_empty() && !is_unchecked;
-        if is_undisputed || !self.identity.selects(service) || self.holds(service) {
+        // A survey is a search of the cluster for other load balancers.
+        let awaits_survey = self.awaiting_survey.contains(name);
+        if self.competitors.is_empty() && !awaits_survey {
+            return None;
+        }
+        if !self.identity.selects(service) || self.is_held_by_us(service) {
             return None;
         }
 
-        let is_served = was_served(&self.output, name, service);
-        let Some((balancer, presence)) = self.rival_for(service) else {
-            if is_served || !is_unchecked {
-                return None;
+        let is_served = was_served(&self.marked_services, name, service);
+        let Some((balancer, competitor)) = self.competitor_for(service) else {
+            if awaits_survey && !is_served {
+                let text = "checking whether another load balancer takes it";
+                return Some((Code::AddressPending, text.to_owned()));
             }
-            let text = "checking whether another load balancer takes it";
-            return Some((Code::AddressPending, text.to_owned()));
+            return None;
         };
 
-        // These agents were only standbys for what Go holds under a common Lease.
-        let is_implied = self.identity.takeover == Takeover::Implied;
-        let shares_leases =
-            presence.has_our_lease || (is_implied && *balancer == Balancer::KubeVip);
-        let must_hand_back = shares_leases && presence.state != State::Suspected;
-        if is_served && !must_hand_back {
+        // A Service that this installation already serves normally stays with it.
+        if is_served && !self.must_hand_back(balancer, competitor) {
             return None;
         }
 
-        // Go kube-vip would announce this address, even if another controller writes the status.
-        if is_implied && !balancer.is_kube_vip() && service.has_own_addresses() {
+        // Go kube-vip announces an address from its own annotation even if another controller writes the status.
+        // Agents that stand in for it do the same.
+        if self.identity.may_have_go_manifest()
+            && !balancer.is_kube_vip()
+            && service.has_own_addresses()
+        {
             return None;
         }
-        Some(self.explain(service, presence))
+        Some(self.explain(service, competitor))
     }
 
-    pub(super) fn holds(&self, service: &Service) -> bool {
-        let requested = annotated(service).filter_map(|word| word.parse().ok());
+    /// Whether even the Services that these agents already serve must go to `balancer`.
+    ///
+    /// That is so for a Go kube-vip that uses the same Leases, once it is more than a suspicion. It has been holding
+    /// those Leases, so these agents were only its standbys.
+    fn must_hand_back(&self, balancer: &Balancer, competitor: &Presence) -> bool {
+        let shares_leases = competitor.has_our_lease
+            || (self.identity.may_have_go_manifest() && *balancer == Balancer::KubeVip);
+        shares_leases && competitor.state != State::Suspected
+    }
+
+    /// Whether an agent of this installation holds one of the Service's addresses, either from its status or from its
+    /// annotation. A Service with an empty status is not being served, even if it asks for such an address.
+    pub(super) fn is_held_by_us(&self, service: &Service) -> bool {
+        if service.ingress.is_empty() {
+            return false;
+        }
+
+        let requested = annotated(service).filter_map(|address| address.parse().ok());
         let mut addresses = in_status(service).chain(requested);
-        !service.ingress.is_empty() && addresses.any(|address| self.held.contains(&address))
+        addresses.any(|address| self.held_addresses.contains(&address))
     }
 
-    /// The load balancer that serves the Service, or will.
-    fn rival_for(&self, service: &Service) -> Option<(&Balancer, &Presence)> {
+    /// The other load balancer that serves the Service, or will.
+    fn competitor_for(&self, service: &Service) -> Option<(&Balancer, &Presence)> {
         let class = class_of(service);
-        let mut rivals_for_class =
-            self.rivals.iter().filter(|(_, rival)| rival.classes.contains(class));
+        let mut competitors_for_class =
+            self.competitors.iter().filter(|(_, competitor)| competitor.classes.contains(class));
 
-        let Some(writer) = Balancer::of_status(service) else { return rivals_for_class.next() };
+        let Some(writer) = Balancer::of_status(service) else {
+            return competitors_for_class.next();
+        };
         if writer == self.identity.balancer() {
-            // A kube-vip that has served it since had no reason to change the status.
-            return rivals_for_class.find(|(balancer, _)| balancer.is_kube_vip());
+            // The status looks like ours. But another kube-vip may have taken the Service over without rewriting the
+            // status, since it would write the same.
+            return competitors_for_class.find(|(balancer, _)| balancer.is_kube_vip());
         }
-        if let Some(rival) = self.rivals.get_key_value(&writer) {
-            return Some(rival);
+        if let Some(competitor) = self.competitors.get_key_value(&writer) {
+            return Some(competitor);
         }
-        rivals_for_class.find(|(balancer, _)| **balancer != Balancer::CloudProvider)
+        // The status is from a load balancer that is not known to run, so another one may take the Service. That cannot
+        // be kube-vip-cloud-provider, which only allocates addresses and serves none.
+        competitors_for_class.find(|(balancer, _)| **balancer != Balancer::CloudProvider)
     }
 
-    /// The code and message for a Service that is left to `rival`.
-    fn explain(&self, service: &Service, rival: &Presence) -> (Code, String) {
-        const COMMAND: &str = "repeat `kube-vip manifest install` with --takeOver (Helm: --set \
+    /// Returns the condition code and the user's message for a Service that is left to the load balancer `competitor`.
+    /// The message says how to let kube-vip take over.
+    fn explain(&self, service: &Service, competitor: &Presence) -> (Code, String) {
+        const HOW_TO_TAKE_OVER: &str = "repeat `kube-vip manifest install` with --takeOver (Helm: --set \
                                env.svc_takeover=true)";
-        let name = &rival.name;
-        let is_requested = self.identity.takeover == Takeover::Requested;
+        let name = &competitor.name;
+        let is_takeover_requested = self.identity.takeover == Takeover::Requested;
 
-        match rival.state {
+        match competitor.state {
+            // It is not certain yet that the competitor is alive.
             State::Suspected => {
                 (Code::AddressPending, format!("checking whether {name} still runs"))
             }
-            _ if is_requested => {
+            _ if is_takeover_requested => {
                 let text = format!("it is left to {name}; remove that to let kube-vip take over");
                 (Code::LeftToOtherBalancer, text)
             }
             State::Stopped => {
                 let text = format!(
-                    "it is left to {name}, which has stopped; start that again, or {COMMAND}"
+                    "it is left to {name}, which has stopped; start that again, or {HOW_TO_TAKE_OVER}"
                 );
                 (Code::OtherBalancerStopped, text)
             }
             State::Running => {
                 let mut text = format!(
-                    "it is left to {name}; to take over, {COMMAND}, and then remove {name}"
+                    "it is left to {name}; to take over, {HOW_TO_TAKE_OVER}, and then remove {name}"
                 );
 
                 let own_class = &self.identity.rules.class.name;
-                if service.ingress.is_empty() && !rival.classes.contains(own_class) {
+                if service.ingress.is_empty() && !competitor.classes.contains(own_class) {
                     text += &format!("; or recreate it with loadBalancerClass: {own_class}");
                 }
                 (Code::LeftToOtherBalancer, text)
@@ -213,22 +255,28 @@ impl Filter {
     }
 }
 
-/// Whether the filter has already passed this Service with an address.
+/// Whether this installation was already serving the Service. That is so if `filtered`, the filter's previous output,
+/// has the same object with an address in its status, and not marked as ignored.
 pub(super) fn was_served(filtered: &Services, name: &Name, service: &Service) -> bool {
     filtered.get(name).is_some_and(|old| {
         old.uid == service.uid && !old.ingress.is_empty() && !old.annotations.is_on("ignore")
     })
 }
 
-pub(crate) fn is_left(service: &Service) -> bool {
+/// Whether the filter has marked the Service as one that these agents leave to another load balancer.
+pub(crate) fn is_left_to_other_balancer(service: &Service) -> bool {
     service.annotations.get(Annotations::LEFT_REASON).is_some()
 }
 
-/// Why a Service is left to another load balancer.
+/// The condition that explains why a Service is left to another load balancer; `None` if it is not. The filter has
+/// stored its code and message as annotations on the agent's own copy of the Service.
 pub(crate) fn condition(service: &Service) -> Option<ServiceCondition> {
     let code = Code::from_name(service.annotations.get(Annotations::LEFT_REASON)?);
     let text = service.annotations.get(Annotations::LEFT_MESSAGE)?.to_owned();
-    Some(ServiceCondition { reason: code.name(), text, waits: code != Code::OtherBalancerStopped })
+
+    // A condition that `waits` is normal and causes no warning. Only a stopped load balancer needs attention.
+    let is_normal = code != Code::OtherBalancerStopped;
+    Some(ServiceCondition { reason: code.name(), text, waits: is_normal })
 }
 
 /// The addresses in a Service's status, and those that it names. Go kube-vip writes no status before it has endpoints.

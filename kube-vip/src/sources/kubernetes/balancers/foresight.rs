@@ -8,16 +8,16 @@ use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Name, Services};
 use tokio::time::sleep;
 
-use super::balancer::{Balancer, NO_CLASS, Presence, Presences, State};
+use super::balancer::{Balancer, NO_CLASS, OtherBalancers, Presence, State};
 use super::filter::Filter;
 use super::identity::Identity;
-use super::sightings::{Cluster, Scene};
+use super::sightings::{Cluster, SurveyAnalysis};
 use super::survey::Surveyor;
-use super::task::{RETRY_INTERVAL, conclude};
-use super::tracker::{Record, Tracker};
+use super::task::{RETRY_INTERVAL, update_tracker};
+use super::tracker::{SharedRecord, Tracker};
 use crate::settings::Takeover;
 
-/// What a new agent would conclude, as far as the API server shows it.
+/// What a new agent would decide, as far as the API server shows it.
 pub(crate) struct Foresight {
     /// Also those that compete for no Service.
     pub(crate) balancers: Vec<Presence>,
@@ -31,7 +31,10 @@ pub(crate) struct Foresight {
     pub(crate) held: BTreeSet<Name>,
 }
 
-/// Takes an agent's first decision, without probing or writing. Waits until each Lease has shown whether it is alive.
+/// Predicts which other load balancers a newly installed agent would find, and which Services it would leave to them.
+///
+/// This takes the same steps as the agent, but neither probes the network nor writes anything. It waits until each
+/// Lease has shown whether it is still being renewed.
 pub(crate) async fn foresee(
     server: &Access,
     identity: &Identity,
@@ -41,55 +44,64 @@ pub(crate) async fn foresee(
     let mut cluster = Cluster { services, nodes, ..Cluster::default() };
     let mut surveyor = Surveyor::new(server.clone(), identity.clone(), None);
 
+    // Search the cluster for other load balancers.
     let mut survey = surveyor.survey(&cluster).await?;
-    while Scene::new(identity, &cluster, &survey).awaits_renewal() {
+    while SurveyAnalysis::new(identity, &cluster, &survey).has_unconfirmed_balancer() {
         sleep(RETRY_INTERVAL).await;
         survey = surveyor.survey(&cluster).await?;
     }
 
+    // Combine the result with the shared record, in which installed agents list those that they have seen before.
     let mut filter = Filter::new(identity.clone());
     let mut tracker = Tracker::default();
     if identity.takeover == Takeover::Requested {
-        // Agents would drop within seconds what they no longer see.
-        survey.record = Record::default();
+        // With a takeover, agents forget a load balancer seconds after it has stopped, so its entry does not count.
+        survey.record = SharedRecord::default();
     }
-    conclude(identity, &mut tracker, &filter, &mut cluster, &survey);
+    update_tracker(identity, &mut tracker, &filter, &mut cluster, &survey);
 
-    let mut balancers = Scene::new(identity, &cluster, &survey).sightings();
-    add_rivals(&tracker, &mut filter, &mut balancers);
+    let mut balancers = SurveyAnalysis::new(identity, &cluster, &survey).detected_balancers();
+    filter.competitors = tracker.balancers();
+    add_unseen_as_stopped(&mut filter.competitors, &mut balancers);
 
-    filter.input = cluster.services;
-    filter.held = survey.held;
+    // Decide for each Service whether it is left to one of them.
+    filter.unmarked_services = cluster.services;
+    filter.held_addresses = survey.held_addresses;
     filter.judge_all();
 
     Ok(summarize(identity, filter, balancers))
 }
 
-/// Makes the tracked load balancers the filter's rivals, and adds those that were not `sighted` as stopped.
-fn add_rivals(tracker: &Tracker, filter: &mut Filter, sighted: &mut Presences) {
-    for (balancer, mut presence) in tracker.presences() {
-        if !sighted.contains_key(&balancer) {
-            presence.state = State::Stopped;
-            presence.evidence = "it has served Services before".to_owned();
-            sighted.insert(balancer.clone(), presence.clone());
+/// Finds the `competitors` that are only remembered from earlier, and so are missing from `detected`. Marks them as
+/// stopped, and adds them to `detected`.
+fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherBalancers) {
+    for (balancer, competitor) in competitors {
+        if !detected.contains_key(balancer) {
+            competitor.state = State::Stopped;
+            competitor.evidence = "it has served Services before".to_owned();
+            detected.insert(balancer.clone(), competitor.clone());
         }
-        filter.rivals.insert(balancer, presence);
     }
 }
 
-/// Reads the decision off a filter that has judged all Services.
-fn summarize(identity: &Identity, filter: Filter, balancers: Presences) -> Foresight {
-    let held = filter.input.iter().filter(|(_, service)| filter.holds(service));
+/// Builds the prediction for `kube-vip preflight` from a `filter` that has decided which Services are left to other
+/// load balancers. `balancers` are all that were found, whether or not they compete for Services.
+fn summarize(identity: &Identity, filter: Filter, balancers: OtherBalancers) -> Foresight {
+    let already_served =
+        filter.unmarked_services.iter().filter(|(_, service)| filter.is_held_by_us(service));
     let own_class = &identity.rules.class.name;
-    let needs_class = filter.rivals.values().any(|rival| rival.classes.contains(NO_CLASS));
-    let is_class_taken = filter.rivals.values().any(|rival| rival.classes.contains(own_class));
+    // If another load balancer takes the Services without a class, a Service needs a class to reach these agents.
+    let needs_class =
+        filter.competitors.values().any(|competitor| competitor.classes.contains(NO_CLASS));
+    let is_class_taken =
+        filter.competitors.values().any(|competitor| competitor.classes.contains(own_class));
 
     Foresight {
-        held: held.map(|(name, _)| name.clone()).collect(),
+        held: already_served.map(|(name, _)| name.clone()).collect(),
         has_metallb: balancers.contains_key(&Balancer::Metallb),
         balancers: balancers.into_values().collect(),
         needs_class,
         is_class_taken,
-        services: filter.output,
+        services: filter.marked_services,
     }
 }

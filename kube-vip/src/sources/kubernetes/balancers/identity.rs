@@ -22,9 +22,12 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// `None` if the agent serves no Services.
+    /// Collects the settings by which this installation tells its own Services and Leases from those of other load
+    /// balancers. Returns `None` if the agent serves no Services.
     pub(crate) fn new(manager: &Manager, options: &ManagerOptions) -> anyhow::Result<Option<Self>> {
         let Some(rules) = &manager.services else { return Ok(None) };
+
+        // A Lease without a namespace resolves to the agent's own.
         let in_own_namespace = Lease { namespace: None, ..rules.lease.clone() };
 
         Ok(Some(Self {
@@ -47,8 +50,14 @@ impl Identity {
         self.rules.class.serves(Some(class).filter(|class| *class != NO_CLASS))
     }
 
-    pub(super) fn is_named(&self) -> bool {
+    pub(super) fn has_installation_name(&self) -> bool {
         self.installation.name().is_some()
+    }
+
+    /// Whether these agents may run from a manifest that was written for Go kube-vip, the older implementation. They
+    /// then replace its agents one by one, and may have only its RBAC permissions.
+    pub(super) fn may_have_go_manifest(&self) -> bool {
+        self.takeover == Takeover::Implied
     }
 
     pub(super) fn allocates(&self) -> bool {
@@ -63,8 +72,9 @@ impl Identity {
         }
     }
 
-    /// The writer of a Service's status, unless that may be one of these agents, or works together with them.
-    pub(super) fn foreign_writer(&self, service: &Service) -> Option<Balancer> {
+    /// Returns the other load balancer that has written a Service's status. Returns `None` if the status is empty, may
+    /// be this installation's own, or comes from a controller that this installation cooperates with.
+    pub(super) fn foreign_status_writer(&self, service: &Service) -> Option<Balancer> {
         let writer = Balancer::of_status(service)?;
         if writer == self.balancer() || self.works_with(&writer) {
             return None;
@@ -72,26 +82,35 @@ impl Identity {
         Some(writer)
     }
 
-    /// Whether these agents cooperate with `balancer` instead of competing for its Services.
+    /// Whether this installation cooperates with another load `balancer` in the cluster, instead of competing for its
+    /// Services. Go kube-vip is the older implementation, which this one can replace.
     pub(super) fn works_with(&self, balancer: &Balancer) -> bool {
         // Replacing MetalLB has its own handover, in both directions.
         let replaces_metallb = self.rules.metallb.is_some();
 
         match balancer {
             Balancer::Metallb => replaces_metallb,
-            // Go kube-vip announces what any allocator writes into a status.
+            // An unknown controller may be the cluster's address allocator. Go kube-vip announces whatever such a
+            // controller writes into a status, so agents that stand in for it and allocate nothing do the same.
             Balancer::Other(_) => {
-                replaces_metallb || (self.takeover == Takeover::Implied && !self.allocates())
+                replaces_metallb || (self.may_have_go_manifest() && !self.allocates())
             }
-            // Both allocators share a Lease and a ConfigMap, and serve the same Services.
+            // kube-vip-cloud-provider only allocates addresses. It competes with these agents' own allocator, unless
+            // both serve the same Services and take turns through one Lease, as in an installation without a name.
             Balancer::CloudProvider => {
-                !self.allocates() || (!self.is_named() && self.selects_class(NO_CLASS))
+                let shares_allocator_lease =
+                    !self.has_installation_name() && self.selects_class(NO_CLASS);
+                !self.allocates() || shares_allocator_lease
             }
             _ => false,
         }
     }
 
-    pub(super) fn store(&self, store: &str) -> LeaseName {
-        LeaseName { namespace: self.namespace.clone(), name: self.installation.store(store) }
+    /// The name of the Lease object whose annotations hold one of this installation's stores.
+    pub(super) fn lease_of_store(&self, store: &str) -> LeaseName {
+        LeaseName {
+            namespace: self.namespace.clone(),
+            name: self.installation.store(store),
+        }
     }
 }

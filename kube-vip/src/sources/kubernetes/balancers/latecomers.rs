@@ -15,17 +15,18 @@ use super::survey::list_pods;
 use crate::config::Config;
 use crate::status::condition::{Code, Condition};
 
-/// Returns a condition for each load balancer whose Pods take the class of a Service that these
-/// agents serve.
+/// Finds the load balancers that also handle Services which these agents already serve, typically because they were
+/// installed later. Returns a condition for each one that has a Pod for the `loadBalancerClass` of such a Service.
 pub(crate) async fn find_latecomers(
     client: &Client,
     installation: &Installation,
     config: &Config,
 ) -> Result<Vec<Condition>> {
-    // The roles for Go's manifests may not allow this.
+    // Agents that run from a manifest of Go kube-vip, the older implementation, may lack permission to list Pods.
     let mut pods = list_pods(client).await.unwrap_or_default();
 
-    // An unnamed installation may run from Go's manifest. It notices Go by their common Leases.
+    // An installation without a name may itself run from such a manifest, so its own Pods would look like Go
+    // kube-vip's. It notices a real Go kube-vip in another way, because both use the same Leases.
     if installation.name().is_none() {
         pods.retain(|pod| pod.balancer != Balancer::KubeVip);
     }

@@ -4,6 +4,9 @@
 //! Leases, Pods, ARP ─ survey ─> sightings ─> tracker ─> filter ─> Services, some marked as left
 //! ```
 //!
+//! A **survey** is one search for other load balancers. A **competitor** is one that takes Services which these agents
+//! would otherwise serve.
+//!
 //! Only `survey`, `task`, `foresight` and `latecomers` perform I/O. The configuration and the allocator read the filter's
 //! output, in which a Service of another load balancer looks like one with `kube-vip.io/ignore`.
 
@@ -21,7 +24,7 @@ mod tests;
 mod tracker;
 
 pub(crate) use self::balancer::State;
-pub(crate) use self::filter::{claimed_addresses, condition, is_left};
+pub(crate) use self::filter::{claimed_addresses, condition, is_left_to_other_balancer};
 pub(crate) use self::foresight::{Foresight, foresee};
 pub(crate) use self::identity::Identity;
 pub(crate) use self::latecomers::find_latecomers;

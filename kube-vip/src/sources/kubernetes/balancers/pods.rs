@@ -36,8 +36,8 @@ pub(super) struct BalancerPod {
     pub(super) only_allocates: bool,
 }
 
-/// Identifies the load balancer that a Pod belongs to. `None` for other, terminating or untrusted
-/// Pods.
+/// Identifies the load balancer that a Pod belongs to (k3s's `ServiceLB`, MetalLB or Go kube-vip), and the
+/// `loadBalancerClass` values that it serves. Returns `None` for other, terminating or untrusted Pods.
 pub(super) fn recognise(pod: &Value) -> Option<BalancerPod> {
     let metadata = &pod["metadata"];
     if !metadata["deletionTimestamp"].is_null() {
@@ -75,17 +75,19 @@ pub(super) fn recognise(pod: &Value) -> Option<BalancerPod> {
     Some(BalancerPod { balancer, name, classes, only_allocates })
 }
 
-/// The classes that a container of Go kube-vip serves; `None` for any other container.
+/// Returns the `loadBalancerClass` values that a container serves, if it runs Go kube-vip (the older implementation)
+/// with Services enabled. Each setting is looked up by its environment variable and then by its flag.
 fn go_classes(container: &Value) -> Option<Vec<String>> {
-    if switch(container, "svc_enable", "services") != Some(true) || is_own_manifest(container) {
+    let serves_services = boolean_setting(container, "svc_enable", "services") == Some(true);
+    if !serves_services || is_own_manifest(container) {
         return None;
     }
 
     let name = setting(container, "lb_class_name", "lbClassName").unwrap_or(KUBE_VIP_CLASS);
     let class = Class {
         name: name.to_owned(),
-        required: switch(container, "lb_class_only", "lbClassOnly").unwrap_or(false),
-        legacy: switch(container, "lb_class_legacy_handling", "lbClassNameLegacyHandling")
+        required: boolean_setting(container, "lb_class_only", "lbClassOnly").unwrap_or(false),
+        legacy: boolean_setting(container, "lb_class_legacy_handling", "lbClassNameLegacyHandling")
             .unwrap_or(true),
     };
 
@@ -101,7 +103,7 @@ pub(crate) fn is_own_manifest(container: &Value) -> bool {
     OWN_SETTINGS.iter().any(|(variable, flag)| setting(container, variable, flag).is_some())
 }
 
-fn switch(container: &Value, variable: &str, flag: &str) -> Option<bool> {
+fn boolean_setting(container: &Value, variable: &str, flag: &str) -> Option<bool> {
     boolean(setting(container, variable, flag)?)
 }
 
@@ -123,7 +125,9 @@ fn flag<'a>(container: &'a Value, name: &str) -> Option<&'a str> {
             return Some(value);
         }
         if rest.is_empty() {
-            return Some(words.next().filter(|next| !next.starts_with('-')).unwrap_or("true"));
+            // The next word is the value, unless it is another flag.
+            let value = words.next().filter(|next| !next.starts_with('-'));
+            return Some(value.unwrap_or("true"));
         }
     }
     None

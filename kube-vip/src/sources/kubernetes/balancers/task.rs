@@ -19,12 +19,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use super::TakenLeases;
-use super::balancer::{Balancer, Presence, Presences, State};
+use super::balancer::{Balancer, OtherBalancers, Presence, State};
 use super::filter::Filter;
 use super::identity::Identity;
-use super::sightings::{Cluster, Scene};
+use super::sightings::{Cluster, SurveyAnalysis};
 use super::survey::{Survey, Surveyor};
-use super::tracker::{Edit, Pace, Record, Tracker};
+use super::tracker::{Edit, SharedRecord, SurveySchedule, Tracker};
 use crate::linux::beat;
 use crate::settings::Takeover;
 use crate::sources::kubernetes::channels::send_if_changed;
@@ -49,7 +49,10 @@ struct Saved {
     held: BTreeSet<IpAddr>,
 }
 
-/// Returns the filtered Services. They follow the first list within seconds, even if no survey succeeds.
+/// Spawns the task that looks for other load balancers. Returns a channel with all Services, in which those that are
+/// left to another load balancer are marked.
+///
+/// The channel gets its first value within seconds after the Services have been listed, even if the search fails.
 pub(in crate::sources::kubernetes) fn follow(
     server: &Access,
     identity: Identity,
@@ -58,14 +61,16 @@ pub(in crate::sources::kubernetes) fn follow(
 ) -> watch::Receiver<Option<Services>> {
     let (output, receiver) = watch::channel(None);
     let surveyor = Surveyor::new(server.clone(), identity.clone(), Some(inputs.links.clone()));
-    let store = Store::new(server.clone(), identity.store(BALANCERS_STORE));
+    // All agents list the load balancers that they have seen in one Lease object.
+    let store = Store::new(server.clone(), identity.lease_of_store(BALANCERS_STORE));
 
     let task = Task {
         server: server.clone(),
         filter: Filter::new(identity.clone()),
         tracker: Tracker::default(),
+        // What the previous agent on this node knew.
         saved: Part::inherited(server.saved(), "other-balancers"),
-        record: store.follow(),
+        shared_record: store.follow(),
         surveyed: None,
         has_warned_of_survey: false,
         has_failed_to_record: false,
@@ -90,7 +95,7 @@ struct Task {
     filter: Filter,
     tracker: Tracker,
     saved: Part<Saved>,
-    record: watch::Receiver<Option<Option<Entries>>>,
+    shared_record: watch::Receiver<Option<Option<Entries>>>,
     /// When a survey last succeeded.
     surveyed: Option<Instant>,
     has_warned_of_survey: bool,
@@ -100,11 +105,15 @@ struct Task {
 }
 
 impl Task {
-    /// Waits for the first Services, and then surveys whenever that is due.
+    /// Waits for the first list of Services, and then searches for other load balancers (a "survey") whenever that is
+    /// due. Between surveys, it keeps filtering the Services that change. Never returns.
     async fn run(mut self, mut surveyor: Surveyor, mut store: Store) {
         let _ = self.inputs.services.wait_for(Option::is_some).await;
         let _ = timeout(NODES_TIMEOUT, self.inputs.nodes.wait_for(Option::is_some)).await;
-        self.filter.input = self.inputs.services.borrow_and_update().clone().unwrap_or_default();
+        self.filter.unmarked_services =
+            self.inputs.services.borrow_and_update().clone().unwrap_or_default();
+
+        // An agent that runs from saved state does not wait for the API server.
         if self.server.saved().is_in_use() {
             self.start_without_survey();
         }
@@ -113,31 +122,39 @@ impl Task {
         let lease = self.identity.lease.to_string();
         loop {
             self.survey(&mut surveyor, &mut store).await;
+            self.wait_for_next_survey(&server, &lease).await;
+        }
+    }
 
-            let ended = Instant::now();
-            // Each change may bring the next survey forward.
-            loop {
-                let due = self.pause().map(|pause| ended + pause);
-                tokio::select! {
-                    () = sleep_until(due.unwrap_or(ended)), if due.is_some() => break,
-                    () = lease_fails(&server, &lease), if due.is_none() => break,
-                    () = self.follow_changes() => {}
-                }
+    /// Waits until the next search for other load balancers is due, and applies the changes of Services meanwhile. If
+    /// no search is scheduled, an error in the election for `lease` triggers one.
+    async fn wait_for_next_survey(&mut self, server: &Access, lease: &str) {
+        let last_survey_ended = Instant::now();
+
+        // Each change may bring the next survey forward.
+        loop {
+            let due = self.pause().map(|pause| last_survey_ended + pause);
+            tokio::select! {
+                () = sleep_until(due.unwrap_or(last_survey_ended)), if due.is_some() => break,
+                () = wait_for_lease_error(server, lease), if due.is_none() => break,
+                () = self.follow_changes() => {}
             }
         }
     }
 
-    /// Runs one survey, records its result for the other agents, and filters the Services again.
+    /// Searches once for other load balancers, shares the result with the other agents, and decides again which
+    /// Services are left to them.
     async fn survey(&mut self, surveyor: &mut Surveyor, store: &mut Store) {
-        let checked = self.filter.unchecked.clone();
+        // Services that arrive during this survey must wait for the next one.
+        let covered_by_survey = self.filter.awaiting_survey.clone();
         let mut cluster = Cluster {
-            services: self.filter.input.clone(),
-            filtered: self.filter.output.clone(),
+            services: self.filter.unmarked_services.clone(),
+            filtered: self.filter.marked_services.clone(),
             nodes: self.inputs.nodes.borrow().clone().unwrap_or_default(),
             known: self.tracker.known().cloned().collect(),
         };
 
-        let survey = match self.meanwhile(surveyor.survey(&cluster)).await {
+        let survey = match self.while_following_changes(surveyor.survey(&cluster)).await {
             Ok(survey) => survey,
             Err(error) => {
                 if !self.has_started() {
@@ -149,18 +166,20 @@ impl Task {
         };
 
         let edits =
-            conclude(&self.identity, &mut self.tracker, &self.filter, &mut cluster, &survey);
+            update_tracker(&self.identity, &mut self.tracker, &self.filter, &mut cluster, &survey);
         self.write_record(store, &edits).await;
 
         self.surveyed = Some(Instant::now());
         self.has_warned_of_survey = false;
-        self.filter.held = survey.held;
-        self.filter.unchecked.retain(|name| !checked.contains(name));
-        self.set_rivals(self.tracker.presences());
+        self.filter.held_addresses = survey.held_addresses;
+        self.filter.awaiting_survey.retain(|name| !covered_by_survey.contains(name));
+        self.set_competitors(self.tracker.balancers());
     }
 
+    /// Logs a failed search for other load balancers. It is a warning only if Services are waiting for the result, and
+    /// only once until a search succeeds.
     fn log_failure(&mut self, error: &anyhow::Error) {
-        if self.filter.unchecked.is_empty() || self.has_warned_of_survey {
+        if self.filter.awaiting_survey.is_empty() || self.has_warned_of_survey {
             debug!("failed to look for other load balancers: {error:#}");
             return;
         }
@@ -172,40 +191,48 @@ impl Task {
         self.has_warned_of_survey = true;
     }
 
-    /// Continues as the previous agent did. A new installation leaves all Services alone.
+    /// Publishes the Services before any search for other load balancers has succeeded, using what the previous agent
+    /// on this node has saved.
     fn start_without_survey(&mut self) {
-        let Saved { rivals, held } = self.saved.get().unwrap_or_default();
-        if !self.server.saved().exists() && self.identity.takeover != Takeover::Implied {
-            self.filter.unchecked = self.filter.input.keys().cloned().collect();
+        let Saved { rivals: competitors, held } = self.saved.get().unwrap_or_default();
+
+        // Without a previous agent nothing is known, so no Service is served until a search has succeeded. Agents that
+        // stand in for Go kube-vip do not wait, because the Services are presumably theirs.
+        let has_previous_agent = self.server.saved().exists();
+        if !has_previous_agent && !self.identity.may_have_go_manifest() {
+            self.filter.awaiting_survey = self.filter.unmarked_services.keys().cloned().collect();
         }
 
-        self.filter.held = held;
-        self.set_rivals(rivals.into_iter().collect());
+        self.filter.held_addresses = held;
+        self.set_competitors(competitors.into_iter().collect());
     }
 
-    /// The time until the next survey, if one is needed.
+    /// Returns how long to wait between searches for other load balancers, or `None` if no further search is needed.
+    /// The wait is short until one has succeeded, and while a load balancer or a Service awaits confirmation.
     fn pause(&self) -> Option<Duration> {
-        let has_question = self.tracker.has_suspicion() || !self.filter.unchecked.is_empty();
-        if has_question || self.surveyed.is_none() {
+        let needs_confirmation =
+            self.tracker.has_suspicion() || !self.filter.awaiting_survey.is_empty();
+        if needs_confirmation || self.surveyed.is_none() {
             return Some(RETRY_INTERVAL);
         }
-        if self.filter.rivals.is_empty() {
+        if self.filter.competitors.is_empty() {
             return None;
         }
-        Some(self.pace().interval)
+        Some(self.schedule().interval)
     }
 
-    fn pace(&self) -> Pace {
+    fn schedule(&self) -> SurveySchedule {
         let nodes = self.inputs.nodes.borrow().as_ref().map_or(0, Nodes::len);
-        Pace::new(self.identity.takeover, nodes)
+        SurveySchedule::new(self.identity.takeover, nodes)
     }
 
     fn has_started(&self) -> bool {
         self.output.borrow().is_some()
     }
 
-    /// Awaits `work`, without delaying the changes of Services.
-    async fn meanwhile<T>(&mut self, work: impl Future<Output = T>) -> T {
+    /// Awaits `work`, and meanwhile keeps applying the changes of Services, provided that the first list of them has
+    /// been published.
+    async fn while_following_changes<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         let has_started = self.has_started();
         loop {
@@ -216,41 +243,49 @@ impl Task {
         }
     }
 
-    /// Applies one change of the Services or the record. Cancel safe.
+    /// Waits for one change, of the Services or of the record in which all agents list the other load balancers, and
+    /// applies it. Cancel safe.
     async fn follow_changes(&mut self) {
         tokio::select! {
             Ok(()) = self.inputs.services.changed() => self.read_services(),
-            Ok(()) = self.record.changed(), if self.surveyed.is_some() => self.read_record(),
+            Ok(()) = self.shared_record.changed(), if self.surveyed.is_some() => self.read_record(),
             else => std::future::pending().await,
         }
     }
 
+    /// Passes the latest Services through the filter that marks those left to other load balancers, and publishes the
+    /// result.
     fn read_services(&mut self) {
         let services = self.inputs.services.borrow_and_update().clone().unwrap_or_default();
-        let is_outdated = self.surveyed.is_none_or(|time| time.elapsed() > self.pace().interval);
+        let is_survey_outdated =
+            self.surveyed.is_none_or(|time| time.elapsed() > self.schedule().interval);
 
-        self.filter.set_services(&services, is_outdated);
-        send_if_changed(&self.output, Some(self.filter.output.clone()));
+        self.filter.set_services(&services, is_survey_outdated);
+        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
 
+    /// Learns which load balancers the other agents have seen, from the record that all of them share. If that changes
+    /// anything, the Services are filtered again.
     fn read_record(&mut self) {
-        let entries = self.record.borrow_and_update().clone().flatten();
-        let record = entries.map(|Entries(annotations)| Record::parse(&annotations));
-        self.tracker.read(record.unwrap_or_default(), Instant::now());
+        let entries = self.shared_record.borrow_and_update().clone().flatten();
+        let record = entries.map(|Entries(annotations)| SharedRecord::parse(&annotations));
+        self.tracker.merge_record(record.unwrap_or_default(), Instant::now());
 
-        let rivals = self.tracker.presences();
-        if rivals != self.filter.rivals {
-            self.set_rivals(rivals);
+        let competitors = self.tracker.balancers();
+        if competitors != self.filter.competitors {
+            self.set_competitors(competitors);
         }
     }
 
+    /// Applies `edits` to the record in which all agents list the other load balancers that they have seen. Only the
+    /// first of consecutive failures is logged.
     async fn write_record(&mut self, store: &mut Store, edits: &[Edit]) {
         if edits.is_empty() {
             return;
         }
 
-        let write = store.update(|annotations| Record::edit(annotations, edits));
-        let result = self.meanwhile(write).await;
+        let write = store.update(|annotations| SharedRecord::edit(annotations, edits));
+        let result = self.while_following_changes(write).await;
         if let Err(error) = &result
             && !self.has_failed_to_record
         {
@@ -262,30 +297,35 @@ impl Task {
         self.has_failed_to_record = result.is_err();
     }
 
-    /// Saves the load balancers for a restart, and publishes the Services that remain beside them.
-    fn set_rivals(&mut self, rivals: Presences) {
-        log_changes(&self.filter.rivals, &rivals);
+    /// Sets the load balancers that compete for Services. Saves them for a restart, decides again for each Service
+    /// whether it is left to one of them, and publishes the result.
+    fn set_competitors(&mut self, competitors: OtherBalancers) {
+        log_changes(&self.filter.competitors, &competitors);
 
+        // The addresses that we hold tell our Services from a competitor's, so they are needed only if there is one.
         let mut saved = Saved::default();
-        if !rivals.is_empty() {
-            saved.rivals = rivals.clone().into_iter().collect();
-            saved.held.clone_from(&self.filter.held);
+        if !competitors.is_empty() {
+            saved.rivals = competitors.clone().into_iter().collect();
+            saved.held.clone_from(&self.filter.held_addresses);
         }
         if saved != self.saved.get().unwrap_or_default() {
             self.saved.set(saved);
         }
 
-        self.filter.rivals = rivals;
+        self.filter.competitors = competitors;
         self.filter.judge_all();
         send_if_changed(&self.taken_leases, self.filter.taken_leases());
-        send_if_changed(&self.output, Some(self.filter.output.clone()));
+        send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
 }
 
-/// Waits until the election reports an error. A Go agent that starts on the holder's node renews the Lease under the
-/// same name, and nothing else shows that it has arrived.
-async fn lease_fails(server: &Access, lease: &str) {
+/// Polls until the election reports an error for `lease`, which is a reason to look for other load balancers.
+///
+/// If Go kube-vip is started on the node that holds the Lease, it renews the Lease under the same holder name. The
+/// errors that this causes in our election are the only sign of its arrival.
+async fn wait_for_lease_error(server: &Access, lease: &str) {
     loop {
+        // Rounding down lets this wake the process together with its other periodic work.
         sleep_until(beat::floor(Instant::now()) + 2 * RETRY_INTERVAL).await;
         if server.lease_error(lease).is_some() {
             return;
@@ -293,8 +333,9 @@ async fn lease_fails(server: &Access, lease: &str) {
     }
 }
 
-/// Passes a survey's result to the tracker, and returns the changes to the record.
-pub(super) fn conclude(
+/// Tells the `tracker`, which remembers other load balancers over time, what a search for them has found and what the
+/// other agents have recorded. Returns the edits to the record that all agents share.
+pub(super) fn update_tracker(
     identity: &Identity,
     tracker: &mut Tracker,
     filter: &Filter,
@@ -302,18 +343,19 @@ pub(super) fn conclude(
     survey: &Survey,
 ) -> Vec<Edit> {
     let now = Instant::now();
-    tracker.read(survey.record.clone(), now);
+    tracker.merge_record(survey.record.clone(), now);
     cluster.known = tracker.known().cloned().collect();
 
-    tracker.update(
-        Scene::new(identity, cluster, survey).rivals(),
-        |balancer| identity.takeover == Takeover::Never && filter.has_services_of(balancer),
-        Pace::new(identity.takeover, cluster.nodes.len()),
-        now,
-    )
+    let competitors = SurveyAnalysis::new(identity, cluster, survey).competitors();
+    // Without a takeover, a stopped load balancer is remembered for as long as it has Services.
+    let is_kept = |balancer: &Balancer| {
+        identity.takeover == Takeover::Never && filter.has_services_of(balancer)
+    };
+    let schedule = SurveySchedule::new(identity.takeover, cluster.nodes.len());
+    tracker.update(competitors, is_kept, schedule, now)
 }
 
-fn log_changes(old: &Presences, new: &Presences) {
+fn log_changes(old: &OtherBalancers, new: &OtherBalancers) {
     for (balancer, Presence { name, state, evidence, .. }) in new {
         if old.get(balancer).is_some_and(|old| old.state == *state) {
             continue;

@@ -8,11 +8,11 @@ use kube_vip_kubernetes::survey::{self, Lease};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::balancer::{Balancer, Presence, Presences};
+use super::balancer::{Balancer, OtherBalancers, Presence};
 use super::filter::Filter;
-use super::sightings::{Cluster, Scene};
+use super::sightings::{Cluster, SurveyAnalysis};
 use super::survey::Survey;
-use super::tracker::{Pace, Record, Tracker};
+use super::tracker::{SharedRecord, SurveySchedule, Tracker};
 use super::*;
 use crate::settings::{Takeover, resolve};
 
@@ -85,9 +85,10 @@ impl World {
         let identity = identity.unwrap().unwrap();
 
         let mut filter = Filter::new(identity.clone());
-        filter.rivals = Scene::new(&identity, &self.cluster, &self.survey).rivals();
-        filter.held = self.survey.held.clone();
-        filter.input = self.cluster.services.clone();
+        filter.competitors =
+            SurveyAnalysis::new(&identity, &self.cluster, &self.survey).competitors();
+        filter.held_addresses = self.survey.held_addresses.clone();
+        filter.unmarked_services = self.cluster.services.clone();
         filter.judge_all();
         filter
     }
@@ -98,7 +99,8 @@ impl World {
 }
 
 fn left(filter: &Filter) -> String {
-    let left = filter.output.iter().filter(|(_, service)| is_left(service));
+    let left =
+        filter.marked_services.iter().filter(|(_, service)| is_left_to_other_balancer(service));
     left.map(|(name, _)| &*name.name).collect::<Vec<_>>().join(" ")
 }
 
@@ -125,7 +127,7 @@ fn the_last_lease_of_a_replaced_go_agent_is_only_a_suspicion() {
         *state = State::Suspected;
     }
     world.add_lease("shop/kubevip-old", "n2").snapshot.is_legacy = true;
-    assert_eq!(world.filter(GO_MANIFEST).rivals[&Balancer::KubeVip].state, State::Suspected);
+    assert_eq!(world.filter(GO_MANIFEST).competitors[&Balancer::KubeVip].state, State::Suspected);
 }
 
 #[test]
@@ -177,7 +179,7 @@ fn go_without_an_election_is_found_by_its_pod() {
 #[test]
 fn the_cloud_provider_allocates_only_for_the_unnamed_installation() {
     let mut world = World::new("kube-vip:main", &json!({}));
-    world.survey.held.insert(ADDRESS.parse().unwrap());
+    world.survey.held_addresses.insert(ADDRESS.parse().unwrap());
     world.add_lease("kube-system/kube-vip-cloud-controller", "pod_1").manager =
         "kube-vip-cloud-provider".to_owned();
 
@@ -240,12 +242,12 @@ fn a_served_address_stays_when_another_balancer_arrives() {
     let mut later = World::new("metallb", &json!({}));
     later.survey.answers.insert(ADDRESS.parse().unwrap(), State::Running);
     filter.set_services(&later.cluster.services, false);
-    filter.rivals = later.filter(UNNAMED).rivals;
+    filter.competitors = later.filter(UNNAMED).competitors;
     filter.judge_all();
     assert_eq!(left(&filter), "new");
 
     // An agent that restarts learns it from the registry.
-    later.survey.held.insert(ADDRESS.parse().unwrap());
+    later.survey.held_addresses.insert(ADDRESS.parse().unwrap());
     assert_eq!(later.left(UNNAMED), "");
 }
 
@@ -264,20 +266,26 @@ fn a_tenant_cannot_keep_the_services_of_others_from_being_served() {
 
 #[test]
 fn a_stopped_balancer_is_remembered_while_it_has_services() {
-    let pace = Pace::new(Takeover::Never, 3);
+    let schedule = SurveySchedule::new(Takeover::Never, 3);
     let start = Instant::now();
-    let rivals = World::with_go(SHARED_LEASE, "n2").filter(UNNAMED).rivals;
+    let competitors = World::with_go(SHARED_LEASE, "n2").filter(UNNAMED).competitors;
     let mut annotations = BTreeMap::new();
-    Record::edit(&mut annotations, &Tracker::default().update(rivals, |_| true, pace, start));
+    SharedRecord::edit(
+        &mut annotations,
+        &Tracker::default().update(competitors, |_| true, schedule, start),
+    );
 
     let mut restarted = Tracker::default();
-    restarted.read(Record::parse(&annotations), start);
+    restarted.merge_record(SharedRecord::parse(&annotations), start);
     let later = start + Duration::from_secs(86_400);
-    assert_eq!(restarted.update(Presences::new(), |_| true, pace, later), []);
-    assert_eq!(restarted.presences()[&Balancer::KubeVip].state, State::Stopped);
+    assert_eq!(restarted.update(OtherBalancers::new(), |_| true, schedule, later), []);
+    assert_eq!(restarted.balancers()[&Balancer::KubeVip].state, State::Stopped);
 
-    Record::edit(&mut annotations, &restarted.update(Presences::new(), |_| false, pace, later));
-    assert!(restarted.presences().is_empty() && Record::parse(&annotations).is_empty());
+    SharedRecord::edit(
+        &mut annotations,
+        &restarted.update(OtherBalancers::new(), |_| false, schedule, later),
+    );
+    assert!(restarted.balancers().is_empty() && SharedRecord::parse(&annotations).is_empty());
 }
 
 #[test]
@@ -290,7 +298,7 @@ fn format_1_of_the_record_is_read() {
     let annotations = [("kube-vip.io/other-balancers".to_owned(), text.replace('\n', "\r\n"))];
 
     let mut tracker = Tracker::default();
-    tracker.read(Record::parse(&annotations.into()), Instant::now());
+    tracker.merge_record(SharedRecord::parse(&annotations.into()), Instant::now());
     let expected = Presence {
         name: "A".to_owned(),
         state: State::Running,
@@ -298,5 +306,5 @@ fn format_1_of_the_record_is_read() {
         classes: [String::new()].into(),
         has_our_lease: true,
     };
-    assert_eq!(tracker.presences(), [(Balancer::Installation("a".to_owned()), expected)].into());
+    assert_eq!(tracker.balancers(), [(Balancer::Installation("a".to_owned()), expected)].into());
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::balancer::{Balancer, Presence, Presences, State};
+use super::balancer::{Balancer, OtherBalancers, Presence, State};
 use crate::settings::Takeover;
 
 const ANNOTATION: &str = "kube-vip.io/other-balancers";
@@ -19,7 +19,7 @@ const MAX_ENTRIES: usize = 32;
 
 /// The record, format 1: a JSON list in an annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Record(BTreeMap<Balancer, Entry>);
+pub(super) struct SharedRecord(BTreeMap<Balancer, Entry>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 struct Entry {
@@ -33,8 +33,9 @@ struct Entry {
 /// A load balancer to write into the record, or with `None` to remove from it.
 pub(super) type Edit = (Balancer, Option<Presence>);
 
-impl Record {
-    /// Skips invalid entries, such as a kind of load balancer that a later version knows.
+impl SharedRecord {
+    /// Parses the list of other load balancers that the agents share in an annotation. Skips invalid entries, such as a
+    /// kind of load balancer that only a later version knows.
     pub(super) fn parse(annotations: &BTreeMap<String, String>) -> Self {
         let text = annotations.get(ANNOTATION).map_or("", String::as_str);
         let values: Vec<serde_json::Value> = serde_json::from_str(text).unwrap_or_default();
@@ -43,13 +44,14 @@ impl Record {
         Self(entries.map(|entry| (entry.balancer.clone(), entry)).collect())
     }
 
-    /// Applies `edits` to the record in `annotations`, and counts a sighting for each entry that is
-    /// written.
+    /// Applies `edits` to the list of other load balancers in `annotations`. An edit with a `Presence` writes that load
+    /// balancer's entry, and one without removes it.
     pub(super) fn edit(annotations: &mut BTreeMap<String, String>, edits: &[Edit]) {
         let Self(mut entries) = Self::parse(annotations);
         for (balancer, presence) in edits {
             let old = entries.remove(balancer);
             if let Some(presence) = presence.clone() {
+                // The counter makes each write a change, which tells other agents that the load balancer still runs.
                 let sightings = old.map_or(1, |old| old.sightings.wrapping_add(1));
                 let entry = Entry { balancer: balancer.clone(), sightings, presence };
                 entries.insert(balancer.clone(), entry);
@@ -67,105 +69,134 @@ impl Record {
 
 /// How often a known load balancer is checked, and for how many checks it may be missing.
 #[derive(Clone, Copy)]
-pub(super) struct Pace {
+pub(super) struct SurveySchedule {
     pub(super) interval: Duration,
-    checks: u32,
+    max_missed_checks: u32,
 }
 
-impl Pace {
-    /// Every agent checks, so a large cluster does it less often.
+impl SurveySchedule {
+    /// Chooses how often an agent checks that the other load balancers still run, and how soon it forgets one that
+    /// does not. Every agent does this, so the interval grows with the number of `nodes`.
     pub(super) fn new(takeover: Takeover, nodes: usize) -> Self {
         const PER_NODE: Duration = Duration::from_millis(100);
 
-        let (seconds, checks) = match takeover {
-            Takeover::Requested => (1, 3),
-            Takeover::Implied => (10, 6),
-            _ => (10, 30),
+        let mut schedule = match takeover {
+            // The user waits for kube-vip to take the Services over, so that happens within seconds.
+            Takeover::Requested => Self { interval: Duration::from_secs(1), max_missed_checks: 3 },
+            // These agents may be replacing Go kube-vip, and take over after a minute.
+            Takeover::Implied => Self { interval: Duration::from_secs(10), max_missed_checks: 6 },
+            // Without a takeover, the other load balancer gets five minutes.
+            _ => Self { interval: Duration::from_secs(10), max_missed_checks: 30 },
         };
-        let interval = Duration::from_secs(seconds).max(PER_NODE * nodes as u32);
-        Self { interval, checks }
+        schedule.interval = schedule.interval.max(PER_NODE * nodes as u32);
+        schedule
     }
 }
 
 struct Known {
     presence: Presence,
     /// When any agent last saw it running.
-    seen: Instant,
+    last_seen: Instant,
     /// When its entry in the record last changed.
-    recorded: Option<Instant>,
+    last_shared: Option<Instant>,
 }
 
 #[derive(Default)]
 pub(super) struct Tracker {
     known: BTreeMap<Balancer, Known>,
-    suspected: Presences,
-    record: Record,
+    suspected: OtherBalancers,
+    last_record: SharedRecord,
 }
 
 impl Tracker {
-    /// Adopts what other agents have seen since the last version of the record.
-    pub(super) fn read(&mut self, record: Record, now: Instant) {
+    /// Learns from a new version of the record in which all agents list the load balancers that they see. An entry
+    /// that has changed since the last version means that some agent has just seen that load balancer.
+    pub(super) fn merge_record(&mut self, record: SharedRecord, now: Instant) {
         for (balancer, entry) in &record.0 {
-            if self.record.0.get(balancer) != Some(entry) {
-                self.confirm(balancer.clone(), entry.presence.clone(), now).recorded = Some(now);
+            let has_changed = self.last_record.0.get(balancer) != Some(entry);
+            if has_changed {
+                let known = self.mark_seen(balancer.clone(), entry.presence.clone(), now);
+                known.last_shared = Some(now);
             }
         }
-        self.record = record;
+        self.last_record = record;
     }
 
-    /// Applies a survey's result, and returns the changes to the record. A load balancer for which
-    /// `is_kept` holds is never forgotten.
+    /// Takes note of the `competitors` that this agent has just found. Returns the edits that bring the record which
+    /// all agents share up to date. A load balancer for which `is_kept` holds is never forgotten.
     pub(super) fn update(
         &mut self,
-        rivals: Presences,
+        competitors: OtherBalancers,
         is_kept: impl Fn(&Balancer) -> bool,
-        pace: Pace,
+        schedule: SurveySchedule,
         now: Instant,
     ) -> Vec<Edit> {
         let mut edits = Vec::new();
 
         self.suspected.clear();
-        for (balancer, presence) in rivals {
+        for (balancer, presence) in competitors {
             if presence.state == State::Suspected {
                 self.suspected.insert(balancer, presence);
                 continue;
             }
 
-            let known = self.confirm(balancer.clone(), presence, now);
-            if known.recorded.is_none_or(|recorded| now - recorded >= pace.interval / 2) {
+            // Tell the other agents, unless one of them has just done so.
+            let known = self.mark_seen(balancer.clone(), presence, now);
+            if known.last_shared.is_none_or(|shared| now - shared >= schedule.interval / 2) {
                 edits.push((balancer, Some(known.presence.clone())));
             }
         }
 
-        // A load balancer that misses two checks counts as stopped, and is later forgotten.
+        for forgotten in self.expire_missing(is_kept, schedule, now) {
+            edits.push((forgotten, None));
+        }
+        edits
+    }
+
+    /// Marks the load balancers that have missed two checks as stopped. Removes and returns those that have missed
+    /// too many, unless `is_kept` holds for them.
+    fn expire_missing(
+        &mut self,
+        is_kept: impl Fn(&Balancer) -> bool,
+        schedule: SurveySchedule,
+        now: Instant,
+    ) -> Vec<Balancer> {
+        let mut forgotten = Vec::new();
         self.known.retain(|balancer, known| {
             if self.suspected.contains_key(balancer) {
                 return true;
             }
 
-            let missing_for = now - known.seen;
-            if missing_for >= pace.interval * 2 {
+            let missing_for = now - known.last_seen;
+            if missing_for >= schedule.interval * 2 {
                 known.presence.state = State::Stopped;
             }
 
-            let stays = missing_for < pace.interval * pace.checks || is_kept(balancer);
+            let forget_after = schedule.interval * schedule.max_missed_checks;
+            let stays = missing_for < forget_after || is_kept(balancer);
             if !stays {
-                edits.push((balancer.clone(), None));
+                forgotten.push(balancer.clone());
             }
             stays
         });
-        edits
+        forgotten
     }
 
-    /// Marks a load balancer as seen at `now`, keeping what earlier sightings showed it to take.
-    fn confirm(&mut self, balancer: Balancer, mut presence: Presence, now: Instant) -> &mut Known {
-        let mut recorded = None;
+    /// Marks a load balancer as seen at `now`, and returns its entry. The classes and the Lease that it was earlier
+    /// found to use are kept, because a single observation may not reveal all of them.
+    fn mark_seen(
+        &mut self,
+        balancer: Balancer,
+        mut presence: Presence,
+        now: Instant,
+    ) -> &mut Known {
+        let mut last_shared = None;
         if let Some(old) = self.known.remove(&balancer) {
             presence.classes.extend(old.presence.classes);
             presence.has_our_lease |= old.presence.has_our_lease;
-            recorded = old.recorded;
+            last_shared = old.last_shared;
         }
-        self.known.entry(balancer).or_insert(Known { presence, seen: now, recorded })
+        self.known.entry(balancer).or_insert(Known { presence, last_seen: now, last_shared })
     }
 
     /// The load balancers that have been seen running.
@@ -178,7 +209,7 @@ impl Tracker {
     }
 
     /// All load balancers whose Services are left alone.
-    pub(super) fn presences(&self) -> Presences {
+    pub(super) fn balancers(&self) -> OtherBalancers {
         let mut all = self.suspected.clone();
         for (balancer, known) in &self.known {
             all.insert(balancer.clone(), known.presence.clone());

@@ -62,25 +62,27 @@ impl Catalog {
         self.index = None;
     }
 
-    /// Adds all Services to a configuration that has none. Returns their ports.
+    /// Evaluates all Services and adds them to `config`, which must have none yet. Returns their ports. Also rebuilds
+    /// the index that later incremental evaluations need.
     pub(super) fn add_all(
         &mut self,
         config: &mut Config,
         inputs: &EvaluationInputs<'_>,
         (all, slices): (&Services, &Slices),
     ) -> ServicePorts {
+        // Incremental evaluation is correct only while all Services are certain to fit into the eBPF maps.
         let index = Index::new(config, all, slices, inputs.admission_inputs.names);
         self.index = index.has_capacity().then_some(index);
 
-        // A full evaluation covers the dirty addresses too.
+        // Clear the list of addresses that need re-evaluation, because this evaluation covers them all.
         inputs.claims.take_dirty_addresses();
         let ports = inputs.evaluate(config, (all, slices), &mut self.cache, None);
         inputs.claims.record_services(config);
         ports
     }
 
-    /// Applies the endpoint changes of these Services and returns the updated ports. `None` if more than backends
-    /// changed.
+    /// Updates the backends of the `changed` Services from their EndpointSlices, and returns the affected ports.
+    /// Returns `None` if more than backends has changed, so that a proper evaluation is needed.
     pub(super) fn apply_endpoint_changes(
         &mut self,
         slices: &Slices,
@@ -91,6 +93,7 @@ impl Catalog {
             ports.extend(self.cache.apply_slices(name, slices.of(name))?);
         }
 
+        // The demand is only an upper bound, so the replaced backends need not be subtracted.
         if let Some(index) = &mut self.index {
             let backends: usize = ports.iter().map(|(_, balancer)| balancer.backends.len()).sum();
             index.demand[BACKENDS] = index.demand[BACKENDS].saturating_add(backends);
@@ -98,8 +101,10 @@ impl Catalog {
         Some(ports)
     }
 
-    /// Incrementally updates the last result for the changes in `delta` and the claims on the given addresses. `None`
-    /// if a full evaluation is needed.
+    /// Updates the last configuration and ports by evaluating only some Services again: those that `delta` shows to
+    /// have changed, those at the `dirty_addresses`, and all that share an address with them.
+    ///
+    /// Returns `None` if all Services must be evaluated instead.
     pub(super) fn evaluate_incrementally(
         &mut self,
         (config, ports): &(Config, ServicePorts),
@@ -111,6 +116,7 @@ impl Catalog {
         let mut index = self.index.take()?;
         let names = inputs.admission_inputs.names;
 
+        // Find the affected group of Services, and make sure that the eBPF maps cannot overflow.
         let group = index.apply_changes(all, delta, dirty_addresses, names)?;
         let members = group.members(all);
         let group_demand = demand(&members, slices, names);
@@ -119,6 +125,7 @@ impl Catalog {
             return None;
         }
 
+        // Evaluate the group as if there were no other Services.
         let mut group_config = index.base.clone();
         let mut group_cache = self.cache.split_off(group.names.iter());
         let group_ports = inputs.evaluate(
@@ -130,6 +137,7 @@ impl Catalog {
         self.cache.merge(group_cache, group_demand[BACKENDS]);
         self.index = Some(index);
 
+        // Replace the group's part of the last result.
         let config = group.merge_config(config, &group_config);
         let ports = group.merge_ports(ports, &group_ports);
         inputs.claims.record_services(&config);
@@ -149,7 +157,8 @@ impl Group {
             .collect()
     }
 
-    /// A copy of `old` in which the group's Services and addresses are as in `new`.
+    /// Returns a copy of the full configuration `old`, in which everything about this group's Services and addresses is
+    /// taken from `new`. What `new` lacks is removed.
     fn merge_config(&self, old: &Config, new: &Config) -> Config {
         let mut merged = old.clone();
         for name in &self.names {
@@ -181,7 +190,11 @@ impl Group {
 }
 
 impl EvaluationInputs<'_> {
-    /// Admits these Services and adds them to `config`. See [`Claims::admit`] for `only`.
+    /// Checks which addresses and ports the Services in `all` may use, adds the Services to `config`, and returns their
+    /// ports.
+    ///
+    /// `only` is `None` if these are all Services of the cluster. Otherwise they are just those that use these
+    /// addresses.
     fn evaluate(
         &self,
         config: &mut Config,
@@ -205,6 +218,8 @@ impl EvaluationInputs<'_> {
 }
 
 impl Index {
+    /// Indexes all Services by the addresses that they refer to, and sums up the capacity that they need. `base` is the
+    /// configuration without Services.
     fn new(base: &Config, all: &Services, slices: &Slices, names: &Names) -> Self {
         let mentions = all.iter().flat_map(|(name, service)| {
             referenced_addresses(service, names).map(|address| (address, name.clone()))
@@ -217,7 +232,10 @@ impl Index {
         index
     }
 
-    /// Indexes the changed Services, and returns the group to re-evaluate. `None` if a full evaluation is needed.
+    /// Updates the index from addresses to Services with the changes in `delta`. Returns the group of Services to
+    /// evaluate again: the changed ones, those at `dirty_addresses`, and all that share an address with them.
+    ///
+    /// Returns `None` if all Services must be evaluated instead.
     fn apply_changes(
         &mut self,
         all: &Services,
@@ -260,7 +278,8 @@ impl Index {
         self.demand.iter().zip(totals).all(|(demand, total)| *demand < total)
     }
 
-    /// The transitive closure of these Services and addresses under address sharing.
+    /// Collects the given `services` and `addresses`, the addresses of those Services, the Services at those addresses,
+    /// and so on, until nothing new is found. The result shares no address with any other Service.
     fn group<'a>(
         &'a self,
         mut services: Vec<&'a Name>,
@@ -286,7 +305,9 @@ impl Index {
         group
     }
 
+    /// Returns the Services that request `address` or have it in their status.
     fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &Name> {
+        // The set is sorted by address and then by name, so this is a range scan.
         let lowest_name = Name { namespace: "".into(), name: "".into() };
         self.mentions
             .starting_at(&(address, lowest_name))
@@ -305,6 +326,7 @@ fn requested_addresses(service: &Service, names: &Names) -> Vec<IpAddr> {
     addresses::resolve(service, names).map(|(vips, _)| vips).unwrap_or_default()
 }
 
+/// Returns the addresses that a Service requests, followed by those in its status.
 fn referenced_addresses<'a>(
     service: &'a Service,
     names: &Names,
@@ -314,6 +336,7 @@ fn referenced_addresses<'a>(
         .chain(service.ingress.iter().filter_map(Ingress::address))
 }
 
+/// Returns an upper bound on the addresses, ports, backends and other limited resources that `services` need.
 fn demand(services: &Services, slices: &Slices, names: &Names) -> Amounts {
     let mut total = Amounts::default();
     for (name, service) in services.iter() {
@@ -328,6 +351,7 @@ fn sum(one: Amounts, other: Amounts) -> Amounts {
     std::array::from_fn(|kind| one[kind].saturating_add(other[kind]))
 }
 
+/// Returns the ports of one VIP, by a range scan of the sorted map.
 fn ports_at(ports: &ServicePorts, address: IpAddr) -> impl Iterator<Item = &TransportAddr> {
     let lowest_port = (address, 0, Protocol::Tcp);
     ports

@@ -50,6 +50,8 @@ enum AddressKind {
 }
 
 impl<'a> Checker<'a> {
+    /// Prepares to check whether Services may use the addresses, interfaces and Leases that they request.
+    /// `probe_results` says which addresses hosts outside the cluster use.
     pub(super) fn new(
         services: &'a Services,
         inputs: &'a AdmissionInputs<'a>,
@@ -58,7 +60,8 @@ impl<'a> Checker<'a> {
     ) -> Self {
         let AdmissionInputs { rules, nodes, links, interface, control_plane, .. } = *inputs;
 
-        // A node reports the VIP on a device that Go kube-vip has left as its own. The Secret vouches for that address.
+        // `published` has the nodes' addresses on additional interfaces, which Services may not use. In WireGuard mode
+        // it is ignored: it may have a VIP from a device that Go kube-vip left behind, and the Secret permits that VIP.
         let published = if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
         let sources = AddressSources {
             nodes,
@@ -82,8 +85,11 @@ impl<'a> Checker<'a> {
         }
     }
 
-    /// Checks each Service of these agents. One that is refused because of an edit is checked again
-    /// without that edit.
+    /// Checks whether each Service of this installation may use the addresses, interface and Lease that it requests,
+    /// and sorts them into admitted and refused ones.
+    ///
+    /// If an edit to a Service that is already served is refused, the Service is checked again as it was before the
+    /// edit, so that it can keep running.
     pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
         let AdmissionInputs { rules, names, pools, .. } = *self.inputs;
 
@@ -116,7 +122,8 @@ impl<'a> Checker<'a> {
         checked
     }
 
-    /// Returns the Service as admitted, and its addresses.
+    /// Checks that a Service may use the addresses, interface and Lease that it requests. Returns the Service and its
+    /// addresses, both without the addresses whose duplicate address detection is still pending.
     fn check(
         &mut self,
         name: &Name,
@@ -124,6 +131,7 @@ impl<'a> Checker<'a> {
     ) -> Result<(Arc<Service>, Vec<IpAddr>), ServiceCondition> {
         let (mut vips, _) = addresses::resolve(service, self.inputs.names)?;
         let kind = self.check_addresses(&name.namespace, service, &vips)?;
+        // A node's own address is not announced, so the remaining checks do not apply to it.
         if kind == AddressKind::Node {
             return Ok((Arc::clone(service), vips));
         }
@@ -159,6 +167,7 @@ impl<'a> Checker<'a> {
         for address in addresses {
             let refusal = match kind {
                 AddressKind::Virtual => self.admission.refusal(namespace, *address),
+                // A node's address is in use by definition, so only the namespace's allowed networks matter.
                 AddressKind::Node => self.admission.forbidden(namespace, *address),
             };
             if let Some(why) = refusal {

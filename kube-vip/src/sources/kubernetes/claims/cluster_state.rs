@@ -46,7 +46,11 @@ type ControlPlanes = BTreeMap<IpAddr, LeaseKey>;
 /// The entries of [`LeaseOwners`].
 type OwnerList = Vec<(LeaseKey, Option<String>)>;
 
-/// Tracks the cluster state until all receivers are dropped. `namespace` holds the agents' Leases.
+/// Spawns a task that tracks what is needed to admit Services: the Service CIDRs, each namespace's allowed networks,
+/// the control-plane VIPs, and the owners of the Leases that Services have `named` in annotations. The task ends when
+/// all receivers are dropped.
+///
+/// `namespace` is that of the agents' own Leases.
 pub(super) fn follow(
     server: &Access,
     namespace: String,
@@ -56,6 +60,8 @@ pub(super) fn follow(
     let (sender, receiver) = watch::channel(ClusterState::default());
     let service_networks = networks::follow_service_networks(server.clone());
     let namespaces = networks::follow_namespaces(server.clone());
+
+    // These two are polled, and saved on disk so that they can be restored after a restart.
     let control_planes = Part::<ControlPlanes>::required(server.saved(), "control-planes");
     let owners = Part::<OwnerList>::required(server.saved(), "lease-owners");
     let mut watches = Watches {
@@ -86,6 +92,7 @@ struct Watches {
 }
 
 impl Watches {
+    /// Sends the combined state to `sender` now and whenever a part of it changes, until all receivers are dropped.
     async fn publish(&mut self, sender: &watch::Sender<ClusterState>) {
         loop {
             send_if_changed(sender, self.read());
@@ -100,6 +107,7 @@ impl Watches {
         }
     }
 
+    /// Combines the latest value of each watch, and marks them as seen. A part that has not been listed yet is empty.
     fn read(&mut self) -> ClusterState {
         let service_networks = self.service_networks.borrow_and_update().clone();
         let namespaces = self.namespaces.borrow_and_update().clone();
@@ -118,6 +126,8 @@ impl Watches {
     }
 }
 
+/// Polls the Leases in `namespace` for the control-plane VIPs that they record, and stores those in `part`. Retries
+/// with exponential backoff after an error. Never returns.
 async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<ControlPlanes>) {
     let mut pause = RETRY_DELAY;
     loop {
@@ -136,8 +146,10 @@ async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<Contr
     }
 }
 
-/// Keeps the owners of the `named` Leases current in `part`. The restored owners stay until an
-/// evaluation first names a Lease.
+/// Keeps looking up which other program, if any, owns each Lease that Services have `named` in an annotation, and
+/// stores the result in `part`. Never returns.
+///
+/// The owners that `part` has restored from disk stay untouched until `named` first changes.
 async fn poll_owners(
     server: &Access,
     mut named: watch::Receiver<BTreeSet<LeaseName>>,
@@ -177,7 +189,10 @@ fn lease_owners(list: Option<OwnerList>) -> LeaseOwners {
     list.into_iter().flatten().map(|(key, owner)| (lease_name(key), owner)).collect()
 }
 
-/// Looks up the owners of `leases`, and returns the time of the next lookup. A failed lookup keeps the known owner.
+/// Looks up which other program, if any, owns each of the `leases`, and stores that in `owners`. A failed lookup keeps
+/// the known owner.
+///
+/// Returns when to look again: soon after a failure, later if some Lease has another owner, and otherwise never.
 async fn refresh_owners(
     server: &Access,
     leases: BTreeSet<LeaseName>,
@@ -194,6 +209,7 @@ async fn refresh_owners(
 
         match stranger(server, &lease, |name| is_node(nodes, name)).await {
             Ok(owner) => {
+                // Keep the shorter pause of an earlier failure.
                 if owner.is_some() && pause.is_none() {
                     pause = Some(POLL_INTERVAL);
                 }

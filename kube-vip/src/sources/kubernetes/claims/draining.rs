@@ -50,9 +50,9 @@ struct Record {
 }
 
 impl Record {
-    /// Notes whether the endpoints are gone only because the Service has stopped selecting their Pods.
+    /// Notes whether a Service has lost its endpoints only because its selector was edited or removed. Its Pods may
+    /// then still be running, with open connections. The flag stays set until an endpoint serves again.
     fn update_deselection(&mut self, service: &Service, endpoints: Endpoints, now: Instant) {
-        // Endpoints that vanish with an edited or empty selector may leave their Pods running.
         if endpoints == Endpoints::Serving {
             self.is_deselected = false;
         } else {
@@ -61,7 +61,8 @@ impl Record {
         }
     }
 
-    /// Lets the record expire after the grace period if the Pods were deleted, and keeps it otherwise.
+    /// Starts the timer after which a Service counts as having no open connections, if all its Pods have been deleted.
+    /// They may live on for [`GRACE_PERIOD`]. In any other case, stops the timer.
     fn update_expiry(&mut self, endpoints: Endpoints, now: Instant) {
         if endpoints == Endpoints::None && !self.is_deselected {
             self.expires.get_or_insert(now + GRACE_PERIOD);
@@ -84,7 +85,8 @@ impl Draining {
         }
     }
 
-    /// Records a Service's state, and returns whether it may have open connections.
+    /// Records the state of a Service's endpoints, and returns whether it may have open connections. Such a Service
+    /// keeps its addresses and ports even while no endpoint serves, so that the connections can drain.
     pub(super) fn update(
         &mut self,
         name: &Name,
@@ -96,10 +98,12 @@ impl Draining {
         let selector_hash = selector_hash(service);
         let is_in_use = match endpoints {
             Endpoints::Serving => true,
+            // The annotation shows that some node has announced the Service before.
             Endpoints::Unready => service.annotations.get("vipHost").is_some(),
             Endpoints::None => false,
         };
 
+        // A record with another UID is from a deleted Service of the same name.
         let mut record = match self.records.by_service.get(name) {
             Some(record) if record.uid_hash == uid_hash => *record,
             _ if is_in_use => Record { uid_hash, selector_hash, ..Record::default() },
@@ -114,9 +118,9 @@ impl Draining {
         record.update_deselection(service, endpoints, now);
         record.update_expiry(endpoints, now);
 
-        let is_kept = record.expires.is_none_or(|time| now < time);
-        self.records.by_service.set(name, is_kept.then_some(record));
-        is_kept
+        let may_have_connections = record.expires.is_none_or(|time| now < time);
+        self.records.by_service.set(name, may_have_connections.then_some(record));
+        may_have_connections
     }
 
     /// When the result of [`Self::update`] changes without an event.

@@ -34,6 +34,8 @@ pub(super) struct ConflictCheck<'a> {
 }
 
 impl<'a> ConflictCheck<'a> {
+    /// Prepares to check Services' addresses against the `results` of duplicate address detection. `interface` names
+    /// the link on which addresses are probed by default.
     pub(super) fn new(
         rules: &'a Services,
         services: &'a Objects,
@@ -52,8 +54,10 @@ impl<'a> ConflictCheck<'a> {
         }
     }
 
-    /// Removes the addresses that are still being probed from `vips` and from the returned Service.
-    /// Fails if one is in use or all are pending.
+    /// Applies duplicate address detection to a Service's `vips`. Those that are still being probed are removed from
+    /// `vips` and from the returned Service, so that the others can be served already.
+    ///
+    /// Fails if another host uses one of the addresses, or if all are still being probed.
     pub(super) fn check(
         &mut self,
         service: &Arc<Service>,
@@ -72,7 +76,8 @@ impl<'a> ConflictCheck<'a> {
         Ok(Arc::new(reduced))
     }
 
-    /// Requests a probe for each new address, and returns those without a result yet. Fails if one is in use.
+    /// Requests duplicate address detection for each of `vips` that is on-link and in no Service's status yet. Returns
+    /// the addresses that have no result so far. Fails if another host answers for one.
     fn request_probes(
         &mut self,
         service: &Service,
@@ -103,7 +108,8 @@ impl<'a> ConflictCheck<'a> {
         Ok(pending)
     }
 
-    /// Retains the `previous` probes of addresses outside this evaluation.
+    /// Keeps probing the `previous` targets that were not `evaluated` this time, because an incremental evaluation has
+    /// seen only some of the Services.
     pub(super) fn retain_probes(&mut self, previous: &ProbeTargets, evaluated: &BTreeSet<IpAddr>) {
         for (address, segment) in &previous.addresses {
             if !evaluated.contains(address) {
@@ -124,6 +130,7 @@ impl<'a> ConflictCheck<'a> {
         ProbeTargets { addresses, nodes: primary.chain(additional).copied().collect() }
     }
 
+    /// Returns the addresses in the status of any Service. They are collected on first use.
     fn served(&self) -> &HashSet<IpAddr> {
         self.served.get_or_init(|| {
             let published = self.services.values().flat_map(|service| &service.ingress);
@@ -131,7 +138,8 @@ impl<'a> ConflictCheck<'a> {
         })
     }
 
-    /// The segment on which to probe for `vip`; `None` if it is not on-link.
+    /// Returns the Ethernet segment on which to probe whether another host uses `vip`: that of an interface which the
+    /// Service may use, and whose subnet contains the address. Returns `None` if there is none.
     fn probe_segment(&self, service: &Service, vip: IpAddr) -> Option<Segment> {
         let annotated = service.annotations.get("serviceInterface").and_then(VipInterface::read);
         let requested = annotated.as_ref().or(self.rules.interface.as_ref());
@@ -140,9 +148,11 @@ impl<'a> ConflictCheck<'a> {
             let is_candidate = match requested {
                 None => name == self.interface,
                 Some(VipInterface::Named(requested)) => name == requested,
+                // The interface is chosen automatically.
                 Some(_) => true,
             };
-            if !is_candidate || link.mac == Mac::default() {
+            let is_ethernet = link.mac != Mac::default();
+            if !is_candidate || !is_ethernet {
                 continue;
             }
 

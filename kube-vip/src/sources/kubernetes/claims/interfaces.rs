@@ -37,8 +37,10 @@ pub(in super::super) fn check_name(
     Err(ServiceCondition::new("InterfaceRefused", why))
 }
 
-/// The interfaces that Services may request; `None` allows any. `svc_allowed_networks` implies untrusted tenants, so
-/// by default it limits them to the interfaces in the settings.
+/// Returns the names of the interfaces on which Services may ask to be announced, or `None` if any is allowed.
+///
+/// Without an explicit list, any is allowed unless `svc_allowed_networks` is set. That setting implies untrusted
+/// tenants, so they are then limited to the `uplink` and the configured interface for Services.
 pub(in super::super) fn allowed(rules: &Services, uplink: &str) -> Option<Arc<[String]>> {
     let is_restricted_by_default =
         rules.networks.is_some() && rules.interface != Some(VipInterface::Auto);

@@ -18,7 +18,11 @@ const CONTROL_PLANE: &str = "plndr-cp-lock";
 /// The owner of each Lease that Services name, phrased to follow "is". `None` if kube-vip may use the Lease.
 pub(super) type LeaseOwners = BTreeMap<LeaseName, Option<String>>;
 
-/// Checks that the Service may use the Lease that it names, and adds that Lease to `named` for lookup.
+/// Checks that a Service may use the election Lease that its `leaseName` annotation names, so that a tenant cannot take
+/// over a Lease of kube-vip or of another program.
+///
+/// Adds the Lease to `named`, which requests a lookup of its owner. The Service waits until `lease_owners` has the
+/// result.
 pub(super) fn check(
     rules: &Services,
     (name, service): (&Name, &Service),
@@ -35,12 +39,13 @@ pub(super) fn check(
         return Err(refused(&lease, &owner));
     }
 
-    if *lease.namespace != *name.namespace && is_of_installation(&lease.name) {
+    let is_in_other_namespace = *lease.namespace != *name.namespace;
+    if is_in_other_namespace && is_of_installation(&lease.name) {
         return Err(refused(&lease, "reserved for a kube-vip installation"));
     }
 
-    // A node rule binds all addresses of a Lease.
-    if selects_nodes(service) && *lease.namespace != *name.namespace {
+    // A Service's choice of nodes applies to all addresses under its Lease, so it must not reach other namespaces.
+    if selects_nodes(service) && is_in_other_namespace {
         return Err(refused(&lease, "beyond the reach of this namespace's node rules"));
     }
 
@@ -55,7 +60,8 @@ pub(super) fn check(
     }
 }
 
-/// What kube-vip itself uses a Lease of this name for, phrased to follow "is".
+/// If kube-vip itself uses a Lease with this `name`, returns its purpose as words that complete the error message
+/// "Lease X is ...".
 fn reserved_for(rules: &Services, name: &str) -> Option<String> {
     if let Some((_, content)) = SERVICE_STORES.iter().find(|(store, _)| *store == name) {
         return Some(format!("the record of {content}"));
@@ -74,7 +80,8 @@ fn reserved_for(rules: &Services, name: &str) -> Option<String> {
     Some(purpose.to_owned())
 }
 
-/// Whether a named installation may keep a record in this Lease, or elect its allocator with it.
+/// Whether `name` has the form `kube-vip-INSTALLATION-SUFFIX` of a Lease in which a named kube-vip installation stores
+/// its state, or with which it elects its address allocator.
 fn is_of_installation(name: &str) -> bool {
     const SUFFIXES: [&str; 7] =
         ["addresses", "allocator", "balancers", "dhcp", "egress", "forwards", "pools"];

@@ -113,23 +113,25 @@ pub(super) struct AdmissionResult {
 }
 
 impl Claims {
-    /// Starts the cluster watches and duplicate address detection.
+    /// Starts the background work for deciding which addresses and Leases Services may use: the watches of the
+    /// cluster's state, and duplicate address detection.
     pub(super) fn start(
         server: &Access,
         manager: &Manager,
         nodes: Option<watch::Receiver<Option<Nodes>>>,
     ) -> Self {
-        let (leases, named) = watch::channel(BTreeSet::new());
+        let (leases, named_leases) = watch::channel(BTreeSet::new());
         let services = manager.services.as_ref();
         let main_lease = services.and_then(|services| super::lease_name(&services.lease).ok());
         let cluster = match main_lease {
-            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named),
+            Some(lease) => cluster_state::follow(server, lease.namespace, nodes, named_leases),
             None => channels::constant(ClusterState::default()),
         };
 
         let (probe_targets, targets) = watch::channel(ProbeTargets::default());
         let probe_results = duplicates::follow(targets);
 
+        // Continue with the previous agent's list of Services that may still have open connections.
         let mut state = State::default();
         if services.is_some() {
             state.draining = Draining::restore(server.saved());
@@ -163,7 +165,9 @@ impl Claims {
         Subscription { cluster: self.cluster.clone(), probe_results: self.probe_results.clone() }
     }
 
-    /// Waits for the initial lists that RBAC permits. Meanwhile the previous agent's data plane keeps serving.
+    /// Waits at startup until the watches have listed their objects, or RBAC has persistently denied listing Nodes.
+    /// Then waits briefly for the cluster state that is needed to admit Services. Meanwhile the previous agent's data
+    /// plane keeps serving.
     pub(super) async fn wait_for_lists(&self, server: &Access, watches: &mut ClusterWatches) {
         tokio::select! {
             () = watches.wait_for_lists(server) => {}
@@ -177,15 +181,18 @@ impl Claims {
         let _ = timeout(STARTUP_TIMEOUT, cluster.wait_for(|state| state.is_synced)).await;
     }
 
-    /// Waits briefly for address probes and Lease lookups. Returns whether any were requested.
+    /// Waits up to [`STARTUP_TIMEOUT`] for the results that Services' admission depends on: the owners of the Leases
+    /// that they name, and duplicate address detection for their addresses. Returns whether any of those was requested.
     pub(super) async fn wait_for_lookups(&self) -> bool {
-        let named = self.leases.borrow().clone();
+        let named_leases = self.leases.borrow().clone();
         let targets = self.probe_targets.borrow().addresses.clone();
         let Subscription { mut cluster, mut probe_results } = self.subscribe();
 
         let lookups = async {
             let _ = cluster
-                .wait_for(|state| named.iter().all(|lease| state.lease_owners.contains_key(lease)))
+                .wait_for(|state| {
+                    named_leases.iter().all(|lease| state.lease_owners.contains_key(lease))
+                })
                 .await;
             let _ = probe_results
                 .wait_for(|results| targets.keys().all(|vip| results.contains_key(vip)))
@@ -193,7 +200,7 @@ impl Claims {
         };
         let _ = timeout(STARTUP_TIMEOUT, lookups).await;
 
-        !named.is_empty() || !targets.is_empty()
+        !named_leases.is_empty() || !targets.is_empty()
     }
 
     /// Subscribes to the cluster state.
@@ -201,8 +208,11 @@ impl Claims {
         self.cluster.clone()
     }
 
-    /// Waits until an admission result may have changed. Returns true if that affects all Services, and false if only
-    /// those at the addresses from [`Self::take_dirty_addresses`].
+    /// Waits for an event that may change which addresses and ports Services may use: a new cluster state, a result of
+    /// duplicate address detection, or the expiry of a port reservation or a drain.
+    ///
+    /// Returns true if all Services must be checked again, and false if only those at the addresses from
+    /// [`Self::take_dirty_addresses`].
     pub(super) async fn changed(&self, subscription: &mut Subscription) -> bool {
         let due = self.state().next_expiry;
         tokio::select! {
@@ -216,7 +226,8 @@ impl Claims {
         }
     }
 
-    /// Adopts the latest probe results and returns the addresses to re-evaluate.
+    /// Returns the addresses whose Services must be checked again, because a port reservation or the result of
+    /// duplicate address detection has changed since the last call. Later checks use the new results.
     pub(super) fn take_dirty_addresses(&self) -> Vec<IpAddr> {
         let mut state = self.state();
         let new = self.probe_results.borrow().clone();
@@ -231,8 +242,10 @@ impl Claims {
         addresses
     }
 
-    /// Runs admission on `services`: all Services, or all that use the addresses in `only`. In the latter case their
-    /// Lease names must be unchanged.
+    /// Decides which of the requested addresses, interfaces, Leases and ports the `services` may use.
+    ///
+    /// If `only` is `None`, `services` are all Services of the cluster. Otherwise they are just those that use these
+    /// addresses, and the names of their Leases must not have changed.
     pub(super) fn admit(
         &self,
         services: &Objects,
@@ -240,14 +253,16 @@ impl Claims {
         inputs: &AdmissionInputs<'_>,
         only: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
+        // Check each Service on its own. Addresses from DHCP need no duplicate address detection.
         let cluster = self.cluster.borrow();
         let probe_results = self.state().probe_results.clone();
         let mut checker = Checker::new(services, inputs, &cluster, &probe_results);
         checker.conflicts.exempt.clone_from(&self.state().leased);
         let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
+        // Request the probes and Lease lookups that the checks need. A partial run must not cancel those of the other
+        // Services.
         let Checker { interfaces, named_leases, mut conflicts, .. } = checker;
-        // A partial run must not cancel the probes and Lease lookups of the other Services.
         match only {
             Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
             None => send_if_changed(&self.leases, named_leases),
@@ -255,12 +270,14 @@ impl Claims {
         let targets = conflicts.probe_targets(inputs.nodes, inputs.published);
         send_if_changed(&self.probe_targets, targets);
 
+        // Find the Services that have no endpoints, but may still have open connections.
         let mut state = self.state();
         if only.is_none() {
             state.draining.retain(services);
         }
         let draining = state.update_draining(&requests, slices);
 
+        // Resolve the conflicts between Services that request the same port of an address.
         let (mut conditions, expiry) =
             port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
         state.next_expiry = earliest(state.next_expiry, expiry);
@@ -272,10 +289,13 @@ impl Claims {
         AdmissionResult { services, refused, draining, conditions, interfaces }
     }
 
-    /// Records the evaluated Services, so that one without endpoints keeps its ports for a while.
+    /// Remembers the Services in the newly evaluated `config`. One that has just lost its endpoints gets a reservation,
+    /// with which it keeps its ports for a while.
     pub(super) fn record_services(&self, config: &Config) {
         let mut state = self.state();
         let State { served, reservations, dirty_addresses, draining, .. } = &mut *state;
+
+        // A Service that is gone has no connections to drain.
         for change in served.changes(&config.services) {
             if change.new.is_none() {
                 draining.remove(change.key);
@@ -294,7 +314,8 @@ impl Claims {
 }
 
 impl State {
-    /// Returns the Services that are kept only for their open connections.
+    /// Records the state of each Service's endpoints, and returns the Services that are draining: they get no new
+    /// connections, but may still have open ones. Notes in `next_expiry` when the first drain ends.
     fn update_draining(
         &mut self,
         requests: &[ServiceRequest<'_>],
@@ -320,7 +341,8 @@ fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
     one.into_iter().chain(other).min()
 }
 
-/// `all` as admission has changed it; `None` if it is unchanged.
+/// Returns a copy of `all` without the `refused` Services, and with the versions from `requests`, from which rejected
+/// addresses and ports have been removed. Returns `None` if that would change nothing.
 fn admitted_services(
     all: &Objects,
     requests: &[ServiceRequest<'_>],
@@ -373,6 +395,7 @@ impl AdmissionResult {
             config.add_service(service);
         }
 
+        // An automatically chosen interface must be one of the allowed ones too.
         if let Some(allowed) = &self.interfaces {
             config.vips.set_interfaces(|_, interface| match interface {
                 VipInterface::Auto => Some(VipInterface::OneOf(Arc::clone(allowed))),
@@ -399,6 +422,8 @@ pub(super) fn is_ours(service: &Service, rules: &Services) -> bool {
     rules.class.serves(service.class.as_deref()) && !service.annotations.is_on("ignore")
 }
 
+/// Builds the configuration entry for a Service that is not served. It has no addresses or ports, and only reports
+/// `condition` as the reason.
 pub(super) fn unserved_service(
     name: &Name,
     service: &Service,

@@ -12,7 +12,11 @@ use crate::plan::features;
 use crate::sources::dns::Names;
 use crate::sources::kubernetes::addresses;
 
-/// The Service without the request that caused `refusal`. It must still pass admission.
+/// Returns a copy of a Service without the edit that caused `refusal`, so that it can keep the addresses in its status.
+/// The copy must be checked again.
+///
+/// Returns `None` if the Service has no address to keep, or if the refusal concerns neither its Lease nor its
+/// addresses.
 pub(super) fn revert(
     service: &Service,
     refusal: &ServiceCondition,
@@ -43,7 +47,8 @@ pub(super) fn revert(
     Some(Arc::new(reverted))
 }
 
-/// The addresses that kube-vip has written to the status. Other load balancers list no ports.
+/// Returns the VIPs that kube-vip has written to the Service's status. Leaves out the entries without ports, which come
+/// from other load balancers, and the external address of a gateway that forwards to the Service.
 fn published_addresses(service: &Service) -> Vec<IpAddr> {
     let gateway = features::external_address(service);
     let entries = service.ingress.iter().filter(|entry| !entry.ports.is_empty());

@@ -20,7 +20,8 @@ pub(crate) fn name(text: &str) -> Result<Name, String> {
     }
 }
 
-/// Returns the VIP and its Service, if it has one.
+/// Parses one entry of kube-keepalived-vip's ConfigMap, which has the form `ADDRESS: [NAMESPACE/SERVICE[:METHOD]]`.
+/// Returns the VIP and its Service, if it has one. The forwarding method is only validated.
 pub(super) fn parse(key: &str, value: &str) -> anyhow::Result<(IpAddr, Option<Name>)> {
     let vip = match key.parse() {
         Ok(vip) if is_unicast(vip) => vip,

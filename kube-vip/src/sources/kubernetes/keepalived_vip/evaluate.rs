@@ -55,7 +55,8 @@ impl Objects<'_> {
             || self.member_addresses().any(|member| member == address)
     }
 
-    /// The named Service as a load balancer Service at `vips`.
+    /// Builds a LoadBalancer Service with the addresses `vips` and the ports of the Service called `name`. It has the
+    /// client affinity that kube-keepalived-vip applies to all Services.
     fn service(&self, name: &Name, vips: &[IpAddr]) -> Service {
         Service {
             annotations: [("loadbalancerIPs", addresses::join(vips).as_str())].into(),
@@ -76,7 +77,11 @@ pub(super) struct Evaluator {
 }
 
 impl Evaluator {
-    /// Adds the VIPs, their Services and the VRRP group to a configuration that has only hosts.
+    /// Adds what kube-keepalived-vip's ConfigMap describes to a configuration that has only hosts: the VIPs, load
+    /// balancers for their Services, and one VRRP group.
+    ///
+    /// The returned Service ports are always empty, because the ports become ordinary load balancers in the
+    /// configuration.
     pub(super) fn evaluate(
         &mut self,
         mut config: Config,
@@ -87,6 +92,8 @@ impl Evaluator {
 
         // A ConfigMap key cannot contain colons, so no VIP is IPv6.
         config.limits.ipv6 = false;
+
+        // The sizes of the eBPF maps are fixed by the first evaluation.
         let limits =
             self.limits.get_or_insert_with(|| capacity::for_services(&config.limits, known));
         config.limits = limits.clone();
@@ -94,17 +101,19 @@ impl Evaluator {
         services::prepare(&mut config);
         let names = Names::default();
         let snapshot = Snapshot::new(objects.nodes, known, &names);
+        let default_lease_only = [None];
         let ports = services::add(
             &mut config,
             (&self.rules, Holding::Interface),
-            &[None],
+            &default_lease_only,
             &snapshot,
             &mut self.cache,
         );
 
         self.elect_by_vrrp(&mut config, objects);
 
-        // No service proxy knows these VIPs, and kube-keepalived-vip checks each Pod, as plain hosts do.
+        // No service proxy knows these VIPs, and kube-keepalived-vip checks the health of each Pod. So the ports are
+        // balanced like those of a host outside Kubernetes.
         for ((vip, ..), balancer) in ports.iter() {
             config.load_balancers.push(with_health_check(balancer, *vip));
         }
@@ -122,7 +131,8 @@ impl Evaluator {
         config.election = Election::Vrrp(Box::new(Vrrp { groups, secret: None, discovered: true }));
     }
 
-    /// Adds the VIPs that have no Service, and expresses the others as load balancer Services.
+    /// Reads the entries of kube-keepalived-vip's ConfigMap. A VIP without a Service is added to `config` directly. The
+    /// others are returned as LoadBalancer Services with their endpoints. Invalid entries become notices.
     fn read_entries(&self, config: &mut Config, objects: &Objects<'_>) -> (Services, Slices) {
         let map = &self.options.config_map;
         let mut services = Services::default();

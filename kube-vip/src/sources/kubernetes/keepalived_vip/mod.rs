@@ -46,7 +46,8 @@ struct Watches {
     members: Watch<BTreeMap<String, NodeAddress>>,
 }
 
-/// Starts the source once all objects have been listed.
+/// Starts the configuration source that replaces kube-keepalived-vip, in which a ConfigMap assigns VIPs to Services.
+/// Returns once all objects have been listed and the first configuration is built.
 ///
 /// # Errors
 /// This Pod or its node cannot be identified.
@@ -104,6 +105,8 @@ impl Node {
         Ok(self.evaluator.evaluate(config, objects))
     }
 
+    /// Rebuilds the configuration whenever a watched object changes, and sends it to `changes` if it differs from
+    /// `current`. Ends once that channel is closed.
     async fn follow(
         mut self,
         mut current: Evaluation,
@@ -126,22 +129,26 @@ impl Node {
     }
 }
 
-/// This node's VIP interface and address, and that address's interface if it is another one.
+/// Determines this node's interface for VIPs and its own IPv4 address. If another interface has that address, its name
+/// is returned too, as an additional uplink.
 fn host(
     manager: &Manager,
     objects: &Objects<'_>,
     links: &links::Links,
 ) -> anyhow::Result<(Host, Option<String>)> {
     let node = &manager.node;
-    let preferred = objects.member_address(node).and_then(|address| locate(links, address));
+
+    // Both are pairs of an interface and an address: the one that this node has as a member of the VRRP group, and the
+    // first from its Node object.
+    let member = objects.member_address(node).and_then(|address| locate(links, address));
     let internal = locate_internal_ip(objects.nodes, node, links);
-    let Some((node_interface, address)) = internal.or(preferred) else {
+    let Some((node_interface, address)) = internal.or(member) else {
         bail!("no interface has an IPv4 address of node {node}; set `hostNetwork: true`");
     };
 
-    let interface = match (&manager.interface, preferred) {
+    let interface = match (&manager.interface, member) {
         (Some(configured), _) => configured,
-        (None, Some((preferred, _))) => preferred,
+        (None, Some((member_interface, _))) => member_interface,
         (None, None) => node_interface,
     };
     let uplink = if node_interface == interface { None } else { Some(node_interface.clone()) };
@@ -193,6 +200,8 @@ impl Watches {
         }
     }
 
+    /// Passes the current objects of all watches to `read`, and marks them as seen. Returns `None` if some watch has
+    /// not completed its first list yet.
     fn try_read<T>(&mut self, read: impl FnOnce(&Objects<'_>) -> T) -> Option<T> {
         Some(read(&Objects {
             entries: self.entries.borrow_and_update().as_ref()?.as_ref(),

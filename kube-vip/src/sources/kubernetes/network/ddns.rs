@@ -10,15 +10,21 @@ use crate::config::{DhcpBindings, DhcpClient};
 use crate::settings::Manager;
 use crate::sources::dns::Names;
 
-/// As in Go kube-vip, the first label is the identifier, and the address is an ordinary VIP. But `chaddr` is not the
-/// node's, or a server would confuse this client with the node's own. No link has it, so replies must be broadcast.
+/// Builds the DHCP identity with which to lease an address for the DNS `name`. As in Go kube-vip, the first label is
+/// the client identifier, and the address becomes an ordinary VIP.
+///
+/// The MAC address (`chaddr`) is generated, because with the node's a server would confuse this client with the node's
+/// own. No interface has that MAC address, so replies must be broadcast.
 pub(super) fn identity(name: &str) -> Identity {
     let label = first_label(name).to_owned();
     let base = identities::with_mac(identities::generate(name));
     Identity { client_id: label.clone(), hostname: label, ddns: true, broadcast: true, ..base }
 }
 
-/// The clients for `vip_ddns`. A node without a record of the lease uses the name's address in DNS.
+/// Returns the DHCP clients that lease addresses for the control plane's DNS names (`vip_ddns`), one for each name and
+/// IP version, with their keys.
+///
+/// `bindings` has the recorded leases, once they have been read. A client without one uses the name's address in DNS.
 pub(in super::super) fn control_plane_clients(
     manager: &Manager,
     names: &Names,
@@ -32,6 +38,7 @@ pub(in super::super) fn control_plane_clients(
     let mut clients = Vec::new();
     for name in &plane.names {
         for wildcard in manager.dhcp.families.wildcards() {
+            // The wildcard address, `0.0.0.0` or `::`, stands for an IP version.
             let identity = Identity { ipv6: wildcard.is_ipv6(), ..identity(name) };
             let key = identities::key(&identity, "control plane");
             let address = match bindings.and_then(|bindings| bindings.get(&key)) {

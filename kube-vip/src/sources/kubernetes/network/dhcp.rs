@@ -83,6 +83,8 @@ impl<'a> Clients<'a> {
         network.annotations = self.annotations;
     }
 
+    /// Ranks a Service for the order in which DHCP identities and quota are handed out. First come those that already
+    /// have a lease, then those whose namespace has one on the same macvlan interface.
     pub(super) fn precedence(&self, name: &Name, service: &Service) -> Precedence {
         let Ok(Some(request)) = request::dhcp(name, service) else { return Precedence::Other };
         let Some(bindings) = self.context.bindings else { return Precedence::Other };
@@ -96,7 +98,10 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// Adds a Service's clients and gives it their addresses. Returns a note if only some are leased.
+    /// Adds the DHCP clients that a Service needs, and rewrites its `loadbalancerIPs` annotation to the addresses that
+    /// it has so far.
+    ///
+    /// Fails if it has no address yet. If only some are missing, returns the reason as a warning.
     pub(super) fn add(
         &mut self,
         name: &Name,
@@ -119,7 +124,8 @@ impl<'a> Clients<'a> {
         Ok(first_error)
     }
 
-    /// Joins a client for each lease that the Service requests, and collects the addresses that it has so far.
+    /// Registers the Service with a DHCP client for each lease that it requests. Returns its fixed addresses and those
+    /// that are leased already, with the reason why the first missing lease is missing.
     fn assign(
         &mut self,
         name: &Name,
@@ -127,6 +133,7 @@ impl<'a> Clients<'a> {
         request: &DhcpRequest,
         group: &Group,
     ) -> Assignment {
+        // A DNS name gets a lease for each of the Service's IP versions, or else for the configured ones.
         let requested = match request.dns_name {
             Some(_) => service.families.or(self.context.dhcp.families).wildcards().collect(),
             None => request.addresses.clone(),
@@ -157,7 +164,8 @@ impl<'a> Clients<'a> {
         Assignment { addresses, leased, first_error }
     }
 
-    /// Records the MAC address and the leased addresses, to be written to the Service.
+    /// Notes the annotations to write to a Service, so that it gets the same DHCP leases again: its generated MAC
+    /// address, and the `leased` addresses.
     fn record_annotations(
         &mut self,
         name: &Name,
@@ -165,7 +173,8 @@ impl<'a> Clients<'a> {
         macvlan: &Macvlan,
         mut leased: Vec<IpAddr>,
     ) {
-        // Keep one address per IP version: the lease, or else the hint, which must survive.
+        // Keep one address per IP version: the lease, or else the address that the annotation already requests, which
+        // must not be lost. The sort is stable, so a lease stays ahead of such a hint.
         leased.extend(&request.hints);
         leased.sort_by_key(IpAddr::is_ipv6);
         leased.dedup_by_key(|address| address.is_ipv6());
@@ -178,8 +187,8 @@ impl<'a> Clients<'a> {
         self.annotations.insert(name.clone(), annotations);
     }
 
-    /// The group for the Service's macvlan or DNS name. The first Service that uses it creates it
-    /// and claims its identity.
+    /// Returns the group of Services that share DHCP clients with this one, because they use the same macvlan interface
+    /// or DNS name. The first Service creates the group, and reserves its MAC address and host name.
     fn get_or_add_group(
         &mut self,
         name: &Name,
@@ -199,7 +208,9 @@ impl<'a> Clients<'a> {
         };
         let is_foreign =
             self.macvlan_owner(&request.link).is_some_and(|owner| owner != &*name.namespace);
-        if is_foreign && rules.networks.is_some() {
+        // `svc_allowed_networks` implies that tenants do not trust each other.
+        let isolates_namespaces = rules.networks.is_some();
+        if is_foreign && isolates_namespaces {
             let text = format!(
                 "macvlan {id} belongs to another namespace; change kube-vip.io/macvlanName"
             );
@@ -237,7 +248,8 @@ impl<'a> Clients<'a> {
         Ok(identity)
     }
 
-    /// The settings that a group's IPv4 and IPv6 clients share.
+    /// Builds the DHCP client settings that the IPv4 and IPv6 clients of a Service share: the interface, the macvlan if
+    /// there is one, and the Kubernetes Lease whose holder runs the client.
     fn template(
         &self,
         name: &Name,
@@ -260,7 +272,7 @@ impl<'a> Clients<'a> {
             })),
         };
 
-        // `leaseName` is not checked before the Service has an address.
+        // The `leaseName` annotation is not used here, because it is validated only once the Service has an address.
         let lease = if has_own_election(rules, service) {
             Some(LeaseName::of_service(name))
         } else {
@@ -290,6 +302,7 @@ impl<'a> Clients<'a> {
         Some(&running.namespace)
     }
 
+    /// Fails if one more DHCP client would exceed the limit of the cluster or of `namespace`.
     fn check_limits(&self, namespace: &str) -> Result<(), ServiceCondition> {
         if self.by_key.len() >= MAX_CLIENTS {
             let why = format!("the cluster has reached its limit of {MAX_CLIENTS} DHCP leases");
@@ -308,7 +321,10 @@ impl<'a> Clients<'a> {
         Ok(())
     }
 
-    /// Adds the Service to its group's client of one IP version, and returns that client's address.
+    /// Registers the Service with the DHCP client that its `group` has for one IP version, and creates that client if
+    /// it is new. `hint` is the address to ask the server for.
+    ///
+    /// Returns the leased address, or a pending condition if there is none yet.
     fn join_client(
         &mut self,
         name: &Name,
@@ -321,8 +337,10 @@ impl<'a> Clients<'a> {
         let key = identities::key(&identity, &group.scope);
 
         let mut client = DhcpClient { identity, hint, ..group.template.clone() };
-        if !self.by_key.contains_key(&key) {
+        let is_new_client = !self.by_key.contains_key(&key);
+        if is_new_client {
             self.check_limits(&name.namespace)?;
+            // It continues with the recorded lease, or else with the address in the Service's status.
             client.address = match self.context.bindings.and_then(|bindings| bindings.get(&key)) {
                 Some(binding) => binding.address,
                 None => self.inherited_address(service, &client),
@@ -338,17 +356,22 @@ impl<'a> Clients<'a> {
         })
     }
 
-    /// The address that a Service has without a record, as after a migration from Go kube-vip. Tenants cannot write
-    /// the status, but they can have another Service's address there by sharing it.
+    /// Returns the address in the Service's status, if its DHCP `client` may treat that as leased although no lease is
+    /// recorded, as after a migration from Go kube-vip.
+    ///
+    /// Tenants cannot write the status, but they can get another Service's address into it by sharing that address. So
+    /// it is inherited only if all Services that have it share the same DHCP client.
     fn inherited_address(&self, service: &Service, client: &DhcpClient) -> Option<IpAddr> {
         let address =
             in_status(service).find(|address| address.is_ipv6() == client.identity.ipv6)?;
+
+        // With a macvlan, a leased address is also in the `requestedIP` annotation, from which the hint comes.
         let is_leased = client.macvlan.is_none() || client.hint == Some(address);
         if !is_leased {
             return None;
         }
 
-        // The address is inherited only if all its other users belong to the same group.
+        // Services share a client if they name the same macvlan, or the same DNS name.
         let group_annotation =
             if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
         let group = service.annotations.get(group_annotation);
@@ -374,13 +397,15 @@ fn by_status_address(services: &Services) -> HashMap<IpAddr, Vec<&Service>> {
     by_address
 }
 
-/// Whether the Service's own annotations describe a recorded lease of either IP version.
+/// Whether `bindings`, the recorded DHCP leases, has an IPv4 or IPv6 lease for this Service: one with the identity,
+/// namespace, macvlan and host name that follow from its own annotations.
 fn has_recorded_lease(
     name: &Name,
     service: &Service,
     request: &DhcpRequest,
     bindings: &DhcpBindings,
 ) -> bool {
+    // A lease's key depends on the interface and on the client's identity.
     let vlan = request::vlan(service);
     let scope = match &vlan {
         Ok(Some((link, _))) => link,
@@ -410,6 +435,8 @@ fn generated_macs(service: &Service) -> impl Iterator<Item = Mac> {
     (0..16).map(|round| identities::generate(&format!("{} {round}", service.uid)))
 }
 
+/// Builds the identity that a Service's DHCP client presents to the server. `mac` is ignored if the lease is for a DNS
+/// name, from which the whole identity is then derived.
 fn identity(service: &Service, request: &DhcpRequest, mac: Option<Mac>) -> Identity {
     if let Some(dns_name) = &request.dns_name {
         return ddns::identity(dns_name);
@@ -428,7 +455,10 @@ fn scope(service: &Service) -> &str {
     service.annotations.get("serviceInterface").unwrap_or_default().trim()
 }
 
-/// Puts leased VIPs on their macvlans. A MAC address can be on only one node, so its VIPs get the same Lease.
+/// Assigns each VIP from DHCP to the interface and macvlan of its client.
+///
+/// A MAC address can be on only one node, so all VIPs and DHCP clients that use it are put under the same Kubernetes
+/// Lease. `leases` are the Leases that all Services share.
 pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option<LeaseName>]) {
     let mut lease_by_mac = HashMap::new();
     for client in network.dhcp.values() {
@@ -439,7 +469,8 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
             vip.interface = client.interface.clone().map(VipInterface::Named);
 
             let Owner::Lease { name: vip_lease, tied } = &mut vip.owner else { return };
-            // A shared Lease is chosen again, by MAC address.
+
+            // A shared Lease was chosen by IP address. Choose it by MAC address instead.
             let is_shared = leases.contains(vip_lease);
             let candidate =
                 if is_shared { shared_lease(leases, &client.identity) } else { vip_lease.clone() };
@@ -447,6 +478,7 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
             // The first VIP of a MAC address decides for the others.
             let mac_lease = lease_by_mac.entry(client.identity.mac).or_insert(candidate);
             vip_lease.clone_from(mac_lease);
+            // `tied` lists only the VIP's other Leases.
             tied.retain(|lease| Some(lease) != vip_lease.as_ref());
         });
     }

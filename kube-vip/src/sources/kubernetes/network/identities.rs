@@ -10,11 +10,14 @@ use crate::config::{DhcpBinding, Macvlan, ServiceCondition};
 use crate::text::quote;
 use crate::view::Mac;
 
-/// The key of a client's record. It is stored, so the derivation must not change.
+/// Returns the key under which a DHCP client's lease is recorded: a hash of its identity and `interface`, followed by
+/// `.v4` or `.v6`. The key is stored, so the derivation must not change.
 pub(super) fn key(identity: &Identity, interface: &str) -> String {
+    const HASH_BYTES: usize = 12;
+
     let digest =
         Sha256::digest(format!("{} {} {interface}", Mac(identity.mac), identity.client_id));
-    let hex: String = digest[..12].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hex: String = digest[..HASH_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
     format!("{hex}.v{}", if identity.ipv6 { 6 } else { 4 })
 }
 
@@ -51,7 +54,8 @@ pub(super) struct Applicant<'a> {
 }
 
 impl Applicant<'_> {
-    /// The running leases of other namespaces and of control planes. They win over an older Service.
+    /// Returns the active DHCP leases whose MAC address and host name the applicant must not reuse, however old its
+    /// Service is. They belong to other namespaces or to control planes, and are not on the applicant's macvlan.
     fn rivals(&self) -> impl Iterator<Item = &DhcpBinding> {
         let bindings = self.context.bindings.into_iter().flat_map(|bindings| bindings.values());
         bindings.filter(|binding| {
@@ -103,6 +107,8 @@ impl Identities {
         Ok(())
     }
 
+    /// Whether `label`, the first part of a host name, is used by another DHCP client, a node, or another namespace's
+    /// lease.
     fn is_label_taken(&self, label: &str, applicant: Applicant<'_>) -> bool {
         let nodes = applicant.context.nodes.keys();
         let rivals = applicant.rivals().map(|rival| &rival.hostname);

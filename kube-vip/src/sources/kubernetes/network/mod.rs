@@ -54,8 +54,10 @@ pub(super) struct Resolved {
     vlans: BTreeSet<String>,
 }
 
-/// Rewrites the Services that use DHCP or a VLAN. `candidates` includes all that are
-/// [involved](is_involved).
+/// Rewrites the Services that use DHCP or a VLAN into ones with a fixed address and interface, so that the usual checks
+/// apply to them. A Service for which that fails is set aside with the reason.
+///
+/// `candidates` is a subset of `all` that includes every such Service.
 pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_>) -> Resolved {
     let mut resolved = Resolved { services: all.clone(), ..Resolved::default() };
 
@@ -67,7 +69,7 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
     resolved.vlans = admit_vlans(&involved, context);
 
     let mut clients = Clients::new(all, context);
-    // The sort is stable, so age still decides among equals.
+    // Services that already have a DHCP lease come first. The sort is stable, so age still decides among equals.
     involved.sort_by_cached_key(|(name, service)| clients.precedence(name, service));
     for (name, service) in involved {
         match resolved.rewrite(name, Service::clone(service), &mut clients, context) {
@@ -111,8 +113,8 @@ fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTree
 }
 
 impl Resolved {
-    /// Returns the Service with its VLAN as the interface and its leases as the addresses, and
-    /// registers both requests.
+    /// Returns `service` with its requested VLAN as its interface, and its DHCP leases as its addresses. Also registers
+    /// the VLAN link and the DHCP clients that it needs.
     fn rewrite(
         &mut self,
         name: &Name,
@@ -147,6 +149,8 @@ impl Resolved {
         Ok(service)
     }
 
+    /// Returns the entry for the VLAN interface `link`, which is created from `vlan` if it is new. Fails if the link is
+    /// not among those that fit into [`MAX_VLANS`].
     fn add_vlan(&mut self, link: String, vlan: Vlan) -> Result<&mut Vlan, ServiceCondition> {
         if !self.vlans.contains(&link) {
             let text = format!(
@@ -164,7 +168,8 @@ impl Resolved {
         self.network.dhcp.values().filter_map(|client| client.address).collect()
     }
 
-    /// Completes a configuration that [`services`](Self::services) have been added to.
+    /// Adds the results of resolving DHCP and VLAN requests to `config`, which must already have the evaluated
+    /// Services: the Services that were set aside, the warnings, and the VLAN links and DHCP clients to create.
     pub(super) fn apply(self, config: &mut Config, context: Context<'_>) {
         let Self { unserved, warnings, mut network, .. } = self;
 
@@ -177,6 +182,7 @@ impl Resolved {
             }
         }
 
+        // Each VLAN link gets the subnets of its Services' VIPs.
         for vlan in network.vlans.values_mut() {
             vlan.subnets = vlan
                 .services
@@ -192,7 +198,8 @@ impl Resolved {
     }
 }
 
-/// The subnet of `vip`, if the settings give its IP version a prefix length that makes one.
+/// Returns the subnet of `vip`, using the prefix length that the settings give for its IP version. Returns `None` if
+/// there is none, or if it does not make a real subnet, as with /32.
 fn subnet(vip: IpAddr, rules: &settings::Services) -> Option<IpNet> {
     let [ipv4_prefix, ipv6_prefix] = rules.prefixes;
     let prefix = if vip.is_ipv4() { ipv4_prefix? } else { ipv6_prefix? };

@@ -35,6 +35,8 @@ pub(in super::super) fn is_involved(service: &Service) -> bool {
         || address_words(service).any(is_unspecified)
 }
 
+/// Returns the addresses or DNS names that a Service requests, unparsed: those in its `loadbalancerIPs` annotation, or
+/// else `spec.loadBalancerIP`.
 fn address_words(service: &Service) -> impl Iterator<Item = &str> {
     let is_annotated = annotated(service).next().is_some();
     let in_spec = if is_annotated { None } else { service.address.as_deref() };
@@ -50,7 +52,7 @@ fn is_unspecified(word: &str) -> bool {
     word.starts_with(['0', ':']) && address(word).is_some_and(|address| address.is_unspecified())
 }
 
-/// At most one address per IP version.
+/// Parses `words` as IP addresses. Returns `None` if one is invalid, or if two have the same IP version.
 fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
     let mut addresses = Vec::new();
     for word in words {
@@ -63,7 +65,8 @@ fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>>
     Some(addresses)
 }
 
-/// Parses the Service's DHCP request; `None` if it asks for no lease.
+/// Parses a Service's request for DHCP leases, or returns `None` if it makes none. It asks for one with the address
+/// `0.0.0.0` or `::`, or with a DNS name and the `ddns` annotation.
 pub(in super::super) fn dhcp(
     name: &Name,
     service: &Service,
@@ -84,6 +87,8 @@ pub(in super::super) fn dhcp(
     Ok(Some(request))
 }
 
+/// Builds the request to lease addresses for a DNS name. Fails unless that name is all that `words`, the Service's
+/// requested addresses, contain.
 fn ddns_request(words: &[&str]) -> Result<DhcpRequest, ServiceCondition> {
     if let &[name] = words
         && is_dns_name(name)
@@ -93,6 +98,8 @@ fn ddns_request(words: &[&str]) -> Result<DhcpRequest, ServiceCondition> {
     Err(invalid_addresses(words, "a single DNS name, because kube-vip.io/ddns is set"))
 }
 
+/// Builds the DHCP request of a Service that leases its addresses on a macvlan interface, from its annotations. `words`
+/// are its requested addresses, in which `0.0.0.0` and `::` stand for leases.
 fn macvlan_request(
     name: &Name,
     service: &Service,
@@ -110,6 +117,7 @@ fn macvlan_request(
 
     Ok(DhcpRequest {
         addresses,
+        // The default name has the first eight characters of the UID.
         link: link.unwrap_or_else(|| format!("vip-{:.8}", service.uid)),
         mac: parse(service, "hwaddr", "a unicast MAC address like 00:00:6c:12:34:56", unicast_mac)?,
         client_id: hostname.unwrap_or_default().to_owned(),

@@ -10,7 +10,10 @@ use crate::sources::kubernetes::agentless;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::kubernetes::watches::Snapshot;
 
-/// Covers the agents' annotations only as far as a full evaluation depends on them.
+/// Hashes those parts of the Nodes whose change requires evaluating all Services again. `own` is this node's name.
+///
+/// An agent changes its Node's annotation (`peers`) whenever it starts or stops. Only two things that follow from it
+/// are hashed: which nodes run no agent, and the extra addresses that they have `published`.
 pub(super) fn of_nodes(own: &str, snapshot: &Snapshot<'_>, published: &LinkAddresses) -> u64 {
     let mut hasher = DefaultHasher::new();
     snapshot.awaits_nodes.hash(&mut hasher);

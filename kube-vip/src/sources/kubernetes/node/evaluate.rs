@@ -30,7 +30,8 @@ use crate::sources::links::Links;
 use crate::view::LastOwned;
 
 impl Node {
-    /// Evaluates incrementally if that is possible, and otherwise in full.
+    /// Returns how the `current` configuration changes after an event, of which `scope` says what it may affect.
+    /// Evaluates only the affected Services if possible, and otherwise everything.
     pub(super) fn evaluate_change(
         &self,
         cluster: &mut ClusterWatches,
@@ -81,6 +82,7 @@ impl Node {
             return None;
         }
 
+        // The fastest case: only the backends of some ports need to be replaced.
         let mut catalog = self.catalog();
         let dirty_addresses = self.claims.take_dirty_addresses();
         let have_only_endpoints_changed = dirty_addresses.is_empty()
@@ -93,13 +95,14 @@ impl Node {
             return Some(Change::Ports(ports));
         }
 
+        // Otherwise evaluate the changed Services, and those that share an address with them.
         let links = self.links.borrow().clone();
         let vips = self.control_plane_vips(snapshot.names);
         let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
         let inputs = self.evaluation_inputs(snapshot, (&links, &published), &vips)?;
 
-        // The catalog sees the Services as the features have rewritten them, so it must compare
-        // with its own last input.
+        // Optional features such as DHCP rewrite the Services before the catalog evaluates them. The changes must
+        // therefore be computed against the rewritten Services of the last evaluation.
         let (last_input, last_output) = self.feature_steps().last.take()?;
         let delta = Delta { services: last_input, ..delta };
         let (mut config, ports) = self.add_services(services, &inputs, |services| {
@@ -116,14 +119,18 @@ impl Node {
         Some(Change::All(Box::new(config), ports))
     }
 
-    /// Whether the Nodes have changed in a part that the digest covers. Only those parts need a full evaluation.
+    /// Whether the Nodes have changed since the last full evaluation in a way that requires another. That is detected
+    /// by a hash of their relevant parts.
     fn has_new_nodes_digest(&self, snapshot: &Snapshot<'_>, current: &Config) -> bool {
         let published = link_addresses::published(snapshot.nodes, &current.link_addresses);
         let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
         digest != self.nodes_digest.load(Ordering::Relaxed)
     }
 
-    /// Runs the catalog's `evaluate` between the steps of the optional features.
+    /// Evaluates `services` together with the optional features, such as DHCP and UPnP. The features first rewrite the
+    /// Services, `evaluate` turns those into a configuration, and the features then add their own settings to it.
+    ///
+    /// Returns `None` if `evaluate` does.
     fn add_services(
         &self,
         services: &Services,
@@ -132,6 +139,8 @@ impl Node {
     ) -> Option<(Config, ServicePorts)> {
         let AdmissionInputs { rules, nodes, interface, control_plane, links, .. } =
             inputs.admission_inputs;
+
+        // Gather the features' inputs, which include what their drivers have published, such as DHCP leases.
         let published = &self.feature_data.borrow().clone();
         let context = network::Context {
             rules,
@@ -150,6 +159,7 @@ impl Node {
         let feature_inputs =
             Inputs { settings: rules, published, control_planes: &control_planes, api_server };
 
+        // Rewrite the Services. Their DHCP clients have already checked the leased addresses for conflicts.
         let resolved = self.feature_steps().resolve(
             services,
             context,
@@ -172,7 +182,10 @@ impl Node {
         self.catalog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The inputs for evaluating Services; `None` if Services are disabled.
+    /// Bundles what is needed to evaluate Services, besides the Services themselves. Returns `None` if Services are
+    /// disabled.
+    ///
+    /// `published` has the nodes' addresses on additional interfaces, and `control_plane` the control plane's VIPs.
     fn evaluation_inputs<'a>(
         &'a self,
         snapshot: &Snapshot<'a>,
@@ -252,8 +265,8 @@ impl Node {
         wanted
     }
 
-    /// Builds the whole configuration and the Service ports. `published` holds the nodes' extra
-    /// addresses from the last evaluation.
+    /// Builds this node's whole configuration and the Service ports from a `snapshot` of the cluster. `published` holds
+    /// the nodes' addresses on additional interfaces, as of the last evaluation.
     fn config(
         &self,
         snapshot: &Snapshot<'_>,
@@ -267,9 +280,11 @@ impl Node {
         let agentless = agentless::nodes(&self.manager.node, snapshot.nodes, &published);
         Arc::make_mut(&mut config.features).agentless_nodes = Arc::new(agentless);
 
+        // Later changes of Nodes need another full evaluation only if they change this hash.
         let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
         self.nodes_digest.store(digest, Ordering::Relaxed);
 
+        // Add the Services if they are enabled. Otherwise small eBPF maps suffice.
         let mut ports = ServicePorts::default();
         if let Some(inputs) = self.evaluation_inputs(snapshot, (&links, &published), &vips) {
             self.prepare_for_services(&mut config, snapshot);
@@ -289,7 +304,8 @@ impl Node {
         Ok((config, ports))
     }
 
-    /// The configuration without Services.
+    /// Builds the configuration without Services: the control plane with its `vips`, the peers, WireGuard tunnels and
+    /// routing. Also adds notices about node names that are not found.
     fn base_config(
         &self,
         snapshot: &Snapshot<'_>,
@@ -329,8 +345,8 @@ impl Node {
         Some(format!("cp_preferred_node is {name}, but no such Node has joined; check the name"))
     }
 
-    /// Adds the settings that Services need. The map sizes and the formerly owned addresses are
-    /// determined only once.
+    /// Adds the settings that Services need to `config`. Two of them are fixed when they are first determined: the
+    /// sizes of the eBPF maps, and the addresses that this node announced before the agent started.
     fn prepare_for_services(&self, config: &mut Config, snapshot: &Snapshot<'_>) {
         services::prepare(config);
         config.mirror = self.mirror();
@@ -346,6 +362,8 @@ impl Node {
         }
     }
 
+    /// Returns the addresses in the status of the Services whose `vipHost` annotation says that this node announces
+    /// them.
     fn owned_addresses(&self, services: &Services) -> LastOwned {
         let mut addresses = BTreeSet::new();
         for service in services.values() {
@@ -358,7 +376,8 @@ impl Node {
         LastOwned(Arc::new(addresses))
     }
 
-    /// A copy of `base` with all Services; `None` until they and their tunnels are known.
+    /// Returns a copy of `base` to which all Services are added, and their ports. Returns `None` until the Services
+    /// have been listed and, in WireGuard mode, the tunnels are known.
     fn with_all_services(
         &self,
         base: &Config,
@@ -397,6 +416,7 @@ impl Node {
         config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
     }
 
+    /// Returns the settings for mirroring the traffic of the Services' interface to another one, if that is configured.
     fn mirror(&self) -> Option<Mirror> {
         let services = self.manager.services.as_ref()?;
         let source = match &services.interface {

@@ -18,7 +18,10 @@ use crate::sources::links::{self, Links};
 use crate::sources::preflight;
 use crate::view::Mac;
 
-/// Selects the uplinks, and corrects the interfaces in the settings. Also returns this node's interfaces without VIPs.
+/// Selects the uplinks, which are the interfaces that carry VIP traffic, and corrects the interface names in the
+/// settings. In ARP mode, waits for the first uplink to get its addresses.
+///
+/// Also returns a channel with this node's interfaces, from which the VIPs are filtered out.
 pub(super) async fn select_interfaces(
     manager: &mut Manager,
 ) -> anyhow::Result<(Uplinks, watch::Receiver<Links>)> {
@@ -43,12 +46,14 @@ fn unset_tunnel_interface(manager: &mut Manager, links: &Links) {
     let Some(name) = &manager.interface else { return };
     let name = preflight::primary_name(name, links).unwrap_or(name);
 
-    if links.get(name).is_none_or(|link| link.mac == Mac::default()) {
+    let is_ethernet = links.get(name).is_some_and(|link| link.mac != Mac::default());
+    if !is_ethernet {
         manager.interface = None;
     }
 }
 
-/// Replaces `vip_servicesinterface` with its primary name, or unsets it if it carries no traffic.
+/// Corrects the setting `vip_servicesinterface`. An alternative name of the interface is replaced with its primary
+/// name. A device that carries no traffic, such as `lo`, is unset, so that Services use the uplink `interface`.
 fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Links) {
     let Some(services) = &mut manager.services else { return };
     let Some(VipInterface::Named(name)) = &mut services.interface else { return };
@@ -72,6 +77,7 @@ fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Li
 impl Node {
     /// Adds the interfaces besides the first uplink on which traffic may arrive or leave.
     pub(super) fn add_uplinks(&self, config: &mut Config, links: &Links) {
+        // These have the node's address or the Services, or lead to a BGP router or the default gateway.
         let mut uplinks = BTreeSet::new();
         uplinks.extend(self.node_interface(links, config));
         uplinks.extend(self.services_interface(links));
@@ -82,6 +88,7 @@ impl Node {
         }
         config.uplinks.extend(uplinks);
 
+        // An address pool may name further interfaces on which its addresses are reachable.
         for reach in config.features.reaches().values() {
             for name in &reach.interfaces {
                 if config.interfaces().all(|uplink| uplink != name) {
@@ -91,7 +98,8 @@ impl Node {
         }
     }
 
-    /// The interface with this node's address, if it has peers and that is not the VIP interface.
+    /// Returns the Ethernet interface that has this node's own address, where peers' traffic arrives. Returns `None` if
+    /// there are no peers, or if it is the VIP interface.
     fn node_interface(&self, links: &Links, config: &Config) -> Option<String> {
         if config.remote_peers.is_empty() {
             return None;
@@ -118,11 +126,13 @@ impl Node {
         Some(name.clone())
     }
 
-    /// This node's address in each family: from its Node object, or else the first on its uplink.
+    /// Returns this node's own IPv4 and IPv6 address, as far as it has them. Each comes from its Node object, or else
+    /// is the first on its uplink. VIPs and link-local addresses do not count.
     pub(super) fn addresses(&self, links: &Links, nodes: &Nodes, vips: &[IpAddr]) -> Vec<IpAddr> {
         let assigned: Vec<IpAddr> =
             links.values().flat_map(|link| &link.addresses).map(IpNet::addr).collect();
 
+        // Addresses from the Node object count only if an interface really has them.
         let mut candidates: Vec<IpAddr> = Vec::new();
         if let Some(node) = nodes.get(&self.manager.node) {
             candidates.extend(node.addresses.iter().filter(|address| assigned.contains(address)));

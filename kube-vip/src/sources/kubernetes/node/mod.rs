@@ -89,7 +89,11 @@ pub async fn follow_with_dhcp(
     Ok((source, watches))
 }
 
-/// Like [`follow`], with the data that optional features pass through `publisher`.
+/// Starts the Kubernetes configuration source: builds this node's first configuration, and spawns the task that keeps
+/// it up to date. Also returns the watches that other parts of the agent share.
+///
+/// `leases` are the Leases that Service addresses are sharded over. Optional features, such as DHCP, pass their data in
+/// through `publisher`.
 pub(crate) async fn follow_with_features(
     mut manager: Manager,
     options: &ManagerOptions,
@@ -131,6 +135,7 @@ pub(crate) async fn follow_with_features(
     let tunnels = node.wait_for_inputs(&mut cluster).await;
 
     node.choose_leases(*cluster.taken_leases.borrow_and_update());
+
     // The first evaluation covers all changes so far. It also requests probes and Lease lookups,
     // and is repeated with their results.
     node.links.mark_unchanged();
@@ -166,7 +171,8 @@ pub fn least_limits(manager: &Manager) -> Limits {
     }
 }
 
-/// The Lease of each shard; `None` means the agent's default Lease.
+/// Returns the Lease of each shard, over which the Services' addresses are spread. `None` stands for the agent's
+/// default Lease, which the first shard uses unless a control plane needs it.
 fn shard_leases(manager: &Manager, shards: &Shards) -> Vec<Option<LeaseName>> {
     let mut leases = Vec::new();
     for name in shards.names() {
@@ -234,7 +240,8 @@ struct Triggers {
 }
 
 impl Node {
-    /// Waits for everything that the first evaluation needs. Returns the watch of the WireGuard tunnels.
+    /// Waits at startup for everything that the first configuration depends on: the cluster's objects, the WireGuard
+    /// tunnels, the Node labels that Services select, and DNS names. Returns the watch of the tunnels.
     async fn wait_for_inputs(
         &mut self,
         cluster: &mut ClusterWatches,
@@ -261,7 +268,8 @@ impl Node {
         tunnels
     }
 
-    /// Moves Services to a Lease of their own while another load balancer uses the usual one.
+    /// Chooses the Leases over which the Services' addresses are spread. They are normally the configured shards. While
+    /// another load balancer has `taken` the usual Lease, all Services move to this installation's own.
     fn choose_leases(&mut self, taken: TakenLeases) {
         self.taken_leases = taken;
         self.leases = match &self.shards {
@@ -274,6 +282,7 @@ impl Node {
         };
     }
 
+    /// Collects the watches that other parts of the agent need too, so that each resource is watched only once.
     fn shared_watches(&self, cluster: &ClusterWatches, config: &Config) -> Watches {
         let link_address_updates =
             link_addresses::watch_own(config.local_peer.clone(), self.links.clone());
@@ -295,7 +304,8 @@ impl Node {
         }
     }
 
-    /// Sends each change of the configuration, until the receiver is dropped.
+    /// Rebuilds the configuration whenever one of its inputs changes, and sends each difference from `current` to
+    /// `changes`, until that channel closes. Pauses after each evaluation to limit the CPU load.
     async fn follow(
         mut self,
         mut current: (Config, ServicePorts),
@@ -315,7 +325,8 @@ impl Node {
         };
 
         loop {
-            // Covers a Service that arrived just before the last snapshot.
+            // A Service may select Nodes by their labels. The first fetch is for one that arrived just before the last
+            // evaluation, and the second for the new change.
             cluster.fetch_labels().await;
             let Some(mut scope) = self.wait_for_change(&mut cluster, &mut triggers, &changes).await
             else {

@@ -13,8 +13,8 @@ pub(in super::super) fn selects_nodes(service: &Service) -> bool {
         .any(|name| text(service, name).is_some())
 }
 
-/// Reads the Service's node annotations. An invalid preference or failback time only adds a
-/// warning.
+/// Reads the annotations with which a Service restricts or prefers the nodes that announce its addresses. An invalid
+/// preference or failback time only adds to `warnings`.
 ///
 /// # Errors
 /// `nodes` is invalid. Ignoring it would announce the address from nodes that it was meant to exclude.
@@ -30,7 +30,10 @@ pub(in super::super) fn node_rule(
     }
 
     match read(service, "preferred-nodes", str::parse) {
-        Ok(Some(selector)) => rule.preferred.push((1, selector)),
+        Ok(Some(selector)) => {
+            let weight = 1;
+            rule.preferred.push((weight, selector));
+        }
         Ok(None) => {}
         Err(warning) => warnings.push(warning),
     }
@@ -44,6 +47,7 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     Ok(Duration::from_secs(seconds.into()))
 }
 
+/// Parses the Service's annotation `kube-vip.io/NAME` with `parse`. Returns `None` if it is absent or blank.
 fn read<T>(
     service: &Service,
     name: &str,

@@ -19,10 +19,11 @@ pub(super) fn allowed<'a>(advertisements: &[&'a Advertisement]) -> Vec<&'a Strin
     advertisements.iter().flat_map(|advertisement| &advertisement.interfaces).collect()
 }
 
-/// Sets the interface of `exposure` to one of `allowed`, or to any if that is empty.
+/// Chooses the interface on which a pool's `address` is announced, and stores it in `exposure`. `allowed` lists the
+/// pool's interfaces; if it is empty, any will do.
 ///
-/// An allowed interface that was asked for stays. Otherwise it is the one in the address's subnet, else the first.
-/// The pool's other interfaces then answer too.
+/// An interface that was requested stays if it is allowed. Otherwise the choice is the allowed interface in the
+/// address's subnet, then the first allowed one, then the `uplink`. The pool's other interfaces then answer too.
 pub(super) fn choose(
     exposure: &mut Exposure,
     address: IpAddr,
@@ -38,6 +39,7 @@ pub(super) fn choose(
         return;
     }
 
+    // Find the allowed interfaces that this node has, by their primary names.
     let mut existing: Vec<&String> =
         allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)).collect();
     existing.retain(|name| links.contains_key(*name));
@@ -51,6 +53,8 @@ pub(super) fn choose(
     if is_guess && exposure.rule.routes.is_none() {
         exposure.warnings.push(guessed(address, chosen));
     }
+
+    // `None` stands for the uplink.
     exposure.interface =
         if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
     exposure.reach.interfaces = other_interfaces(existing, chosen, links);

@@ -26,6 +26,8 @@ use crate::config::{
 use crate::settings::{Lease, Manager, Mode, Services};
 use crate::sources::links::Links;
 
+/// Returns where the address pools are defined: a ConfigMap, MetalLB's resources, and the Lease in which the agents
+/// keep their record of the pools.
 pub(super) fn sources(rules: &Services, installation: &Installation) -> Sources {
     let lease =
         Lease { namespace: None, name: installation.store(POOLS_STORE), ..rules.lease.clone() };
@@ -65,7 +67,7 @@ impl Exposure {
         service.policy == "Local" && !self.routing_nodes.is_empty()
     }
 
-    /// The exposure of an address to which no pool or node rule applies.
+    /// Returns how a Service's address is announced by default, when no pool or node annotation applies to it.
     pub(super) fn from_settings(rules: &Services, service: &Service) -> Self {
         Self {
             announce: rules.announce,
@@ -119,15 +121,17 @@ impl Advertised<'_> {
         all.any(|advertisement| !advertisement.services.is_empty())
     }
 
-    /// Makes `nodes` prefer those that can announce the route, if that depends on the owner.
+    /// Makes the election rule `nodes` prefer the `routing_nodes`, which can announce the address's route, if only the
+    /// elected node announces that route.
     fn prefer_routing_nodes(&self, nodes: &mut NodeRule, routing_nodes: &Selector) {
-        // Only the owner announces the route of an elected address, unless that is on a link too.
+        // If the address is also announced on a link, other nodes announce its route too, unless it is used for egress.
         let needs_owner = !self.is_on_link() || self.service.annotations.is_on("egress");
         if !needs_owner || *routing_nodes == nodes.eligible {
             return;
         }
 
         nodes.preferred.push((ROUTING_WEIGHT, routing_nodes.clone()));
+        // In a pool from MetalLB, the address by default returns to a preferred node at once.
         if self.is_metallb() {
             nodes.failback.get_or_insert(Duration::ZERO);
         }
@@ -165,6 +169,8 @@ impl<'a> Pools<'a> {
         let mut exposure = Exposure::from_settings(self.rules, service);
         let pool = self.pool(address, &mut exposure.warnings);
 
+        // An advertisement says by which method, and from which nodes, a pool is announced. An address outside any pool
+        // gets an unrestricted one, if the Service has node annotations to apply.
         let unlimited = Advertisement::default();
         let advertisements = match pool {
             Some(pool) => self.advertisements(pool, name, &mut exposure.warnings)?,
@@ -184,14 +190,16 @@ impl<'a> Pools<'a> {
         Ok(exposure)
     }
 
+    /// Whether the Service's address may be announced only if it is in a pool, as with MetalLB. That applies while
+    /// kube-vip replaces MetalLB, unless the Service names its addresses in kube-vip's way or the pools have been lost.
     fn requires_pool(self, service: &Service) -> bool {
         self.policy.metallb.is_some()
             && !service.has_own_addresses()
             && !self.policy.has_lost_pools()
     }
 
-    /// Sets the method, election, routes, interface and Lease of `exposure` from the advertisements
-    /// and the Service's annotations.
+    /// Fills in `exposure`, which says how one address is announced, from its pool's advertisements and the Service's
+    /// annotations: by ARP or by routes, from which nodes, on which interface, and under which Lease.
     fn apply_advertisements(
         self,
         exposure: &mut Exposure,
@@ -202,6 +210,7 @@ impl<'a> Pools<'a> {
             exposure.announce = self.method(first);
         }
 
+        // Decide which nodes may hold the address, and whether one of them must be elected.
         let service_rule = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
         let mut nodes = node_rule(advertised.primary(), &service_rule);
         self.check_node_rule(&nodes, &mut exposure.warnings)?;
@@ -223,6 +232,7 @@ impl<'a> Pools<'a> {
             nodes.failback = None;
         }
 
+        // An address with its own rule for nodes cannot use the Lease that all Services share.
         let has_rule = nodes != NodeRule::default();
         if has_rule && exposure.is_elected {
             exposure.rule.nodes = Some(nodes);
@@ -231,7 +241,8 @@ impl<'a> Pools<'a> {
         Ok(())
     }
 
-    /// Fails if no node is eligible, and warns of each preference that no node matches.
+    /// Fails if no node matches the selector of eligible nodes in `rule`. Adds a warning for each selector of preferred
+    /// nodes that matches none.
     fn check_node_rule(
         self,
         rule: &NodeRule,
@@ -240,6 +251,7 @@ impl<'a> Pools<'a> {
         self.check_nodes(&rule.eligible)?;
 
         for (_, selector) in &rule.preferred {
+            // A condition that `waits` only means that the nodes' labels have not been listed yet.
             if let Err(condition) = self.check_nodes(selector)
                 && !condition.waits
             {
@@ -249,6 +261,8 @@ impl<'a> Pools<'a> {
         Ok(())
     }
 
+    /// Whether one elected node must hold the address, as opposed to every node announcing a route to it. `announce` is
+    /// the method by which it is announced.
     fn needs_election(
         self,
         advertised: &Advertised<'_>,
@@ -262,14 +276,16 @@ impl<'a> Pools<'a> {
             || has_own_election(self.rules, advertised.service)
     }
 
-    /// Sets this node's routes, and which nodes may announce any. `own` is the Service's rule, and `combined` includes
-    /// the pool's.
+    /// Stores in `exposure` the routes that this node announces for an address, and a selector for all nodes that can
+    /// announce one. Warns if there is no such node.
+    ///
+    /// `service_rule` has the Service's own restrictions on nodes, and `combined_rule` also those of its pool.
     fn add_routes(
         self,
         exposure: &mut Exposure,
         advertised: &Advertised<'_>,
-        own: &NodeRule,
-        combined: &NodeRule,
+        service_rule: &NodeRule,
+        combined_rule: &NodeRule,
         config: &Config,
     ) {
         let address = advertised.address;
@@ -277,23 +293,27 @@ impl<'a> Pools<'a> {
         let request = routes::Request {
             address,
             advertisements: routed,
-            nodes: &own.eligible,
+            nodes: &service_rule.eligible,
             is_metallb: advertised.is_metallb(),
         };
         routes::add(self, &request, config, exposure);
 
-        let with_router: Vec<Selector> = routed
+        let nodes_with_router: Vec<Selector> = routed
             .iter()
             .map(|advertisement| routes::nodes(self.policy, self.manager, advertisement))
             .collect();
-        let eligible = if advertised.is_on_link() { &own.eligible } else { &combined.eligible };
-        exposure.routing_nodes = Selector::union(&with_router).and(eligible);
+        // If the address is also on a link, the combined rule has the nodes for that link, which do not limit routes.
+        let eligible =
+            if advertised.is_on_link() { &service_rule.eligible } else { &combined_rule.eligible };
+        exposure.routing_nodes = Selector::union(&nodes_with_router).and(eligible);
 
         if let Some(warning) = self.unroutable(address, routed, exposure) {
             exposure.warnings.push(warning);
         }
     }
 
+    /// Chooses the interface on which this node announces an address, among those that the pool's layer 2
+    /// advertisements allow for this node. Stores it in `exposure`.
     fn choose_interface(
         self,
         exposure: &mut Exposure,
@@ -308,22 +328,26 @@ impl<'a> Pools<'a> {
         interface::choose(exposure, advertised.address, &allowed, self.links, &config.interface);
     }
 
-    /// The Lease of the Service or of its pool, if the address cannot use the shared one.
+    /// Returns the Lease with which the address's owner is elected, or `None` for the one that all Services share.
+    ///
+    /// All addresses under a Lease move together. So an address with restrictions gets its pool's Lease if they are the
+    /// same for the whole pool, and otherwise the Service's own. `has_rule` says that some nodes are required or
+    /// preferred.
     fn lease(self, advertised: &Advertised<'_>, has_rule: bool) -> Option<LeaseName> {
         let service = advertised.service;
-        let is_limited = has_rule || advertised.selects_interfaces();
+        let is_restricted = has_rule || advertised.selects_interfaces();
         let is_mixed = advertised.is_on_link() && advertised.is_routed();
 
         let has_own_rule = has_rule && selects_nodes(service);
         // With policy Local, the service proxy serves only on a node with a Pod.
         let follows_pods =
-            service.policy == "Local" && (is_limited || advertised.is_metallb() || is_mixed);
-        let differs_within_pool = is_limited && advertised.selects_services();
+            service.policy == "Local" && (is_restricted || advertised.is_metallb() || is_mixed);
+        let differs_within_pool = is_restricted && advertised.selects_services();
         if has_own_rule || follows_pods || differs_within_pool {
             return Some(LeaseName::of_service(advertised.name));
         }
 
-        if !is_limited {
+        if !is_restricted {
             return None;
         }
         let (pool, _) = advertised.pool?;
@@ -347,7 +371,8 @@ impl<'a> Pools<'a> {
         Some((name, pool))
     }
 
-    /// Why no node can announce an address's route.
+    /// Returns a warning if no node can announce a route to `address`: no BGP peer of the `routed` advertisements has
+    /// its IP version, or no eligible node has such a peer.
     fn unroutable(
         self,
         address: IpAddr,
@@ -375,7 +400,8 @@ impl<'a> Pools<'a> {
         }
     }
 
-    /// With policy Local, only a node with a Pod announces a route.
+    /// Returns a warning if none of the nodes that may announce the address's route runs a serving Pod. With
+    /// `externalTrafficPolicy: Local`, only a node with such a Pod announces the route.
     pub(super) fn local_pod_warning(
         self,
         exposure: &Exposure,
@@ -398,6 +424,8 @@ impl<'a> Pools<'a> {
         )))
     }
 
+    /// Returns how an advertisement is announced: on the link by ARP, to routers by BGP, or by default as the settings
+    /// say.
     fn method(self, advertisement: &Advertisement) -> Announce {
         match advertisement.method {
             None => self.rules.announce,
@@ -406,7 +434,8 @@ impl<'a> Pools<'a> {
         }
     }
 
-    /// The pool's advertisements that apply to a Service, and that this agent can make. There is at least one.
+    /// Returns the advertisements of `pool` that select a Service, and that this agent can carry out. Those that it
+    /// cannot, for example for lack of a BGP router, become `warnings`. Fails if none remains.
     fn advertisements(
         self,
         pool: Pool<'a>,
@@ -441,7 +470,8 @@ impl<'a> Pools<'a> {
         Ok(usable)
     }
 
-    /// Why this agent cannot make an advertisement, phrased to follow "announced by".
+    /// Returns why this agent cannot carry out an advertisement, or `None` if it can. The text completes the message
+    /// "pool X is to be announced by ...".
     fn obstacle(self, advertisement: &Advertisement, pool: &NamedPool) -> Option<&'static str> {
         let method = self.method(advertisement);
         if method == Announce::Link && self.manager.mode != Mode::Arp {
@@ -472,6 +502,7 @@ impl<'a> Pools<'a> {
             return Ok(());
         }
 
+        // Report a problem now that would otherwise only show after the takeover.
         if let Some(warning) = exposure.warnings.first() {
             let text = format!("once MetalLB's speakers are gone, {}", warning.text);
             return Err(ServiceCondition::new(warning.reason, text));
@@ -482,6 +513,7 @@ impl<'a> Pools<'a> {
         Err(ServiceCondition { reason: "LeftToMetalLB", text: text.to_owned(), waits: true })
     }
 
+    /// Fails unless some Node has labels that match `eligible`. An empty selector matches all.
     fn check_nodes(self, eligible: &Selector) -> Result<(), ServiceCondition> {
         if eligible.is_empty() {
             return Ok(());
@@ -503,7 +535,8 @@ pub(super) const POOL_INFIX: &str = "-pool-";
 /// Outweighs any sum of preferences.
 const ROUTING_WEIGHT: u32 = 1 << 20;
 
-/// A Service can narrow its pool's eligible nodes, and replace its preference.
+/// Combines the node selection of a pool's `advertisements` with a Service's `own`. The Service can narrow the eligible
+/// nodes, and replace the preferred nodes and the failback delay.
 fn node_rule(advertisements: &[&Advertisement], own: &NodeRule) -> NodeRule {
     let pool_nodes =
         Selector::union(advertisements.iter().map(|advertisement| &advertisement.nodes));
@@ -526,6 +559,8 @@ fn node_rule(advertisements: &[&Advertisement], own: &NodeRule) -> NodeRule {
     }
 }
 
+/// Builds the condition for a Service in a pool that has no advertisement for it. That is an error in a pool from
+/// MetalLB, but in kube-vip's own pools it is a deliberate setting.
 fn no_advertisement(name: &str, pool: &NamedPool) -> ServiceCondition {
     if pool.is_metallb {
         return not_announced(format!(

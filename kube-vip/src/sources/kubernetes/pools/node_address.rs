@@ -12,10 +12,11 @@ impl Pools<'_> {
         addresses.iter().any(|address| self.policy.node_ports(*address).is_some())
     }
 
-    /// Returns the note for a Service at a node's own addresses.
+    /// Checks whether a Service's `addresses` are those of nodes, which a pool may hand out for certain ports. If so,
+    /// returns an informational condition, because kube-vip then only writes the status. Otherwise returns `None`.
     ///
     /// # Errors
-    /// It has other addresses too, or a port that the pool does not allow.
+    /// The Service mixes node addresses with others, or has a port that the pool does not allow.
     pub(in super::super) fn node_address(
         self,
         service: &Service,

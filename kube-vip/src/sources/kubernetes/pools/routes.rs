@@ -24,6 +24,8 @@ const RESTART_TIME: Duration = Duration::from_secs(120);
 /// RFC 1997.
 const NO_EXPORT: Community = Community::Standard(0xffff, 0xff01);
 
+/// Returns the BGP sessions that the `local` node opens for MetalLB's `BGPPeer` resources. There are none unless
+/// kube-vip replaces MetalLB, or while MetalLB's speaker still has this node's sessions.
 pub(in super::super) fn peerings(policy: &Policy, local: &Peer) -> Vec<Peering> {
     if policy.metallb.as_ref().is_none_or(|metallb| metallb.holds_sessions_of(&local.id)) {
         return Vec::new();
@@ -50,6 +52,7 @@ fn address_of(peer: &BgpPeer) -> RouterAddress {
     }
 }
 
+/// Converts one of MetalLB's `BGPPeer` resources into the settings of a BGP session for the `local` node.
 fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
     let speaker = Speaker {
         local_as: peer.local_as,
@@ -78,6 +81,8 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
     Peering { speaker, router }
 }
 
+/// Whether a BGP advertisement applies to a router. It does if it lists no routers, or lists this one by `name` or by
+/// `address`.
 fn selects_router(
     advertisement: &Advertisement,
     name: Option<&String>,
@@ -93,7 +98,8 @@ fn supports_family(peer: &BgpPeer, address: IpAddr) -> bool {
     peer.dual_stack || peer.address.is_none_or(|router| router.is_ipv4() == address.is_ipv4())
 }
 
-/// Whether any node can have a router for this advertisement, and if given, for this address's IP version.
+/// Whether some node may have a BGP router to which `advertisement` applies: one of MetalLB's `BGPPeer` resources, or
+/// one from kube-vip's settings. With an `address`, a `BGPPeer` must also support its IP version.
 pub(super) fn has_router(
     policy: &Policy,
     manager: &Manager,
@@ -110,11 +116,14 @@ pub(super) fn has_router(
     }
 
     let Some(bgp) = &manager.bgp else { return false };
+    // Routers from a Secret or from Node annotations can appear at any time.
     let has_dynamic_routers = bgp.secret.is_some() || bgp.annotations.is_some();
     has_dynamic_routers
         || bgp.routers.iter().any(|router| selects_router(advertisement, None, &router.address))
 }
 
+/// Whether some node matches the node selectors of both a BGP `peer` and an `advertisement`. True if the peer has no
+/// selector.
 fn have_common_node(policy: &Policy, peer: &BgpPeer, advertisement: &Advertisement) -> bool {
     if peer.nodes.is_empty() {
         return true;
@@ -124,9 +133,10 @@ fn have_common_node(policy: &Policy, peer: &BgpPeer, advertisement: &Advertiseme
     nodes.values().any(|labels| peer.nodes.matches(labels) && advertisement.nodes.matches(labels))
 }
 
-/// The nodes that an advertisement selects, and that have one of its routers.
+/// Returns a selector for the nodes that `advertisement` selects, and that have a session with one of its BGP routers.
 pub(super) fn nodes(policy: &Policy, manager: &Manager, advertisement: &Advertisement) -> Selector {
     let mut selectors = Vec::new();
+    // With BGP in kube-vip's own settings, any node may have a router. The empty union then selects all nodes.
     if manager.bgp.is_none() {
         for (name, peer) in enabled_peers(policy) {
             if selects_router(advertisement, Some(name), &address_of(peer)) {
@@ -146,7 +156,10 @@ pub(super) struct Request<'a> {
     pub(super) is_metallb: bool,
 }
 
-/// Sets this node's routes for an address, unless they are the usual ones.
+/// Computes the BGP routes that this node announces for a pool's address, and stores them in `exposure`.
+///
+/// Its `rule.routes` stays `None` in the usual case of a plain host route to every router, and is an empty list if this
+/// node announces nothing.
 pub(super) fn add(
     pools: Pools<'_>,
     request: &Request<'_>,
@@ -162,10 +175,10 @@ pub(super) fn add(
     local_advertisements.retain(|advertisement| selects(policy, &advertisement.nodes, node));
     let is_excluded_by_metallb = is_metallb && (pools.lacks_network || is_excluded(policy, node));
     if local_advertisements.is_empty() || is_excluded_by_metallb || !selects(policy, nodes, node) {
-        // An empty list means that this node announces no route.
         exposure.rule.routes = Some(Vec::new());
         return;
     }
+    // These methods use no BGP routers.
     if matches!(exposure.announce, Announce::Table | Announce::WireGuard) {
         return;
     }
@@ -184,14 +197,15 @@ pub(super) fn add(
         }
     }
 
-    // `None` stands for the usual case: a plain host route to every router.
+    let reaches_every_router = host_routes.len() == peerings.len().max(1);
     let is_usual = exposure.announce == Announce::Routers
-        && host_routes.len() == peerings.len().max(1)
+        && reaches_every_router
         && host_routes.iter().all(|route| route.attributes == Attributes::default());
     exposure.rule.routes = if is_usual { None } else { Some(host_routes) };
 }
 
-/// What `node` announces to one router for an address.
+/// Returns the prefixes that `node` announces to one BGP `router` for `address`, with their attributes. Only the
+/// advertisements that select this router count.
 fn prefixes_for_router(
     policy: &Policy,
     node: &str,
@@ -199,6 +213,7 @@ fn prefixes_for_router(
     advertisements: &[&Advertisement],
     address: IpAddr,
 ) -> BTreeMap<IpNet, Attributes> {
+    // If the router comes from a `BGPPeer` resource, that gives its name and its IP versions.
     let peer = peers(policy, node)
         .find(|(_, peer)| address_of(peer) == router.address && peer.port == router.port);
     if let Some((_, peer)) = peer
@@ -215,7 +230,10 @@ fn prefixes_for_router(
     prefixes(policy, matching, address)
 }
 
-/// Merges the advertisements by prefix. A host route stands in for an oversized aggregate, and stays in the router's AS.
+/// Returns the prefixes to announce for `address`, each with the merged BGP attributes of its advertisements.
+///
+/// An advertisement may ask for an aggregate that is larger than the address's range in the pool. A host route is
+/// announced instead, with the `NO_EXPORT` community so that it stays in the router's AS.
 fn prefixes<'a>(
     policy: &Policy,
     advertisements: impl Iterator<Item = &'a Advertisement>,
@@ -240,6 +258,8 @@ fn prefixes<'a>(
     by_prefix
 }
 
+/// Returns a warning if an advertisement aggregates the address into a prefix that is larger than its range in the
+/// pool.
 fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<ServiceCondition> {
     let address = request.address;
     let all_fit = request
@@ -257,7 +277,8 @@ fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<Service
     Some(ServiceCondition::new("FieldNotApplied", text))
 }
 
-/// If all nodes are excluded, MetalLB must have run with `--ignore-exclude-lb`.
+/// Whether `node` has the label that excludes it from external load balancers. The label is ignored if all nodes have
+/// it, because MetalLB must then have run with `--ignore-exclude-lb`.
 fn is_excluded(policy: &Policy, node: &str) -> bool {
     let Some(nodes) = policy.labels.get(&Kind::Node) else { return false };
     let Some(own_labels) = nodes.get(node) else { return false };

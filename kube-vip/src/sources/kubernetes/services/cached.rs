@@ -11,12 +11,14 @@ use crate::sources::kubernetes::cache::CacheEntry;
 use crate::sources::kubernetes::capacity::{self, MAX_EXTRA_SLOTS};
 
 impl<'a> Builder<'a, '_> {
-    /// Adds a Service from its cache entry. Returns false if it must be re-evaluated, e.g. because of a new conflict.
+    /// Adds an unchanged Service from its cache entry. Returns false, and adds nothing, if it must be evaluated afresh:
+    /// it has warnings, depends on where its Pods run, no longer fits, or conflicts with another.
     pub(super) fn add_cached(&mut self, name: &'a Name, entry: &CacheEntry) -> bool {
         let CacheEntry { service, balancers, .. } = entry;
         let Some(evaluated) = &entry.evaluated else { return false };
         let vips = &evaluated.vips;
 
+        // An exposure says how one address is announced. It depends on the pools, so it is not cached.
         let Ok(exposures) = self.exposures(name, service, vips) else { return false };
         for (_, exposure) in &exposures {
             if !exposure.warnings.is_empty() || exposure.needs_local_pod(service) {
@@ -41,6 +43,8 @@ impl<'a> Builder<'a, '_> {
         true
     }
 
+    /// Whether a Service with these `vips` and `balancers` fits into the limits on addresses, Maglev table slots and
+    /// frontends.
     fn has_room_for(&self, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
         let slots: usize = balancers.iter().map(|balancer| capacity::slots(balancer)).sum();
         let frontends = vips.len() * balancers.len();

@@ -50,8 +50,10 @@ pub(super) fn prepare(config: &mut Config) {
     }
 }
 
-/// Adds the Services that `rules` select to `config` and returns their ports. The result is the same on all nodes.
-/// Addresses without their own Lease are sharded over `leases`, in which `None` means the default Lease.
+/// Adds the Services that `rules` select to `config`, and returns their ports. The result is the same on all nodes.
+///
+/// `holding` says to which device their VIPs are assigned. Addresses without their own Lease are spread over `leases`,
+/// in which `None` means the default Lease.
 pub(super) fn add(
     config: &mut Config,
     (rules, holding): (&Services, Holding),
@@ -76,12 +78,14 @@ pub(super) fn add(
 
         // Free the first pass's results before the second pass allocates its own.
         drop(changed);
+        // Port conflicts are still decided by age, as in the first pass.
         let first_owners = builder.taken;
         builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
         builder.first_owners = first_owners;
         changed = builder.add_all(&ours, slices, cache);
     }
 
+    // Move the builder's results into the configuration.
     let spare = builder.spare_backends();
     let Builder { ports, vips, evaluated, address_rules, reaches, .. } = builder;
     config.vips = vips.into_iter().collect();
@@ -191,6 +195,7 @@ struct Builder<'a, 'c> {
 }
 
 impl<'a, 'c> Builder<'a, 'c> {
+    /// Starts a pass over the Services, with no ports taken and only the VIPs that `config` already has.
     fn new(
         config: &'c Config,
         rules: &'c Services,
@@ -253,7 +258,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         changed
     }
 
-    /// Adds one Service, and returns its cache entry if that has changed.
+    /// Adds one Service, from its `cached` result if that still applies, and otherwise by evaluating it. Returns a new
+    /// cache entry, or `None` if the old one can stay.
     fn add(
         &mut self,
         name: &'a Name,
@@ -268,13 +274,16 @@ impl<'a, 'c> Builder<'a, 'c> {
             return None;
         }
 
+        // Results that turn out equal to the old ones keep their `Arc`, so that later stages can skip them.
         let old_balancers = cached.map_or(&[][..], |entry| &entry.balancers);
         let old_evaluated = cached.and_then(|entry| entry.evaluated.as_ref());
         let (evaluated, balancers) = self.add_uncached(name, service, slices, old_balancers);
         let evaluated = reuse(old_evaluated, evaluated);
         self.evaluated.push(Arc::clone(&evaluated));
 
+        // The evaluation sets this flag if its result depends on where the Pods run. Such a result is not reused.
         let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
+
         // The same inputs have given the same load balancers, so the entry can stay.
         if up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers) && !depends_on_pods {
             return None;
@@ -289,7 +298,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         })
     }
 
-    /// Like [`Self::try_add`], but records an error among the Service's conditions.
+    /// Evaluates and adds one Service. Returns its entry for the configuration, which lists any errors and warnings,
+    /// and its load balancers. Those that are unchanged from `before` are reused.
     fn add_uncached(
         &mut self,
         name: &'a Name,
@@ -310,7 +320,8 @@ impl<'a, 'c> Builder<'a, 'c> {
             }
         };
 
-        // Only for unserved Services: otherwise every status update by the owner would change the configuration.
+        // For an unserved Service, note its last owner and the status to write, if that needs to change. A served one
+        // has neither, because every status update by its owner would otherwise change the configuration.
         if evaluated.vips.is_empty() {
             evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
             evaluated.true_status = match evaluated.true_status.take() {
@@ -327,7 +338,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         self.vips.len() + new <= LEASES
     }
 
-    /// The other Service that holds this port, if any.
+    /// Returns the other Service that holds this address and port: one that was added earlier in this pass, or one that
+    /// won it in the first pass, before the Services were reordered for fairness.
     fn conflicting_service(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
         if let Some(owner) = self.taken.get(address) {
             return Some(owner);
@@ -357,7 +369,10 @@ impl<'a, 'c> Builder<'a, 'c> {
         }
     }
 
-    /// Evaluates and adds one Service, records the outcome in `evaluated`, and returns its load balancers.
+    /// Evaluates one Service, adds its VIPs and ports, and returns its load balancers. `before` has those of the last
+    /// evaluation, for reuse.
+    ///
+    /// Warnings and the served addresses are recorded in `evaluated`. The error says why the Service is not served.
     fn try_add(
         &mut self,
         evaluated: &mut config::Service,
@@ -367,9 +382,12 @@ impl<'a, 'c> Builder<'a, 'c> {
         before: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let vips = self.resolve_vips(evaluated, service)?;
+
+        // Decide how each address is announced.
         let exposures = match self.exposures(name, service, &vips) {
             Ok(exposures) => exposures,
             Err(condition) => {
+                // The addresses still go into the Service's status, although nobody announces them.
                 evaluated.true_status = addresses::admitted_status(service, &vips);
                 return Err(condition);
             }
@@ -396,7 +414,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         Ok(balancers)
     }
 
-    /// Records what is wrong with the Service's endpoints, and fails if it must wait for its first one.
+    /// Fails if the Service must not be announced until it has a ready endpoint. Lesser problems become warnings in
+    /// `evaluated`: that only its open connections are draining, or that no Pod runs where its route needs one.
     fn check_endpoints(
         &mut self,
         evaluated: &mut config::Service,
@@ -425,6 +444,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         service: &Service,
     ) -> Result<Vec<IpAddr>, ServiceCondition> {
         let (vips, dns_error) = addresses::resolve(service, self.names)?;
+
+        // A pool may hand out a node's own address. The Service then gets only a status, and no VIP.
         if let Some(pools) = self.pools
             && let Some(note) = pools.node_address(service, &vips)?
         {
@@ -472,7 +493,8 @@ fn is_cacheable(service: &Service, evaluated: &config::Service) -> bool {
         && addresses::names(service).next().is_none()
 }
 
-/// An error for one of the Service's endpoint slices that was dropped as invalid or over quota.
+/// Returns an error if one of the Service's EndpointSlices was dropped because it is invalid (`Sense`) or over quota
+/// (`Room`). Of several errors, the same one is always chosen.
 fn dropped_slice_condition(name: &Name, slices: &[Arc<Slice>]) -> Option<ServiceCondition> {
     let warnings = slices.iter().filter_map(|slice| match &slice.lacks {
         Some(Omission::Sense(why)) => {

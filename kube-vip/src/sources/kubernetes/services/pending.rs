@@ -10,6 +10,7 @@ use crate::settings::{Class, Services};
 use crate::sources::kubernetes::balancers;
 use crate::text::{nearest, quote};
 
+/// Builds the condition for a Service that has no address yet, with advice that suits the configured address pools.
 pub(super) fn no_address(rules: &Services) -> ServiceCondition {
     let text = match &rules.pools {
         Some(_) if rules.metallb.is_some() => {
@@ -26,6 +27,8 @@ pub(super) fn no_address(rules: &Services) -> ServiceCondition {
     ServiceCondition { reason: "NoAddress", text, waits: true }
 }
 
+/// Builds the condition for a Service without ready endpoints, with advice on the likely cause. `is_draining` means
+/// that its `vips` are still announced for the sake of open connections.
 pub(super) fn no_endpoints(
     vips: &[IpAddr],
     slices: &[Arc<Slice>],
@@ -60,7 +63,8 @@ pub(super) fn left(name: &Name, service: &Service) -> Option<Arc<config::Service
     Some(Arc::new(config::Service { troubles, ..super::without_addresses(name, service) }))
 }
 
-/// A Service that no load balancer has taken, and whose class seems to be meant for this agent.
+/// Detects a probable typo in a Service's `loadBalancerClass`: this agent does not serve the class, but it resembles
+/// kube-vip's, and no other load balancer has taken the Service. Returns an entry that only reports that.
 pub(super) fn wrong_class(
     name: &Name,
     service: &Service,

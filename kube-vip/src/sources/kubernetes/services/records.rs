@@ -40,8 +40,8 @@ impl Builder<'_, '_> {
         Ok(exposures)
     }
 
-    /// The warning for a Service whose rule for `address` is ignored, because an older Service
-    /// shares that address.
+    /// Returns a warning if the Service's choice of nodes and routes for `address` is ignored, because an older Service
+    /// shares that address and has chosen differently.
     fn overridden_rule_condition(
         &self,
         address: IpAddr,
@@ -49,8 +49,8 @@ impl Builder<'_, '_> {
     ) -> Option<ServiceCondition> {
         let applied = self.address_rules.get(&address).map(Arc::as_ref);
         let differs = exposure.rule != AddressRule::default() && applied != Some(&exposure.rule);
-        let is_overridden = differs && self.vips.contains_key(&address);
-        if !is_overridden {
+        let is_already_in_use = self.vips.contains_key(&address);
+        if !differs || !is_already_in_use {
             return None;
         }
 
@@ -61,7 +61,9 @@ impl Builder<'_, '_> {
         Some(ServiceCondition::new("FieldNotApplied", text))
     }
 
-    /// Warns if a route needs a Pod on particular nodes, and there is none.
+    /// Returns a warning if an address's route can be announced only by certain nodes that run one of the Service's
+    /// Pods, and there is no such node. Also notes that the result depends on where the Pods run, so that it is not
+    /// cached.
     pub(super) fn require_local_pod(
         &mut self,
         service: &Service,
@@ -78,7 +80,8 @@ impl Builder<'_, '_> {
         self.rules.guards && !service.annotations.is_on("ignore-service-security")
     }
 
-    /// Creates or updates the VIP record of each address.
+    /// Creates the VIP for each address of a Service, or updates it if an older Service already uses that address.
+    /// `exposures` says how each address is announced.
     pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
         let service_lease = own_lease(self.rules, name, service);
         let needs_guard = self.guards(service);
@@ -93,13 +96,16 @@ impl Builder<'_, '_> {
                 None => self.register_address(address, service, exposure),
             };
 
-            // A shared address keeps its first Lease, to which this Service's own is tied.
+            // A shared address stays under the Lease of its first Service. The other Services' Leases are listed too,
+            // because Go kube-vip answers for the address under any of them.
             if let Owner::Lease { name: first_lease, tied } = &mut vip.owner
                 && *first_lease != service_lease
                 && vip.of_service
             {
                 tied.extend(service_lease.clone());
             }
+
+            // A guard drops traffic to all but the Services' ports, which must not happen on a control-plane VIP.
             if needs_guard && !self.config.vips.contains(&address) {
                 vip.guarded = true;
             }
@@ -110,7 +116,7 @@ impl Builder<'_, '_> {
         }
     }
 
-    /// Returns the shared copy of a record.
+    /// Returns an `Arc` of `vip` that all addresses with equal settings share, to save memory.
     fn intern(&mut self, vip: Vip) -> Arc<Vip> {
         if let Some(record) = self.records.get(&vip) {
             return Arc::clone(record);
@@ -121,7 +127,8 @@ impl Builder<'_, '_> {
         record
     }
 
-    /// Stores the rules of an address that no Service has used yet, and returns its record.
+    /// Builds the VIP settings for an address that no Service has used yet, from its `exposure`, which says how it is
+    /// announced. Also stores its rules for nodes, routes and interfaces, unless they are the defaults.
     fn register_address(&mut self, address: IpAddr, service: &Service, exposure: Exposure) -> Vip {
         let attributes = if uses_bgp(&exposure) {
             let (attributes, _) = routing::attributes(service);

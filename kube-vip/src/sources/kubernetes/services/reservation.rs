@@ -42,8 +42,11 @@ impl<'a> Builder<'a, '_> {
         self.taken.len() - self.excess_ports
     }
 
-    /// Takes the Service's free ports, and returns their load balancers. One that equals an entry
-    /// of `before` reuses its `Arc`.
+    /// Reserves those ports of a Service that no other Service has taken, and returns their load balancers. One that
+    /// equals an entry of `before` reuses its `Arc`.
+    ///
+    /// If they do not fit into the eBPF maps, the Service is left to the service proxy where that is possible, and
+    /// otherwise this fails.
     pub(super) fn reserve_ports(
         &mut self,
         evaluated: &mut config::Service,
@@ -103,7 +106,10 @@ impl<'a> Builder<'a, '_> {
         Ok(free)
     }
 
-    /// Makes a load balancer for each port, or names the limit that they exceed.
+    /// Builds a load balancer for each of a Service's `free` ports, and reserves room for them in the eBPF maps. One
+    /// that equals an entry of `before` reuses its `Arc`.
+    ///
+    /// Warnings are added to `conditions`. The error names the capacity limit that is exceeded.
     fn build_balancers(
         &mut self,
         request: &Request<'_, '_>,
@@ -117,6 +123,7 @@ impl<'a> Builder<'a, '_> {
         self.check_room(frontend_count(free), ranges)?;
         let table_size = self.table_size(service, frontend_count(free), conditions);
 
+        // In these cases kube-vip only announces the addresses, and leaves the balancing to the service proxy.
         let unusable =
             ports::unusable_endpoints(service, slices).or_else(|| ports::proxy_feature(service));
         let is_bypassed = unusable.is_some() || ports::is_announce_only(self.rules, service);
@@ -153,6 +160,7 @@ impl<'a> Builder<'a, '_> {
         Ok(balancers)
     }
 
+    /// Fails if this many more `frontends` or source `ranges` would exceed the capacity of the eBPF maps.
     fn check_room(&mut self, frontends: usize, ranges: usize) -> Result<(), ServiceCondition> {
         if self.ranges + ranges > RANGES {
             let what = "source ranges (counted per port and address)";
@@ -184,7 +192,10 @@ impl<'a> Builder<'a, '_> {
         TABLE_SIZE
     }
 
-    /// A guarded address admits only its frontends, and the proxy learns addresses from the status.
+    /// Whether a Service that does not fit into the eBPF maps can be left to the service proxy.
+    ///
+    /// The agent must write statuses, because the proxy learns the addresses from them. The addresses must not be
+    /// guarded, because a guard drops traffic to every port that is missing from the maps.
     fn can_leave_to_proxy(&self, request: &Request<'_, '_>, free: &[FreePort<'_>]) -> bool {
         self.rules.writes
             && !self.guards(request.service)
@@ -226,7 +237,9 @@ fn allowed_sources(
     for error in errors {
         conditions.push(ServiceCondition::new("SourceRangeRefused", error));
     }
-    sources.filter(|_| !ports::inverts_source_ranges(service))
+
+    // Cilium can be told to read the ranges as a deny list. They must not be enforced as an allow list then.
+    if ports::inverts_source_ranges(service) { None } else { sources }
 }
 
 fn frontend_count(free: &[FreePort<'_>]) -> usize {

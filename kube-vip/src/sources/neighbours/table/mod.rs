@@ -46,6 +46,8 @@ pub(super) enum Neighbour {
 }
 
 impl Neighbour {
+    /// Converts a netlink neighbour message into the state of that entry. An all-zero or non-Ethernet link address
+    /// counts as none.
     pub(super) fn read(message: &NeighbourMessage) -> Self {
         let mac = message.attributes.iter().find_map(|attribute| match attribute {
             NeighbourAttribute::LinkLayerAddress(bytes) => {
@@ -87,12 +89,18 @@ pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
 pub(super) struct Target {
     pub(super) address: IpAddr,
     /// For a gateway, its interface, since a link-local address may exist on several.
-    pub(super) router_on: Option<u32>,
+    pub(super) router_interface: Option<u32>,
+}
+
+impl Target {
+    pub(super) fn is_router(self) -> bool {
+        self.router_interface.is_some()
+    }
 }
 
 impl From<IpAddr> for Target {
     fn from(address: IpAddr) -> Self {
-        Self { address, router_on: None }
+        Self { address, router_interface: None }
     }
 }
 
@@ -124,28 +132,30 @@ impl Table {
 
     /// Replaces the set of wanted addresses.
     pub(super) fn set_targets(&mut self, addresses: &BTreeSet<IpAddr>) {
-        self.0
-            .retain(|target, _| target.router_on.is_some() || addresses.contains(&target.address));
+        self.0.retain(|target, _| target.is_router() || addresses.contains(&target.address));
         for address in addresses {
             self.0.entry((*address).into()).or_insert(Entry::new(None));
         }
         self.drop_unused_routers();
     }
 
-    /// Records the result of a lookup.
+    /// Records the result of a lookup. If the route leads through a router, that router becomes a target too, because
+    /// its MAC address is needed.
     pub(super) fn record_lookup(&mut self, target: Target, path: Route, neighbour: Neighbour) {
         let Some(entry) = self.0.get_mut(&target) else { return };
         *entry = Entry { path: Some(path), neighbour, dirty: false };
 
         if let Some(router) = entry.router() {
-            let path = router.router_on.map(|interface| Route::OnLink { interface });
-            self.0.entry(router).or_insert(Entry::new(path));
+            let path_to_router =
+                router.router_interface.map(|interface| Route::OnLink { interface });
+            self.0.entry(router).or_insert(Entry::new(path_to_router));
         }
     }
 
+    /// Removes the routers through which no route leads any more.
     pub(super) fn drop_unused_routers(&mut self) {
-        let routers: BTreeSet<Target> = self.0.values().filter_map(Entry::router).collect();
-        self.0.retain(|target, _| target.router_on.is_none() || routers.contains(target));
+        let used_routers: BTreeSet<Target> = self.0.values().filter_map(Entry::router).collect();
+        self.0.retain(|target, _| !target.is_router() || used_routers.contains(target));
     }
 
     pub(super) fn mark_dirty(&mut self, target: Target) {
@@ -178,36 +188,40 @@ impl Table {
         matches!(entry.neighbour, Neighbour::Vanished(_)).then_some(entry.neighbour)
     }
 
-    /// The on-link neighbours that still await resolution, sorted.
+    /// The on-link neighbours that await resolution, sorted. The [evicted](Self::evicted) ones are left out.
     pub(super) fn unresolved(&self) -> Vec<Target> {
-        self.awaiting_resolution(false).collect()
+        self.awaiting_resolution().filter(|target| !self.was_evicted(*target)).collect()
     }
 
     pub(super) fn has_unresolved(&self) -> bool {
-        self.awaiting_resolution(false).next().is_some()
+        self.awaiting_resolution().any(|target| !self.was_evicted(target))
     }
 
-    /// The deleted entries that wait for their next confirmation instead.
-    pub(super) fn deferred(&self) -> Vec<Target> {
-        self.awaiting_resolution(true).collect()
+    /// The neighbours whose entries the kernel has deleted to make room. They are not resolved again at once, but only
+    /// when their periodic probe is due.
+    pub(super) fn evicted(&self) -> Vec<Target> {
+        self.awaiting_resolution().filter(|target| self.was_evicted(*target)).collect()
     }
 
-    /// Whether the kernel deletes the target's entry to make room, so that restoring it at once would delete another.
-    pub(super) fn is_crowded(&self, target: Target) -> bool {
-        self.0.len() > CROWDED && target.router_on.is_none()
+    /// Whether the kernel has deleted the target's entry, presumably to make room for others.
+    fn was_evicted(&self, target: Target) -> bool {
+        let is_deleted = |entry: &Entry| matches!(entry.neighbour, Neighbour::Vanished(_));
+        self.is_under_eviction_pressure(target) && self.0.get(&target).is_some_and(is_deleted)
     }
 
-    /// The unresolved targets that are [deferred](Self::deferred), or with `false` all the others.
-    fn awaiting_resolution(&self, deferred: bool) -> impl Iterator<Item = Target> {
-        let all = self.0.iter().filter(move |(target, entry)| {
-            let has_vanished = matches!(entry.neighbour, Neighbour::Vanished(_));
-            let is_deferred = has_vanished && self.is_crowded(**target);
-            entry.is_unresolved() && is_deferred == deferred
-        });
-        all.map(|(target, _)| *target)
+    /// Whether there are so many targets that the kernel evicts neighbour entries to make room. Restoring an entry at
+    /// once would then only evict another. Routers are exempt, because many targets depend on them.
+    pub(super) fn is_under_eviction_pressure(&self, target: Target) -> bool {
+        self.0.len() > CROWDED && !target.is_router()
     }
 
-    /// Neighbours that were learnt, with their interfaces.
+    /// The on-link targets whose MAC address must be resolved, for the first time or again.
+    fn awaiting_resolution(&self) -> impl Iterator<Item = Target> {
+        self.0.iter().filter(|(_, entry)| entry.is_unresolved()).map(|(target, _)| *target)
+    }
+
+    /// Returns the neighbours that ARP or NDP has resolved, with their interfaces. Unlike static entries, they need
+    /// periodic probes.
     pub(super) fn confirmable(&self) -> Vec<(Target, u32)> {
         let known =
             self.0.iter().filter(|(_, entry)| matches!(entry.neighbour, Neighbour::Known(_)));
@@ -232,10 +246,12 @@ impl Table {
     }
 
     fn each_hop(&self) -> impl Iterator<Item = (IpAddr, Hop)> {
-        let wanted = self.0.iter().filter(|(target, _)| target.router_on.is_none());
+        let wanted = self.0.iter().filter(|(target, _)| !target.is_router());
         wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?)))
     }
 
+    /// Returns the next hop for an entry, from its route and the MAC address of the neighbour or router. Returns `None`
+    /// if the route has not been looked up yet.
     fn hop(&self, entry: &Entry) -> Option<Hop> {
         Some(match entry.path? {
             Route::Here => Hop::Here,
@@ -276,8 +292,9 @@ impl Table {
         }
     }
 
-    /// Applies a new or `removed` neighbour entry to its address, both as a wanted address and as a
-    /// gateway.
+    /// Applies a netlink event for a neighbour entry that has changed, or was `removed`. The address may be tracked
+    /// twice, as a destination and as a router. Returns the targets that must be resolved again because their entry is
+    /// gone.
     fn neighbour_changed(&mut self, message: &NeighbourMessage, removed: bool) -> Effect {
         if message.header.flags.contains(NeighbourFlags::Proxy) {
             return Effect::Nothing;
@@ -286,7 +303,8 @@ impl Table {
 
         let interface = message.header.ifindex;
         let mut vanished = Vec::new();
-        for target in [Target::from(address), Target { address, router_on: Some(interface) }] {
+        for target in [Target::from(address), Target { address, router_interface: Some(interface) }]
+        {
             let Some(entry) = self.0.get_mut(&target) else { continue };
             if entry.interface() != Some(interface) {
                 continue;
@@ -296,6 +314,7 @@ impl Table {
                 continue;
             }
 
+            // The last MAC address stays in use until the neighbour is resolved again.
             entry.neighbour = match entry.neighbour {
                 Neighbour::Known(mac) => Neighbour::Vanished(mac),
                 _ => Neighbour::Missing,
@@ -306,7 +325,8 @@ impl Table {
         if vanished.is_empty() { Effect::Nothing } else { Effect::Vanished(vanished) }
     }
 
-    /// Marks the targets inside the route's destination as dirty.
+    /// Marks the tracked addresses inside a changed route's destination prefix as dirty, so that they are looked up
+    /// again.
     fn route_changed(&mut self, message: &RouteMessage) {
         let destination = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
@@ -351,7 +371,7 @@ impl Entry {
     fn router(&self) -> Option<Target> {
         match self.path {
             Some(Route::Via { gateway, interface, .. }) => {
-                Some(Target { address: gateway, router_on: Some(interface) })
+                Some(Target { address: gateway, router_interface: Some(interface) })
             }
             _ => None,
         }

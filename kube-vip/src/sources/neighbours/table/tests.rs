@@ -103,7 +103,7 @@ fn the_gateway_is_resolved_too() {
         Neighbour::Missing,
     );
     assert_eq!(table.hops(), [(far, routed(None))].into());
-    let router = Target { address: peer(), router_on: Some(3) };
+    let router = Target { address: peer(), router_interface: Some(3) };
     assert_eq!(table.dirty_targets(), [router]);
     table.record_lookup(router, Route::OnLink { interface: 3 }, Neighbour::Missing);
     assert_eq!(table.unresolved(), [router]);
@@ -124,9 +124,9 @@ fn a_deleted_entry_of_a_crowded_table_keeps_its_address_and_waits() {
     let mut table = known();
     let deleted = RouteNetlinkMessage::DelNeighbour(entry(3, NeighbourState::Stale, Some(MAC)));
     table.apply(&deleted);
-    assert_eq!((table.unresolved(), table.deferred()), (vec![peer().into()], vec![]));
+    assert_eq!((table.unresolved(), table.evicted()), (vec![peer().into()], vec![]));
     let others = (0..CROWDED as u32).map(|host| IpAddr::V4((0x0a00_0000 + host).into()));
     table.set_targets(&others.chain([peer()]).collect());
-    assert_eq!((table.unresolved(), table.deferred()), (vec![], vec![peer().into()]));
+    assert_eq!((table.unresolved(), table.evicted()), (vec![], vec![peer().into()]));
     assert_eq!(table.hops(), known().hops());
 }

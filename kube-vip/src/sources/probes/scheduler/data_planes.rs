@@ -6,7 +6,7 @@ use kube_vip_common::probe::{Kind, Message};
 use tokio::time::Instant;
 
 use super::Scheduler;
-use super::notices::{notice, report_flags};
+use super::notices::{Notice, path_result_flags};
 use crate::plan::Pace;
 use crate::sources::probes::peer_state::PeerState;
 use crate::sources::probes::table::DataPlane;
@@ -14,39 +14,42 @@ use crate::sources::probes::{Returned, message, path_wire, tcp};
 use crate::view::Targets;
 
 impl Scheduler {
-    /// Starts and stops probing peers to match `targets`. The probes that this makes due are
-    /// staggered.
+    /// Starts and stops probing peers to match `targets`. A peer is probed at once if it is new, or if its paths or
+    /// this host's VIPs have changed. Those probes are staggered, to avoid a burst.
     pub(super) fn set_targets(&mut self, targets: &Targets) {
         self.sockets.bind(&targets.from, targets.port);
         self.port = targets.port;
         self.forget_former_peers(targets);
 
+        // The payload of our notices tells the peers which VIPs this host serves.
         let have_vips_changed = self.payload.served != targets.served;
         self.payload.served = targets.served;
 
         let now = Instant::now();
-        let mut started = 0;
+        let mut peers_made_due = 0;
         for (address, &target) in &targets.peers {
-            let soon = now + Pace::stagger(started);
+            let start_at = now + Pace::stagger(peers_made_due);
             let slot = &mut self.table.get_or_insert(*address).data_plane;
             let is_new = slot.is_none();
-            let peer =
-                slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(soon) });
+            let data_plane =
+                slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(start_at) });
+            data_plane.target = target;
+            let state = &mut data_plane.state;
 
-            peer.state.set_tests_tcp(soon, *self.inputs.tests_tcp.borrow());
-            if let Some(blockages) = self.inputs.inherited.remove(address) {
-                peer.state.inherit(now, &blockages);
+            state.enable_tcp_test(start_at, *self.inputs.tests_tcp.borrow());
+            // The previous agent on this host may have found some paths to the peer blocked.
+            if let Some(blocked_paths) = self.inputs.inherited.remove(address) {
+                state.inherit(now, &blocked_paths);
             }
 
-            peer.target = target;
-            peer.state.set_factor(soon, self.pace.factor(address));
-            let has_path_changed = peer.state.verifier.set_target(soon, targets.paths.get(address));
+            state.set_slowdown(start_at, self.pace.factor(address));
+            let has_path_changed = state.verifier.set_target(start_at, targets.paths.get(address));
             if have_vips_changed {
-                peer.state.probe_now(soon);
+                state.probe_now(start_at);
             }
 
             if is_new || has_path_changed || have_vips_changed {
-                started += 1;
+                peers_made_due += 1;
             }
         }
     }
@@ -63,7 +66,9 @@ impl Scheduler {
         });
     }
 
-    pub(super) fn handle_returns(&mut self, returned: &Returned) {
+    /// Probes the hosts that answer heartbeats again after an outage, since they may have rebooted. `returned` has, for
+    /// each of them, a time at which it was still silent.
+    pub(super) fn handle_returned_hosts(&mut self, returned: &Returned) {
         let now = Instant::now();
         for (index, (address, silent_at)) in returned.iter().enumerate() {
             if let Some(peer) = self.table.data_plane_mut(*address) {
@@ -72,40 +77,50 @@ impl Scheduler {
         }
     }
 
+    /// Adjusts each peer's probe interval to `self.pace`, which slows probing down in a large cluster. The peers whose
+    /// interval has become much shorter are probed soon, at staggered times.
     pub(super) fn apply_pace(&mut self) {
         let now = Instant::now();
-        let mut started = 0;
+        let mut peers_made_due = 0;
         for (address, peer) in self.table.iter_mut() {
             let Some(DataPlane { state, .. }) = &mut peer.data_plane else { continue };
-            if state.set_factor(now + Pace::stagger(started), self.pace.factor(address)) {
-                started += 1;
+            let start_at = now + Pace::stagger(peers_made_due);
+            let is_made_due = state.set_slowdown(start_at, self.pace.factor(address));
+            if is_made_due {
+                peers_made_due += 1;
             }
         }
     }
 
-    /// Sends the path probes that are due for a peer whose data plane answers.
+    /// Sends the path probes that are due for the peer at `address`. They imitate forwarded packets and replies, to
+    /// test whether the network delivers those.
+    ///
+    /// Only a peer that answers ordinary probes is tested, and each path probe must quote its configuration digest.
     pub(super) fn verify_paths(&mut self, address: IpAddr, now: Instant) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
-        let Some(digest) = state.digest() else { return };
+        let Some(digest) = state.digest_if_answering() else { return };
         let Some(source) = state.verifier.source() else { return };
         let from = (source, self.port).into();
         let to = (address, target.port).into();
 
-        let report = state.verifier.report(now);
+        let report_before = state.verifier.report(now);
         for probe in state.verifier.poll(now) {
             let message = Message { digest, ..message(Kind::PathProbe, probe.nonce) };
             let frame = path_wire::frame(probe, from, to, &message);
             self.path_socket.send(probe.hop.interface, &frame);
         }
-        // The peer learns a new result from the notice that goes with the next probe.
-        if state.verifier.report(now) != report {
+
+        // The peer learns a new result from the message that goes with the next probe.
+        if state.verifier.report(now) != report_before {
             state.probe_now(now);
         }
     }
 
+    /// Sends the TCP segments that are due in the test for a stateful firewall between this host and the peer at
+    /// `address`. Only a peer that answers probes is tested, and each segment must quote its configuration digest.
     pub(super) fn test_tcp(&mut self, address: IpAddr, now: Instant) {
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else { return };
-        let Some(digest) = state.digest() else { return };
+        let Some(digest) = state.digest_if_answering() else { return };
         let to = (address, target.port).into();
 
         // Without a next hop, the attempt goes unanswered.
@@ -118,15 +133,17 @@ impl Scheduler {
         }
     }
 
-    /// Sends a peer's due probes, with a notice if one is needed. Returns whether a probe has left
-    /// for a data plane that has answered so far.
+    /// Sends the due probes to a peer's eBPF programs, and if necessary a notice with this host's state to its agent.
+    /// Returns whether a probe was sent and the peer has been answering, so that an answer can be expected.
     pub(super) fn probe_data_plane(&mut self, address: IpAddr, now: Instant) -> bool {
+        let notice_kind = self.routine_notice_kind();
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) else {
             return false;
         };
         let to = (address, target.port).into();
 
         let probes = state.poll_probes(now, target.size.is_some());
+        // Only a small cluster's probes are sent together. In a large one, they would be a burst.
         if self.pace.is_small() {
             state.align(now);
         }
@@ -134,17 +151,22 @@ impl Scheduler {
             return false;
         }
 
-        let is_leaving = self.farewell.is_some();
-        if state.take_notice(now) || is_leaving {
-            let challenge = state.challenge(now);
-            let notice = notice(is_leaving, challenge, state.proof(), report_flags(state, now));
-            self.sockets.send_notice(to, &notice, self.payload);
+        let is_leaving = notice_kind == Kind::Goodbye;
+        if state.take_notice_request(now) || is_leaving {
+            // Each agent proves its address by echoing the other's random challenge.
+            let notice = Notice {
+                kind: notice_kind,
+                challenge: state.challenge(now),
+                proof: state.peer_challenge(),
+                flags: path_result_flags(state, now),
+            };
+            self.sockets.send_notice(to, &notice.encode(), self.payload);
         }
         for (nonce, is_full_size) in probes {
             let size = if is_full_size { target.size } else { None };
             self.sockets.send(to, &message(Kind::Question, nonce), size);
         }
-        state.digest().is_some()
+        state.digest_if_answering().is_some()
     }
 
     /// Passes an answer to the path probe, TCP test or liveness probe that has its nonce.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_common::probe::{Kind, Message, STILL_FORWARDS};
+use kube_vip_common::probe::{Kind, STILL_FORWARDS};
 use tokio::time::Instant;
 
 use super::Scheduler;
-use super::notices::notice;
+use super::notices::Notice;
 use crate::sources::probes::payload::Payload;
 use crate::sources::probes::random;
 use crate::sources::probes::table::DataPlane;
@@ -18,59 +18,70 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Farewell {
     /// The challenge that the replies echo.
-    nonce: u64,
+    challenge: u64,
     /// The peers that may still forward, each with the time of its last reply.
-    awaited: BTreeMap<IpAddr, Instant>,
+    forwarding_peers: BTreeMap<IpAddr, Instant>,
 }
 
 impl Farewell {
-    /// Records whether a peer that replies to the `Goodbye` still forwards. An earlier release
-    /// never sets that flag, so it is not waited for.
-    pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, now: Instant) {
-        // In a notice, `digest` holds the echoed challenge and `age` the flags.
-        if message.digest != self.nonce {
+    /// Records whether a peer that replies to our `Goodbye` still forwards packets to this host. Older versions of
+    /// kube-vip never set the flag for that, so any reply from them ends the wait for that peer.
+    pub(super) fn handle_notice(&mut self, from: IpAddr, notice: Notice, now: Instant) {
+        let is_reply_to_goodbye = notice.proof == self.challenge;
+        if !is_reply_to_goodbye {
             return;
         }
 
-        if message.age & STILL_FORWARDS == 0 {
-            self.awaited.remove(&from);
-        } else if let Some(last_reply) = self.awaited.get_mut(&from) {
+        if notice.flags & STILL_FORWARDS == 0 {
+            self.forwarding_peers.remove(&from);
+        } else if let Some(last_reply) = self.forwarding_peers.get_mut(&from) {
             *last_reply = now;
         }
     }
 }
 
 impl Scheduler {
-    /// Says `Goodbye`, or repeats it to the peers that may still forward. Returns whether there are any.
+    /// Tells the peers that this host's data plane is stopping. Later calls repeat the `Goodbye` to those that have not
+    /// yet confirmed that they no longer forward to this host.
+    ///
+    /// Returns whether any such peer remains. One that has not replied for [`REPLY_TIMEOUT`] is given up.
     pub(super) fn say_goodbye(&mut self) -> bool {
         let now = Instant::now();
         let mut farewell = self.farewell.take().unwrap_or_else(|| self.begin_farewell(now));
-        farewell.awaited.retain(|_, last_reply| now - *last_reply < REPLY_TIMEOUT);
+        farewell.forwarding_peers.retain(|_, last_reply| now - *last_reply < REPLY_TIMEOUT);
 
-        for &address in farewell.awaited.keys() {
+        for &address in farewell.forwarding_peers.keys() {
             if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
-                let is_leaving = true;
-                let notice = notice(is_leaving, farewell.nonce, state.proof(), 0);
+                let notice = Notice {
+                    kind: Kind::Goodbye,
+                    challenge: farewell.challenge,
+                    proof: state.peer_challenge(),
+                    flags: 0,
+                };
                 let to = (address, target.port).into();
-                self.sockets.send_notice(to, &notice, Payload::default());
+                self.sockets.send_notice(to, &notice.encode(), Payload::default());
             }
         }
 
-        let is_waiting = !farewell.awaited.is_empty();
+        let is_waiting = !farewell.forwarding_peers.is_empty();
         self.farewell = Some(farewell);
         is_waiting
     }
 
+    /// Sends the first `Goodbye` to all peers, and lists those that must confirm that they no longer forward to this
+    /// host.
     fn begin_farewell(&mut self, now: Instant) -> Farewell {
         self.send_to_all(Kind::Goodbye);
 
-        let mut awaited = BTreeMap::new();
+        let mut forwarding_peers = BTreeMap::new();
         for (address, DataPlane { state, .. }) in self.table.data_planes() {
-            let may_forward = self.pace.is_small() || self.pace.is_owner(&address);
+            // In a large cluster, only the owners of VIPs are waited for, since clients' packets arrive through them.
+            let is_small_cluster = self.pace.is_small();
+            let may_forward = is_small_cluster || self.pace.is_owner(&address);
             if may_forward && state.has_agent() {
-                awaited.insert(address, now);
+                forwarding_peers.insert(address, now);
             }
         }
-        Farewell { nonce: random(), awaited }
+        Farewell { challenge: random(), forwarding_peers }
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::{IDLE, Scheduler};
 use crate::plan::Pace;
 use crate::sources::probes::WantedHeartbeats;
-use crate::sources::probes::heartbeat::{Channel, Confirmation, Heartbeat, Rate};
+use crate::sources::probes::heartbeat::{Channel, Heartbeat, Rate};
 
 /// With many hosts the interval grows, so that at most 500 heartbeats leave per second.
 const TIME_PER_HOST: Duration = Duration::from_millis(2);
@@ -19,6 +19,7 @@ impl Scheduler {
     /// Starts and stops heartbeats to match `wanted`. Hosts that are new, or probed much faster
     /// now, get one soon.
     pub(super) fn set_heartbeats(&mut self, wanted: &WantedHeartbeats) {
+        // A host is urgent if the election or the forwarding tables depend on it. The others get fewer heartbeats.
         let urgent = &wanted.for_election | &wanted.for_tables;
         let hosts = &urgent | &wanted.background;
         for (address, peer) in self.table.iter_mut() {
@@ -39,6 +40,7 @@ impl Scheduler {
                     rate.is_much_faster(old_rate)
                 }
                 None => {
+                    // This time is only a placeholder, which `send_soon` brings forward.
                     peer.heartbeat = Some(Heartbeat::new(now + IDLE, rate));
                     true
                 }
@@ -49,6 +51,7 @@ impl Scheduler {
         }
         self.send_soon(starting, now);
 
+        // Open an ICMP socket for each IP version in use.
         for is_ipv4 in [false, true] {
             if hosts.iter().any(|address| address.is_ipv4() == is_ipv4) {
                 self.channels.open_ping(is_ipv4);
@@ -56,20 +59,31 @@ impl Scheduler {
         }
     }
 
+    /// Chooses how often `host` gets heartbeats. It is urgent if the election or the forwarding tables depend on it,
+    /// and `urgent_hosts` is the number of such hosts.
     fn rate(&self, host: &IpAddr, is_urgent: bool, urgent_hosts: usize) -> Rate {
-        let factor = self.pace.factor(host);
+        // This is 1 in a small cluster, and grows with the number of peers.
+        let slowdown = self.pace.factor(host);
         let interval = if !is_urgent {
-            2 * BEAT * factor
+            2 * BEAT * slowdown
         } else if self.pace.is_owner(host) {
             // A successor must notice an owner's death in time, however many other hosts it probes.
             BEAT
         } else {
             BEAT.max(TIME_PER_HOST * urgent_hosts as u32)
         };
-        Rate { interval, is_fresh: is_urgent || factor == 1, is_aligned: self.pace.is_small() }
+
+        Rate {
+            interval,
+            // The results of slowed-down heartbeats are too old for an election.
+            is_used_by_election: is_urgent || slowdown == 1,
+            // Only a small cluster's heartbeats leave together. In a large one, they would be a burst.
+            is_aligned: self.pace.is_small(),
+        }
     }
 
-    /// Starts with the hosts whose interval is shortest.
+    /// Brings the next heartbeat of each of `hosts` forward to about `now`. Each host comes with its heartbeat
+    /// interval. They are staggered to avoid a burst, starting with the shortest interval.
     fn send_soon(&mut self, mut hosts: Vec<(Duration, IpAddr)>, now: Instant) {
         hosts.sort_unstable();
         for (index, (_, host)) in hosts.into_iter().enumerate() {
@@ -79,9 +93,9 @@ impl Scheduler {
         }
     }
 
-    /// Sends a host's heartbeat if it is due. With `expects_answer`, a probe of the data plane has
-    /// just left, and can stand for it.
-    pub(super) fn send_heartbeat(&mut self, address: IpAddr, expects_answer: bool, now: Instant) {
+    /// Sends a host's heartbeat if it is due. `has_sent_probe` says that another probe has just been sent to the host's
+    /// eBPF programs, whose answer can replace that to a heartbeat.
+    pub(super) fn send_heartbeat(&mut self, address: IpAddr, has_sent_probe: bool, now: Instant) {
         let Some(peer) = self.table.get_mut(address) else { return };
         let Some(heartbeat) = &mut peer.heartbeat else { return };
         if now < heartbeat.due {
@@ -89,7 +103,7 @@ impl Scheduler {
         }
 
         let was_late = heartbeat.liveness() == Liveness::Late;
-        let is_covered_by_probe = expects_answer && heartbeat.is_answered();
+        let is_covered_by_probe = has_sent_probe && heartbeat.is_answered();
 
         let last_message = self.inputs.messages.borrow().get(&address).copied();
         let probes = heartbeat.poll(now, last_message);
@@ -100,13 +114,14 @@ impl Scheduler {
         if probes.channels.contains(&Channel::Ping) {
             self.channels.ping(address);
         }
-        // A peer's address on a further link has no other probes. Agents that share a Lease have the same port.
+        // A peer's secondary addresses get only heartbeats, so their port is not known. It is the same as ours, because
+        // agents that share a Lease have the same port.
         let port = peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
         if probes.channels.contains(&Channel::DataPlane) {
-            self.sockets.send((address, port).into(), &self.channels.question(), None);
+            self.sockets.send((address, port).into(), &self.channels.heartbeat_message(), None);
         }
-        if probes.needs_confirmation && self.channels.solicit(address, now) {
-            heartbeat.confirm(Confirmation::Asked);
+        if probes.needs_arp_check && self.channels.solicit(address, now) {
+            heartbeat.record_arp_request();
         }
 
         if heartbeat.liveness() != Liveness::Down {
@@ -116,12 +131,16 @@ impl Scheduler {
         // The more hosts are down, the less often each of them is asked.
         let hosts_down = self.results.down.borrow().len() as u32;
         heartbeat.back_off(now + TIME_PER_HOST * hosts_down);
+        // The host has just gone from late to down. If it owns a VIP in a large cluster, check the others too.
         if was_late && self.pace.is_owner(&address) {
             self.check_all_hosts(now);
         }
     }
 
-    /// This host may be the one that is cut off. If its tables show that, it resets no connection on its return.
+    /// Brings the next heartbeat of every host forward, to find out soon whether this host is the one that is cut off.
+    ///
+    /// A host that knows that it is cut off drops the packets of unknown connections instead of resetting them, so it
+    /// does no harm when it is reconnected.
     fn check_all_hosts(&mut self, now: Instant) {
         let mut hosts = Vec::new();
         for (address, peer) in self.table.iter_mut() {
@@ -138,14 +157,16 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn read_confirmations(&mut self, now: Instant) {
-        for address in self.channels.take_confirmed(now) {
+    pub(super) fn read_arp_replies(&mut self, now: Instant) {
+        for address in self.channels.take_arp_replies(now) {
             if let Some(heartbeat) = self.table.heartbeat_mut(address) {
-                heartbeat.confirm(Confirmation::Answered);
+                heartbeat.record_arp_reply();
             }
         }
     }
 
+    /// Records that the host `from` has answered a heartbeat on `channel`. Answers from hosts that get no heartbeats
+    /// are ignored.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: IpAddr,

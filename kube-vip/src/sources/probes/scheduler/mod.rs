@@ -68,11 +68,12 @@ impl Scheduler {
     /// the probes are dropped.
     pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<bool>)>) {
         let mut targets = self.inputs.targets.clone();
-        let mut tests_tcp = self.inputs.tests_tcp.subscribe();
+        let mut tcp_test_enabled = self.inputs.tests_tcp.subscribe();
         let mut pace = self.inputs.pace.subscribe();
-        let mut wanted = self.inputs.heartbeats.subscribe();
-        let mut returned = self.inputs.returned.subscribe();
+        let mut wanted_heartbeats = self.inputs.heartbeats.subscribe();
+        let mut returned_hosts = self.inputs.returned.subscribe();
         let mut own_digest = self.inputs.digests.own.subscribe();
+        // Have the loop apply the initial values of these two.
         pace.mark_changed();
         own_digest.mark_changed();
         self.set_targets(&targets.borrow_and_update().clone());
@@ -88,8 +89,10 @@ impl Scheduler {
             }
             self.table.commit(&self.results, Instant::now());
 
-            // A large cluster's probes and pings are handled in batches.
+            // In a large cluster, a pause between passes collects the probes into batches. It must not delay the
+            // retry of a heartbeat. The replies to pings are then read once per pass, instead of on arrival.
             let pause = self.pace.pause().min(RETRY);
+            let is_batching = !pause.is_zero();
             due = self.table.next_due().unwrap_or(now + IDLE).max(last_pass + pause);
 
             tokio::select! {
@@ -99,21 +102,25 @@ impl Scheduler {
                 Ok(()) = pace.changed() => {
                     self.pace = pace.borrow_and_update().clone();
                     self.apply_pace();
-                    wanted.mark_changed();
+                    // The heartbeats' intervals depend on the pace too, so have them set again.
+                    wanted_heartbeats.mark_changed();
                 }
-                Ok(()) = tests_tcp.changed() => targets.mark_changed(),
+                // `set_targets` applies this setting, so have the next arm run.
+                Ok(()) = tcp_test_enabled.changed() => targets.mark_changed(),
                 Ok(()) = targets.changed() => {
                     let targets = targets.borrow_and_update().clone();
                     self.set_targets(&targets);
                 }
-                Ok(()) = wanted.changed() => {
-                    let wanted = wanted.borrow_and_update().clone();
-                    self.set_heartbeats(&wanted);
+                Ok(()) = wanted_heartbeats.changed() => {
+                    let wanted_heartbeats = wanted_heartbeats.borrow_and_update().clone();
+                    self.set_heartbeats(&wanted_heartbeats);
                 }
-                Ok(()) = returned.changed() => self.handle_returns(&returned.borrow_and_update()),
+                Ok(()) = returned_hosts.changed() => {
+                    self.handle_returned_hosts(&returned_hosts.borrow_and_update());
+                }
                 Ok(()) = own_digest.changed() => {
                     self.payload.endpoints = *own_digest.borrow_and_update();
-                    self.send_digest();
+                    self.announce_endpoint_digest();
                 }
                 Some((kind, done)) = notices.recv() => {
                     let _ = done.send(self.notify(kind));
@@ -121,13 +128,14 @@ impl Scheduler {
                 (from, message, payload) = self.sockets.receive() => {
                     self.handle_message(from, &message, payload);
                 }
-                () = self.channels.readable(), if pause.is_zero() => self.read_pings(Instant::now()),
+                () = self.channels.readable(), if !is_batching => self.read_pings(Instant::now()),
                 () = timer.sleep_until(due) => {}
             }
         }
     }
 
-    /// Returns whether the notice must be repeated.
+    /// Tells all peers that this host's data plane has started (`Hello`) or is stopping (`Goodbye`). Returns whether to
+    /// call again, because some peer may still be forwarding to this stopping host.
     fn notify(&mut self, kind: Kind) -> bool {
         if kind == Kind::Goodbye {
             return self.say_goodbye();
@@ -138,12 +146,13 @@ impl Scheduler {
         false
     }
 
+    /// Reads the pending answers, and then sends each peer all probes and heartbeats that are due.
     fn send_due_probes(&mut self, now: Instant) {
         self.sockets.bind_missing();
 
-        // Answers come first, so that a pause of this process makes none of them late.
+        // Read the answers first, so that none counts as missing merely because this process was paused.
         self.read_pings(now);
-        self.read_confirmations(now);
+        self.read_arp_replies(now);
         for (from, message, payload) in self.sockets.inbox.take_messages() {
             self.handle_message(from, &message, payload);
         }
@@ -151,15 +160,18 @@ impl Scheduler {
         for address in self.table.due_addresses(now) {
             self.verify_paths(address, now);
             self.test_tcp(address, now);
-            let expects_answer = self.probe_data_plane(address, now);
-            self.send_heartbeat(address, expects_answer, now);
+            let has_sent_probe = self.probe_data_plane(address, now);
+            self.send_heartbeat(address, has_sent_probe, now);
         }
     }
 
+    /// Dispatches a message from the peer port. It is either from a peer's agent, or an answer of its eBPF programs to
+    /// a heartbeat or to some other probe.
     fn handle_message(&mut self, from: IpAddr, message: &Message, payload: Payload) {
         if message.kind != Kind::Answer {
             self.handle_notice(from, message, payload);
         } else if let Some(round_trip) = self.channels.round_trip(message) {
+            // Only a heartbeat's nonce yields a round-trip time.
             self.handle_heartbeat(from, Channel::DataPlane, round_trip, Instant::now());
         } else {
             self.handle_answer(from, message);

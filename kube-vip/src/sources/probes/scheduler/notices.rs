@@ -16,91 +16,138 @@ use crate::sources::probes::payload::Payload;
 use crate::sources::probes::peer_state::PeerState;
 use crate::sources::probes::table::DataPlane;
 
+/// A message between agents. On the wire it reuses the fields of a probe.
+#[derive(Clone, Copy)]
+pub(super) struct Notice {
+    pub(super) kind: Kind,
+    /// A random number for the receiver to echo, or [`NO_CHALLENGE`].
+    pub(super) challenge: u64,
+    /// The echo of the receiver's challenge, which proves that the source address is not spoofed.
+    pub(super) proof: u64,
+    pub(super) flags: u32,
+}
+
+const NO_CHALLENGE: u64 = 0;
+
+impl Notice {
+    /// Converts from the wire format, which was made for probes: the challenge travels in `nonce`, the proof in
+    /// `digest`, and the flags in `age`.
+    fn decode(message: &Message) -> Self {
+        Self {
+            kind: message.kind,
+            challenge: message.nonce,
+            proof: message.digest,
+            flags: message.age,
+        }
+    }
+
+    /// Converts to the wire format, which was made for probes: the challenge travels in `nonce`, the proof in
+    /// `digest`, and the flags in `age`.
+    pub(super) fn encode(self) -> Message {
+        Message { digest: self.proof, age: self.flags, ..message(self.kind, self.challenge) }
+    }
+}
+
 impl Scheduler {
-    /// Applies a peer's notice, and replies if it carries a challenge or must be challenged itself.
+    /// The kind of this host's routine notices: `Goodbye` once it is leaving, and otherwise `Serves`, which lists its
+    /// VIPs.
+    pub(super) fn routine_notice_kind(&self) -> Kind {
+        if self.farewell.is_some() { Kind::Goodbye } else { Kind::Serves }
+    }
+    /// Applies a message from a peer's agent: `Hello`, `Goodbye`, or `Serves`, which lists its VIPs.
+    ///
+    /// To rule out spoofing, each agent sends a random challenge that the other echoes as proof. This replies if the
+    /// message carries a challenge, or if it lacks a valid proof and so the peer must be challenged.
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
+        let reply_kind = self.routine_notice_kind();
         let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
-        // A notice reuses the fields of a probe. A challenge of 0 means none.
-        let Message { digest: proof, nonce: peer_challenge, age: peer_flags, .. } = *message;
-        let is_challenged = peer_challenge != 0;
+        let notice = Notice::decode(message);
+        let is_challenged = notice.challenge != NO_CHALLENGE;
 
         if let Some(farewell) = &mut self.farewell {
-            farewell.handle_notice(from, message, now);
+            farewell.handle_notice(from, notice, now);
         }
 
-        let must_challenge = match message.kind {
+        let mut must_challenge = false;
+        match notice.kind {
             // Probes reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe | Kind::Answer => return,
-            Kind::Hello => {
-                state.handle_hello(now);
-                false
-            }
-            Kind::Goodbye => state.handle_goodbye(now, proof),
+            Kind::Hello => state.handle_hello(now),
+            Kind::Goodbye => must_challenge = state.handle_goodbye(now, notice.proof),
             Kind::Serves => {
-                if state.verify_proof(now, proof) {
-                    state.verifier.reported(now, decode_report(peer_flags));
+                // The peer's test results and endpoint digest are accepted only with a valid proof.
+                if state.verify_proof(now, notice.proof) {
+                    state.verifier.record_peer_report(now, decode_report(notice.flags));
                     self.inputs.digests.set_peer(from, payload.endpoints);
                     if let Some(tcp) = &mut state.tcp {
-                        tcp.is_peer_blocked = peer_flags & NEEDS_SYMMETRIC_TCP != 0;
+                        tcp.is_peer_blocked = notice.flags & NEEDS_SYMMETRIC_TCP != 0;
                     }
                 }
-                state.handle_serves(now, payload.served, proof)
+                must_challenge = state.handle_serves(now, payload.served, notice.proof);
             }
-        };
+        }
 
-        // Only the reply may echo the challenge of a `Goodbye`, since other notices lack `STILL_FORWARDS`.
-        let mut flags = report_flags(state, now);
-        if message.kind == Kind::Goodbye {
-            if self.farewell.is_none() && !self.inputs.departed.borrow().contains(&from) {
+        let mut flags = path_result_flags(state, now);
+        if notice.kind == Kind::Goodbye {
+            // The leaving peer waits for an echo of its challenge without `STILL_FORWARDS`. Routine notices never
+            // have that flag, so this challenge is not stored for them to echo.
+            let still_forwards =
+                self.farewell.is_none() && !self.inputs.departed.borrow().contains(&from);
+            if still_forwards {
                 flags |= STILL_FORWARDS;
             }
         } else if is_challenged {
-            state.record_challenge(peer_challenge);
+            state.record_challenge(notice.challenge);
         }
 
         if must_challenge || is_challenged {
-            let challenge = if must_challenge { state.challenge(now) } else { 0 };
-            let is_leaving = self.farewell.is_some();
-            let reply = notice(is_leaving, challenge, peer_challenge, flags);
-            self.sockets.send_notice((from, target.port).into(), &reply, self.payload);
+            let challenge = if must_challenge { state.challenge(now) } else { NO_CHALLENGE };
+            let reply = Notice { kind: reply_kind, challenge, proof: notice.challenge, flags };
+            self.sockets.send_notice((from, target.port).into(), &reply.encode(), self.payload);
         }
     }
 
-    /// Tells the peers this host's endpoint digest. In a large cluster, only the owners are told at
-    /// once. The others learn it with their next probe.
-    pub(super) fn send_digest(&self) {
+    /// Sends the peers a notice with `self.payload`, after the digest of this host's endpoints in it has changed.
+    ///
+    /// In a large cluster, only the owners of VIPs are told at once. The others learn it with their next probe.
+    pub(super) fn announce_endpoint_digest(&self) {
         let now = Instant::now();
+        let is_small_cluster = self.pace.is_small();
         for (address, DataPlane { target, state }) in self.table.data_planes() {
-            if self.pace.is_small() || self.pace.is_owner(&address) {
-                let flags = report_flags(state, now);
-                let notice = notice(self.farewell.is_some(), 0, state.proof(), flags);
-                self.sockets.send_notice((address, target.port).into(), &notice, self.payload);
+            if is_small_cluster || self.pace.is_owner(&address) {
+                let notice = Notice {
+                    kind: self.routine_notice_kind(),
+                    challenge: NO_CHALLENGE,
+                    proof: state.peer_challenge(),
+                    flags: path_result_flags(state, now),
+                };
+                let to = (address, target.port).into();
+                self.sockets.send_notice(to, &notice.encode(), self.payload);
             }
         }
     }
 
+    /// Sends every peer a notice of this kind that carries nothing but the echo of that peer's challenge.
     pub(super) fn send_to_all(&self, kind: Kind) {
-        // The owners forward to this host, so they must hear first.
+        // The owners of VIPs forward to this host, so they must hear first. `false` sorts before `true`.
         let mut peers: Vec<_> = self.table.data_planes().collect();
         peers.sort_by_key(|(address, _)| !self.pace.is_owner(address));
 
         for (address, DataPlane { target, state }) in peers {
-            let notice = Message { digest: state.proof(), ..message(kind, 0) };
-            self.sockets.send_notice((address, target.port).into(), &notice, Payload::default());
+            let notice =
+                Notice { kind, challenge: NO_CHALLENGE, proof: state.peer_challenge(), flags: 0 };
+            let to = (address, target.port).into();
+            self.sockets.send_notice(to, &notice.encode(), Payload::default());
         }
     }
 }
 
-/// Builds a `Serves` or `Goodbye` notice that carries our `challenge` and echoes the peer's as `proof`.
-pub(super) fn notice(leaving: bool, challenge: u64, proof: u64, flags: u32) -> Message {
-    let kind = if leaving { Kind::Goodbye } else { Kind::Serves };
-    Message { digest: proof, age: flags, ..message(kind, challenge) }
-}
-
-pub(super) fn report_flags(state: &PeerState, now: Instant) -> u32 {
+/// Encodes what this host's probes have found out about the path to a peer, as flags for a message to that peer.
+pub(super) fn path_result_flags(state: &PeerState, now: Instant) -> u32 {
     let mut flags = encode_report(state.verifier.report(now));
-    if state.stateful_sides().here {
+    // A stateful firewall in front of this host drops TCP connections whose replies take another way.
+    if state.stateful_firewalls().here {
         flags |= NEEDS_SYMMETRIC_TCP;
     }
     flags

@@ -26,19 +26,19 @@ const UNANSWERED_INTERVAL: Duration = rounds(10.0);
 const MAX_QUICK_RETRIES: u32 = 2;
 /// The peer has just answered another probe, so a longer wait only delays the use of earlier releases.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
-/// The wait for the ACK's answer after the control's.
-const REORDERING: Duration = Duration::from_millis(5);
+/// The wait for the ACK's answer after that to the repeated SYN.
+const REORDERING_WAIT: Duration = Duration::from_millis(5);
 /// The most that the first test delays the use of a peer.
 const MAX_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// A SYN for which the peer sends a SYN-ACK elsewhere. One firewall for both hosts passes the ACK after that.
-    SynForSynAck,
+    SynRequestingSynAck,
     Syn,
     Ack,
-    /// The SYN again.
-    Control,
+    /// The SYN again, right after the ACK. If it arrives, a loss of the ACK was not due to an outage.
+    RepeatedSyn,
     /// Frees the firewall's state.
     Reset,
 }
@@ -73,7 +73,7 @@ pub(super) struct TcpTest {
     path: Hysteresis,
     attempt: Option<Attempt>,
     /// Only networks that have lost an ACK get to see the unusual SYN-ACK.
-    needs_syn_ack: bool,
+    requests_syn_ack: bool,
     first_poll: Option<Instant>,
     awaits_first_result: bool,
     unanswered: u32,
@@ -87,7 +87,7 @@ impl TcpTest {
             due: now,
             path: Hysteresis::default(),
             attempt: None,
-            needs_syn_ack: false,
+            requests_syn_ack: false,
             first_poll: None,
             awaits_first_result: true,
             unanswered: 0,
@@ -95,10 +95,11 @@ impl TcpTest {
         }
     }
 
-    /// Continues from the result of the previous agent.
+    /// Starts with the path marked as blocked, because the previous agent has found it so.
     pub(super) fn inherit_blockage(&mut self) {
         self.path = Hysteresis::blocked();
-        self.needs_syn_ack = true;
+        // As after any lost ACK, the next attempts ask the peer for a SYN-ACK, which may open the firewall.
+        self.requests_syn_ack = true;
         self.awaits_first_result = false;
     }
 
@@ -107,50 +108,73 @@ impl TcpTest {
     }
 
     /// Whether the first result is worth waiting for.
-    pub(super) fn is_awaited(&self) -> bool {
+    pub(super) fn awaits_first_result(&self) -> bool {
         self.awaits_first_result
     }
 
+    /// Schedules the next attempt of the test for `start`, unless one is in progress.
     pub(super) fn start_at(&mut self, start: Instant) {
         if self.attempt.is_none() {
             self.due = start;
         }
     }
 
-    /// Returns the segments to send now. `factor` multiplies the intervals.
-    pub(super) fn poll(&mut self, now: Instant, factor: u32) -> Vec<Segment> {
+    /// Advances the test for a stateful firewall if it is due, and returns the TCP segments to send now. `slowdown`
+    /// multiplies the interval between attempts.
+    ///
+    /// An attempt sends a SYN and then an ACK, as a forwarded connection does whose SYN-ACK takes another way. A
+    /// stateful firewall drops that ACK.
+    pub(super) fn poll(&mut self, now: Instant, slowdown: u32) -> Vec<Segment> {
         if now < self.due {
             return Vec::new();
         }
 
+        // The peer is not used before the first result, so that result is awaited only for a limited time.
         let first_poll = *self.first_poll.get_or_insert(now);
         if now - first_poll >= MAX_DELAY {
             self.awaits_first_result = false;
         }
-        let timeout = if self.awaits_first_result { FIRST_TIMEOUT } else { ROUND };
-        self.due = now + timeout;
+        let answer_timeout = if self.awaits_first_result { FIRST_TIMEOUT } else { ROUND };
 
-        // An attempt has three stages: the SYN, the ACK with its control, and the reset.
-        let Some(mut attempt) = self.attempt.take() else { return self.begin() };
+        // Stage 1: no attempt is in progress, so one begins with a SYN.
+        let Some(attempt) = &mut self.attempt else {
+            self.due = now + answer_timeout;
+            return self.begin();
+        };
+
+        // Stage 2: the SYN has arrived. The ACK follows, and then the SYN again, to tell a firewall from an outage.
         if attempt.answered.contains(&Step::Syn) && !attempt.has_sent_ack {
             attempt.has_sent_ack = true;
-            return self.attempt.insert(attempt).segments(&[Step::Ack, Step::Control]);
+            self.due = now + answer_timeout;
+            return attempt.segments(&[Step::Ack, Step::RepeatedSyn]);
         }
 
+        // Stage 3: the answers have arrived or timed out.
+        self.finish(now, slowdown)
+    }
+
+    /// Ends the current attempt and schedules the next. Returns the reset that frees the firewall's state.
+    fn finish(&mut self, now: Instant, slowdown: u32) -> Vec<Segment> {
+        let Some(attempt) = self.attempt.take() else { return Vec::new() };
+
         let interval = self.record_outcome(now, &attempt);
-        self.due = now + interval * factor;
+        self.due = now + interval * slowdown;
         if !self.path.is_suspect() {
             self.awaits_first_result = false;
         }
         attempt.segments(&[Step::Reset])
     }
 
+    /// Begins an attempt, and returns its SYN.
+    ///
+    /// On a path that has lost an ACK, an extra SYN first makes the peer emit a SYN-ACK that never reaches this host,
+    /// as a backend's would not. A firewall that both hosts share sees it, and then passes the ACK.
     fn begin(&mut self) -> Vec<Segment> {
         let attempt = Attempt { connection: random(), has_sent_ack: false, answered: Vec::new() };
         let attempt = self.attempt.insert(attempt);
 
-        if self.needs_syn_ack {
-            attempt.segments(&[Step::SynForSynAck, Step::Syn])
+        if self.requests_syn_ack {
+            attempt.segments(&[Step::SynRequestingSynAck, Step::Syn])
         } else {
             attempt.segments(&[Step::Syn])
         }
@@ -160,14 +184,18 @@ impl TcpTest {
     fn record_outcome(&mut self, now: Instant, attempt: &Attempt) -> Duration {
         if attempt.answered.contains(&Step::Ack) {
             self.path.passed(now);
-            // A blocked path must keep passing for a while.
+            // A blocked path reopens only after passing for a while. Until then, the attempts keep asking the peer
+            // for the SYN-ACK that may have opened the firewall.
             if !self.is_blocked() {
-                self.needs_syn_ack = false;
+                self.requests_syn_ack = false;
             }
-        } else if attempt.answered.contains(&Step::Control) {
+        } else if attempt.answered.contains(&Step::RepeatedSyn) {
+            // The SYNs before and after the ACK have arrived, but the ACK has not: a stateful firewall may have
+            // dropped it. The next attempt tests whether a SYN-ACK from the peer opens that firewall.
             self.path.lost(now, MAX_LOSSES);
-            self.needs_syn_ack = true;
+            self.requests_syn_ack = true;
         } else {
+            // The peer does not answer, which says nothing about firewalls.
             self.path.inconclusive();
             self.unanswered = self.unanswered.saturating_add(1);
             return if self.unanswered > MAX_QUICK_RETRIES {
@@ -181,17 +209,21 @@ impl TcpTest {
         if self.path.is_suspect() { Duration::ZERO } else { INTERVAL }
     }
 
-    /// Records an answer; false if it belongs to no segment of this attempt.
+    /// Records that the peer has confirmed the arrival of the test segment with this `nonce`. Returns false if that
+    /// belongs to no segment of the current attempt.
     pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
-        let sent = attempt.segments(&[Step::Syn, Step::Ack, Step::Control]);
+        let sent = attempt.segments(&[Step::Syn, Step::Ack, Step::RepeatedSyn]);
         let Some(segment) = sent.iter().find(|segment| segment.nonce() == nonce) else {
             return false;
         };
 
         if !attempt.answered.contains(&segment.step) {
             attempt.answered.push(segment.step);
-            let wait = if segment.step == Step::Control { REORDERING } else { Duration::ZERO };
+            // An answer makes the attempt's next stage due. The repeated SYN was sent right after the ACK and may have
+            // overtaken it, so in that case the ACK's answer gets a moment to arrive.
+            let wait =
+                if segment.step == Step::RepeatedSyn { REORDERING_WAIT } else { Duration::ZERO };
             self.due = self.due.min(now + wait);
         }
         true

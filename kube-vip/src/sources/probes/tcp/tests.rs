@@ -30,15 +30,15 @@ fn drops_acks(segment: Segment) -> bool {
 fn a_plain_network_passes_at_once_and_sees_no_syn_ack() {
     let mut test = TcpTest::new(Instant::now());
     run(&mut test, Duration::ZERO, |_| true);
-    assert!(!test.is_awaited() && !test.is_blocked());
+    assert!(!test.awaits_first_result() && !test.is_blocked());
 
-    assert!(!run(&mut test, MINUTE, |_| true).contains(&Step::SynForSynAck));
+    assert!(!run(&mut test, MINUTE, |_| true).contains(&Step::SynRequestingSynAck));
 }
 
 #[test]
 fn a_stateful_firewall_is_found_before_the_peer_is_used() {
     let mut test = TcpTest::new(Instant::now());
-    while test.is_awaited() {
+    while test.awaits_first_result() {
         run(&mut test, Duration::ZERO, drops_acks);
     }
     assert!(test.is_blocked());
@@ -54,7 +54,7 @@ fn a_firewall_that_sees_both_hosts_blocks_nothing() {
     let mut test = TcpTest::new(Instant::now());
     let mut established = None;
     run(&mut test, MINUTE, |segment| {
-        if segment.step == Step::SynForSynAck {
+        if segment.step == Step::SynRequestingSynAck {
             established = Some(segment.connection);
         }
         segment.step != Step::Ack || established == Some(segment.connection)
@@ -66,7 +66,7 @@ fn a_firewall_that_sees_both_hosts_blocks_nothing() {
 fn a_peer_that_never_answers_keeps_its_last_result() {
     let mut test = TcpTest::new(Instant::now());
     run(&mut test, FIRST_TIMEOUT, |_| false);
-    assert!(!test.is_awaited());
+    assert!(!test.awaits_first_result());
 
     let sent = run(&mut test, MINUTE, |_| false);
     assert!(!test.is_blocked() && sent.len() < 20, "{sent:?}");

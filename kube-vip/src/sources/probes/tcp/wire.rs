@@ -8,15 +8,17 @@ use kube_vip_common::probe::{Kind, Message, SEND_SYN_ACK};
 
 use super::{Segment, Step};
 use crate::linux::frames::{self, ACK, RST, SYN, TCP, TcpHeader};
-use crate::sources::probes::inbox::LENGTH;
+use crate::sources::probes::inbox::LENGTH as MESSAGE_LENGTH;
 use crate::sources::probes::message;
 use crate::view::ProbeHop;
 
 /// Below the default node ports and ephemeral ports.
 const SOURCE_PORTS: Range<u16> = 16384..30000;
 
-/// Builds the Ethernet frame of a segment. `from` and `to` have the hosts' peer ports, and `digest`
-/// is the receiver's.
+/// Builds the Ethernet frame of a test segment, whose data is a probe message for the receiver's eBPF program.
+///
+/// `from` and `to` are the addresses and probe ports of the two agents. `digest` is the receiver's configuration
+/// digest, without which it ignores the segment.
 pub(in crate::sources::probes) fn frame(
     segment: Segment,
     hop: ProbeHop,
@@ -24,10 +26,12 @@ pub(in crate::sources::probes) fn frame(
     to: SocketAddr,
     digest: u64,
 ) -> Vec<u8> {
-    // The field `age` holds the UDP port for the answer, or the request for a SYN-ACK.
-    let age = if segment.step == Step::SynForSynAck { SEND_SYN_ACK } else { from.port().into() };
-    let question = Message { digest, age, ..message(Kind::Question, segment.nonce()) };
-
+    // The receiver either confirms the segment to our UDP port, or emits a SYN-ACK. Inside TCP, the message's `age`
+    // field is reused to say which.
+    let wants_syn_ack = segment.step == Step::SynRequestingSynAck;
+    let reply_to = if wants_syn_ack { SEND_SYN_ACK } else { from.port().into() };
+    let question = Message { digest, age: reply_to, ..message(Kind::Question, segment.nonce()) };
+    // `connection` is random. Its upper half chooses the source port, and its lower half is the sequence number.
     let port_offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
     let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + port_offset as u16);
 
@@ -36,13 +40,15 @@ pub(in crate::sources::probes) fn frame(
     frames::ethernet(hop.source, hop.destination, to.is_ipv4(), &packet)
 }
 
-/// Both sides start from the same sequence number.
+/// The TCP header of a test segment. The peer's SYN-ACK starts from the same sequence number as our SYN, so the ACK can
+/// acknowledge it without having seen it.
 fn header(segment: Segment) -> TcpHeader {
     let initial = segment.connection as u32;
-    let after_syn = initial.wrapping_add(1 + LENGTH as u32);
+    // The SYN flag takes one sequence number, and the probe message that the SYN carries as data takes the others.
+    let after_syn = initial.wrapping_add(1 + MESSAGE_LENGTH as u32);
 
     match segment.step {
-        Step::SynForSynAck | Step::Syn | Step::Control => {
+        Step::SynRequestingSynAck | Step::Syn | Step::RepeatedSyn => {
             TcpHeader { sequence: initial, acknowledgement: 0, flags: SYN }
         }
         Step::Ack => {

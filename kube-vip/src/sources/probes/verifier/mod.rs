@@ -1,8 +1,6 @@
-//! Path verification for one peer address, without I/O.
-//!
-//! A round is a few probes that resemble forwarded packets and replies, followed by a control probe from this host's
-//! own address. The peer's eBPF program answers them all. A loss counts only if the control was answered, so an outage,
-//! a stalled process or a peer that does not know path probes blocks nothing.
+//! A round is a few probes that resemble forwarded packets and replies, followed by a baseline probe: an ordinary
+//! packet from this host's own address. The peer's eBPF program answers them all. A loss counts only if the baseline
+//! probe was answered, so an outage, a stalled process or a peer that does not know path probes blocks nothing.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -18,11 +16,11 @@ use crate::view::{PathReport, PathState, PathTarget, Paths, ProbeHop};
 /// The mean time between rounds while no path is suspect.
 const INTERVAL: Duration = rounds(2.0);
 /// Bounds the [pace](crate::plan::Pace) of a path that is not known to work.
-const MAX_RETRY_FACTOR: u32 = 20;
-/// How long to wait for the reply to the control probe.
+const MAX_RETRY_SLOWDOWN: u32 = 20;
+/// How long to wait for the reply to the baseline probe.
 const TIMEOUT: Duration = ROUND;
-/// The wait for other answers after the control's: probes may take different receive queues.
-const REORDERING: Duration = Duration::from_millis(100);
+/// The wait for other answers after that to the baseline probe: probes may take different receive queues.
+const REORDERING_WAIT: Duration = Duration::from_millis(100);
 /// A virtual switch passes a new kind of packet through user space, which takes long under load. Answers to this
 /// many overdue probes still count.
 const MAX_OVERDUE: usize = 32;
@@ -35,20 +33,44 @@ const NEW_LINK_LOSSES: u32 = 4 * MAX_LOSSES;
 /// A restarted peer sends no report until it has results again, a downgraded one never.
 const REPORT_LIFETIME: Duration = rounds(10.0);
 
+/// How many consecutive losses block a path.
+#[derive(Clone, Copy)]
+struct LossLimits {
+    /// For a path that has no result yet.
+    initial: u32,
+    later: u32,
+}
+
+impl LossLimits {
+    const USUAL: Self = Self { initial: FIRST_LOSSES, later: MAX_LOSSES };
+    const OTHER_LINKS: Self = Self { initial: NEW_LINK_LOSSES, later: MAX_LOSSES };
+    const TUNNEL: Self = Self { initial: TUNNEL_LOSSES, later: TUNNEL_LOSSES };
+
+    fn for_state(self, state: PathState) -> u32 {
+        if state == PathState::Unknown { self.initial } else { self.later }
+    }
+}
+
 /// The kind of traffic that a path probe imitates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Shape {
-    Control,
+pub(super) enum Traffic {
+    /// An ordinary packet from this host's own address, which shows that the peer answers at all.
+    Baseline,
+    /// A client's packet that is forwarded on the default link.
     Direct,
+    /// The same on a further link.
     OtherLink,
+    /// A client's packet inside an IP-in-IP tunnel.
     Tunnel,
-    Reply(IpAddr),
-    ServiceReply(IpAddr),
+    /// A backend's reply, which has a VIP as its source address.
+    FromVip(IpAddr),
+    /// The same with the VIP of a Service.
+    FromServiceVip(IpAddr),
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PathProbe {
-    pub(super) shape: Shape,
+    pub(super) traffic: Traffic,
     pub(super) hop: ProbeHop,
     pub(super) nonce: u64,
     answered: bool,
@@ -57,7 +79,7 @@ pub(super) struct PathProbe {
 /// Whether each path has passed a round; `None` if it was not probed.
 #[derive(Default)]
 struct RoundResults {
-    control: bool,
+    baseline: bool,
     direct: Option<bool>,
     other_links: Option<bool>,
     tunnel: Option<bool>,
@@ -65,25 +87,29 @@ struct RoundResults {
 }
 
 impl RoundResults {
-    /// A path needs an answer to all its probes, except that one Service's address stands for all.
+    /// Summarises the probes of a round by path. A path passes if all its probes were answered. The probes from
+    /// Services' VIPs are an exception: one answer among them is enough, so that one unusable address does not block
+    /// the others.
     fn of(round: &[PathProbe]) -> Self {
         let mut results = Self::default();
-        let mut any_service_answered = None;
-        for &PathProbe { shape, answered, .. } in round {
-            match shape {
-                Shape::Control => results.control = answered,
-                Shape::Direct => require_answer(&mut results.direct, answered),
-                Shape::OtherLink => require_answer(&mut results.other_links, answered),
-                Shape::Tunnel => require_answer(&mut results.tunnel, answered),
-                Shape::Reply(_) => require_answer(&mut results.replies, answered),
-                Shape::ServiceReply(_) => {
-                    any_service_answered = Some(answered || any_service_answered == Some(true));
+        let mut has_probed_service = false;
+        let mut any_service_answered = false;
+        for &PathProbe { traffic, answered, .. } in round {
+            match traffic {
+                Traffic::Baseline => results.baseline = answered,
+                Traffic::Direct => require_answer(&mut results.direct, answered),
+                Traffic::OtherLink => require_answer(&mut results.other_links, answered),
+                Traffic::Tunnel => require_answer(&mut results.tunnel, answered),
+                Traffic::FromVip(_) => require_answer(&mut results.replies, answered),
+                Traffic::FromServiceVip(_) => {
+                    has_probed_service = true;
+                    any_service_answered |= answered;
                 }
             }
         }
 
-        if let Some(answered) = any_service_answered {
-            require_answer(&mut results.replies, answered);
+        if has_probed_service {
+            require_answer(&mut results.replies, any_service_answered);
         }
         results
     }
@@ -98,12 +124,12 @@ pub(super) struct Verifier {
     target: Option<PathTarget>,
     pub(super) due: Instant,
     /// Multiplies [`INTERVAL`].
-    factor: u32,
+    slowdown: u32,
     round: Vec<PathProbe>,
     /// The latest probes that had no answer at the end of their round.
     overdue: Vec<PathProbe>,
-    /// The last control was answered. Until then, nothing is sent from a foreign address.
-    responsive: bool,
+    /// The last baseline probe was answered. Until then, nothing is sent from a foreign address.
+    has_answered_baseline: bool,
     direct: Hysteresis,
     other_links: Hysteresis,
     tunnel: Hysteresis,
@@ -119,10 +145,10 @@ impl Verifier {
         Self {
             target: None,
             due: now,
-            factor: 1,
+            slowdown: 1,
             round: Vec::new(),
             overdue: Vec::new(),
-            responsive: false,
+            has_answered_baseline: false,
             direct: Hysteresis::default(),
             other_links: Hysteresis::default(),
             tunnel: Hysteresis::default(),
@@ -133,6 +159,8 @@ impl Verifier {
         }
     }
 
+    /// Starts from the `blockages` that the previous agent on this host has saved: the paths to the peer that it found
+    /// blocked, and those that the peer had reported as blocked.
     pub(super) fn inherit(&mut self, now: Instant, blockages: &[Blockage]) {
         for (blockage, path) in [
             (Blockage::Direct, &mut self.direct),
@@ -149,6 +177,7 @@ impl Verifier {
             needs_tunnel: blockages.contains(&Blockage::PeerDirect),
             replies_blocked: blockages.contains(&Blockage::PeerReplies),
         });
+        // Until then, these results count even if the paths to probe are not known yet.
         self.inherited_until = Some(now + REPORT_LIFETIME);
     }
 
@@ -156,7 +185,8 @@ impl Verifier {
         self.inherited_until.take_if(|until| *until <= now);
     }
 
-    /// A new target is verified at `start`. Returns whether it is new.
+    /// Sets which paths to the peer are probed. If that differs from before, schedules a round of probes for `start`
+    /// and returns true.
     pub(super) fn set_target(&mut self, start: Instant, target: Option<&PathTarget>) -> bool {
         if self.target.as_ref() == target {
             return false;
@@ -176,10 +206,12 @@ impl Verifier {
         true
     }
 
-    pub(super) fn set_factor(&mut self, factor: u32) {
-        self.factor = factor;
+    /// Sets the factor by which the interval between routine rounds of probes is multiplied.
+    pub(super) fn set_slowdown(&mut self, slowdown: u32) {
+        self.slowdown = slowdown;
     }
 
+    /// Schedules the next round of path probes for `start`, unless one is in progress.
     pub(super) fn verify_at(&mut self, start: Instant) {
         if self.round.is_empty() {
             self.due = start;
@@ -195,12 +227,16 @@ impl Verifier {
         self.target.as_ref().map(|_| self.due)
     }
 
-    /// Evaluates a round that has ended, and returns the probes to send now.
+    /// Advances the probing of the network paths to the peer, and returns the probes to send now.
+    ///
+    /// If a round of probes has ended, it is evaluated first. The next round starts at once if a result is in doubt,
+    /// and otherwise after the usual interval.
     pub(super) fn poll(&mut self, now: Instant) -> &[PathProbe] {
         if self.due().is_none_or(|due| now < due) {
             return &[];
         }
 
+        // Remember the most recent unanswered probes, because a late answer still counts.
         let round = std::mem::take(&mut self.round);
         self.overdue.extend(round.iter().filter(|probe| !probe.answered));
         let excess = self.overdue.len().saturating_sub(MAX_OVERDUE);
@@ -214,79 +250,84 @@ impl Verifier {
             }
         }
 
-        for (shape, hop) in self.shapes() {
-            self.round.push(PathProbe { shape, hop, nonce: random(), answered: false });
+        for (traffic, hop) in self.planned_probes() {
+            self.round.push(PathProbe { traffic, hop, nonce: random(), answered: false });
         }
         self.due = now + TIMEOUT;
         &self.round
     }
 
-    /// The time until the next routine round, with jitter.
+    /// Returns the time until the next routine round of path probes, with 10% jitter. In a large cluster it is
+    /// multiplied by the slowdown factor, which is capped while the peer is silent or a path is blocked.
     fn interval(&self) -> Duration {
         let paths = [&self.direct, &self.other_links, &self.tunnel, &self.replies];
         let is_blocked = paths.iter().any(|path| path.state() == PathState::Blocked);
-        let factor = if self.responsive && !is_blocked {
-            self.factor
+        let slowdown = if self.has_answered_baseline && !is_blocked {
+            self.slowdown
         } else {
-            self.factor.min(MAX_RETRY_FACTOR)
+            self.slowdown.min(MAX_RETRY_SLOWDOWN)
         };
 
         let per_mille = 900 + (random() % 200) as u32;
-        INTERVAL * factor * per_mille / 1000
+        INTERVAL * slowdown * per_mille / 1000
     }
 
-    /// The probes of the next round, each with its next hop.
-    fn shapes(&self) -> Vec<(Shape, ProbeHop)> {
+    /// Chooses the probes of the next round: the kind of traffic that each imitates, and its next hop. Until the peer
+    /// has answered the baseline probe, an ordinary packet from this host's own address, only that one is sent.
+    fn planned_probes(&self) -> Vec<(Traffic, ProbeHop)> {
         let Some(target) = &self.target else { return Vec::new() };
-        let mut shapes = Vec::new();
-        if self.responsive {
+        let mut probes = Vec::new();
+        if self.has_answered_baseline {
             if target.on_link {
-                shapes.push((Shape::Direct, target.hop));
+                probes.push((Traffic::Direct, target.hop));
             }
             if !target.on_link || self.direct.state() == PathState::Blocked {
-                shapes.push((Shape::Tunnel, target.hop));
+                probes.push((Traffic::Tunnel, target.hop));
             }
-            shapes.extend(target.other_links.iter().map(|hop| (Shape::OtherLink, *hop)));
-            shapes.extend(target.vips.iter().map(|(vip, hop)| (Shape::Reply(*vip), *hop)));
+            probes.extend(target.other_links.iter().map(|hop| (Traffic::OtherLink, *hop)));
+            probes.extend(target.vips.iter().map(|(vip, hop)| (Traffic::FromVip(*vip), *hop)));
 
-            // Any Service's address proves the path, so the others are needed only after a loss.
-            let is_proven = self.replies.state() == PathState::Open && !self.replies.is_suspect();
-            let services = target.service_vips.iter().take(if is_proven { 1 } else { usize::MAX });
-            shapes.extend(services.map(|(vip, hop)| (Shape::ServiceReply(*vip), *hop)));
+            // An answer for any one Service's VIP shows that this host can send from such addresses. So only the first
+            // is probed while that works, and all of them otherwise.
+            let replies_work =
+                self.replies.state() == PathState::Open && !self.replies.is_suspect();
+            let services =
+                target.service_vips.iter().take(if replies_work { 1 } else { usize::MAX });
+            probes.extend(services.map(|(vip, hop)| (Traffic::FromServiceVip(*vip), *hop)));
         }
 
-        // Last, so that a full queue drops it rather than the others.
-        shapes.push((Shape::Control, target.hop));
-        shapes
+        // The baseline probe goes last, so that a full queue drops it rather than the others.
+        probes.push((Traffic::Baseline, target.hop));
+        probes
     }
 
-    /// Updates each path's state from a round that has ended. Returns whether the next round is
-    /// urgent.
+    /// Updates each path's state from a round of probes that has ended. Returns whether the next round should start
+    /// at once.
+    ///
+    /// The round's baseline probe is an ordinary packet. If even that was lost, the other losses prove nothing.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
         let results = RoundResults::of(round);
-        let was_responsive = self.responsive;
-        self.responsive = results.control;
-        // That round had only the control. If it was answered, the paths can be probed at once.
-        if !was_responsive {
-            return results.control;
+        let had_only_baseline = !self.has_answered_baseline;
+        self.has_answered_baseline = results.baseline;
+        // As soon as the peer answers the baseline probe, the paths can be probed.
+        if had_only_baseline {
+            return results.baseline;
         }
 
         let was_blocked = self.direct.state() == PathState::Blocked;
-        let mut is_urgent = !results.control;
-        for (path, has_passed, initial_loss_limit, loss_limit) in [
-            (&mut self.direct, results.direct, FIRST_LOSSES, MAX_LOSSES),
-            (&mut self.other_links, results.other_links, NEW_LINK_LOSSES, MAX_LOSSES),
-            (&mut self.tunnel, results.tunnel, TUNNEL_LOSSES, TUNNEL_LOSSES),
-            (&mut self.replies, results.replies, FIRST_LOSSES, MAX_LOSSES),
+        let mut is_urgent = !results.baseline;
+        for (path, has_passed, limits) in [
+            (&mut self.direct, results.direct, LossLimits::USUAL),
+            (&mut self.other_links, results.other_links, LossLimits::OTHER_LINKS),
+            (&mut self.tunnel, results.tunnel, LossLimits::TUNNEL),
+            (&mut self.replies, results.replies, LossLimits::USUAL),
         ] {
             match has_passed {
+                // The path was not probed.
                 None => *path = Hysteresis::default(),
-                Some(_) if !results.control => path.inconclusive(),
+                Some(_) if !results.baseline => path.inconclusive(),
                 Some(true) => path.passed(now),
-                Some(false) if path.state() == PathState::Unknown => {
-                    path.lost(now, initial_loss_limit);
-                }
-                Some(false) => path.lost(now, loss_limit),
+                Some(false) => path.lost(now, limits.for_state(path.state())),
             }
             is_urgent |= path.is_suspect();
         }
@@ -299,14 +340,16 @@ impl Verifier {
         is_urgent || is_newly_blocked
     }
 
-    /// Records an answer; false if it belongs to no recent probe.
+    /// Records the peer's answer to the path probe with this `nonce`. Returns false if it belongs to no recent probe.
     pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
         let probe = self.round.iter_mut().find(|probe| probe.nonce == nonce && !probe.answered);
-        let Some(probe) = probe else { return self.answered_late(nonce) };
+        let Some(probe) = probe else { return self.record_late_answer(nonce) };
 
         probe.answered = true;
-        if probe.shape == Shape::Control {
-            self.due = now + REORDERING;
+        // The round is evaluated at `due`. The baseline probe was sent last, so after its answer only reordered answers
+        // can still arrive. Once all have arrived, there is no need to wait at all.
+        if probe.traffic == Traffic::Baseline {
+            self.due = now + REORDERING_WAIT;
         }
         if self.round.iter().all(|probe| probe.answered) {
             self.due = now;
@@ -314,22 +357,25 @@ impl Verifier {
         true
     }
 
-    fn answered_late(&mut self, nonce: u64) -> bool {
+    /// Records the answer to a probe of an earlier round, which was counted as lost. Returns false if no such probe has
+    /// this nonce.
+    fn record_late_answer(&mut self, nonce: u64) -> bool {
         let Some(index) = self.overdue.iter().position(|probe| probe.nonce == nonce) else {
             return false;
         };
 
-        match self.overdue.remove(index).shape {
-            Shape::Control => {}
-            Shape::Direct => self.direct.was_only_slow(),
-            Shape::OtherLink => self.other_links.was_only_slow(),
-            Shape::Tunnel => self.tunnel.was_only_slow(),
-            Shape::Reply(_) | Shape::ServiceReply(_) => self.replies.was_only_slow(),
+        match self.overdue.remove(index).traffic {
+            Traffic::Baseline => {}
+            Traffic::Direct => self.direct.record_late_answer(),
+            Traffic::OtherLink => self.other_links.record_late_answer(),
+            Traffic::Tunnel => self.tunnel.record_late_answer(),
+            Traffic::FromVip(_) | Traffic::FromServiceVip(_) => self.replies.record_late_answer(),
         }
         true
     }
 
-    /// The report for the peer, once there are results.
+    /// Returns what to tell the peer about this host's paths to it: whether forwarded packets need a tunnel, and
+    /// whether replies from a VIP are blocked. Returns `None` until the probes have results for both.
     pub(super) fn report(&self, now: Instant) -> Option<PathReport> {
         let target = self.target.as_ref()?;
         let has_vips = !target.vips.is_empty() || !target.service_vips.is_empty();
@@ -345,8 +391,11 @@ impl Verifier {
         })
     }
 
-    /// Records the report in an authenticated notice of the peer.
-    pub(super) fn reported(&mut self, now: Instant, report: Option<PathReport>) {
+    /// Stores the results of the peer's own path probes, which it has sent in an authenticated message.
+    ///
+    /// A peer that has restarted has no results for a while, so `None` replaces the stored report only once it has
+    /// persisted for [`REPORT_LIFETIME`].
+    pub(super) fn record_peer_report(&mut self, now: Instant, report: Option<PathReport>) {
         if report.is_none() {
             let since = *self.unreported_since.get_or_insert(now);
             if now - since < REPORT_LIFETIME {
@@ -358,20 +407,25 @@ impl Verifier {
         self.unreported_since = None;
     }
 
+    /// The current state of each path to the peer, together with what the peer has reported about its own probes.
     pub(super) fn paths(&self) -> Paths {
         let report = self.peer_report;
-        if self.target.is_none() && self.inherited_until.is_none() {
+        let has_previous_agents_results = self.inherited_until.is_some();
+        if self.target.is_none() && !has_previous_agents_results {
             return Paths { report, ..Paths::default() };
         }
 
         let direct = self.direct.state();
-        // A peer that was downgraded refuses tunnels from its own link.
-        let is_refused = direct == PathState::Blocked && !self.responsive && report.is_none();
-        let tunnel = if is_refused { PathState::Blocked } else { self.tunnel.state() };
+        // A peer that neither answers path probes nor sends reports may have been downgraded to an older version.
+        // Those refuse tunnels from hosts on their own link, so a tunnel cannot replace a blocked direct path.
+        let may_be_older_version = !self.has_answered_baseline && report.is_none();
+        let refuses_tunnel = direct == PathState::Blocked && may_be_older_version;
+        let tunnel = if refuses_tunnel { PathState::Blocked } else { self.tunnel.state() };
         Paths {
             direct,
             other_links: self.other_links.state(),
             tunnel,
+            // Backends send their replies from the VIP.
             from_vip: self.replies.state(),
             report,
         }

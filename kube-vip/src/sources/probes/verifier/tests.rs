@@ -30,11 +30,11 @@ impl Simulation {
     }
 
     /// Runs on a network that carries some probes, and returns the states of the direct path and the tunnel.
-    fn run(&mut self, seconds: u64, mut carries: impl FnMut(Shape) -> bool) -> [PathState; 2] {
+    fn run(&mut self, seconds: u64, mut carries: impl FnMut(Traffic) -> bool) -> [PathState; 2] {
         let end = self.now + Duration::from_secs(seconds);
         while let Some(due) = self.verifier.due().filter(|due| *due <= end) {
             let probes = self.verifier.poll(due).to_vec();
-            for probe in probes.iter().filter(|it| carries(it.shape)) {
+            for probe in probes.iter().filter(|it| carries(it.traffic)) {
                 assert!(self.verifier.answered(due, probe.nonce));
             }
         }
@@ -54,9 +54,9 @@ fn paths_degrade_in_order_and_recover() {
     assert_eq!(net.verifier.report(net.now), None);
     assert_eq!(net.run(0, |_| true), [Open, Unknown]);
     assert!(!net.report().needs_tunnel);
-    assert_eq!(net.run(4, |it| it != Shape::Direct), [Blocked, Open]);
+    assert_eq!(net.run(4, |it| it != Traffic::Direct), [Blocked, Open]);
     assert!(net.report().needs_tunnel);
-    assert_eq!(net.run(5, |it| it == Shape::Control), [Blocked, Blocked]);
+    assert_eq!(net.run(5, |it| it == Traffic::Baseline), [Blocked, Blocked]);
     assert_eq!(net.verifier.paths().other_links, Blocked);
     assert_eq!(net.run(9, |_| true), [Blocked, Blocked]);
     assert_eq!(net.run(6, |_| true), [Open, Unknown]);
@@ -68,16 +68,16 @@ fn paths_degrade_in_order_and_recover() {
 #[test]
 fn a_peer_gets_time_to_attach_to_each_new_link() {
     let mut net = Simulation::new();
-    net.run(3, |it| it != Shape::OtherLink);
+    net.run(3, |it| it != Traffic::OtherLink);
     net.run(1, |_| true);
     assert_eq!(net.verifier.paths().other_links, Open);
 
     let mut target = net.verifier.target.clone().unwrap();
     target.other_links.push(ProbeHop { interface: 3, ..target.hop });
     net.verifier.set_target(net.now, Some(&target));
-    net.run(3, |it| it != Shape::OtherLink);
+    net.run(3, |it| it != Traffic::OtherLink);
     assert_eq!(net.verifier.paths().other_links, Unknown);
-    net.run(2, |it| it != Shape::OtherLink);
+    net.run(2, |it| it != Traffic::OtherLink);
     assert_eq!(net.verifier.paths().other_links, Blocked);
 }
 
@@ -85,7 +85,7 @@ fn a_peer_gets_time_to_attach_to_each_new_link() {
 fn an_intermittent_path_stops_being_retried() {
     let mut net = Simulation::new();
     let reopened = (0..20).filter(|_| {
-        assert_eq!(net.run(10, |it| it != Shape::Direct)[0], Blocked);
+        assert_eq!(net.run(10, |it| it != Traffic::Direct)[0], Blocked);
         net.run(30, |_| true)[0] == Open
     });
     assert_eq!(reopened.count(), 2);
@@ -94,8 +94,8 @@ fn an_intermittent_path_stops_being_retried() {
 
 #[test]
 fn a_peer_without_path_probe_support_gets_only_control_probes() {
-    let states = Simulation::new().run(60, |shape| {
-        assert_eq!(shape, Shape::Control);
+    let states = Simulation::new().run(60, |traffic| {
+        assert_eq!(traffic, Traffic::Baseline);
         false
     });
     assert_eq!(states, [Unknown, Unknown]);
@@ -123,7 +123,7 @@ fn a_stalled_process_blocks_nothing() {
     for _ in 0..100 {
         let probes = verifier.poll(now).to_vec();
         now += Duration::from_secs(30);
-        // The control is read first, long after the timeout, and timers run between the answers.
+        // The baseline is read first, long after the timeout, and timers run between the answers.
         for probe in probes.iter().rev() {
             assert!(verifier.answered(now, probe.nonce));
             if probe.nonce != probes[0].nonce {
@@ -136,26 +136,26 @@ fn a_stalled_process_blocks_nothing() {
 
 #[test]
 fn replies_need_every_configured_vip_and_one_of_a_service() {
-    let blocked = |dropped: &[Shape]| {
+    let blocked = |dropped: &[Traffic]| {
         let mut net = Simulation::new();
         net.run(1, |it| !dropped.contains(&it));
         net.report().replies_blocked
     };
-    assert!(blocked(&[Shape::Reply(ip(101))]));
-    assert!(!blocked(&[Shape::ServiceReply(ip(110))]));
-    assert!(blocked(&[Shape::ServiceReply(ip(110)), Shape::ServiceReply(ip(111))]));
+    assert!(blocked(&[Traffic::FromVip(ip(101))]));
+    assert!(!blocked(&[Traffic::FromServiceVip(ip(110))]));
+    assert!(blocked(&[Traffic::FromServiceVip(ip(110)), Traffic::FromServiceVip(ip(111))]));
 }
 
 #[test]
 fn a_report_survives_a_restart_but_not_a_downgrade() {
     let mut net = Simulation::new();
     let report = Some(PathReport { needs_tunnel: true, replies_blocked: false });
-    net.verifier.reported(net.now, report);
-    net.run(60, |it| it != Shape::Direct);
-    net.verifier.reported(net.now, None);
+    net.verifier.record_peer_report(net.now, report);
+    net.run(60, |it| it != Traffic::Direct);
+    net.verifier.record_peer_report(net.now, None);
     assert_eq!(net.run(REPORT_LIFETIME.as_secs(), |_| false), [Blocked, Open]);
     assert_eq!(net.verifier.paths().report, report);
-    net.verifier.reported(net.now, None);
+    net.verifier.record_peer_report(net.now, None);
     assert_eq!(net.run(1, |_| false), [Blocked, Blocked]);
 }
 
@@ -167,7 +167,11 @@ fn late_answers_block_no_path() {
     for _ in 0..50 {
         let now = net.verifier.due().unwrap();
         for probe in net.verifier.poll(now).to_vec() {
-            let delay = if probe.shape == Shape::Control { Duration::ZERO } else { 3 * REORDERING };
+            let delay = if probe.traffic == Traffic::Baseline {
+                Duration::ZERO
+            } else {
+                3 * REORDERING_WAIT
+            };
             in_flight.push((now + delay, probe.nonce));
         }
         for (_, nonce) in in_flight.extract_if(.., |(arrival, _)| *arrival <= now) {

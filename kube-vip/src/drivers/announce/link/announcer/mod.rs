@@ -58,17 +58,22 @@ struct Running {
 }
 
 impl LinkAnnouncer {
-    /// Starts an idle announcer. `allowed` is checked before each frame, because old kernels do not fence packet
-    /// sockets and the process may have been paused since the last plan.
+    /// Spawns the task that sends gratuitous ARP and neighbour advertisements through `wire`, at first for no address.
+    ///
+    /// `allowed` says whether this host may still announce an address. It is asked before each frame, because the
+    /// process may have been paused since the last plan, and old kernels do not block such outdated frames from packet
+    /// sockets.
     pub fn new(
         wire: impl Wire + 'static,
         allowed: impl Fn(&IpAddr) -> bool + Send + 'static,
     ) -> Self {
+        // The first call of `apply` replaces this.
+        let placeholder_cadence = Cadence::new(Duration::from_secs(3), 0);
         let shared = Arc::new(Shared {
             state: Mutex::new(State {
                 wire: Box::new(wire),
                 allowed: Box::new(allowed),
-                cadence: Cadence::new(Duration::from_secs(3), 0),
+                cadence: placeholder_cadence,
                 desired: CowSet::new(),
                 running: BTreeMap::new(),
                 queue: BTreeSet::new(),
@@ -124,7 +129,11 @@ impl Announcer for LinkAnnouncer {
 
 impl Drop for LinkAnnouncer {
     fn drop(&mut self) {
-        self.shared.lock().apply(&CowSet::new(), Duration::MAX, Instant::now());
+        // An aborted task may still be running on another thread. Removing all announcements under the lock ensures
+        // that it sends nothing after this returns.
+        let no_announcements = CowSet::new();
+        let unused_interval = Duration::MAX;
+        self.shared.lock().apply(&no_announcements, unused_interval, Instant::now());
         self.task.abort();
     }
 }
@@ -136,10 +145,12 @@ impl Shared {
     }
 }
 
+/// Sends announcements as they become due, for ever. It yields between batches, and otherwise sleeps until the next one
+/// is due or the announcements change.
 async fn run(shared: Arc<Shared>) {
     loop {
-        let next = shared.lock().send_due(Instant::now());
-        match next {
+        let next_due = shared.lock().send_due(Instant::now());
+        match next_due {
             Some(at) if at <= Instant::now() => tokio::task::yield_now().await,
             Some(at) => tokio::select! {
                 () = sleep_until(at) => {}
@@ -151,7 +162,9 @@ async fn run(shared: Arc<Shared>) {
 }
 
 impl State {
-    /// Drops removed announcements, makes new ones due at `now`, and adapts the cadence to their number.
+    /// Replaces the set of ARP and NDP announcements with `desired`. Removed ones stop, and new ones are due at `now`.
+    ///
+    /// Also recomputes how often they repeat (the cadence) from the configured `interval` and their number.
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
         let Self { running, queue, send_errors, .. } = self;
@@ -167,11 +180,12 @@ impl State {
 
         for announcement in desired.difference(&before) {
             queue.insert((now, announcement.clone()));
-            let schedule = Schedule::new(now, running.len() as u32);
+            let serial_number = running.len() as u32;
+            let schedule = Schedule::new(now, serial_number);
             running.insert(announcement.clone(), Running { schedule, due: now });
         }
 
-        // Inserting many keys in order leaves the nodes of a B-tree half empty.
+        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
         if desired.len() > before.len() + BATCH {
             pack(running);
         }
@@ -220,14 +234,16 @@ impl State {
         self.queue.first().map(|(due, _)| *due)
     }
 
-    /// Sends one round of an announcement's frames, and queues its next round or a retry.
+    /// Sends the gratuitous ARP or neighbour advertisement frames of one announcement, and queues its next repetition.
+    /// After a failure, it queues a retry instead, and warns once for each interface.
     fn send(&mut self, announcement: Announcement, now: Instant) {
         let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
         let Some(entry) = running.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
 
         let mut result = Ok(());
-        for frame in entry.schedule.select(&frames::announcement(announcement.mac, address)) {
+        let all_frames = frames::announcement(announcement.mac, address);
+        for frame in entry.schedule.select(&all_frames) {
             if !allowed(&address) {
                 result = Err(io::Error::other("this host does not currently own the VIP"));
                 break;
@@ -248,8 +264,8 @@ impl State {
             }
             Err(error) => {
                 // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.
-                let is_full = error.raw_os_error() == Some(libc::ENOBUFS);
-                if !is_full && !send_errors.contains_key(&interface) {
+                let is_queue_full = error.raw_os_error() == Some(libc::ENOBUFS);
+                if !is_queue_full && !send_errors.contains_key(&interface) {
                     warn!(interface, %address, %error, "failed to announce the VIP; retrying");
                     send_errors.insert(interface, error);
                 }

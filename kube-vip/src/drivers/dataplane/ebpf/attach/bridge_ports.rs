@@ -18,7 +18,7 @@ use crate::plan::DataPlane;
 pub(crate) struct BridgePorts(BTreeMap<u32, Result<TcLink, String>>);
 
 impl BridgePorts {
-    /// The planned ports whose bridge passes frames to netfilter.
+    /// The interface indices of the ports of those bridge uplinks that pass their frames to netfilter (`br_netfilter`).
     pub(crate) fn wanted(desired: &DataPlane) -> BTreeSet<u32> {
         let mut ports = BTreeSet::new();
         for (name, uplink) in &desired.uplinks {
@@ -29,7 +29,7 @@ impl BridgePorts {
         ports
     }
 
-    /// Detaches from all other ports.
+    /// Detaches the program from every bridge port whose interface index is not in `wanted`.
     pub(crate) fn retain(&mut self, wanted: &BTreeSet<u32>) {
         for (ifindex, link) in self.0.extract_if(.., |index, _| !wanted.contains(index)) {
             if let Ok(link) = link
@@ -40,8 +40,9 @@ impl BridgePorts {
         }
     }
 
-    /// Attaches the program to the `wanted` ports that have not been tried yet. An audit also retries failures, and
-    /// replaces programs that another process has detached.
+    /// Attaches the program that hides our packets from `br_netfilter` to the `wanted` bridge ports that have not been
+    /// tried yet. During a periodic check (`is_audit`), also retries failures, and replaces programs that another
+    /// process has detached.
     pub(crate) fn attach(
         &mut self,
         context: &mut AttachContext<'_>,
@@ -107,12 +108,14 @@ pub(crate) fn is_bridge_port(name: &str) -> bool {
     Path::new("/sys/class/net").join(name).join("brport").exists()
 }
 
-/// The sysctl or the bridge's own option enables it (`net/bridge/br_netfilter_hooks.c`, `br_nf_pre_routing`).
+/// Whether a bridge passes IPv4 or IPv6 frames to netfilter. Either the global sysctl or the bridge's own option
+/// enables that (`net/bridge/br_netfilter_hooks.c`, `br_nf_pre_routing`).
 fn calls_netfilter(bridge: &str) -> bool {
     ["iptables", "ip6tables"].iter().any(|family| {
         let option = read_switch(&format!("/sys/class/net/{bridge}/bridge/nf_call_{family}"));
         let sysctl = read_switch(&format!("/proc/sys/net/bridge/bridge-nf-call-{family}"));
-        option.zip(sysctl).is_some_and(|(option, sysctl)| option || sysctl)
+        let (Some(option), Some(sysctl)) = (option, sysctl) else { return false };
+        option || sysctl
     })
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct Filters {
 }
 
 impl Filters {
+    /// Lists the clsact filters in one direction of an interface; a missing interface has none. `tag` is the filter
+    /// handle that identifies this kube-vip instance.
     pub(crate) fn read(
         interface: &str,
         direction: Direction,
@@ -38,11 +40,15 @@ impl Filters {
         Ok(Self { interface: interface.to_owned(), direction, tag, all })
     }
 
+    /// The filters of this kube-vip instance. Their handle is the instance's tag, or the tag's complement: while a
+    /// filter is being replaced, two may share a priority, and then need different handles.
     fn own(&self) -> impl Iterator<Item = &Filter> {
         let handles = [self.tag, !self.tag];
         self.all.iter().filter(move |filter| filter.is_kube_vip && handles.contains(&filter.handle))
     }
 
+    /// Whether this instance's filter is missing, runs behind another product's filter, or has only kube-vip filters
+    /// ahead of it.
     pub(crate) fn order(&self) -> Order {
         let Some(own) = self.own().next() else { return Order::Detached };
         let mut ahead = self.all.iter().take_while(|filter| *filter != own);
@@ -65,7 +71,8 @@ impl Filters {
         Ok(link)
     }
 
-    /// Adds a second filter ahead of the instance's own, and ahead of any foreign one.
+    /// Adds a second TC filter for `program`, which runs before this instance's existing filter and before any other
+    /// product's. Lower priority numbers run first, and [`FIRST`] is the lowest.
     pub(crate) fn prepend(
         &self,
         program: &mut SchedClassifier,
@@ -73,21 +80,24 @@ impl Filters {
         let Some(own) = self.own().next() else { return self.add(program, FIRST, self.tag) };
 
         if own.priority == FIRST {
-            // No priority is earlier, but the newest filter within one leads. It needs a handle of its own.
+            // There is no earlier priority, but within a priority the newest filter runs first. The two filters need
+            // different handles, so the new one gets the complement of the old.
             let other_handle = !own.handle;
             return self.add(program, FIRST, other_handle);
         }
 
+        // If no other product is ahead, it is enough to precede our own filter.
         let priority = if self.order() == Order::First { own.priority - 1 } else { FIRST };
         self.add(program, priority, self.tag)
     }
 
     /// Removes the instance's filters, and returns whether there were any.
     pub(crate) fn remove(&self) -> Result<bool, ProgramError> {
+        let had_filters = self.own().next().is_some();
         for filter in self.own() {
             self.link(filter)?.detach()?;
         }
-        Ok(self.order() != Order::Detached)
+        Ok(had_filters)
     }
 
     fn add(
@@ -102,6 +112,7 @@ impl Filters {
         program.take_link(id)
     }
 
+    /// Wraps an existing filter in an aya link, through which it can be replaced or detached.
     fn link(&self, filter: &Filter) -> Result<SchedClassifierLink, ProgramError> {
         let link = SchedClassifierLink::attached(
             &self.interface,

@@ -154,7 +154,7 @@ impl Attachment {
 
         match self.role {
             Role::Uplink => self.attach_uplink(object, target),
-            Role::Replies => self.attach_reply_device(object, target),
+            Role::Replies => self.update_reply_device_ingress(object, target),
         }
         self.restore_order(object, target);
     }
@@ -171,7 +171,8 @@ impl Attachment {
         }
     }
 
-    /// Attaches the balancer, and records whether the driver has reset the link because of XDP.
+    /// Attaches the load-balancing program to an uplink. Some NIC drivers reset the link when XDP is attached or
+    /// detached, so this records such a carrier loss, to tell it from a link failure.
     fn attach_uplink(&mut self, object: &mut Object, target: &Target<'_>) {
         let losses_before = carrier_losses(target.name);
         let was_native =
@@ -192,7 +193,9 @@ impl Attachment {
         }
     }
 
-    fn attach_reply_device(&mut self, object: &mut Object, target: &Target<'_>) {
+    /// Attaches or detaches the balancer on a reply device, an interface that is no uplink but may carry replies to
+    /// clients. It gets the balancer only if it is a side device, whose own clients must reach the VIPs too.
+    fn update_reply_device_ingress(&mut self, object: &mut Object, target: &Target<'_>) {
         let result = if is_side_device(&self.uplink) {
             self.use_tc(object, target)
         } else {
@@ -284,6 +287,7 @@ impl Attachment {
         Ok(())
     }
 
+    /// Moves the balancer to TC ingress. It attaches there before detaching from XDP, so that no packet misses both.
     fn use_tc(&mut self, object: &mut Object, target: &Target<'_>) -> Result<()> {
         if self.tc_ingress.is_none() {
             let link = TcLink::attach(object, target, Direction::Ingress);
@@ -292,6 +296,7 @@ impl Attachment {
         self.detach_xdp(target)
     }
 
+    /// Detaches the XDP program, whether this agent or an earlier one attached it.
     fn detach_xdp(&mut self, target: &Target<'_>) -> Result<()> {
         let result = match self.xdp.take() {
             Some(link) => link.detach(),
@@ -300,6 +305,7 @@ impl Attachment {
         result.context("failed to detach from XDP")
     }
 
+    /// Detaches the TC ingress program, whether this agent or an earlier one attached it.
     fn detach_tc(&mut self, target: &Target<'_>) -> Result<()> {
         let result = match self.tc_ingress.take() {
             Some(link) => link.detach(),
@@ -309,13 +315,16 @@ impl Attachment {
     }
 
     /// Moves our TC programs to the front if another product has attached ahead of them.
+    ///
+    /// Moves are rate-limited, because that product may do the same. Meanwhile, `order_error` reports the problem.
     pub(crate) fn restore_order(&mut self, object: &mut Object, target: &Target<'_>) {
         let links = self.tc_egress.iter_mut().chain(&mut self.tc_ingress);
         let behind: Vec<_> = links.filter(|link| link.order(target) == Order::Behind).collect();
+        let is_backing_off = self.last_move.is_some_and(|last| last.at.elapsed() < last.backoff);
 
         if behind.is_empty() {
             self.order_error = None;
-        } else if self.last_move.is_some_and(|last| last.at.elapsed() < last.backoff) {
+        } else if is_backing_off {
             self.order_error
                 .get_or_insert_with(|| format!("{BEHIND}, and keeps taking that position"));
         } else {
@@ -329,8 +338,10 @@ impl Attachment {
         self.summarize();
     }
 
-    /// Doubles the backoff between moves, or resets it after a long time without one. Each move runs the verifier, and
-    /// the other product may insist on being first too.
+    /// Records that our programs have just been moved to the front of their TC chains, and sets how long the next such
+    /// move must wait. The wait doubles each time, and is reset after a long time without a move.
+    ///
+    /// Each move runs the verifier, and other software that attaches TC programs may keep taking the first position.
     fn delay_next_move(&mut self) {
         let backoff = match self.last_move {
             Some(last) if last.at.elapsed() < 2 * MAX_MOVE_DELAY => {
@@ -341,7 +352,8 @@ impl Attachment {
         self.last_move = Some(MoveToFront { at: Instant::now(), backoff });
     }
 
-    /// Derives the public fields from the links.
+    /// Updates the fields that report this attachment's status (the hooks in use, and the reason for any degradation)
+    /// from the links that are attached.
     fn summarize(&mut self) {
         self.ingress = match (&self.xdp, &self.tc_ingress) {
             (Some(link), _) => link.mode,
@@ -362,12 +374,18 @@ impl Attachment {
         self.reason = (!reasons.is_empty()).then(|| reasons.join("; "));
     }
 
-    /// Whether all required programs are attached.
+    /// Whether all required programs are attached: the egress program always, and the balancer where clients' packets
+    /// arrive.
     pub fn is_whole(&self) -> bool {
-        let needs_balancer = self.uplink.xdp != XdpMode::None
-            && (self.role == Role::Uplink || is_side_device(&self.uplink));
-        let lacks_balancer = needs_balancer && self.ingress == Ingress::None;
-        !lacks_balancer && self.egress != Egress::None
+        // `xdpMode: none` disables the balancer at every hook, including TC.
+        let is_balancer_enabled = self.uplink.xdp != XdpMode::None;
+        // A side device is an interface other than an uplink behind which there may be clients.
+        let receives_clients = self.role == Role::Uplink || is_side_device(&self.uplink);
+        let needs_balancer = is_balancer_enabled && receives_clients;
+
+        let has_balancer = self.ingress != Ingress::None;
+        let has_egress_program = self.egress != Egress::None;
+        has_egress_program && (has_balancer || !needs_balancer)
     }
 
     /// For how much longer a missing carrier is the result of our own attach or detach.
@@ -421,7 +439,8 @@ impl Attachment {
     }
 }
 
-/// Points the link that an earlier agent pinned to this program. One whose interface is gone is removed.
+/// Takes over the BPF link that an earlier agent pinned at `pin`, by replacing its program with `program`. If that
+/// fails, as it does when the link's interface is gone, removes the pin and returns `None`.
 fn adopt(pin: &Path, program: BorrowedFd<'_>) -> Option<FdLink> {
     if update_link(pin, program).is_err() {
         let _ = fs::remove_file(pin);

@@ -58,6 +58,7 @@ impl TcLink {
         Self::attach_program(object.classifier(direction)?, target, direction)
     }
 
+    /// Attaches a TC program with TCX if the kernel has it, and otherwise as a clsact filter.
     pub(super) fn attach_program(
         program: &mut SchedClassifier,
         target: &Target<'_>,
@@ -172,6 +173,7 @@ impl TcLink {
         Ok(())
     }
 
+    /// Detaches the program. Dropping `self` does that, but a pinned TCX link must be unpinned first.
     pub(super) fn detach(self) -> Result<()> {
         match &self.handle {
             Handle::Tcx { pin: Some(pin), .. } if pin.exists() => Ok(fs::remove_file(pin)?),
@@ -179,7 +181,8 @@ impl TcLink {
         }
     }
 
-    /// Leaves the program attached for the next [`attach`](Self::attach).
+    /// Leaves the program attached for the next [`attach`](Self::attach). A pinned TCX link stays by itself, but
+    /// dropping a clsact link would remove its filter.
     pub(super) fn keep_attached(self) {
         if let Handle::Clsact(filter) = self.handle {
             std::mem::forget(filter);
@@ -223,6 +226,7 @@ pub(crate) fn attach_first(
     Ok(program.take_link(id)?.try_into()?)
 }
 
+/// Pins `link` at `pin`, in place of any link that is pinned there. Without a path, returns the link unpinned.
 fn replace_pin(link: FdLink, pin: Option<&Path>) -> Result<FdLink> {
     let Some(pin) = pin else { return Ok(link) };
 
@@ -248,7 +252,7 @@ fn id(program: &SchedClassifier) -> Result<u32> {
     Ok(sys::program_id(program.fd()?.as_fd())?)
 }
 
-/// The variable lets tests use clsact on a kernel that has TCX.
+/// Whether `KUBE_VIP_EGRESS=clsact` is set, which lets tests use clsact on a kernel that has TCX.
 fn is_clsact_forced() -> bool {
     std::env::var_os("KUBE_VIP_EGRESS").is_some_and(|value| value == "clsact")
 }

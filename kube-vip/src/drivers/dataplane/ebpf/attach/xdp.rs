@@ -24,16 +24,18 @@ pub(super) struct XdpLink {
 }
 
 impl XdpLink {
-    /// Attaches the program, or replaces that of an earlier agent.
+    /// Attaches the XDP program in `mode` (native or generic), or replaces the program in an earlier agent's pinned
+    /// link. An interface has only one XDP hook. If another kube-vip instance occupies it, this one is chained behind
+    /// that instance's program.
     pub(super) fn attach(object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<Self> {
-        // The first use loads the program. Only then can it be published.
+        // This call loads the program. That must precede publishing it, which lets other instances chain to it.
         object.xdp()?;
         if let Some(pins) = target.pins {
             publish_xdp_program(object, std::slice::from_ref(pins.maps()), pins);
         }
 
         let program = object.xdp()?;
-        let position = position(target);
+        let position = chain_position(target);
         let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
         if let Some(pin) = &pin
             && let Some(link) = adopt(pin, program.fd()?.as_fd())
@@ -56,15 +58,16 @@ impl XdpLink {
         Ok(Self { mode, position, link: Some(link) })
     }
 
-    /// Joins the chain of the instance that occupies the hook, and takes on its mode.
+    /// Chains this instance's program behind that of the kube-vip instance which occupies the interface's XDP hook, and
+    /// takes on its mode (native or generic). Fails if the occupant is not kube-vip.
     fn share(position: Option<ChainPosition>) -> Result<Self> {
-        let mut first_hook = None;
+        let mut occupied_hook = None;
         if let Some(position) = &position {
-            first_hook =
+            occupied_hook =
                 position.join().context("failed to chain behind another instance's program")?;
         }
 
-        let mode = match first_hook {
+        let mode = match occupied_hook {
             Some(XDP_NATIVE) => Ingress::Native,
             Some(_) => Ingress::Generic,
             None => bail!("another XDP program is attached (`bpftool net` shows it)"),
@@ -72,15 +75,18 @@ impl XdpLink {
         Ok(Self { mode, position, link: None })
     }
 
+    /// Whether the program no longer receives frames. A program without a link of its own is chained behind another
+    /// instance's, so the chain is checked instead of the link.
     pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
         if self.link.is_none()
             && let Some(position) = &self.position
         {
-            return !position.is_held();
+            return !position.receives_frames();
         }
         target.pins.is_some_and(|pins| pins.is_detached(pin_name(self.mode), target.ifindex))
     }
 
+    /// Detaches the program. If it is pinned, this takes it out of the interface's chain of kube-vip XDP programs.
     pub(super) fn detach(self) -> Result<()> {
         if let Some(position) = &self.position {
             position.leave()?;
@@ -101,19 +107,22 @@ pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
 pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
     let Some(pins) = target.pins else { return Ok(()) };
 
-    // Hold the link open while its pin is removed. Closing the last descriptor then detaches at once, whereas removing
-    // a pin alone does so later.
+    // Keep the link open until this function returns. Closing its last descriptor detaches the program at once, whereas
+    // the kernel would do so only later if the pin were the last reference.
     let pin = pinned_mode(target).map(|mode| pins.link(pin_name(mode), target.ifindex));
     let _link = pin.map(|pin| sys::open_pinned(&pin));
 
-    if let Some(position) = position(target) {
+    // Leaving the interface's chain of XDP programs removes the link's pin, or passes the link to the next instance.
+    if let Some(position) = chain_position(target) {
         position.leave()?;
     }
     Ok(())
 }
 
-fn position(target: &Target<'_>) -> Option<ChainPosition> {
-    target.pins.map(|pins| ChainPosition { place: pins.maps().clone(), ifindex: target.ifindex })
+fn chain_position(target: &Target<'_>) -> Option<ChainPosition> {
+    target
+        .pins
+        .map(|pins| ChainPosition { map_directory: pins.maps().clone(), ifindex: target.ifindex })
 }
 
 fn pin_name(mode: Ingress) -> &'static str {

@@ -58,12 +58,13 @@ impl Sockets {
         self.reason.as_deref()
     }
 
-    /// Attaches or detaches the programs. A failure is logged and retried later.
+    /// Attaches or detaches the cgroup socket programs, which balance this host's own connections, as `clients`
+    /// requires. A failure is logged and retried later.
     pub(crate) fn apply(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let has_changed = self.wanted.as_ref() != Some(clients);
-        let must_retry = self.attached.is_none()
-            && clients.whose != LocalClients::None
-            && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
+        let is_missing = self.attached.is_none() && clients.whose != LocalClients::None;
+        let must_retry =
+            is_missing && self.tried.is_none_or(|tried| tried.elapsed() >= RETRY_INTERVAL);
         if !has_changed && !must_retry {
             return;
         }
@@ -103,10 +104,13 @@ impl Sockets {
         }
     }
 
-    /// Attaches the programs to the cgroup for `clients`, leaving any other. Sets `reason` on a failure or limitation.
+    /// Attaches the socket programs to the cgroup that covers `clients`, after detaching them from any other cgroup.
+    /// Sets `reason` on a failure or limitation.
     fn attach(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
         let found = root::find(clients.cgroup.as_deref());
-        if self.attached.is_some() && found.as_deref().ok() != self.cgroup() {
+        let is_attached_elsewhere =
+            self.attached.is_some() && found.as_deref().ok() != self.cgroup();
+        if is_attached_elsewhere {
             self.detach();
         }
 
@@ -142,7 +146,8 @@ impl Sockets {
 }
 
 impl Attached {
-    /// Attaches all programs or none, because a redirected socket must still see the VIP as its peer.
+    /// Attaches the socket programs to `cgroup`. It attaches all or none, because some redirect a socket to a backend,
+    /// and the others make that socket still see the VIP as its peer.
     fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> Result<Self, String> {
         let error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
         let directory = File::open(cgroup).map_err(error)?;

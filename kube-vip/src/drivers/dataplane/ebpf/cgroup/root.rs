@@ -38,6 +38,7 @@ enum CgroupKind {
     Other,
 }
 
+/// Whether `path` is the root of the cgroup2 hierarchy, a cgroup below it, or no cgroup at all.
 fn classify(path: &Path) -> CgroupKind {
     if !statfs(path).is_ok_and(|fs| fs.filesystem_type() == CGROUP2_SUPER_MAGIC) {
         return CgroupKind::Other;
@@ -85,6 +86,7 @@ pub(crate) fn mounts(table: &str) -> Vec<PathBuf> {
     table.lines().filter_map(cgroup2_mount_point).collect()
 }
 
+/// The mount point in a line of `/proc/self/mountinfo`, if that line describes a cgroup2 mount.
 fn cgroup2_mount_point(line: &str) -> Option<PathBuf> {
     // Any number of optional fields may precede the dash.
     let (before, after) = line.split_once(" - ")?;

@@ -28,30 +28,31 @@ pub(super) const MAX_ENTRIES: u32 = 256;
 const NAT_PORTS: &str = "NAT_PORTS";
 
 /// A live map and its private copy.
-struct Pair {
+struct MapPair {
     name: &'static str,
     live: RawMap,
-    own: RawMap,
+    private: RawMap,
 }
 
-impl Pair {
-    fn of(name: &'static str, directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
+impl MapPair {
+    fn open(name: &'static str, directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
         let live = RawMap::open_pinned(&directory.join(name), name)?;
-        Ok(Self { name, live, own: RawMap::of(owned_fd(programs, name)?, name)? })
+        Ok(Self { name, live, private: RawMap::of(owned_fd(programs, name)?, name)? })
     }
 
-    fn copy(&self, key: &[u8]) -> Result<(), SysError> {
+    /// Copies an entry, if it exists, from the running agent's live map to the dry run's private copy.
+    fn copy_entry(&self, key: &[u8]) -> Result<(), SysError> {
         if let Some(value) = self.live.get(key)? {
-            self.own.write(key, &value)?;
+            self.private.write(key, &value)?;
         }
         Ok(())
     }
 
     /// The keys in the private copy.
-    fn keys(&self) -> Result<Vec<Vec<u8>>, SysError> {
-        let key_size = self.own.info.key_size as usize;
+    fn private_keys(&self) -> Result<Vec<Vec<u8>>, SysError> {
+        let key_size = self.private.info.key_size as usize;
         let mut all = Vec::new();
-        self.own.read(|keys, _| {
+        self.private.read(|keys, _| {
             all.extend(keys.chunks(key_size).map(<[u8]>::to_vec));
             Ok(())
         })?;
@@ -60,47 +61,54 @@ impl Pair {
 }
 
 /// The maps of one key type.
-struct Group {
-    pairs: Vec<Pair>,
+struct MapGroup {
+    maps: Vec<MapPair>,
     /// Keys that have been looked up in the live maps.
-    queried: HashSet<Vec<u8>>,
+    checked_keys: HashSet<Vec<u8>>,
 }
 
-impl Group {
-    fn of(names: &[&'static str], directory: &Path, programs: &Ebpf) -> Result<Self, DryRunError> {
-        let mut pairs = Vec::new();
+impl MapGroup {
+    fn open(
+        names: &[&'static str],
+        directory: &Path,
+        programs: &Ebpf,
+    ) -> Result<Self, DryRunError> {
+        let mut maps = Vec::new();
         for name in names {
-            pairs.push(Pair::of(name, directory, programs)?);
+            maps.push(MapPair::open(name, directory, programs)?);
         }
-        Ok(Self { pairs, queried: HashSet::new() })
+        Ok(Self { maps, checked_keys: HashSet::new() })
     }
 
-    /// Looks up the keys that the program has added. Returns whether any is taken in the live maps.
-    fn query_new_keys(&mut self) -> Result<bool, SysError> {
-        let mut is_taken = false;
-        for written in &self.pairs {
-            for key in written.keys()? {
-                if self.queried.contains(&key) {
+    /// Finds the keys that the dry run has added to its private copies of the maps, and returns whether any of them
+    /// also exists in the running agent's live maps. Each key is checked only once.
+    fn check_new_keys(&mut self) -> Result<bool, SysError> {
+        let mut exists_in_live_maps = false;
+        for written_map in &self.maps {
+            for key in written_map.private_keys()? {
+                if self.checked_keys.contains(&key) {
                     continue;
                 }
 
-                for pair in &self.pairs {
-                    is_taken |= pair.live.get(&key)?.is_some();
+                // The maps share a key type, so an entry in any of them can affect the packet.
+                for map in &self.maps {
+                    exists_in_live_maps |= map.live.get(&key)?.is_some();
                 }
-                self.queried.insert(key);
+                self.checked_keys.insert(key);
             }
         }
-        Ok(is_taken)
+        Ok(exists_in_live_maps)
     }
 
-    /// Clears the private maps, then copies the live entries of all queried keys.
-    fn copy(&self) -> Result<(), SysError> {
-        for pair in &self.pairs {
-            for key in pair.keys()? {
-                pair.own.remove(&key)?;
+    /// Clears the dry run's private copies of the maps, and refills them with the running agent's live entries for all
+    /// keys that have been checked so far.
+    fn reset_private_maps(&self) -> Result<(), SysError> {
+        for map in &self.maps {
+            for key in map.private_keys()? {
+                map.private.remove(&key)?;
             }
-            for key in &self.queried {
-                pair.copy(key)?;
+            for key in &self.checked_keys {
+                map.copy_entry(key)?;
             }
         }
         Ok(())
@@ -109,56 +117,60 @@ impl Group {
 
 /// The flow state of one IP version.
 pub(super) struct FlowState {
-    by_tuple: Group,
-    by_client: Group,
-    ports: Pair,
+    by_tuple: MapGroup,
+    by_client: MapGroup,
+    ports: MapPair,
 }
 
 impl FlowState {
-    /// Pairs the maps of `programs` with the live maps pinned in `place`.
+    /// Opens the running agent's live flow maps, which are pinned in `directory`, each together with the dry run's
+    /// private copy of it in `programs`.
     pub(super) fn of(directory: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
         let [v4, v6, clients] = MAPS;
         let flows = if ipv6 { v6 } else { v4 };
         Ok(Self {
-            by_tuple: Group::of(flows, directory, programs)?,
-            by_client: Group::of(clients, directory, programs)?,
-            ports: Pair::of(NAT_PORTS, directory, programs)?,
+            by_tuple: MapGroup::open(flows, directory, programs)?,
+            by_client: MapGroup::open(clients, directory, programs)?,
+            ports: MapPair::open(NAT_PORTS, directory, programs)?,
         })
     }
 
-    /// Resets the private maps to the live entries of `flow`.
+    /// Prepares a dry run of `flow`: empties the private copies of the maps that the dry run works on, and fills them
+    /// with that flow's entries from the running agent's live maps.
     pub(super) fn begin(&mut self, flow: &Flow) -> Result<(), SysError> {
         let key = Key::of(flow.client, flow.vip, flow.protocol);
         let mut keys = vec![key];
 
-        // The reply direction has its own entry.
-        for pair in &self.by_tuple.pairs {
-            if let Some(value) = pair.live.get(key.bytes())?
-                && let Some(record) = Record::read(flow, pair.name, &value)
+        // If the flow has a live record, that gives the key of the entry for its replies.
+        for map in &self.by_tuple.maps {
+            if let Some(value) = map.live.get(key.bytes())?
+                && let Some(record) = Record::read(flow, map.name, &value)
             {
                 keys.push(Key::of(record.server, record.client, flow.protocol));
             }
         }
 
-        self.by_tuple.queried = keys.iter().map(|key| key.bytes().to_vec()).collect();
-        self.by_client.queried.clear();
-        self.copy()
+        self.by_tuple.checked_keys = keys.iter().map(|key| key.bytes().to_vec()).collect();
+        self.by_client.checked_keys.clear();
+        self.reset_private_maps()
     }
 
-    /// Whether the program wrote a key that is taken in the live maps. If so, this copies the live entries, and the
-    /// program must run again.
-    pub(super) fn has_missed(&mut self) -> Result<bool, SysError> {
-        let mut has_missed = self.by_tuple.query_new_keys()?;
-        has_missed |= self.by_client.query_new_keys()?;
-        if has_missed {
-            self.copy()?;
+    /// Checks whether the dry run lacked a live entry, which shows in its having written a key that exists in the
+    /// running agent's maps. If so, resets the private maps to include that entry, and returns true: the program must
+    /// then run again.
+    pub(super) fn reload_if_incomplete(&mut self) -> Result<bool, SysError> {
+        let mut was_incomplete = self.by_tuple.check_new_keys()?;
+        was_incomplete |= self.by_client.check_new_keys()?;
+        if was_incomplete {
+            self.reset_private_maps()?;
         }
-        Ok(has_missed)
+        Ok(was_incomplete)
     }
 
-    fn copy(&self) -> Result<(), SysError> {
-        self.by_tuple.copy()?;
-        self.by_client.copy()?;
-        self.ports.copy(&0_u32.to_ne_bytes())
+    /// Resets the dry run's private maps to the running agent's state, including the NAT port allocator's counter.
+    fn reset_private_maps(&self) -> Result<(), SysError> {
+        self.by_tuple.reset_private_maps()?;
+        self.by_client.reset_private_maps()?;
+        self.ports.copy_entry(&0_u32.to_ne_bytes())
     }
 }

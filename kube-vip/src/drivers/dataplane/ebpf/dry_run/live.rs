@@ -24,7 +24,7 @@ use crate::view::Mac;
 
 /// An agent's maps, opened through their pins.
 pub struct Live {
-    place: PathBuf,
+    directory: PathBuf,
     tables: TablePins,
 }
 
@@ -63,12 +63,12 @@ pub struct NextHop {
 
 impl Live {
     pub(super) fn at(directory: &Path) -> Self {
-        Self { place: directory.to_owned(), tables: TablePins::at(directory) }
+        Self { directory: directory.to_owned(), tables: TablePins::at(directory) }
     }
 
     fn map(&self, name: &'static str) -> Result<OwnedFd, SysError> {
         let error = |source| SysError { call: "BPF_OBJ_GET", what: name, source };
-        sys::open_pinned(&self.place.join(name)).map_err(error)
+        sys::open_pinned(&self.directory.join(name)).map_err(error)
     }
 
     fn get<K: aya::Pod, V: aya::Pod + Default>(
@@ -80,9 +80,10 @@ impl Live {
     }
 
     fn get_raw(&self, name: &'static str, key: &Key) -> Result<Option<Vec<u8>>, SysError> {
-        RawMap::open_pinned(&self.place.join(name), name)?.get(key.bytes())
+        RawMap::open_pinned(&self.directory.join(name), name)?.get(key.bytes())
     }
 
+    /// Looks up `key` in the flow map `name`, and decodes the value as a record of `flow`.
     fn record(
         &self,
         name: &'static str,
@@ -106,7 +107,8 @@ impl Live {
         Ok(here.is_some_and(|here| [here.v4, here.v6].contains(&address)))
     }
 
-    /// Selects the backend for a flow; `None` if it matches no frontend.
+    /// Repeats the programs' choice of a backend for a new flow, from the running agent's maps: hashes the flow to a
+    /// slot of its frontend's Maglev table, and reads that slot. Returns `None` if the flow matches no frontend.
     pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
         let key = FrontendKey {
             address: flow.vip.ip().into(),
@@ -134,7 +136,8 @@ impl Live {
         let outer_name = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
         let table_map_id = sys::inner_id(self.map(outer_name)?.as_fd(), outer_name, id)?;
 
-        // An affinity entry overrides the table, and a pooled table overrides the frontend's own map.
+        // A session affinity entry overrides the table. The table is in the pool that frontends share, or else in a map
+        // of its own.
         let backend = if let Some(affinity) = affinity {
             self.backend_in(affinity.slot)?
         } else if let Some(pooled) = pooled {
@@ -147,7 +150,8 @@ impl Live {
         Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
     }
 
-    /// Reads a slot of frontend `id`; `None` unless its table is pooled.
+    /// Reads a slot of the Maglev table of frontend `id` from the table pool, which stores many tables in shared maps
+    /// (chunks), one per cell. Returns `None` if the table is not in the pool.
     fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
         // `POOL_CELLS` holds the cell plus one, so that 0 means none.
         let number: Option<u32> = self.get("POOL_CELLS", &id)?;
@@ -172,7 +176,7 @@ impl Live {
             })?,
         };
 
-        // The header is the first line.
+        // Each map element is a line of several slots. Line 0 is the header.
         let line_index = 1 + slot / SLOTS_PER_LINE;
         let line: Option<Words> = sys::lookup(table.as_fd(), what, &line_index)?;
         let Some(line) = line else { return Ok(None) };
@@ -181,6 +185,7 @@ impl Live {
         self.backend_in(Slot::from_bits(word))
     }
 
+    /// The address of the backend to which a Maglev slot points; `None` if the slot is empty.
     fn backend_in(&self, slot: Slot) -> Result<Option<SocketAddr>, SysError> {
         if !slot.is_some() {
             return Ok(None);
@@ -189,9 +194,10 @@ impl Live {
         Ok(backend.map(|backend| SocketAddr::new(backend.address.to_ip(), backend.port)))
     }
 
-    /// Looks up a flow in the flow, NAT and stray maps.
+    /// Returns what the maps know about an active flow, if anything. The flow may go to a local backend, be half-open,
+    /// be forwarded with NAT, or be a "stray": a flow that a peer has reported as its own.
     pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
-        type Kind = fn(SocketAddr) -> FlowRecord;
+        type ToFlowRecord = fn(SocketAddr) -> FlowRecord;
 
         let ipv4 = flow.vip.is_ipv4();
         let [flows, half_open, nat, strays] = if ipv4 {
@@ -201,16 +207,16 @@ impl Live {
         };
         let key = Key::of(flow.client, flow.vip, flow.protocol);
 
-        let kinds: [(_, Kind); 3] = [
+        let searched_maps: [(_, ToFlowRecord); 3] = [
             (flows, FlowRecord::Delivered),
             (half_open, FlowRecord::HalfOpen),
             (nat, FlowRecord::Translated),
         ];
-        for (name, kind) in kinds {
+        for (name, to_flow_record) in searched_maps {
             if let Some(record) = self.record(name, &key, flow)?
-                && !record.over
+                && !record.has_ended
             {
-                return Ok(Some(kind(record.server)));
+                return Ok(Some(to_flow_record(record.server)));
             }
         }
         if let Some(backend) = self.cached_handshake(flow)? {
@@ -223,7 +229,10 @@ impl Live {
         Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
     }
 
-    /// The backend of a handshake in the flow cache, which leaves only the record for its replies in `HALF4`.
+    /// The backend of a TCP handshake that is kept in the flow cache.
+    ///
+    /// Such a handshake has no entry for the client's direction in `HALF4`, but it has one for the replies. So this
+    /// guesses the backend from the Maglev table, and confirms the guess by finding that entry.
     fn cached_handshake(&self, flow: &Flow) -> Result<Option<SocketAddr>, SysError> {
         if flow.vip.is_ipv6() || flow.protocol != Protocol::Tcp as u8 {
             return Ok(None);
@@ -232,11 +241,11 @@ impl Live {
             return Ok(None);
         };
 
-        let reply = Key::of(backend, flow.client, flow.protocol);
-        let origin = self.record("HALF4", &reply, flow)?;
+        let reply_key = Key::of(backend, flow.client, flow.protocol);
+        let Some(reply_record) = self.record("HALF4", &reply_key, flow)? else { return Ok(None) };
 
-        let is_this_flow =
-            origin.is_some_and(|origin| origin.server == flow.vip && origin.client == flow.client);
+        // A reply record holds the addresses that the client sees, so its server is the VIP.
+        let is_this_flow = reply_record.server == flow.vip && reply_record.client == flow.client;
         Ok(is_this_flow.then_some(backend))
     }
 

@@ -118,11 +118,13 @@ impl DryRun {
         Self::load(&directory.unwrap_or_else(|| Pins::all().join(instance)), ipv6)
     }
 
-    /// As [`beside`](Self::beside), for the live maps pinned in `directory`.
+    /// Loads an unattached copy of the XDP program for dry runs. It shares the running agent's configuration maps,
+    /// which are pinned in `directory`, and has private copies of the maps that it writes.
     pub fn load(directory: &Path, ipv6: bool) -> Result<Self, DryRunError> {
         let mut programs = load_copy(directory, ipv6)?;
         check_same_program(&mut programs, directory)?;
 
+        // The programs can clear the address filter, so it is copied instead of shared.
         let live_filter = RawMap::open_pinned(&directory.join(FILTER), FILTER)?;
         let own_filter = RawMap::of(maps::owned_fd(&programs, FILTER)?, FILTER)?;
         live_filter.read(|keys, values| own_filter.write(keys, values))?;
@@ -130,7 +132,7 @@ impl DryRun {
         Ok(Self {
             live: Live::at(directory),
             memory: FlowState::of(directory, &programs, ipv6)?,
-            stats: maps::typed(&mut programs, "STATS")?,
+            stats: maps::take_typed(&mut programs, "STATS")?,
             counted: BTreeMap::new(),
             programs,
         })
@@ -152,7 +154,7 @@ impl DryRun {
         // A run may touch live entries that were not copied yet. It is then repeated with them.
         loop {
             let outcome = self.run_once(frame, interface)?;
-            if !self.memory.has_missed()? {
+            if !self.memory.reload_if_incomplete()? {
                 return Ok(outcome);
             }
         }
@@ -224,6 +226,7 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
     Ok(object::load_xdp_alone(&mut loader)?)
 }
 
+/// Fails if the agent whose maps are pinned in `directory` runs other eBPF programs than this binary contains.
 fn check_same_program(programs: &mut Ebpf, directory: &Path) -> Result<(), DryRunError> {
     let own = object::xdp(programs)?.info().map_err(DryRunError::Run)?;
 

@@ -16,7 +16,7 @@ pub(super) struct Record {
     /// The client address that the backend sees.
     pub(super) client: SocketAddr,
     /// The connection has ended.
-    pub(super) over: bool,
+    pub(super) has_ended: bool,
 }
 
 impl Record {
@@ -37,13 +37,15 @@ impl Record {
         }
     }
 
+    /// Builds the record of a flow to the local backend `server`. `client_port` is the source port that the backend
+    /// sees, or 0 if that is the client's own.
     fn delivered(flow: &Flow, server: SocketAddr, client_port: u16, flags: u16) -> Self {
         let client_port = if client_port == 0 { flow.client.port() } else { client_port };
         let client = SocketAddr::new(flow.client.ip(), client_port);
-        Self { server, client, over: is_over(flags) }
+        Self { server, client, has_ended: is_over(flags) }
     }
 
     fn translated(nat: &Direction) -> Self {
-        Self { server: nat.destination, client: nat.source, over: has_ended(nat.state) }
+        Self { server: nat.destination, client: nat.source, has_ended: has_ended(nat.state) }
     }
 }

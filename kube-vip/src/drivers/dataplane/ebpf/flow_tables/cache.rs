@@ -18,6 +18,9 @@ pub(crate) const SEEDS: &str = "CACHE_SEEDS";
 /// The cache takes 8 MiB, which is too much beside a table of this size.
 const MAX_UNCACHED_ENTRIES: u32 = 65536;
 
+/// The value of [`Seeds::connections`] that pauses the cache.
+const PAUSED: u64 = 0;
+
 pub(crate) struct FlowCache {
     outer: OwnedFd,
     seeds: OwnedFd,
@@ -34,13 +37,18 @@ impl FlowCache {
         })
     }
 
-    /// Empties the cache of connections, and adapts it to a table with `entries`, of which `flows` are in use.
-    pub(super) fn renew(&self, entries: u32, flows: u32) -> Result<(), SysError> {
+    /// Adapts the flow cache to the IPv4 flow table behind it, which has room for `table_size` flows and holds
+    /// `stored_flows`. Creates or removes the cache as needed, and discards the open connections that it has cached.
+    ///
+    /// The cache is controlled by two hash seeds. A new seed invalidates the entries that were stored under the old
+    /// one. The seed for handshakes is 0 if there is no cache, and that for open connections is 0 while the cache is
+    /// paused.
+    pub(super) fn renew(&self, table_size: u32, stored_flows: u32) -> Result<(), SysError> {
         let is_stopped = lock(&self.is_stopped);
         let mut seeds = self.seeds()?;
 
         let has_cache = seeds.handshakes != 0;
-        if entries <= MAX_UNCACHED_ENTRIES {
+        if table_size <= MAX_UNCACHED_ENTRIES {
             return if has_cache { self.remove() } else { Ok(()) };
         }
         if !has_cache {
@@ -48,25 +56,30 @@ impl FlowCache {
             seeds.handshakes = random_seed();
         }
 
-        // Cached connections look idle to the LRU table, which must know better before it evicts any.
-        let has_room = flows < entries / 4 * 3;
-        // A new seed empties the cache of connections, and 0 pauses it.
-        seeds.connections = if has_room && !*is_stopped { random_seed() } else { 0 };
+        // Packets of cached connections never touch the LRU flow table, so it would evict those first. Pause the cache
+        // before the table is full.
+        let has_room = stored_flows < table_size / 4 * 3;
+        seeds.connections = if has_room && !*is_stopped { random_seed() } else { PAUSED };
         self.set_seeds(seeds)
     }
 
-    /// Must follow the removal of open TCP connections from `FLOWS4`. The next check of that table ends the pause.
+    /// Pauses the flow cache until the next [`renew`](Self::renew): the programs add nothing to it, and look up open
+    /// connections in the flow table instead. Call this after removing open TCP connections from `FLOWS4`, or their
+    /// cached copies would keep them alive.
     pub(crate) fn pause(&self) -> Result<(), SysError> {
+        // This mutex also serialises all changes of the seeds.
         let _guard = lock(&self.is_stopped);
-        self.set_seeds(Seeds { connections: 0, ..self.seeds()? })
+        self.set_seeds(Seeds { connections: PAUSED, ..self.seeds()? })
     }
 
-    /// Pauses for good. The next agent may be an older release, which finds handshakes only in `HALF4`.
+    /// Pauses the flow cache permanently, so that the programs record all new handshakes in the ordinary flow tables.
+    /// The next agent may be an older version, whose programs do not look in the cache.
     pub(crate) fn stop(&self) -> Result<(), SysError> {
         *lock(&self.is_stopped) = true;
         self.pause()
     }
 
+    /// Allocates the flow cache's array, and installs it in the outer map through which the programs reach it.
     fn create(&self) -> Result<(), SysError> {
         let array = RawMap::array("CACHED_FLOWS", size_of::<Bucket>(), 2 * BUCKETS, MAP_FLAGS)?;
         sys::update(self.outer.as_fd(), NAME, &0_u32, &sys::fd_number(array.map().as_fd()))
@@ -86,6 +99,7 @@ impl FlowCache {
     }
 }
 
+/// A random hash seed other than 0, which would mean that the cache is off.
 fn random_seed() -> u64 {
     RandomState::new().hash_one(0).max(1)
 }

@@ -13,20 +13,30 @@ pub(super) enum Class {
     /// The connection was reset, but the RST may have been forged.
     Reset,
     /// A UDP flow that may be a single exchange.
-    Brief,
+    UdpExchange,
     /// A NAT flow that awaits its answer or the end of its handshake.
     Opening,
     /// An established UDP flow.
-    Session,
+    UdpSession,
     /// An established TCP or SCTP connection. Only the kernel knows which was used last, so only it evicts them.
     Connection,
 }
 
+impl Class {
+    /// The least valuable class whose flows may still carry traffic.
+    const FIRST_OPEN: Self = Self::UdpExchange;
+
+    /// Whether the flow may still carry traffic: it has not expired, and was neither closed nor reset.
+    pub(super) fn is_open(self) -> bool {
+        self >= Self::FIRST_OPEN
+    }
+}
+
 /// A table's records by [`Class`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Tally([u32; Class::Connection as usize + 1]);
+pub(super) struct ClassCounts([u32; Class::Connection as usize + 1]);
 
-impl Tally {
+impl ClassCounts {
     pub(super) fn add(&mut self, class: Class) {
         self.0[class as usize] += 1;
     }
@@ -36,31 +46,38 @@ impl Tally {
     }
 
     /// The records of this class and the more valuable ones.
-    pub(super) fn at_least(&self, class: Class) -> u32 {
+    fn at_least_as_valuable_as(&self, class: Class) -> u32 {
         self.0[class as usize..].iter().sum()
     }
 
-    pub(super) fn total(&self) -> u32 {
-        self.at_least(Class::Expired)
+    /// The number of records whose flows may still carry traffic.
+    pub(super) fn open(&self) -> u32 {
+        self.at_least_as_valuable_as(Class::FIRST_OPEN)
     }
 
-    /// Whether a record of this class must go, in a table that has room for `usable` records.
+    pub(super) fn total(&self) -> u32 {
+        self.0.iter().sum()
+    }
+
+    /// Whether a record of this class must be removed to keep room in a flow table that can hold `usable` records.
     pub(super) fn must_remove(&self, class: Class, usable: u32) -> bool {
-        let established = self.at_least(Class::Session);
+        let udp_sessions = self.0[Class::UdpSession as usize];
+        let established = udp_sessions + self.0[Class::Connection as usize];
         let room = usable.saturating_sub(established);
         let unestablished = self.total() - established;
 
         match class {
             Class::Expired => true,
-            // Unestablished flows get a part of the room that established ones leave. Closed ones go first.
+            // Unestablished flows may fill half of the room that established ones leave. Closed flows are worth less,
+            // and are removed once a quarter of that room is filled.
             Class::Closed => unestablished > room / 4,
-            Class::Reset | Class::Brief | Class::Opening => unestablished > room / 2,
-            // Clients that reuse their ports look like sessions, and must not displace connections. But connections
-            // whose ends have vanished can fill a table, and must not displace all sessions.
-            Class::Session => {
+            Class::Reset | Class::UdpExchange | Class::Opening => unestablished > room / 2,
+            // UDP sessions yield to TCP connections when less than an eighth of the table is left, because a client
+            // that merely reuses its port looks like a session. But they keep a quarter of the table, because
+            // connections whose ends have vanished could otherwise displace all of them.
+            Class::UdpSession => {
                 let is_nearly_full = room < usable / 8;
-                let sessions = self.0[Class::Session as usize];
-                is_nearly_full && sessions > usable / 4
+                is_nearly_full && udp_sessions > usable / 4
             }
             Class::Connection => false,
         }
@@ -69,38 +86,41 @@ impl Tally {
 
 /// Notices the established flows that the kernel has evicted, which it does not report.
 #[derive(Default)]
-pub(super) struct Roll {
-    /// Fingerprints of the flows that were established at the last census.
+pub(super) struct EvictionDetector {
+    /// Fingerprints of the flows that were established at the last sweep.
     established: Vec<u64>,
 }
 
-impl Roll {
-    /// The number of flows from the last census that are not among those `present`.
+impl EvictionDetector {
+    /// Counts the flows that were established at the last sweep and have vanished since. `present` holds the
+    /// fingerprints (5-tuple hashes) of the flows that are in the table now.
     pub(super) fn count_missing(&self, mut present: Vec<u64>) -> u64 {
         present.sort_unstable();
         let missing = self.established.iter().filter(|flow| present.binary_search(flow).is_err());
         missing.count() as u64
     }
 
-    pub(super) fn replace(&mut self, established: Vec<u64>) {
-        self.established = established;
+    /// Remembers the fingerprints (5-tuple hashes) of the flows that are established now, so that the next sweep can
+    /// tell which of them have vanished.
+    pub(super) fn set_established(&mut self, fingerprints: Vec<u64>) {
+        self.established = fingerprints;
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Class::{Brief, Closed, Connection, Expired, Reset, Session};
-    use super::{Class, Roll, Tally};
+    use super::Class::{Closed, Connection, Expired, Reset, UdpExchange, UdpSession};
+    use super::{Class, ClassCounts, EvictionDetector};
 
     /// How many records of each class remain in a table for 800.
     fn sweep<const N: usize>(records: [(Class, u32); N]) -> [u32; N] {
-        let mut tally = Tally::default();
+        let mut counts = ClassCounts::default();
         for (class, count) in records {
-            tally.0[class as usize] = count;
+            counts.0[class as usize] = count;
         }
         records.map(|(class, mut count)| {
-            while count > 0 && tally.must_remove(class, 800) {
-                tally.remove(class);
+            while count > 0 && counts.must_remove(class, 800) {
+                counts.remove(class);
                 count -= 1;
             }
             count
@@ -110,27 +130,27 @@ mod tests {
     #[test]
     fn a_table_with_room_loses_only_expired_records() {
         assert_eq!(
-            sweep([(Expired, 50), (Closed, 50), (Brief, 50), (Session, 50)]),
+            sweep([(Expired, 50), (Closed, 50), (UdpExchange, 50), (UdpSession, 50)]),
             [0, 50, 50, 50]
         );
     }
 
     #[test]
     fn closed_flows_make_room_before_unconfirmed_ones() {
-        assert_eq!(sweep([(Closed, 300), (Brief, 100), (Connection, 400)]), [0, 100, 400]);
-        assert_eq!(sweep([(Reset, 100), (Brief, 300), (Connection, 400)]), [0, 200, 400]);
+        assert_eq!(sweep([(Closed, 300), (UdpExchange, 100), (Connection, 400)]), [0, 100, 400]);
+        assert_eq!(sweep([(Reset, 100), (UdpExchange, 300), (Connection, 400)]), [0, 200, 400]);
     }
 
     #[test]
     fn sessions_yield_to_connections_but_keep_a_quarter() {
-        assert_eq!(sweep([(Session, 700), (Connection, 100)]), [600, 100]);
-        assert_eq!(sweep([(Session, 250), (Connection, 700)]), [200, 700]);
+        assert_eq!(sweep([(UdpSession, 700), (Connection, 100)]), [600, 100]);
+        assert_eq!(sweep([(UdpSession, 250), (Connection, 700)]), [200, 700]);
     }
 
     #[test]
     fn flows_that_have_vanished_are_counted() {
-        let mut roll = Roll::default();
-        roll.replace(vec![7, 3, 5]);
-        assert_eq!(roll.count_missing(vec![9, 5, 1]), 2);
+        let mut eviction_detector = EvictionDetector::default();
+        eviction_detector.set_established(vec![7, 3, 5]);
+        assert_eq!(eviction_detector.count_missing(vec![9, 5, 1]), 2);
     }
 }

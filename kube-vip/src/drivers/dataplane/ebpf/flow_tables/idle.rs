@@ -14,7 +14,7 @@ use crate::drivers::dataplane::sysctl::parameters;
 const STEPS_PER_TIMEOUT: u32 = 8;
 
 /// The first step only marks a record, and the second may follow at once.
-const TIMED_OUT: u32 = STEPS_PER_TIMEOUT + 2;
+const TIMED_OUT_STEPS: u32 = STEPS_PER_TIMEOUT + 2;
 
 const SHIFT: u32 = IDLE_STEPS.trailing_zeros();
 
@@ -39,7 +39,8 @@ impl Timeouts {
     pub(super) const DEFAULT: Self =
         Self { open: 5 * 24 * 60 * 60, half_closed: 60 * 60, unacknowledged: 120 };
 
-    /// The timeouts that apply to the service proxy's connections on this host.
+    /// Reads this host's conntrack timeouts for TCP, which apply to connections through a service proxy such as
+    /// kube-proxy. An unreadable value gets its default.
     pub(super) fn of_conntrack() -> Self {
         let read = |state: &str| {
             let path = format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}");
@@ -52,7 +53,10 @@ impl Timeouts {
         }
     }
 
-    /// Returns a record's flags with the steps that have passed in `interval` added to its idle count.
+    /// Returns a TCP flow record's `flags` with the time in `interval` added to the connection's idle time.
+    ///
+    /// A few bits of the flags count that time in steps, each a fixed fraction of the connection's timeout. The eBPF
+    /// programs clear the count whenever a segment arrives.
     fn advance(self, flags: u16, interval: Interval) -> u16 {
         let timeout = if flags & UNACKNOWLEDGED != 0 {
             self.unacknowledged
@@ -65,20 +69,25 @@ impl Timeouts {
         let step_seconds = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
         let passed_steps =
             (interval.to / step_seconds).saturating_sub(interval.from / step_seconds);
-        let idle_steps = match steps(flags) {
+        let idle_steps = match counted_idle_steps(flags) {
             // The record has had a segment at an unknown time in the interval, so it gets one step at most.
             0 => passed_steps.min(1),
-            counted => counted.saturating_add(passed_steps).min(TIMED_OUT),
+            counted => counted.saturating_add(passed_steps).min(TIMED_OUT_STEPS),
         };
-        (flags & !IDLE_STEPS) | ((idle_steps as u16) << SHIFT)
+
+        let other_flags = flags & !IDLE_STEPS;
+        other_flags | ((idle_steps as u16) << SHIFT)
     }
 }
 
+/// Whether the connection with these record flags has been idle for longer than its timeout. Four bits of the flags
+/// count its idle time, in steps of an eighth of that timeout.
 pub(super) fn has_timed_out(flags: u16) -> bool {
-    steps(flags) >= TIMED_OUT
+    counted_idle_steps(flags) >= TIMED_OUT_STEPS
 }
 
-fn steps(flags: u16) -> u32 {
+/// Extracts a connection's idle time from its record flags, in steps of an eighth of its timeout.
+fn counted_idle_steps(flags: u16) -> u32 {
     u32::from(flags & IDLE_STEPS) >> SHIFT
 }
 

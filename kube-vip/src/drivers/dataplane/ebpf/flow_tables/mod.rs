@@ -2,7 +2,7 @@
 //! programs' side.
 
 pub(crate) mod cache;
-mod census;
+mod classification;
 mod connections;
 mod eviction;
 mod idle;
@@ -10,7 +10,7 @@ mod monitor;
 mod recent;
 mod shrinking;
 pub(crate) mod sizes;
-mod subjects;
+mod sweep;
 mod table;
 
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -28,15 +28,15 @@ use kube_vip_common::stray::Stray;
 use tracing::{info, warn};
 
 use self::cache::FlowCache;
-use self::census::{Census, Count};
+use self::classification::{LocalFlows, NatFlows};
 pub(crate) use self::connections::ConnectionCounter;
-use self::eviction::Roll;
+use self::eviction::EvictionDetector;
 use self::idle::{Interval, Timeouts};
 pub(crate) use self::monitor::Monitor;
 use self::recent::RecentFlows;
-use self::shrinking::Lull;
+use self::shrinking::LowLoadPeriod;
 use self::sizes::Demand;
-use self::subjects::{LocalFlows, NatFlows};
+use self::sweep::{Count, Sweeper};
 pub(crate) use self::table::FlowTable;
 use super::attach::chain;
 use super::maps::owned_fd;
@@ -54,6 +54,9 @@ const CHECKS: u32 = 16;
 /// Seconds after its last report or use for which the stray record of a UDP session is kept.
 const UDP_STRAY_LIFETIME: u32 = 300;
 
+/// The value of [`Budget::is_limited`] for a budget that is not enforced.
+const COUNTS_NOTHING: u32 = 0;
+
 /// How long the status warns after an eviction.
 const EVICTION_WARNING: Duration = Duration::from_mins(15);
 
@@ -64,7 +67,7 @@ pub(crate) struct FlowTables {
     new_flows: OwnedFd,
     low_budgets: OwnedFd,
     pub(crate) cache: FlowCache,
-    census: Census,
+    sweeper: Sweeper,
     limits: Mutex<Limits>,
     pins: Mutex<Option<PathBuf>>,
     evictions: Mutex<Evictions>,
@@ -93,7 +96,7 @@ impl Tables {
     fn new(programs: &Ebpf, group: Group) -> Result<Self, LoadError> {
         let mut tables = Vec::new();
         for spec in sizes::tables(group) {
-            let outer = owned_fd(programs, spec.outer)?;
+            let outer = owned_fd(programs, spec.outer_name)?;
             let map = owned_fd(programs, spec.name)?;
             tables.push(FlowTable::new(*spec, outer, map)?);
         }
@@ -104,12 +107,12 @@ impl Tables {
 #[derive(Default)]
 struct Load {
     /// [`NewFlows::count`] at the last check.
-    counted: Option<u32>,
+    count_at_last_check: Option<u32>,
     recent: RecentFlows,
-    roll: Roll,
+    eviction_detector: EvictionDetector,
     /// The `CLOCK` second up to which the idle time of connections is counted.
     idle_until: Option<u32>,
-    lull: Option<Lull>,
+    low_load: Option<LowLoadPeriod>,
     has_failed: bool,
 }
 
@@ -131,7 +134,7 @@ impl FlowTables {
             new_flows: fd("NEW_FLOWS")?,
             low_budgets: fd("LOW_BUDGETS")?,
             cache: FlowCache::new(programs)?,
-            census: Census {
+            sweeper: Sweeper {
                 clock: fd("CLOCK")?,
                 settings: fd("SETTINGS")?,
                 frontends: fd("FRONTENDS")?,
@@ -143,10 +146,11 @@ impl FlowTables {
         })
     }
 
-    /// Makes the tables available to the programs.
+    /// Makes all flow tables available to the eBPF programs, and sets up the flow cache.
     pub(crate) fn install(&self) -> Result<(), SysError> {
         concurrently(self.groups.iter().flat_map(|group| &group.tables), FlowTable::install)?;
-        self.renew_cache(0);
+        let stored_flows = 0;
+        self.renew_cache(stored_flows);
         Ok(())
     }
 
@@ -160,16 +164,19 @@ impl FlowTables {
         *lock(&self.pins) = pins.cloned();
     }
 
-    /// Beside a service proxy, idle connections last as long as its own.
+    /// Records whether this host runs a service proxy such as kube-proxy. If it does, idle connections get conntrack's
+    /// timeouts, so that they last as long as those through the proxy.
     pub(crate) fn set_service_proxy(&self, has_service_proxy: bool) {
         self.has_service_proxy.store(has_service_proxy, Ordering::Relaxed);
     }
 
+    /// Adopts new `limits`, and grows the flow tables to the sizes that those require.
     pub(crate) fn raise_limits(&self, limits: &Limits) -> Result<(), SysError> {
         lock(&self.limits).clone_from(limits);
         concurrently(Group::ALL, |group| {
             let mut load = lock(&self.groups[group as usize].load);
-            self.make_room(group, 0, &mut load)?;
+            let incoming = 0;
+            self.make_room(group, incoming, &mut load)?;
             Ok(())
         })
     }
@@ -195,25 +202,28 @@ impl FlowTables {
         &self.of(V::NAT)[0]
     }
 
+    /// The table of "strays", the flows that peers have reported as their own.
     pub(crate) fn strays<V: Version>(&self) -> &FlowTable {
+        // This group has only one table.
         &self.of(V::STRAYS)[0]
     }
 
-    /// Makes room for a UDP session's stray record. Returns false if such records have half of the table: the rest is
-    /// for TCP.
+    /// Makes room in the table of strays (flows that peers report) for one more UDP session. Returns false if UDP
+    /// sessions already take half of the table's limit, because the other half is kept for TCP.
     pub(crate) fn reserve_udp_stray<V: Version>(&self) -> bool {
-        let sessions = &self.groups[V::STRAYS as usize].open;
-        if sessions.load(Ordering::Relaxed) >= sizes::max_flows(&lock(&self.limits)) / 2 {
+        // In the table of strays, only UDP sessions are counted as open.
+        let udp_sessions = &self.groups[V::STRAYS as usize].open;
+        if udp_sessions.load(Ordering::Relaxed) >= sizes::max_flows(&lock(&self.limits)) / 2 {
             return false;
         }
 
         self.reserve(V::STRAYS, 1);
-        sessions.fetch_add(1, Ordering::Relaxed);
+        udp_sessions.fetch_add(1, Ordering::Relaxed);
         true
     }
 
     pub(crate) fn is_migrating(&self) -> Result<bool, SysError> {
-        Ok(self.census.settings()?.flags & MIGRATING_FLOWS != 0)
+        Ok(self.sweeper.settings()?.flags & MIGRATING_FLOWS != 0)
     }
 
     /// The number of established flows that were lost for lack of room.
@@ -226,7 +236,8 @@ impl FlowTables {
         (at.elapsed() < EVICTION_WARNING).then(|| eviction_message(limit))
     }
 
-    /// Makes room for flows that the agent is about to add. This may block.
+    /// Makes room for `flows` that the agent is about to add to a group of tables. The agent has an allowance of flows
+    /// that it may add unchecked. Once that is used up, the tables are checked and perhaps resized, which blocks.
     pub(crate) fn reserve(&self, group: Group, flows: u32) {
         if flows == 0 {
             return;
@@ -235,11 +246,12 @@ impl FlowTables {
         let needed = i64::from(flows);
         let available = self.groups[group as usize].allowance.fetch_sub(needed, Ordering::Relaxed);
         if available < needed {
-            self.check(group, flows);
+            self.check_and_resize(group, flows);
         }
     }
 
-    /// The open flows of the busier IP version at the last check, and their limit.
+    /// Returns the name, the number of open flows and the limit, for local flows and for NAT flows. Each number is that
+    /// of the busier IP version at the last check.
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
         let limits = lock(&self.limits);
         let flows = self.open_flows(Group::Flows4).max(self.open_flows(Group::Flows6));
@@ -251,9 +263,11 @@ impl FlowTables {
         self.groups[group as usize].open.load(Ordering::Relaxed).into()
     }
 
-    /// Resizes a group's tables for their flows and `incoming` more. On failure, lifts the budget, so that new flows
-    /// evict old ones instead of waiting.
-    fn check(&self, group: Group, incoming: u32) {
+    /// Resizes a group's tables for their flows and `incoming` more.
+    ///
+    /// The programs drop new flows once the group's budget of them is used up. If resizing fails, the budget is
+    /// therefore removed, so that new flows evict old ones instead.
+    fn check_and_resize(&self, group: Group, incoming: u32) {
         let load = &mut lock(&self.groups[group as usize].load);
         let result = self.resize(group, incoming, load);
 
@@ -263,47 +277,52 @@ impl FlowTables {
                 let error = chain(error);
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
-            let _ = self.set_budget(group, Budget::default(), u32::MAX);
+            let _ = self.set_unlimited_budget(group);
+            // Cached connections look idle to the LRU table, which would evict them first.
             let _ = self.cache.pause();
         }
 
         load.has_failed = result.is_err();
     }
 
+    /// Grows a group's tables as needed for `incoming` more flows, or shrinks them after a period of low load.
     fn resize(&self, group: Group, incoming: u32, load: &mut Load) -> Result<(), SysError> {
         let flows = self.make_room(group, incoming, load)?;
-        if self.shrink_after_lull(group, flows, &mut load.lull)? {
+        if self.shrink_after_low_load(group, flows, &mut load.low_load)? {
+            // Shrinking has restricted the number of new flows that the programs accept, and this renews it.
             self.make_room(group, incoming, load)?;
         }
         Ok(())
     }
 
-    /// Sweeps or grows a group's tables, and renews their budget. Returns the number of flows that they must hold.
+    /// Makes room in a group's tables for `incoming` flows and for those that will begin soon: removes unneeded
+    /// records, and grows the tables that are too small. Then renews the group's budget, the number of flows that the
+    /// programs may add before the next check. Returns the number of flows that the tables must hold.
     fn make_room(&self, group: Group, incoming: u32, load: &mut Load) -> Result<u32, SysError> {
         let limits = lock(&self.limits).clone();
         let pins = lock(&self.pins).clone();
         let tables = self.of(group);
 
         let has_full_size = !can_grow(group, &tables[0], &limits);
-        let usable = has_full_size.then(|| sizes::usable(tables[0].max_entries()));
-        // The census may miss the flows that begin while it runs.
-        let count_before_census = self.new_flows(group)?.count;
-        let stored = self.sweep_and_count(group, usable, load)?;
+        let usable_entries = has_full_size.then(|| sizes::usable_entries(tables[0].max_entries()));
+        // The sweep may miss the flows that begin while it runs.
+        let count_before_sweep = self.new_flows(group)?.count;
+        let stored_flows = self.sweep_and_count(group, usable_entries, load)?;
 
         let demand = Demand {
-            stored: stored.saturating_add(incoming),
+            stored: stored_flows.saturating_add(incoming),
             recent: self.update_recent_flows(group, load)?.saturating_add(incoming),
         };
         let growing = self.tables_to_grow(group, demand, &limits);
 
         // The budget is renewed as soon as the new maps take flows, before the slow copy.
         let pins = pins.as_deref();
-        let started = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
-        let renewed =
-            started.and_then(|()| self.renew_budget(group, &limits, count_before_census, demand));
-        // A resize that has begun must finish even after an error.
+        let resize_result = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
+        let budget_result = resize_result
+            .and_then(|()| self.renew_budget(group, &limits, count_before_sweep, demand));
+        // A resize that has begun must finish even after an error, so errors are returned only afterwards.
         concurrently(&growing, |(table, _)| table.finish_resize(pins))?;
-        renewed?;
+        budget_result?;
 
         if demand.total() > 0
             && let Some((table, entries)) = growing.first()
@@ -312,7 +331,7 @@ impl FlowTables {
         }
 
         if group == Group::Flows4 {
-            self.renew_cache(stored);
+            self.renew_cache(stored_flows);
         }
         Ok(demand.total())
     }
@@ -326,7 +345,7 @@ impl FlowTables {
     ) -> Vec<(&FlowTable, u32)> {
         let mut growing = Vec::new();
         for table in self.of(group) {
-            let flows = demand.of(group, table.spec, table.capacity());
+            let flows = demand.for_table(group, table.spec, table.capacity());
             let size = sizes::entries(group, table.spec, limits, flows);
             if table.max_entries() < size {
                 growing.push((table, size));
@@ -335,6 +354,7 @@ impl FlowTables {
         growing
     }
 
+    /// Adapts the flow cache to the IPv4 flow table, which holds `flows`. Only the first failure is logged.
     fn renew_cache(&self, flows: u32) {
         static WARNING: Once = Once::new();
 
@@ -348,23 +368,34 @@ impl FlowTables {
         }
     }
 
-    /// Takes a group's [census](Census::take), and returns the number of flows that remain.
+    /// Removes the records that a group's tables no longer need, and returns the number of flows that remain.
+    /// `usable_entries` is the number of records that fit without evictions, or `None` while the tables can grow.
     fn sweep_and_count(
         &self,
         group: Group,
-        usable: Option<u32>,
+        usable_entries: Option<u32>,
         load: &mut Load,
     ) -> Result<u32, SysError> {
-        let roll = &mut load.roll;
+        let can_still_grow = usable_entries.is_none();
+        let eviction_detector = &mut load.eviction_detector;
         let count = match group {
-            Group::Flows4 => self.count_flows::<V4>(usable, load)?,
-            Group::Flows6 => self.count_flows::<V6>(usable, load)?,
-            Group::Nat4 => self.census.take(&NatFlows::<V4>::new(self)?, usable, roll)?,
-            Group::Nat6 => self.census.take(&NatFlows::<V6>::new(self)?, usable, roll)?,
+            Group::Flows4 => self.count_flows::<V4>(usable_entries, load)?,
+            Group::Flows6 => self.count_flows::<V6>(usable_entries, load)?,
+            Group::Nat4 => self.sweeper.sweep(
+                &NatFlows::<V4>::new(self)?,
+                usable_entries,
+                eviction_detector,
+            )?,
+            Group::Nat6 => self.sweeper.sweep(
+                &NatFlows::<V6>::new(self)?,
+                usable_entries,
+                eviction_detector,
+            )?,
+            // Strays are the flows that peers have reported.
             Group::Strays4 => self.count_strays::<V4>()?,
             Group::Strays6 => self.count_strays::<V6>()?,
-            // These groups have no census. Only `CLIENTS` is counted, and only while it can grow.
-            Group::Clients if usable.is_none() => return self.of(group)[0].current().count(),
+            // These groups are not swept. Only `CLIENTS` is counted, and only while it can grow.
+            Group::Clients if can_still_grow => return self.of(group)[0].current().count(),
             Group::Clients | Group::Rates | Group::Fragments => return Ok(0),
         };
 
@@ -375,33 +406,37 @@ impl FlowTables {
         Ok(count.stored)
     }
 
-    /// Takes the census of the flows to local backends, and sweeps their reply records. `stored` covers the fuller of
-    /// the two tables.
+    /// Sweeps the two tables of the flows to local backends: that for the clients' direction and that for the replies.
+    /// In the result, `stored` is that of the fuller table. `usable_entries` is `None` while the tables can grow.
     fn count_flows<V: Version>(
         &self,
-        usable: Option<u32>,
+        usable_entries: Option<u32>,
         load: &mut Load,
     ) -> Result<Count, SysError> {
         self.count_idle_time::<V>(&mut load.idle_until)?;
 
         let flows = LocalFlows::<V>::new(self)?;
-        let count_before_census = self.new_flows(V::FLOWS)?.count;
-        let count = self.census.take(&flows, usable, &mut load.roll)?;
+        let count_before_sweep = self.new_flows(V::FLOWS)?.count;
+        let count = self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)?;
 
-        // Flows that began during the census have reply records too, and the budget has counted them.
-        let begun = self.new_flows(V::FLOWS)?.beyond(count_before_census).unwrap_or(0);
-        let all_replies = flows.sweep_replies(count.stored.saturating_add(begun))?;
-        let earlier_replies = all_replies.saturating_sub(begun);
+        // Flows that began during that sweep have reply records too, which must not be mistaken for orphans.
+        let begun_meanwhile = flows_since(&self.new_flows(V::FLOWS)?, count_before_sweep);
+        let expected_replies = count.stored.saturating_add(begun_meanwhile);
+        let all_replies = flows.sweep_replies(expected_replies)?;
+
+        // The caller accounts for those new flows separately, so they are left out of the result.
+        let earlier_replies = all_replies.saturating_sub(begun_meanwhile);
         Ok(Count { stored: count.stored.max(earlier_replies), ..count })
     }
 
-    /// Adds the time since the `CLOCK` second `counted_until` to the idle time of connections, and advances that
-    /// second.
+    /// Adds the time that has passed since `counted_until` to the idle time of all open connections, and then sets
+    /// `counted_until` to now. Times are seconds of the eBPF map `CLOCK`.
     fn count_idle_time<V: Version>(&self, counted_until: &mut Option<u32>) -> Result<(), SysError> {
-        /// A burst of connections causes many checks, which must be quick.
+        /// The minimum seconds between two passes over the table. A burst of connections causes many calls, which must
+        /// be quick.
         const MIN_INTERVAL: u32 = 5;
 
-        let now = self.census.now()?;
+        let now = self.sweeper.now()?;
         let interval = Interval { from: *counted_until.get_or_insert(now), to: now };
         if now.saturating_sub(interval.from) < MIN_INTERVAL {
             return Ok(());
@@ -417,9 +452,10 @@ impl FlowTables {
         idle::advance::<V>(self.established::<V>(), timeouts, interval)
     }
 
-    /// Removes the expired stray records of UDP sessions, and counts the rest. Only UDP sessions count as `open`.
+    /// Sweeps the table of strays, the flows that peers have reported as their own: removes the expired records of UDP
+    /// sessions, and counts the rest. Only UDP sessions count as `open`.
     fn count_strays<V: Version>(&self) -> Result<Count, SysError> {
-        let now = self.census.now()?;
+        let now = self.sweeper.now()?;
         let mut count = Count::default();
         let expired = self.strays::<V>().filter(|key: &V::Tuple, stray: &Stray| {
             let is_udp = flow::<V>(key).is_udp();
@@ -437,7 +473,9 @@ impl FlowTables {
         Ok(count)
     }
 
+    /// Counts established flows that a full table has evicted, and logs a warning unless one is still current.
     fn record_evictions(&self, group: Group, flows: u64) {
+        // The key under `limits` in the configuration that the operator should raise.
         let limit = if matches!(group, Group::Nat4 | Group::Nat6) { "nat" } else { "flows" };
         if self.eviction_warning().is_none() {
             warn!(flows, "{}", eviction_message(limit));
@@ -448,40 +486,48 @@ impl FlowTables {
         evictions.last = Some((Instant::now(), limit));
     }
 
-    /// Adds the flows since the last check to `load`, and returns how many began recently; `u32::MAX` if they have
-    /// exhausted the budget.
+    /// Adds the flows that have begun since the last check to `load`, and returns how many began recently. Returns
+    /// [`Demand::OVERRUN`] if they have exhausted the group's budget, the number of new flows that the programs may
+    /// accept between two checks.
     fn update_recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let counter = self.new_flows(group)?;
 
-        let count_at_last_check = load.counted.replace(counter.count);
-        let begun = count_at_last_check.and_then(|count| counter.beyond(count)).unwrap_or(0);
+        let count_at_last_check = load.count_at_last_check.replace(counter.count);
+        let begun = count_at_last_check.map_or(0, |count| flows_since(&counter, count));
         let recent = load.recent.add(begun, Instant::now());
 
+        // The counter wraps, and `beyond` is `None` until it has reached the given value.
         let has_reached_limit = counter.beyond(budget.limit).is_some();
-        let is_exhausted = budget.is_limited != 0 && has_reached_limit;
-        Ok(if is_exhausted { u32::MAX } else { recent })
+        let is_budget_enforced = budget.is_limited != COUNTS_NOTHING;
+        Ok(if is_budget_enforced && has_reached_limit { Demand::OVERRUN } else { recent })
     }
 
     fn new_flows(&self, group: Group) -> Result<NewFlows, SysError> {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
-    /// Renews a group's budget, which is the number of flows that may begin before the next check.
-    /// `count_before_census` is a [`NewFlows::count`].
+    /// Renews a group's budget, which is the number of flows that may begin before the agent must make room again: by
+    /// growing a table, or, once all have their full size, by sweeping out old records.
+    ///
+    /// `count_before_sweep` is the value that the programs' counter of new flows had when the last sweep began. That
+    /// sweep has left `demand.stored` flows.
     fn renew_budget(
         &self,
         group: Group,
         limits: &Limits,
-        count_before_census: u32,
+        count_before_sweep: u32,
         demand: Demand,
     ) -> Result<(), SysError> {
         let mut loads = Vec::new();
         let mut half_open_can_grow = false;
         for table in self.of(group) {
             if can_grow(group, table, limits) {
-                loads.push((table.capacity(), demand.of(group, table.spec, table.capacity())));
+                loads.push((
+                    table.capacity(),
+                    demand.for_table(group, table.spec, table.capacity()),
+                ));
                 half_open_can_grow |= sizes::is_half_open(group, table.spec);
             }
         }
@@ -490,18 +536,19 @@ impl FlowTables {
         let fullest =
             loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows));
         let Some((capacity, flows)) = fullest else {
-            return self.renew_budget_until_sweep(group, count_before_census, demand.stored);
+            return self.renew_budget_until_sweep(group, count_before_sweep, demand.stored);
         };
 
-        // Once the half-open table has its full size, a flood has nothing left to enlarge.
+        // Once the half-open table has its full size, count a flow only when its handshake completes. A SYN flood then
+        // uses no budget, which is right because it has no table left to enlarge.
         let has_half_open_table = matches!(group, Group::Flows4 | Group::Flows6);
         let counting_mode =
             if has_half_open_table && !half_open_can_grow { COUNTS_CONFIRMED } else { COUNTS_NEW };
         self.renew_budget_until_growth(group, capacity, flows, counting_mode)
     }
 
-    /// Renews the budget of a group that holds `flows` and can grow beyond `capacity`. `counting_mode` is a
-    /// [`Budget::is_limited`].
+    /// Renews the budget of new flows for a group that holds `flows`, has room for `capacity`, and can still grow.
+    /// `counting_mode` says which flows use up the budget: [`COUNTS_NEW`] or [`COUNTS_CONFIRMED`].
     fn renew_budget_until_growth(
         &self,
         group: Group,
@@ -510,20 +557,24 @@ impl FlowTables {
         counting_mode: u32,
     ) -> Result<(), SysError> {
         let remaining = remaining_room(capacity, flows);
-        // A check reads whole tables, and is useless before they could need to grow.
+        // A check reads whole tables, so it is put off until they could need to grow, and for a minimum of new flows.
         let until_growth = sizes::max_load(capacity).saturating_sub(flows);
-        let until_check = until_growth.max(capacity / CHECKS);
+        let min_flows_between_checks = capacity / CHECKS;
+        let until_check = until_growth.max(min_flows_between_checks);
 
+        // When their counter of new flows reaches `threshold`, the programs wake the agent. At `limit`, they accept no
+        // further flows. Despite its name, `is_limited` holds the counting mode.
         let count = self.new_flows(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(until_check.min(remaining)),
             limit: count.wrapping_add(remaining),
-            is_limited: if remaining > 0 { counting_mode } else { 0 },
+            is_limited: if remaining > 0 { counting_mode } else { COUNTS_NOTHING },
         };
-        self.set_budget(group, budget, capacity / CHECKS)
+        self.set_budget(group, budget, min_flows_between_checks)
     }
 
-    /// Renews the budget of a group that has its full size. It held `flows` when [`NewFlows::count`] was `count`.
+    /// Renews the budget of new flows for a group whose tables cannot grow any more, so that the agent is woken in time
+    /// to sweep out old records. The group held `flows` when the programs' counter of new flows was at `count`.
     fn renew_budget_until_sweep(
         &self,
         group: Group,
@@ -536,27 +587,34 @@ impl FlowTables {
         let counting_mode = match group {
             Group::Flows4 | Group::Flows6 => COUNTS_CONFIRMED,
             Group::Nat4 | Group::Nat6 => COUNTS_NEW,
-            // No census makes room in the other tables, so their budget is unlimited.
-            _ => return self.set_budget(group, Budget::default(), u32::MAX),
+            // The agent does not free room in the other tables, so their budget is unlimited.
+            _ => return self.set_unlimited_budget(group),
         };
 
         let table = &self.of(group)[0];
-        let usable = sizes::usable(table.max_entries()) / table.spec.entries_per_flow;
-        let mut remaining = usable.saturating_sub(flows);
-        let mut until_check = remaining / 3;
-        let is_nearly_full = remaining <= usable / (2 * CHECKS);
-        if is_nearly_full {
-            // Established flows fill the table. Their ends may have vanished long ago, so new flows must not wait.
-            remaining = UNREACHABLE;
-            until_check = (usable / CHECKS).max(1);
-        }
+        let capacity = sizes::usable_entries(table.max_entries()) / table.spec.entries_per_flow;
+        let room = capacity.saturating_sub(flows);
 
+        let is_nearly_full = room <= capacity / (2 * CHECKS);
+        let until_check = if is_nearly_full { (capacity / CHECKS).max(1) } else { room / 3 };
+        // A table that is nearly full even after a sweep holds established flows, whose clients and backends may be
+        // long gone. New flows then get no limit, and the kernel evicts the oldest records for them.
+        let until_limit = if is_nearly_full { UNREACHABLE } else { room };
+
+        // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows. Despite its name,
+        // `is_limited` holds the counting mode, which says which flows use up the budget.
         let budget = Budget {
             threshold: count.wrapping_add(until_check),
-            limit: count.wrapping_add(remaining),
+            limit: count.wrapping_add(until_limit),
             is_limited: counting_mode,
         };
         self.set_budget(group, budget, until_check)
+    }
+
+    /// Lets both the programs and the agent add any number of flows to a group without a check.
+    fn set_unlimited_budget(&self, group: Group) -> Result<(), SysError> {
+        let agent_allowance = u32::MAX;
+        self.set_budget(group, Budget::default(), agent_allowance)
     }
 
     /// Sets the programs' budget, and the number of flows that the agent itself may add before the next check.
@@ -566,11 +624,18 @@ impl FlowTables {
     }
 }
 
-fn can_grow(group: Group, table: &FlowTable, limits: &Limits) -> bool {
-    table.max_entries() < sizes::entries(group, table.spec, limits, u32::MAX)
+/// The number of flows that have begun since the programs' wrapping counter had the value `earlier_count`.
+fn flows_since(counter: &NewFlows, earlier_count: u32) -> u32 {
+    counter.beyond(earlier_count).unwrap_or(0)
 }
 
-/// The last quarter of a table is for the CPUs' reserves, handshakes in progress and the agent's own entries.
+fn can_grow(group: Group, table: &FlowTable, limits: &Limits) -> bool {
+    table.max_entries() < sizes::full_size(group, table.spec, limits)
+}
+
+/// The number of flows that may be added to a table with `flows` until it is three quarters full. The last quarter is
+/// left for the free entries that the kernel's LRU map sets aside for each CPU, for handshakes in progress, and for the
+/// flows that the agent inserts itself.
 fn remaining_room(capacity: u32, flows: u32) -> u32 {
     (capacity / 4 * 3).saturating_sub(flows)
 }

@@ -25,6 +25,8 @@ const PAUSE_FACTOR: u32 = 100;
 pub(crate) struct Monitor(Option<(PipeWriter, JoinHandle<()>)>);
 
 impl Monitor {
+    /// Starts the thread that resizes the flow tables, periodically and whenever the programs report through a ring
+    /// buffer that room for new flows is running out. Closing a pipe stops the thread.
     pub(crate) fn start(tables: &Arc<FlowTables>) -> anyhow::Result<Self> {
         let low_budgets = MapData::from_fd(tables.low_budgets.try_clone()?)?;
         let ring = RingBuf::try_from(Map::RingBuf(low_budgets))?;
@@ -56,7 +58,8 @@ enum Wakeup {
     Early,
 }
 
-/// Waits until the pipe `stopped` is closed, the programs report a low budget, or it is `due`.
+/// Blocks until the pipe `stopped` is closed, the programs report that room for new flows is running out, or the time
+/// `due` has come. Returns which of these happened.
 fn wait(tables: &FlowTables, stopped: &PipeReader, due: Instant) -> Wakeup {
     let mut sources =
         [stopped.as_fd(), tables.low_budgets.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
@@ -74,10 +77,12 @@ fn wait(tables: &FlowTables, stopped: &PipeReader, due: Instant) -> Wakeup {
     }
 }
 
-/// Checks each group that `ring` reports, and all groups periodically, until the pipe `stopped` is closed.
+/// The monitor thread's loop, which resizes the flow tables until the pipe `stopped` is closed. It checks a group of
+/// tables as soon as the programs report in `ring` that its room is running out, and all groups periodically.
 fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
     let mut due = Instant::now();
     let mut last_cost = Duration::ZERO;
+    let incoming_flows = 0;
 
     thread::scope(|scope| {
         loop {
@@ -91,16 +96,19 @@ fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
                 let Some(&group) = Group::ALL.get(index as usize) else { continue };
 
                 // One group's growth must not delay another's.
-                let check = move || tables.check(group, 0);
+                let check = move || tables.check_and_resize(group, incoming_flows);
                 if thread::Builder::new().spawn_scoped(scope, check).is_err() {
                     check();
                 }
             }
 
             if wakeup == Wakeup::Due {
-                let (_, cost) = timed(|| Group::ALL.map(|group| tables.check(group, 0)));
+                let (_, cost) = timed(|| {
+                    Group::ALL.map(|group| tables.check_and_resize(group, incoming_flows))
+                });
 
-                // A check that has emptied a table says nothing about the cost of the next.
+                // Costly checks are run less often. The lower of the last two costs counts, because a check that has
+                // emptied a table says nothing about the cost of the next.
                 let usual_cost = cost.min(last_cost);
                 last_cost = cost;
                 due = Instant::now() + INTERVAL.max(usual_cost * PAUSE_FACTOR);

@@ -14,7 +14,8 @@ pub(super) struct RecentFlows {
 }
 
 impl RecentFlows {
-    /// Adds the flows that began since the last call, and returns the estimate.
+    /// Adds the `flows` that began since the last call, and estimates how many began within the last [`LIFETIME`]. That
+    /// sliding window is approximated by two fixed ones, the current and the previous.
     pub(super) fn add(&mut self, flows: u32, now: Instant) -> u32 {
         let since = self.since.get_or_insert(now);
         if now - *since >= 2 * LIFETIME {

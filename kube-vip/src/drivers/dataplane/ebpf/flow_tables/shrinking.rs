@@ -8,7 +8,7 @@ use std::time::Instant;
 use kube_vip_common::growth::{COUNTS_NEW, Group};
 use tracing::info;
 
-use super::subjects::LocalFlows;
+use super::classification::LocalFlows;
 use super::{FlowTable, FlowTables, LIFETIME, concurrently, lock, sizes};
 use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::{self, SysError};
@@ -17,74 +17,86 @@ use crate::drivers::dataplane::ebpf::sys::{self, SysError};
 const HEADROOM: u32 = 2;
 
 /// A time in which a group's tables are larger than its flows need.
-pub(super) struct Lull {
+pub(super) struct LowLoadPeriod {
     since: Instant,
     hasher: RandomState,
     /// Sorted hashes of the records without a timestamp, as they were at the start.
-    records: Vec<u64>,
+    initial_record_hashes: Vec<u64>,
 }
 
-impl Lull {
-    fn begin(untimed: Option<&FlowTable>) -> Result<Self, SysError> {
+impl LowLoadPeriod {
+    /// Starts a period of low load, after which the tables may shrink. Remembers a hash of each record in
+    /// `table_without_expiry`, whose records have no timeout. Those that are unchanged at the end of the period count
+    /// as abandoned.
+    fn begin(table_without_expiry: Option<&FlowTable>) -> Result<Self, SysError> {
         let hasher = RandomState::new();
-        let mut records = Vec::new();
-        if let Some(table) = untimed {
+        let mut initial_record_hashes = Vec::new();
+        if let Some(table) = table_without_expiry {
             table.for_each_raw(|key, value| {
-                records.push(hasher.hash_one((key, value)));
+                initial_record_hashes.push(hasher.hash_one((key, value)));
                 Ok(())
             })?;
         }
 
-        records.sort_unstable();
-        Ok(Self { since: Instant::now(), hasher, records })
+        initial_record_hashes.sort_unstable();
+        Ok(Self { since: Instant::now(), hasher, initial_record_hashes })
     }
 
     fn is_unchanged(&self, key: &[u8], value: &[u8]) -> bool {
-        self.records.binary_search(&self.hasher.hash_one((key, value))).is_ok()
+        self.initial_record_hashes.binary_search(&self.hasher.hash_one((key, value))).is_ok()
     }
 }
 
 impl FlowTables {
-    /// Shrinks the tables if they have been too large for a minute. Returns whether their budget needs renewal.
-    pub(super) fn shrink_after_lull(
+    /// Shrinks a group's tables once they have been too large for their `flows` for a minute. `low_load` tracks that
+    /// period between calls.
+    ///
+    /// Returns true if shrinking was attempted. That restricts how many new flows the programs accept, so the caller
+    /// must then renew this budget.
+    pub(super) fn shrink_after_low_load(
         &self,
         group: Group,
         flows: u32,
-        lull: &mut Option<Lull>,
+        low_load: &mut Option<LowLoadPeriod>,
     ) -> Result<bool, SysError> {
         if self.oversized_tables(group, flows).is_empty() {
-            *lull = None;
+            *low_load = None;
             return Ok(false);
         }
 
-        if lull.is_none() {
-            *lull = Some(Lull::begin(self.untimed(group))?);
+        if low_load.is_none() {
+            *low_load = Some(LowLoadPeriod::begin(self.table_without_expiry(group))?);
         }
-        let Some(lull) = lull.take_if(|lull| lull.since.elapsed() >= LIFETIME) else {
+        let Some(low_load) = low_load.take_if(|low_load| low_load.since.elapsed() >= LIFETIME)
+        else {
             return Ok(false);
         };
 
-        self.remove_unchanged(group, &lull)?;
-        self.shrink(group, flows.max(self.fullest(group)?))?;
+        // A flood leaves records that never time out. Remove those that have not changed during the whole period.
+        self.remove_abandoned_records(group, &low_load)?;
+        self.shrink(group, flows.max(self.most_stored_flows(group)?))?;
         Ok(true)
     }
 
     /// Shrinks the tables that are too large for `flows`, unless a new burst has filled them meanwhile.
     fn shrink(&self, group: Group, flows: u32) -> Result<(), SysError> {
         let shrinking = self.oversized_tables(group, flows);
-        let capacities = shrinking.iter().map(|(table, size)| size / table.spec.entries_per_flow);
-        let Some(capacity) = capacities.min() else { return Ok(()) };
+        let capacities =
+            shrinking.iter().map(|(table, new_entries)| new_entries / table.spec.entries_per_flow);
+        let Some(new_capacity) = capacities.min() else { return Ok(()) };
 
-        // From here on, no more flows begin than the smaller maps can take. A burst may have come just before.
-        let max_load = sizes::max_load(capacity);
-        self.renew_budget_until_growth(group, capacity, max_load, COUNTS_NEW)?;
-        if self.fullest(group)? > max_load {
+        // Lower the programs' budget of new flows first, so that no more begin than the smaller maps can take.
+        // `max_flows` is the load at which those would have to grow again.
+        let max_flows = sizes::max_load(new_capacity);
+        self.renew_budget_until_growth(group, new_capacity, max_flows, COUNTS_NEW)?;
+        // A burst may have come just before the budget was lowered.
+        if self.most_stored_flows(group)? > max_flows {
             return Ok(());
         }
 
         let pins = lock(&self.pins).clone();
-        concurrently(&shrinking, |(table, size)| {
-            let begun = table.begin_resize(*size, pins.as_deref());
+        concurrently(&shrinking, |(table, new_entries)| {
+            let begun = table.begin_resize(*new_entries, pins.as_deref());
             // A resize that has begun must finish even after an error.
             let finished = table.finish_resize(pins.as_deref());
             finished.and(begun)
@@ -95,13 +107,14 @@ impl FlowTables {
         Ok(())
     }
 
-    /// The tables that could be smaller, each with that size.
+    /// The tables of `group` that are larger than `flows` need, even with headroom. Each comes with the number of
+    /// entries to shrink it to.
     fn oversized_tables(&self, group: Group, flows: u32) -> Vec<(&FlowTable, u32)> {
         let limits = lock(&self.limits);
         let mut tables = Vec::new();
         for table in self.of(group) {
             let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
-            let full_size = sizes::entries(group, table.spec, &limits, u32::MAX);
+            let full_size = sizes::full_size(group, table.spec, &limits);
             if needed < table.max_entries().min(full_size) {
                 tables.push((table, needed));
             }
@@ -110,7 +123,7 @@ impl FlowTables {
     }
 
     /// The most flows that one of the group's tables holds.
-    fn fullest(&self, group: Group) -> Result<u32, SysError> {
+    fn most_stored_flows(&self, group: Group) -> Result<u32, SysError> {
         let mut flows = 0;
         for table in self.of(group) {
             flows = flows.max(table.current().count()? / table.spec.entries_per_flow);
@@ -118,34 +131,41 @@ impl FlowTables {
         Ok(flows)
     }
 
-    /// The group's table from which no census removes records.
-    fn untimed(&self, group: Group) -> Option<&FlowTable> {
+    /// The group's table whose records the periodic sweep does not expire, if it has one.
+    fn table_without_expiry(&self, group: Group) -> Option<&FlowTable> {
         match group {
             Group::Flows4 => Some(self.half_open::<V4>()),
             Group::Flows6 => Some(self.half_open::<V6>()),
+            // These groups have only one table.
             Group::Rates | Group::Fragments => self.of(group).first(),
             _ => None,
         }
     }
 
-    fn remove_unchanged(&self, group: Group, lull: &Lull) -> Result<(), SysError> {
-        let Some(table) = self.untimed(group) else { return Ok(()) };
+    /// Removes the records that have no timeout and have not changed since the period of low load began. Nothing uses
+    /// them any more, and they would keep the table from shrinking.
+    fn remove_abandoned_records(
+        &self,
+        group: Group,
+        low_load: &LowLoadPeriod,
+    ) -> Result<(), SysError> {
+        let Some(table) = self.table_without_expiry(group) else { return Ok(()) };
 
         match group {
-            Group::Flows4 => self.remove_abandoned_flows::<V4>(lull),
-            Group::Flows6 => self.remove_abandoned_flows::<V6>(lull),
+            Group::Flows4 => self.remove_abandoned_flows::<V4>(low_load),
+            Group::Flows6 => self.remove_abandoned_flows::<V6>(low_load),
             _ => table.for_each_raw(|key, value| {
-                if lull.is_unchanged(key, value) { table.current().remove(key) } else { Ok(()) }
+                if low_load.is_unchanged(key, value) { table.current().remove(key) } else { Ok(()) }
             }),
         }
     }
 
-    /// Removes the half-open flows whose records in both directions have not changed during the lull.
-    fn remove_abandoned_flows<V: Version>(&self, lull: &Lull) -> Result<(), SysError> {
+    /// Removes the half-open flows whose records in both directions have not changed during the period of low load.
+    fn remove_abandoned_flows<V: Version>(&self, low_load: &LowLoadPeriod) -> Result<(), SysError> {
         let flows = LocalFlows::<V>::new(self)?;
         let table = self.half_open::<V>();
         let is_abandoned = |key: &V::Tuple, record: &V::Endpoint| {
-            lull.is_unchanged(sys::bytes(key), sys::bytes(record))
+            low_load.is_unchanged(sys::bytes(key), sys::bytes(record))
                 && !flows.is_live_udp(key, record)
         };
 

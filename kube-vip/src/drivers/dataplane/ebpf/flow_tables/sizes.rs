@@ -20,10 +20,10 @@ const MAX_UNCONFIRMED: u32 = SMALL / 4;
 const RATES: u32 = 16384;
 
 /// The memory that justifies the default `limits.flows` once more. Full tables take a fifth of it.
-const MEMORY_PER_MULTIPLE: u64 = 256 << 20;
+const MEMORY_PER_FACTOR: u64 = 256 << 20;
 
 /// A flood grows the tables to their limit at once, and new flows are dropped while they are allocated.
-const MAX_MULTIPLE: u64 = 4;
+const MAX_MEMORY_FACTOR: u64 = 4;
 
 /// Without a tighter limit, the agent assumes that one part in this many of the host's memory is its own.
 const HOST_SHARE: u64 = 4;
@@ -32,14 +32,16 @@ const HOST_SHARE: u64 = 4;
 pub(crate) struct Spec {
     pub name: &'static str,
     /// The array through which the programs reach the table.
-    pub outer: &'static str,
+    pub outer_name: &'static str,
     pub entries_per_flow: u32,
 }
 
+/// The eBPF maps in a group of flow tables, each with the number of entries that one flow takes in it. A table that
+/// holds both directions of a flow needs two.
 pub(crate) fn tables(group: Group) -> &'static [Spec] {
     macro_rules! specs {
         ($($name:literal: $entries:literal),+) => {
-            &[$(Spec { name: $name, outer: concat!($name, "_REF"), entries_per_flow: $entries }),+]
+            &[$(Spec { name: $name, outer_name: concat!($name, "_REF"), entries_per_flow: $entries }),+]
         };
     }
     match group {
@@ -59,25 +61,44 @@ pub(crate) fn all() -> impl DoubleEndedIterator<Item = (Group, Spec)> {
     Group::ALL.into_iter().flat_map(|group| tables(group).iter().map(move |spec| (group, *spec)))
 }
 
-/// The number of entries that a table has when its group holds `flows`.
+/// The size in map entries that the table `spec` needs when its group holds `flows`. A table starts small and grows in
+/// steps up to its limit. A flow may take more than one entry.
 pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> u32 {
-    let limit = match group {
+    let is_for_ipv6 = matches!(group, Group::Flows6 | Group::Nat6 | Group::Strays6);
+    if is_for_ipv6 && !limits.ipv6 {
         // The table is unused, but a map needs at least one entry.
-        Group::Flows6 | Group::Nat6 | Group::Strays6 if !limits.ipv6 => return 1,
-        _ if is_half_open(group, spec) => limits.half_open,
+        return 1;
+    }
+
+    // Capacities count flows.
+    let max_capacity = max_capacity(group, spec, limits);
+    let mut capacity = if limits.grows { initial(group) } else { max_capacity };
+    while capacity < max_capacity && flows > max_load(capacity) {
+        let growth_factor = if capacity < SMALL { 4 } else { 2 };
+        capacity = capacity.saturating_mul(growth_factor);
+    }
+    capacity.min(max_capacity).saturating_mul(spec.entries_per_flow)
+}
+
+/// The size in map entries beyond which the table `spec` never grows.
+pub(crate) fn full_size(group: Group, spec: Spec, limits: &Limits) -> u32 {
+    entries(group, spec, limits, u32::MAX)
+}
+
+/// The most flows that the configuration allows in the table `spec`.
+fn max_capacity(group: Group, spec: Spec, limits: &Limits) -> u32 {
+    if is_half_open(group, spec) {
+        return limits.half_open;
+    }
+
+    match group {
         Group::Flows4 | Group::Flows6 | Group::Strays4 | Group::Strays6 | Group::Clients => {
             max_flows(limits)
         }
         Group::Nat4 | Group::Nat6 => limits.nat,
         Group::Rates => RATES,
         Group::Fragments => FRAGMENTS as u32,
-    };
-
-    let mut capacity = if limits.grows { initial(group) } else { limit };
-    while capacity < limit && flows > max_load(capacity) {
-        capacity = capacity.saturating_mul(if capacity < SMALL { 4 } else { 2 });
     }
-    capacity.min(limit).saturating_mul(spec.entries_per_flow)
 }
 
 /// The number of flows above which a table grows.
@@ -90,21 +111,27 @@ pub(super) fn max_load(capacity: u32) -> u32 {
 pub(super) struct Demand {
     /// Those in the tables, without half-open ones.
     pub(super) stored: u32,
-    /// Those that began lately; the maximum if they have outrun the agent.
+    /// Those that began lately, or [`Self::OVERRUN`].
     pub(super) recent: u32,
 }
 
 impl Demand {
+    /// The value of `recent` if flows have begun faster than the agent could make room for them.
+    pub(super) const OVERRUN: u32 = u32::MAX;
+
     pub(super) fn total(self) -> u32 {
         self.stored.max(self.recent)
     }
 
-    /// The part for a table with `capacity`. A SYN flood needs room only among the half-open flows.
-    pub(super) fn of(self, group: Group, spec: Spec, capacity: u32) -> u32 {
+    /// The number of flows for which the table `spec` needs room, given its present `capacity`.
+    ///
+    /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood, which never
+    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`].
+    pub(super) fn for_table(self, group: Group, spec: Spec, capacity: u32) -> u32 {
         let is_established =
             matches!(group, Group::Flows4 | Group::Flows6) && !is_half_open(group, spec);
-        // If real connections have exhausted the budget, the tables of established flows must grow too.
-        let is_overrun = self.recent == u32::MAX && self.stored > capacity / 2;
+        // If flows begin faster than the agent can follow and this table is half full, they are real connections.
+        let is_overrun = self.recent == Self::OVERRUN && self.stored > capacity / 2;
         if !is_established || is_overrun {
             return self.total();
         }
@@ -112,38 +139,53 @@ impl Demand {
     }
 }
 
+/// Whether `spec` is the table of half-open flows. Of the three tables for local flows, only that one holds both
+/// directions, and so has two entries per flow.
 pub(super) fn is_half_open(group: Group, spec: Spec) -> bool {
     matches!(group, Group::Flows4 | Group::Flows6) && spec.entries_per_flow == 2
 }
 
-/// The limit of established flows. Tables that grow may exceed the default if there is enough memory.
+/// The most established flows that a table may hold. That is at least the configured limit. Tables that grow on demand
+/// may hold more if the host has enough memory: up to four times the configured or the default limit, whichever is
+/// lower.
 pub(super) fn max_flows(limits: &Limits) -> u32 {
-    static MULTIPLE: LazyLock<u32> = LazyLock::new(|| multiple(Path::new("/")));
+    static MEMORY_FACTOR: LazyLock<u32> = LazyLock::new(|| memory_factor(Path::new("/")));
     if !limits.grows {
         return limits.flows;
     }
 
-    let by_memory = limits.flows.min(Limits::default().flows) * *MULTIPLE;
-    limits.flows.max(by_memory)
+    let base_limit = limits.flows.min(Limits::default().flows);
+    let limit_by_memory = base_limit * *MEMORY_FACTOR;
+    limits.flows.max(limit_by_memory)
 }
 
-/// A power of two, like the number of a hash map's buckets.
-fn multiple(root: &Path) -> u32 {
+/// The factor by which the available memory allows raising the limit of flows: 1, 2 or 4. `root` is the directory that
+/// contains `proc` and `sys`.
+fn memory_factor(root: &Path) -> u32 {
     let share = memory::total(root).unwrap_or(0) / HOST_SHARE;
     let available = share.min(memory::cgroup_limit(root).unwrap_or(u64::MAX));
-    1 << (available / MEMORY_PER_MULTIPLE).clamp(1, MAX_MULTIPLE).ilog2()
+    let factor = (available / MEMORY_PER_FACTOR).clamp(1, MAX_MEMORY_FACTOR);
+    // Round down to a power of two, because the number of a hash map's buckets is one.
+    1 << factor.ilog2()
 }
 
 static CPUS: LazyLock<u32> = LazyLock::new(|| online_cpus().map_or(64, |cpus| cpus.len() as u32));
 
-/// The entries that a table takes before the kernel may begin to evict; see [`initial`].
-pub(super) fn usable(entries: u32) -> u32 {
-    let reserve = 128 * (*CPUS + 1) + entries / 32;
+/// How many of an LRU map's `entries` can be filled before the kernel may begin to evict. The kernel sets free entries
+/// aside for each CPU, and may evict while other CPUs still have theirs.
+pub(super) fn usable_entries(entries: u32) -> u32 {
+    /// `LOCAL_FREE_TARGET` in Linux `kernel/bpf/bpf_lru_list.c`.
+    const FREE_ENTRIES_PER_CPU: u32 = 128;
+
+    let safety_margin = FREE_ENTRIES_PER_CPU + entries / 32;
+    let reserve = FREE_ENTRIES_PER_CPU * *CPUS + safety_margin;
     entries - reserve.min(entries / 2)
 }
 
-/// Each CPU reserves up to 128 free entries (Linux `kernel/bpf/bpf_lru_list.c`, `LOCAL_FREE_TARGET`), so a table that
-/// is small for the machine would evict long before it is full.
+/// The number of flows for which a group's tables have room at first.
+///
+/// It scales with the CPUs. Each reserves up to 128 free entries (Linux `kernel/bpf/bpf_lru_list.c`,
+/// `LOCAL_FREE_TARGET`), so a table that is small for the machine would evict long before it is full.
 fn initial(group: Group) -> u32 {
     let cpus = CPUS.next_power_of_two().max(4);
     match group {
@@ -162,12 +204,12 @@ mod tests {
     #[test]
     fn the_flow_limit_follows_the_memory_of_the_host_or_container() {
         let root = TempDir::new();
-        assert_eq!(multiple(root.path()), 1);
+        assert_eq!(memory_factor(root.path()), 1);
         let after_writing = |file: &str, text: &str| {
             let path = root.path().join(file);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
-            multiple(root.path())
+            memory_factor(root.path())
         };
         assert_eq!(after_writing("proc/meminfo", "MemTotal:     950000 kB\n"), 1);
         assert_eq!(after_writing("proc/meminfo", "MemTotal:    3900000 kB\n"), 2);
@@ -181,7 +223,7 @@ mod tests {
         assert_eq!(max_flows(&limits), 1000);
         let growing = Limits { grows: true, ..limits };
         let entries = entries(Group::Flows4, tables(Group::Flows4)[0], &growing, u32::MAX);
-        assert_eq!(entries, 1000 * multiple(Path::new("/")));
+        assert_eq!(entries, 1000 * memory_factor(Path::new("/")));
     }
 
     #[test]
@@ -189,7 +231,7 @@ mod tests {
         let [established, _, half_open] = tables(Group::Flows4) else { unreachable!() };
         let parts = |stored, recent| {
             let demand = Demand { stored, recent };
-            [established, half_open].map(|spec| demand.of(Group::Flows4, *spec, SMALL))
+            [established, half_open].map(|spec| demand.for_table(Group::Flows4, *spec, SMALL))
         };
 
         assert_eq!(parts(100, u32::MAX), [MAX_UNCONFIRMED, u32::MAX]);

@@ -13,7 +13,7 @@ use crate::drivers::dataplane::ebpf::sys::{self, MapTemplate, RawMap, SysError};
 /// The accessors treat the current and the previous map as the programs do.
 pub(crate) struct FlowTable {
     pub(super) spec: Spec,
-    outer: OwnedFd,
+    outer_map: OwnedFd,
     maps: RwLock<Generations>,
 }
 
@@ -31,9 +31,9 @@ impl Generations {
 }
 
 impl FlowTable {
-    pub(super) fn new(spec: Spec, outer: OwnedFd, map: OwnedFd) -> Result<Self, SysError> {
+    pub(super) fn new(spec: Spec, outer_map: OwnedFd, map: OwnedFd) -> Result<Self, SysError> {
         let maps = Generations { current: Arc::new(RawMap::of(map, spec.name)?), previous: None };
-        Ok(Self { spec, outer, maps: RwLock::new(maps) })
+        Ok(Self { spec, outer_map, maps: RwLock::new(maps) })
     }
 
     fn maps(&self) -> RwLockReadGuard<'_, Generations> {
@@ -57,6 +57,7 @@ impl FlowTable {
         self.maps().current.info.max_entries
     }
 
+    /// Looks up `key` in the current map and, while a resize is in progress, then in the previous one.
     pub(crate) fn lookup<K: Pod, V: Pod + Default>(&self, key: &K) -> Result<Option<V>, SysError> {
         let maps = self.maps();
         for map in maps.all().rev() {
@@ -67,7 +68,7 @@ impl FlowTable {
         Ok(None)
     }
 
-    /// Returns false if the key exists.
+    /// Adds an entry and returns true, unless its key already exists.
     pub(crate) fn insert<K: Pod, V: Pod + Default>(
         &self,
         key: &K,
@@ -100,7 +101,8 @@ impl FlowTable {
         self.maps().all().try_for_each(|map| sys::remove(map, self.spec.name, key))
     }
 
-    /// Entries may be seen twice, the newer value last.
+    /// Passes all keys and values to `each`, in batches. During a resize, an entry may be seen twice, with the newer
+    /// value last.
     pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
         &self,
         mut each: impl FnMut(&[K], &[V]),
@@ -153,23 +155,29 @@ impl FlowTable {
         Ok(())
     }
 
-    /// Returns once no program runs that began before the write (Linux kernel/bpf/syscall.c,
-    /// `maybe_wait_bpf_programs`).
-    fn set_slots<const N: usize>(
+    /// Stores `maps` at these `indices` of the outer map, the array of maps through which the programs reach this
+    /// table.
+    ///
+    /// The kernel completes such a write only when all program runs that began before it have finished (Linux
+    /// kernel/bpf/syscall.c, `maybe_wait_bpf_programs`).
+    fn set_inner_maps<const N: usize>(
         &self,
-        slots: [u32; N],
+        indices: [u32; N],
         maps: [&RawMap; N],
     ) -> Result<(), SysError> {
         let fds = maps.map(|map| sys::fd_number(map.map().as_fd()));
-        sys::update_batch(self.outer.as_fd(), self.spec.outer, &slots, &fds)
+        sys::update_batch(self.outer_map.as_fd(), self.spec.outer_name, &indices, &fds)
     }
 
-    /// Makes the table available to newly loaded programs.
+    /// Makes the table available to newly loaded programs, which reach it through index [`CURRENT`] of an outer array
+    /// of maps. Does nothing if a previous agent has filled that index.
     pub(super) fn install(&self) -> Result<(), SysError> {
-        match sys::inner_id(self.outer.as_fd(), self.spec.outer, CURRENT)? {
-            Some(_) => Ok(()),
-            None => self.set_slots([CURRENT], [&self.current()]),
+        let installed_map_id =
+            sys::inner_id(self.outer_map.as_fd(), self.spec.outer_name, CURRENT)?;
+        if installed_map_id.is_some() {
+            return Ok(());
         }
+        self.set_inner_maps([CURRENT], [&self.current()])
     }
 
     /// Directs new entries to a new map. [`finish_resize`](Self::finish_resize) must follow.
@@ -185,14 +193,17 @@ impl FlowTable {
         self.switch_to(RawMap::of(map, what)?)
     }
 
+    /// Makes `new` the map that receives new entries, both for the agent and for the eBPF programs. The old map remains
+    /// readable as the previous one until its entries are copied.
     fn switch_to(&self, new: RawMap) -> Result<(), SysError> {
         let old = self.current();
         let new = Arc::new(new);
         self.set_maps(Generations { current: Arc::clone(&new), previous: Some(Arc::clone(&old)) });
-        self.set_slots([PREVIOUS, CURRENT], [&old, &new])
+        self.set_inner_maps([PREVIOUS, CURRENT], [&old, &new])
     }
 
-    /// Copies the previous map, if there is one, and releases it.
+    /// Completes a resize, if one has begun: copies the entries of the previous map into the current one, and then
+    /// removes the previous map from the outer array through which the programs reach both.
     pub(super) fn finish_resize(&self, pins: Option<&Path>) -> Result<(), SysError> {
         let Generations { current, previous: Some(previous) } = self.maps().clone() else {
             return Ok(());
@@ -203,9 +214,10 @@ impl FlowTable {
             keys.chunks(key_size).try_for_each(|key| copy(key, &previous, &current))
         })?;
 
-        // A program may have missed an entry in the current map, and be about to try the previous one. Rewriting a
-        // slot waits for the running programs.
-        self.set_slots([CURRENT], [&current])?;
+        // A running program may have looked in the current map before an entry was copied, and be about to try the
+        // previous one. This write changes nothing, but the kernel completes it only when all running programs have
+        // finished.
+        self.set_inner_maps([CURRENT], [&current])?;
 
         if let Some(pins) = pins {
             let what = self.spec.name;
@@ -214,22 +226,25 @@ impl FlowTable {
         }
 
         self.set_maps(Generations { current, previous: None });
-        sys::remove(self.outer.as_fd(), self.spec.outer, &PREVIOUS)
+        sys::remove(self.outer_map.as_fd(), self.spec.outer_name, &PREVIOUS)
     }
 
-    /// Completes a growth during which the previous agent exited.
+    /// Completes a resize during which the previous agent exited.
+    ///
+    /// A resize pins a new map under a temporary name, and makes the programs use both maps through an outer array,
+    /// with the old one at index [`PREVIOUS`]. It then copies the entries, renames the pin, and clears that index.
     pub(super) fn recover(spec: Spec, pins: &Path) -> Result<(), SysError> {
-        let Ok(outer) = sys::open_pinned(&pins.join(spec.outer)) else { return Ok(()) };
+        let Ok(outer_map) = sys::open_pinned(&pins.join(spec.outer_name)) else { return Ok(()) };
         let Ok(map) = sys::open_pinned(&pins.join(spec.name)) else { return Ok(()) };
-        let table = Self::new(spec, outer, map)?;
+        let table = Self::new(spec, outer_map, map)?;
 
-        // A pin of the new map means that the copy is incomplete. Without it, at most the previous map remains to be
-        // released.
         if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
+            // The temporary pin still exists, so the copy may be incomplete.
             table.switch_to(new)?;
             table.finish_resize(Some(pins))?;
-        } else if sys::inner_id(table.outer.as_fd(), spec.outer, PREVIOUS)?.is_some() {
-            sys::remove(table.outer.as_fd(), spec.outer, &PREVIOUS)?;
+        } else if sys::inner_id(table.outer_map.as_fd(), spec.outer_name, PREVIOUS)?.is_some() {
+            // Only the last step is missing.
+            sys::remove(table.outer_map.as_fd(), spec.outer_name, &PREVIOUS)?;
         }
         Ok(())
     }
@@ -239,8 +254,8 @@ impl FlowTable {
     }
 }
 
-/// Copies an entry unless `to` has its key. Until the insert, the programs still change or remove the old entry, so it
-/// is read again afterwards.
+/// Copies the entry for `key` from a flow table's old map to its new one, unless that already has the key. The eBPF
+/// programs may change or remove the old entry until the copy exists, so it is read again afterwards.
 fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
     let Some(value) = from.get(key)? else { return Ok(()) };
     let is_inserted = to.insert(key, &value)?;

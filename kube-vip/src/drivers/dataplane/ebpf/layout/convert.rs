@@ -40,7 +40,8 @@ pub(crate) enum ConversionError {
 }
 
 impl Conversion {
-    /// Plans the conversion. Each layout comes with the key and value sizes that the kernel reports, in bytes.
+    /// Plans how to convert a map's keys and values from the `old` layout to the `new` one. Each layout comes with the
+    /// key and value sizes that the kernel reports, in bytes. Both keys must have the same fields.
     pub(crate) fn new(
         (old, [old_key_size, old_value_size]): (&Elements, [usize; 2]),
         (new, [new_key_size, new_value_size]): (&Elements, [usize; 2]),
@@ -66,7 +67,8 @@ impl Conversion {
 }
 
 impl Part {
-    /// Plans a move for each field that both layouts have.
+    /// Plans the conversion of a map's keys or values: each field that both layouts have is copied from its old offset
+    /// to its new one. Fails if such a field has changed size, or lies outside `old_size` or `new_size`.
     fn new(
         old: &[Field],
         old_size: usize,
@@ -88,6 +90,7 @@ impl Part {
         Ok(Self { moves, old_size, new_size })
     }
 
+    /// Converts a packed array of keys or values to the new layout. Fields that the old layout lacks are zero.
     fn convert(&self, old: &[u8]) -> Vec<u8> {
         let mut converted = vec![0; old.len() / self.old_size * self.new_size];
         let sources = old.chunks_exact(self.old_size);

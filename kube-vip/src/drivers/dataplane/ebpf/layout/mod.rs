@@ -39,7 +39,8 @@ pub(crate) struct Elements {
 pub(crate) struct Layout(pub(crate) BTreeMap<String, Elements>);
 
 impl Layout {
-    /// Parses the text format; `None` if it is invalid.
+    /// Parses the description of the maps' layouts; `None` if it is invalid. Each line describes one field, as `<map>
+    /// <key|value> <offset> <size> <name>`.
     pub(crate) fn read(text: &str) -> Option<Self> {
         let mut maps = BTreeMap::<String, Elements>::new();
         for line in text.lines() {

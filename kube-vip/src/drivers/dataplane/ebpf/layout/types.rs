@@ -27,12 +27,13 @@ struct Member {
 }
 
 impl Type {
+    /// Decodes a BTF type record; `None` if it is truncated.
     fn read(btf: &Btf<'_>, record: &Record) -> Option<Self> {
         let size = record.size_or_type as usize;
         match record.kind {
             kind::INT | kind::ENUM | kind::ENUM64 => Some(Self::Number { size }),
             kind::ARRAY => {
-                // `struct btf_array`: the element type, the index type and the length.
+                // A `struct btf_array` has three 4-byte words: the element type, the index type and the length.
                 let element = btf.word(record.data)?;
                 let length = btf.word(record.data + 8)? as usize;
                 Some(Self::Array { element, length })
@@ -47,8 +48,9 @@ impl Type {
 }
 
 impl Member {
+    /// Decodes member number `index` of the BTF record of a struct or union.
     fn read(btf: &Btf<'_>, record: &Record, index: usize) -> Option<Self> {
-        // `struct btf_member`: a name, a type and an offset in bits.
+        // A `struct btf_member` has three 4-byte words: a name, a type id and an offset in bits.
         let start = record.data + 12 * index;
         let name = btf.word(start)?;
         let type_id = btf.word(start + 4)?;
@@ -71,6 +73,7 @@ impl<'a> Types<'a> {
         Self::read(Btf::of(object)?)
     }
 
+    /// Decodes all type records of `btf`; `None` if one is truncated.
     fn read(btf: Btf<'a>) -> Option<Self> {
         let types =
             btf.records.iter().map(|record| Type::read(&btf, record)).collect::<Option<_>>()?;
@@ -120,6 +123,7 @@ impl<'a> Types<'a> {
         Some(())
     }
 
+    /// The size of a BTF type in bytes; `None` if it is unsupported, or if arrays nest deeper than `depth`.
     fn size(&self, type_id: u32, depth: usize) -> Option<usize> {
         match self.get(type_id)? {
             Type::Number { size } | Type::Composite { size, .. } => Some(*size),

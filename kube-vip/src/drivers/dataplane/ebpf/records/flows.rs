@@ -20,17 +20,19 @@ fn is_newer(one: u32, other: u32) -> bool {
     one != 0 && other != 0 && one > other.saturating_add(AGE_TOLERANCE)
 }
 
-/// Visits the flows that are still open, each with whether it was left to the service proxy.
+/// Calls `each(record, is_proxied)` for every open flow in `map`. `is_proxied` is true if the flow was left to the
+/// service proxy, such as kube-proxy.
 pub(super) fn live<V: Version>(
     map: &FlowTable,
     each: &mut impl FnMut(Recorded, bool),
 ) -> Result<(), SysError> {
     map.read_batches(|keys: &[V::Tuple], values: &[V::Endpoint]| {
         for (key, endpoint) in keys.iter().zip(values) {
-            if let Some(since) = V::since(endpoint) {
+            if let Some(since) = V::start_time_if_open(endpoint) {
                 let flow = flow::<V>(key);
-                let (server, _) = V::server(endpoint);
-                // A flow that the service proxy has is recorded with the VIP as its backend.
+                let server = V::address(endpoint);
+                // The service proxy's flows are recorded with the VIP as their backend. So are the flows that our own
+                // netfilter rules translate, but those are marked `UNTRANSLATED`.
                 let is_proxied = server == flow.vip && V::flags(endpoint) & UNTRANSLATED == 0;
                 each(Recorded { flow, since }, is_proxied);
             }
@@ -38,6 +40,8 @@ pub(super) fn live<V: Version>(
     })
 }
 
+/// Looks up a flow to a local backend, and returns it with that backend and its timestamp. Returns `None` if the flow
+/// or its backend is unknown.
 pub(super) fn get<V: Version>(
     map: &FlowTable,
     servers: &Servers<'_>,
@@ -63,8 +67,10 @@ pub(super) fn all<V: Version>(
     })
 }
 
-/// Stores that the peer `node` has these flows, and removes older local flows with the same key. Returns the known
-/// flows that are newer than their report, which is then ignored.
+/// Stores the `reported` flows as "strays": records that lead their packets to the peer `node`.
+///
+/// Clients reuse ports, so a report may have the key of a flow that is known on another host. The newer flow then wins.
+/// Returns the known flows that have won against their report.
 pub(super) fn put_strays<'a, V: Version>(
     tables: &FlowTables,
     reported: impl Iterator<Item = &'a Recorded> + Clone,
@@ -74,19 +80,23 @@ pub(super) fn put_strays<'a, V: Version>(
 
     let mut keys = Vec::new();
     let mut values = Vec::new();
-    let mut newer = Vec::new();
+    let mut newer_known_flows = Vec::new();
     for &Recorded { flow, since } in reported {
         let key = V::tuple(flow.client, flow.vip, flow.protocol);
-        let conflicts = conflicting_flows::<V>(tables, &key, node)?;
+        let conflicts = conflicting_start_times::<V>(tables, &key, node)?;
 
-        let latest = conflicts.latest().unwrap_or(0);
-        if is_newer(latest, since) {
-            newer.push(Recorded { flow, since: latest });
+        if let Some(latest_known_start) = conflicts.latest_start()
+            && is_newer(latest_known_start, since)
+        {
+            newer_known_flows.push(Recorded { flow, since: latest_known_start });
             continue;
         }
 
-        if conflicts.local.is_some_and(|local| is_newer(since, local)) {
+        let supersedes_local_flow =
+            conflicts.local_start.is_some_and(|local_start| is_newer(since, local_start));
+        if supersedes_local_flow {
             tables.established::<V>().remove(&key)?;
+            // The flow cache may still have a copy of the removed flow.
             tables.cache.pause()?;
         }
         keys.push(key);
@@ -94,11 +104,12 @@ pub(super) fn put_strays<'a, V: Version>(
     }
 
     tables.strays::<V>().update_batch(&keys, &values)?;
-    Ok(newer)
+    Ok(newer_known_flows)
 }
 
-/// Stores that the peer `node` has a flow, unless this host or another peer has it. Also returns that conflicting flow
-/// if it is newer than the report.
+/// Stores a "stray", a record that leads a reported flow's packets to the peer `node`, but only if the flow is not
+/// known here or on another peer. Otherwise stores nothing, and returns [`Put::Kept`], together with the known flow if
+/// that is newer than the report.
 pub(super) fn offer_stray<V: Version>(
     tables: &FlowTables,
     reported: &Recorded,
@@ -108,24 +119,25 @@ pub(super) fn offer_stray<V: Version>(
 
     let Recorded { flow, since } = *reported;
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let conflicts = conflicting_flows::<V>(tables, &key, node)?;
-    if let Some(latest) = conflicts.latest() {
+    let conflicts = conflicting_start_times::<V>(tables, &key, node)?;
+    if let Some(latest) = conflicts.latest_start() {
         let newer = is_newer(latest, since).then_some(Recorded { flow, since: latest });
         return Ok((Put::Kept, newer));
     }
 
-    // Without a start time, any other host's report overrides this entry.
+    // This report could not be verified. With the start time 0 (unknown), it never wins against another host's report.
     tables.strays::<V>().update(&key, &Stray { node, since: 0 })?;
     Ok((Put::Written, None))
 }
 
-/// Stores that the peer `node` has a UDP session, unless the table has no room for it. With `displaces`, a local flow
-/// with the same key ends.
+/// Stores a "stray", a record that leads a UDP session's packets to the peer `node`. If `ends_local_flow`, also removes
+/// a flow with the same key on this host. If the table has no room, it is kept as it is, and the result is
+/// [`Put::Kept`].
 pub(super) fn put_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
     node: u32,
-    displaces: bool,
+    ends_local_flow: bool,
 ) -> Result<Put, SysError> {
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
     let strays = tables.strays::<V>();
@@ -135,30 +147,32 @@ pub(super) fn put_udp_stray<V: Version>(
     }
 
     strays.update(&key, &Stray { node, since: Records::now() })?;
-    if displaces {
+    if ends_local_flow {
         tables.half_open::<V>().remove(&key)?;
         tables.established::<V>().remove(&key)?;
     }
     Ok(Put::Written)
 }
 
-/// Like [`put_udp_stray`], unless the session is already known, here or on a peer.
+/// Stores a "stray", a record that leads a UDP session's packets to the peer `node`, unless this host has the session
+/// itself or already has such a record for it.
 pub(super) fn offer_udp_stray<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
     node: u32,
 ) -> Result<Put, SysError> {
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let is_reported = tables.strays::<V>().lookup::<_, Stray>(&key)?.is_some();
+    let is_known_on_peer = tables.strays::<V>().lookup::<_, Stray>(&key)?.is_some();
     let is_local = tables.established::<V>().lookup::<_, V::Endpoint>(&key)?.is_some();
-    if is_reported || is_local {
+    if is_known_on_peer || is_local {
         return Ok(Put::Kept);
     }
 
-    let displaces = false;
-    put_udp_stray::<V>(tables, flow, node, displaces)
+    let ends_local_flow = false;
+    put_udp_stray::<V>(tables, flow, node, ends_local_flow)
 }
 
+/// Visits the strays, the flows that peers have reported as their own, each with that peer's index into `NODES`.
 pub(super) fn strays<V: Version>(
     tables: &FlowTables,
     each: &mut impl FnMut(Flow, u32),
@@ -170,6 +184,7 @@ pub(super) fn strays<V: Version>(
     })
 }
 
+/// The index into `NODES` of the peer that has reported `flow` as its own, if one has.
 pub(super) fn stray_node<V: Version>(
     tables: &FlowTables,
     flow: &Flow,
@@ -182,6 +197,8 @@ pub(super) fn remove_stray<V: Version>(tables: &FlowTables, flow: &Flow) -> Resu
     tables.strays::<V>().remove(&V::tuple(flow.client, flow.vip, flow.protocol))
 }
 
+/// Whether this host has a record of the connection that lacks a FIN from at least one side. A reset does not count as
+/// a close, because it may have been forged.
 pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<bool, SysError> {
     const FINS: u16 = CLIENT_DONE | BACKEND_DONE;
 
@@ -191,28 +208,31 @@ pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Resul
 }
 
 /// The start times of the known flows that have the key of a reported one.
-struct Conflicts {
-    local: Option<u32>,
+struct ConflictingStartTimes {
+    local_start: Option<u32>,
     /// The flow is on a peer other than the reporting one.
-    remote: Option<u32>,
+    remote_start: Option<u32>,
 }
 
-impl Conflicts {
-    fn latest(&self) -> Option<u32> {
-        self.local.max(self.remote)
+impl ConflictingStartTimes {
+    fn latest_start(&self) -> Option<u32> {
+        self.local_start.max(self.remote_start)
     }
 }
 
-/// Looks up the flows with this key on hosts other than `node`.
-fn conflicting_flows<V: Version>(
+/// Looks up when the flows with this key began on hosts other than the peer `node`: on this host, and on another peer
+/// that has reported one.
+fn conflicting_start_times<V: Version>(
     tables: &FlowTables,
     key: &V::Tuple,
     node: u32,
-) -> Result<Conflicts, SysError> {
+) -> Result<ConflictingStartTimes, SysError> {
     let endpoint = tables.established::<V>().lookup::<_, V::Endpoint>(key)?;
-    let stray = tables.strays::<V>().lookup::<_, Stray>(key)?;
+    let peer_report = tables.strays::<V>().lookup::<_, Stray>(key)?;
 
-    let local = endpoint.and_then(|endpoint| V::since(&endpoint));
-    let remote = stray.filter(|stray| stray.node != node).map(|stray| stray.since);
-    Ok(Conflicts { local, remote })
+    let local_start = endpoint.and_then(|endpoint| V::start_time_if_open(&endpoint));
+    let remote_start = peer_report
+        .filter(|peer_report| peer_report.node != node)
+        .map(|peer_report| peer_report.since);
+    Ok(ConflictingStartTimes { local_start, remote_start })
 }

@@ -37,14 +37,16 @@ pub(crate) trait Version {
     /// A record that rewrites to this address, and counts for no backend.
     fn endpoint(to: SocketAddr, stamp: u32) -> Self::Endpoint;
     /// The flow's start time; `None` if it is closed.
-    fn since(endpoint: &Self::Endpoint) -> Option<u32>;
-    /// The flow's backend and timestamp.
-    fn server(endpoint: &Self::Endpoint) -> (SocketAddr, u32);
+    fn start_time_if_open(endpoint: &Self::Endpoint) -> Option<u32>;
+    /// The address that the record rewrites to: the backend in a flow record, and the VIP in a reply record.
+    fn address(endpoint: &Self::Endpoint) -> SocketAddr;
+    /// See [`Endpoint4::stamp`], which is usually a time in `CLOCK` seconds.
+    fn stamp(endpoint: &Self::Endpoint) -> u32;
     fn flags(endpoint: &Self::Endpoint) -> u16;
     fn with_flags(endpoint: &Self::Endpoint, flags: u16) -> Self::Endpoint;
     fn backend_id(endpoint: &Self::Endpoint) -> u32;
     /// The client's address after the record has been applied.
-    fn client(endpoint: &Self::Endpoint, before: SocketAddr) -> SocketAddr;
+    fn rewrite_client_port(endpoint: &Self::Endpoint, client: SocketAddr) -> SocketAddr;
     fn direction(nat: &Self::Nat) -> Direction;
     fn nat(direction: &Direction) -> Self::Nat;
 }
@@ -84,16 +86,22 @@ macro_rules! version {
             }
 
             fn endpoint(to: SocketAddr, stamp: u32) -> $endpoint {
+                // The tuple only serves to convert the address to the octets of this IP version.
                 let address = Self::tuple(to, to, 0).destination;
                 $endpoint { address, port: to.port(), stamp, ..$endpoint::default() }
             }
 
-            fn since(endpoint: &$endpoint) -> Option<u32> {
+            fn start_time_if_open(endpoint: &$endpoint) -> Option<u32> {
+                // The stamp holds a connection's start time only until it is closed or reset.
                 (!is_over(endpoint.flags)).then_some(endpoint.stamp)
             }
 
-            fn server(endpoint: &$endpoint) -> (SocketAddr, u32) {
-                ($socket_of(endpoint.address.into(), endpoint.port), endpoint.stamp)
+            fn address(endpoint: &$endpoint) -> SocketAddr {
+                $socket_of(endpoint.address.into(), endpoint.port)
+            }
+
+            fn stamp(endpoint: &$endpoint) -> u32 {
+                endpoint.stamp
             }
 
             fn backend_id(endpoint: &$endpoint) -> u32 {
@@ -108,10 +116,12 @@ macro_rules! version {
                 $endpoint { flags, ..*endpoint }
             }
 
-            fn client(endpoint: &$endpoint, before: SocketAddr) -> SocketAddr {
+            fn rewrite_client_port(endpoint: &$endpoint, client: SocketAddr) -> SocketAddr {
+                // A record replaces the client's port only if two connections would collide at the backend. Otherwise
+                // the field is 0.
                 match endpoint.client_port {
-                    0 => before,
-                    port => SocketAddr::new(before.ip(), port),
+                    0 => client,
+                    port => SocketAddr::new(client.ip(), port),
                 }
             }
 
@@ -154,18 +164,20 @@ version!(V6, Tuple6, Nat6, Endpoint6, Flows6, Strays6, V6, |ip, port| SocketAddr
 )
 .into());
 
-/// The key of a flow's reply record.
+/// The key (backend to client) of the record for a flow's replies, from the flow's own key and record.
 pub(crate) fn reply_key<V: Version>(flow: &V::Tuple, endpoint: &V::Endpoint) -> V::Tuple {
     let (client, _, protocol) = V::parts(flow);
-    let (server, _) = V::server(endpoint);
-    V::tuple(server, V::client(endpoint, client), protocol)
+    let server = V::address(endpoint);
+    V::tuple(server, V::rewrite_client_port(endpoint, client), protocol)
 }
 
-/// The key of the flow that a reply record belongs to.
-pub(crate) fn flow_key<V: Version>(reply: &V::Tuple, origin: &V::Endpoint) -> V::Tuple {
+/// The key (client to VIP) of the flow to which a reply record belongs. That record has the key `reply` (backend to
+/// client), and holds the VIP and, if it was replaced, the client's original port.
+pub(crate) fn flow_key<V: Version>(reply: &V::Tuple, reply_record: &V::Endpoint) -> V::Tuple {
     let (_, client, protocol) = V::parts(reply);
-    let (vip, _) = V::server(origin);
-    V::tuple(V::client(origin, client), vip, protocol)
+    let vip = V::address(reply_record);
+    let original_client = V::rewrite_client_port(reply_record, client);
+    V::tuple(original_client, vip, protocol)
 }
 
 pub(crate) fn flow<V: Version>(key: &V::Tuple) -> Flow {
@@ -173,14 +185,21 @@ pub(crate) fn flow<V: Version>(key: &V::Tuple) -> Flow {
     Flow { client, vip, protocol }
 }
 
-/// Decodes the next hop, whose destination and source MAC addresses are stored as three native-endian words.
+/// Decodes the next hop of a NAT record; `None` if it has none. The record stores the destination and then the source
+/// MAC address, twelve bytes in all, as three native-endian words.
 pub(super) fn link(direction: &Direction) -> Option<Link> {
     let [a, b, c] = direction.link.map(u32::to_ne_bytes);
-    let there = Mac([a[0], a[1], a[2], a[3], b[0], b[1]]);
-    let own = Mac([b[2], b[3], c[0], c[1], c[2], c[3]]);
-    (direction.ifindex != 0).then_some(Link { interface: direction.ifindex, there, own })
+    let destination = Mac([a[0], a[1], a[2], a[3], b[0], b[1]]);
+    let source = Mac([b[2], b[3], c[0], c[1], c[2], c[3]]);
+    (direction.ifindex != 0).then_some(Link {
+        interface: direction.ifindex,
+        there: destination,
+        own: source,
+    })
 }
 
+/// Encodes a next hop as a NAT record stores it: the destination and then the source MAC address, twelve bytes in all,
+/// as three native-endian words.
 pub(super) fn words(link: &Link) -> [u32; 3] {
     let Link { there: Mac(there), own: Mac(own), .. } = *link;
     [

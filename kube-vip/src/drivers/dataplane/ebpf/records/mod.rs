@@ -135,7 +135,8 @@ impl Key {
         }
     }
 
-    /// Parses a record from `NAT_CHANGES4` or `NAT_CHANGES6`.
+    /// Parses the key of a changed NAT flow from the ring buffer `NAT_CHANGES4` or `NAT_CHANGES6`. Its length tells the
+    /// IP version.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         if bytes.len() >= size_of::<Tuple6>() {
             sys::read(bytes).map(Self::V6)
@@ -183,24 +184,38 @@ impl Records {
         &self,
         mut each: impl FnMut(Vec<Translation>) -> bool,
     ) -> Result<(), SysError> {
-        let mut wanted = true;
-        nat::all::<V4>(self.table(Group::Nat4), &mut wanted, &mut each)?;
-        nat::all::<V6>(self.table(Group::Nat6), &mut wanted, &mut each)
+        let mut wants_more = true;
+        nat::all::<V4>(self.table(Group::Nat4), &mut wants_more, &mut each)?;
+        nat::all::<V6>(self.table(Group::Nat6), &mut wants_more, &mut each)
     }
 
-    /// Writes a NAT flow. With `keeps`, an existing entry takes precedence.
-    pub fn put_translation(&self, to: &Translation, keeps: bool) -> Result<Put, SysError> {
-        match to.server.ip() {
-            IpAddr::V4(_) => nat::put::<V4>(self.reserved(Group::Nat4), to, keeps),
-            IpAddr::V6(_) => nat::put::<V6>(self.reserved(Group::Nat6), to, keeps),
+    /// Writes both directions of a NAT flow. With `keeps_existing`, an existing entry takes precedence.
+    pub fn put_translation(
+        &self,
+        translation: &Translation,
+        keeps_existing: bool,
+    ) -> Result<Put, SysError> {
+        match translation.server.ip() {
+            IpAddr::V4(_) => {
+                nat::put::<V4>(self.reserved(Group::Nat4), translation, keeps_existing)
+            }
+            IpAddr::V6(_) => {
+                nat::put::<V6>(self.reserved(Group::Nat6), translation, keeps_existing)
+            }
         }
     }
 
-    /// Updates the next hop of NAT replies to these clients. If a client's flag marks it as routed, all flows that
-    /// shared its old next hop move too. Returns the number of changed flows.
-    pub fn lead_back(&self, ways: &BTreeMap<IpAddr, (Link, bool)>) -> Result<usize, SysError> {
-        let ipv4 = nat::update_client_next_hops::<V4>(self.table(Group::Nat4), ways)?;
-        let ipv6 = nat::update_client_next_hops::<V6>(self.table(Group::Nat6), ways)?;
+    /// Points the replies of NAT flows at new next hops, which "lead back" to their clients. Returns the number of
+    /// changed flows.
+    ///
+    /// `next_hop_by_client` holds `(next_hop, is_routed)` for each client. If `is_routed`, the next hop is a router,
+    /// and all other flows that used the client's old router move to the new one too.
+    pub fn lead_back(
+        &self,
+        next_hop_by_client: &BTreeMap<IpAddr, (Link, bool)>,
+    ) -> Result<usize, SysError> {
+        let ipv4 = nat::update_client_next_hops::<V4>(self.table(Group::Nat4), next_hop_by_client)?;
+        let ipv6 = nat::update_client_next_hops::<V6>(self.table(Group::Nat6), next_hop_by_client)?;
         Ok(ipv4 + ipv6)
     }
 
@@ -245,8 +260,9 @@ impl Records {
         })
     }
 
-    /// Like [`Self::visits`], for half-open flows. Records of replies appear as flows from their backend.
-    pub(crate) fn half_open(
+    /// Calls `each(flow, backend, timestamp)` for every record of a half-open flow. The table also holds the records
+    /// for the reply direction; those are passed as if the backend were the client of a flow.
+    pub(crate) fn for_each_half_open_flow(
         &self,
         mut each: impl FnMut(&Flow, SocketAddr, u32),
     ) -> Result<(), SysError> {
@@ -266,8 +282,11 @@ impl Records {
         Ok(newer)
     }
 
-    /// As [`put_strays`](Self::put_strays), for a connection that cannot be verified: it displaces no
-    /// record.
+    /// Stores a "stray", a record that leads a flow's packets to the peer at index `node` of `NODES`. Use this instead
+    /// of [`put_strays`](Self::put_strays) if it is uncertain that the peer may have the flow: it never replaces
+    /// another host's flow.
+    ///
+    /// Returns whether the record was written, and the conflicting known flow if that is newer than the report.
     pub fn offer_stray(
         &self,
         reported: &Recorded,
@@ -279,21 +298,22 @@ impl Records {
         }
     }
 
-    /// Stores that the peer at index `node` of `NODES` has a UDP session. With `displaces`, a local flow with the same
-    /// key ends.
+    /// Stores a "stray", a record that leads a UDP session's packets to the peer at index `node` of `NODES`. If
+    /// `ends_local_flow`, also removes a flow with the same key on this host.
     pub(crate) fn put_udp_stray(
         &self,
         flow: &Flow,
         node: u32,
-        displaces: bool,
+        ends_local_flow: bool,
     ) -> Result<Put, SysError> {
         match flow.vip.ip() {
-            IpAddr::V4(_) => flows::put_udp_stray::<V4>(&self.tables, flow, node, displaces),
-            IpAddr::V6(_) => flows::put_udp_stray::<V6>(&self.tables, flow, node, displaces),
+            IpAddr::V4(_) => flows::put_udp_stray::<V4>(&self.tables, flow, node, ends_local_flow),
+            IpAddr::V6(_) => flows::put_udp_stray::<V6>(&self.tables, flow, node, ends_local_flow),
         }
     }
 
-    /// Like [`Self::put_udp_stray`], unless the session is known already.
+    /// Records that the peer at index `node` of `NODES` has a UDP session, unless the session is already known on this
+    /// host or on a peer.
     pub(crate) fn offer_udp_stray(&self, flow: &Flow, node: u32) -> Result<Put, SysError> {
         match flow.vip.ip() {
             IpAddr::V4(_) => flows::offer_udp_stray::<V4>(&self.tables, flow, node),
@@ -307,7 +327,8 @@ impl Records {
         flows::strays::<V6>(&self.tables, &mut each)
     }
 
-    /// The index into `NODES` of the peer that has reported a flow.
+    /// Looks up a flow among the "strays", the flows that peers have reported as their own, and returns that peer's
+    /// index into the map `NODES`.
     pub(crate) fn stray_node(&self, flow: &Flow) -> Result<Option<u32>, SysError> {
         match flow.vip.ip() {
             IpAddr::V4(_) => flows::stray_node::<V4>(&self.tables, flow),
@@ -315,6 +336,7 @@ impl Records {
         }
     }
 
+    /// Forgets that a peer has reported `flow` as its own.
     pub(crate) fn remove_stray(&self, flow: &Flow) -> Result<(), SysError> {
         match flow.vip.ip() {
             IpAddr::V4(_) => flows::remove_stray::<V4>(&self.tables, flow),
@@ -322,7 +344,8 @@ impl Records {
         }
     }
 
-    /// Whether this host has a connection that not both ends have closed. An RST may have been forged.
+    /// Whether this host has the connection, and has not seen a FIN from both ends. A reset does not count as a close,
+    /// because it may have been forged.
     pub(crate) fn may_be_open(&self, flow: &Flow) -> Result<bool, SysError> {
         match flow.vip.ip() {
             IpAddr::V4(_) => flows::may_be_open::<V4>(&self.tables, flow),
@@ -340,6 +363,7 @@ impl Records {
         self.counter(Reason::NatUntold).unwrap_or(0)
     }
 
+    /// The number of packets that the programs have counted for `reason`, summed over all CPUs.
     fn counter(&self, reason: Reason) -> Option<u64> {
         let data = MapData::from_fd(self.stats.try_clone().ok()?).ok()?;
         let stats: PerCpuArray<_, Count> = Map::PerCpuArray(data).try_into().ok()?;

@@ -40,7 +40,9 @@ fn assemble<V: Version>(
     forward: &Direction,
 ) -> Result<Option<Translation>, SysError> {
     let flow = flow::<V>(key);
-    if forward.flags & REPLY != 0 || forward.source.ip() != flow.vip.ip() {
+    let is_reply = forward.flags & REPLY != 0;
+    let has_vip_as_source = forward.source.ip() == flow.vip.ip();
+    if is_reply || !has_vip_as_source {
         return Ok(None);
     }
 
@@ -108,8 +110,10 @@ fn advance_state<V: Version>(
     put::<V>(map, &Translation { state: reported.state, ..*known }, keeps_existing)
 }
 
-/// Points the replies to each client in `next_hops` at its new next hop. If the client's flag marks it as routed, all
-/// replies that shared its old next hop move too. Returns the number of changed flows.
+/// Points the NAT replies to each client in `next_hops` at its new next hop, and returns the number of changed flows.
+///
+/// `next_hops` holds `(next_hop, is_routed)` for each client. If `is_routed`, the next hop is a router, and the replies
+/// to all other clients behind the same old router move too.
 pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
     next_hops: &BTreeMap<IpAddr, (Link, bool)>,
@@ -120,7 +124,10 @@ pub(super) fn update_client_next_hops<V: Version>(
     visit_replies::<V>(map, &mut |key, client, old| {
         let new = match next_hops.get(&client) {
             Some((link, _)) => Some(*link),
-            None => routers.iter().find(|(from, _)| *from == old).map(|(_, to)| *to),
+            None => routers
+                .iter()
+                .find(|(old_router, _)| *old_router == old)
+                .map(|(_, new_router)| *new_router),
         };
         if let Some(new) = new
             && new != old
@@ -138,7 +145,8 @@ pub(super) fn update_client_next_hops<V: Version>(
     Ok(moved.len())
 }
 
-/// The old and the new next hop of each router that has changed, as the routed clients in `next_hops` show.
+/// Lists the routers that have changed, as `(old, new)` next hops. A change shows when the recorded next hop of a
+/// routed client differs from the one in `next_hops`, which holds `(next_hop, is_routed)` for each client.
 fn changed_routers<V: Version>(
     map: &FlowTable,
     next_hops: &BTreeMap<IpAddr, (Link, bool)>,
@@ -207,7 +215,8 @@ pub(super) fn put<V: Version>(
     Ok(Put::Written)
 }
 
-/// One direction of a flow, which rewrites packets to these addresses.
+/// Builds the NAT record for one direction of a flow. It rewrites packets to `source` and `destination`, and sends them
+/// to `next_hop`, whose fields are zero if it is unknown.
 fn direction(
     translation: &Translation,
     source: SocketAddr,

@@ -23,18 +23,23 @@ impl<'a> Servers<'a> {
         Self { map: backends.as_fd(), known: RefCell::default() }
     }
 
-    /// The flow's backend and timestamp; `None` if the backend is gone and the record does not name it.
+    /// The backend and timestamp of a flow record; `None` if the backend cannot be determined any more.
+    ///
+    /// Most records hold the backend's address. If netfilter does the DNAT instead of the programs ([`UNTRANSLATED`]),
+    /// the record holds only the backend's id, which is looked up in `BACKENDS`.
     pub(crate) fn of<V: Version>(&self, endpoint: &V::Endpoint) -> Option<(SocketAddr, u32)> {
-        let (recorded, stamp) = V::server(endpoint);
+        let stamp = V::stamp(endpoint);
         let flags = V::flags(endpoint);
         if flags & UNTRANSLATED == 0 {
-            return Some((recorded, stamp));
+            return Some((V::address(endpoint), stamp));
         }
 
         let backend = self.backend(V::backend_id(endpoint))?;
-        let is_same = backend.flags & IN_USE != 0
+        // The id may have been reused for another backend. To detect that, the record's flags repeat some bits of the
+        // original backend's label, which is a hash of its address.
+        let is_same_backend = backend.flags & IN_USE != 0
             && label::matches_flags(label::of(&backend.address, backend.port), flags);
-        is_same.then(|| (SocketAddr::new(backend.address.to_ip(), backend.port), stamp))
+        is_same_backend.then(|| (SocketAddr::new(backend.address.to_ip(), backend.port), stamp))
     }
 
     fn backend(&self, id: u32) -> Option<Backend> {

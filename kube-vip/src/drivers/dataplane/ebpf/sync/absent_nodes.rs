@@ -13,27 +13,31 @@ use crate::plan::OpenFlows;
 
 #[derive(Default, PartialEq, Eq)]
 pub(super) struct AbsentNodes {
-    /// These stay in the slot histories of UDP frontends.
-    pub(super) unattended: BTreeSet<u32>,
+    /// The hosts whose programs run without an agent. They stay in the slot histories of UDP frontends.
+    pub(super) without_agent: BTreeSet<u32>,
     /// These leave a frontend's slot histories and stray reports. No segment then finds them, so it is reset.
     pub(super) lost: BTreeMap<TransportAddr, BTreeSet<u32>>,
 }
 
 impl AbsentNodes {
+    /// Translates the names of absent hosts to their node ids: the hosts whose programs run without an agent, and those
+    /// that each frontend has given up as lost. Hosts without an id are skipped.
     pub(super) fn new(flows: &OpenFlows, ids: &Ids<String>) -> Self {
         let mut lost = BTreeMap::new();
         for (port, names) in &flows.lost {
             lost.insert(*port, names.iter().filter_map(|name| ids.get(name)).collect());
         }
 
-        let unattended = flows.unattended.iter().filter_map(|name| ids.get(name)).collect();
-        Self { unattended, lost }
+        let without_agent = flows.unattended.iter().filter_map(|name| ids.get(name)).collect();
+        Self { without_agent, lost }
     }
 
     pub(super) fn is_lost(&self, port: &TransportAddr, node: u32) -> bool {
         self.lost.get(port).is_some_and(|nodes| nodes.contains(&node))
     }
 
+    /// Removes the records of flows that a peer has reported as its own, if their frontend has given that peer up as
+    /// lost.
     pub(super) fn remove_lost_strays(&self, tables: &FlowTables) -> Result<(), SysError> {
         if self.lost.is_empty() {
             return Ok(());
@@ -42,6 +46,8 @@ impl AbsentNodes {
         self.remove_lost_strays_of::<V6>(tables)
     }
 
+    /// Removes the "strays" (records of flows that a peer has reported as its own) whose frontend has given that peer
+    /// up as lost. Their packets are then no longer forwarded to it.
     fn remove_lost_strays_of<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
         tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
             flow::<V>(key).port().is_some_and(|port| self.is_lost(&port, stray.node))

@@ -36,11 +36,14 @@ pub(super) struct VipInputs {
 }
 
 impl VipInputs {
+    /// Whether all fields except `vips` are equal.
     fn equals_apart_from_vips(&self, other: &Self) -> bool {
         *self == Self { vips: self.vips.clone(), ..other.clone() }
     }
 
-    /// The value of [`Vip::flags`] that follows from a VIP's plan.
+    /// Translates the plan of the VIP at `address` into the flags of its entry in the eBPF map `VIPS`. `held` means
+    /// that the address is assigned on this host. With [`VIRTUAL`], the programs handle its ARP, neighbour discovery
+    /// and resets instead of the kernel.
     fn flags(&self, address: IpAddr, vip: &plan::Vip) -> u32 {
         // As in Go kube-vip, the kernel handles a routed VIP that is configured locally.
         let is_left_to_kernel = vip.host_address || (vip.routed && vip.held);
@@ -58,18 +61,23 @@ impl VipInputs {
         flags
     }
 
-    /// The value of [`Vip::owner`]: the node whose claims of the VIP are accepted, [`ANYONE`], or 0 for none.
+    /// The value of [`Vip::owner`], which says whose ARP and neighbour discovery claims of the address the programs
+    /// accept: an index into `NODES`, [`ANYONE`], or 0 for nobody.
     fn owner_id(&self, vip: &plan::Vip) -> u32 {
+        // A host's fixed address never moves. It belongs to this host if it is assigned here.
         if vip.host_address {
             return if vip.held { THIS_NODE.into() } else { 0 };
         }
-        if vip.routed || (vip.has_virtual_mac && vip.grant.is_none()) {
+        // A routed VIP has no single owner, and a virtual MAC address does not show which other host has it.
+        let is_owned_here = vip.grant.is_some();
+        if vip.routed || (vip.has_virtual_mac && !is_owned_here) {
             return ANYONE;
         }
 
         match vip.owner {
             // Accept any peer until the owner's MAC address is known.
             Some(owner) => self.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
+            // No owner is known, but it may be a host that this one has never heard of.
             None if self.unlisted_owners => ANYONE,
             None => 0,
         }
@@ -102,58 +110,69 @@ const ALWAYS_REBUILD_BELOW: usize = 256;
 /// A large `FILTER` is rebuilt when one in this many addresses is stale.
 const STALE_RATIO: usize = 16;
 
+/// A number of stale bits that makes the next removal of VIPs rebuild `FILTER`.
+pub(super) const FORCE_FILTER_REBUILD: usize = usize::MAX;
+
 impl MapSync {
-    /// Adds to `FILTER` and then to `VIPS`, removing nothing. `changed` lists the addresses whose plan may differ,
-    /// and `served` the local backends to add. Returns the number of written entries, and the addresses to remove.
+    /// Adds and updates entries in `VIPS`, after setting their bits in the bitmaps of `FILTER`. Removes nothing.
+    /// `changed_vips` lists the addresses whose plan may differ. The addresses of `local_backends` get entries too.
+    ///
+    /// Returns the number of written entries, and the addresses that the caller must pass to
+    /// [`remove_vips`](Self::remove_vips) later.
     pub(super) fn add_vips(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-        changed: &[IpAddr],
-        served: impl Iterator<Item = TransportAddr>,
+        changed_vips: &[IpAddr],
+        local_backends: impl Iterator<Item = TransportAddr>,
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
-        let newly_served = self.add_served(served);
+        let new_backends = self.add_local_backends(local_backends);
         self.update_nat_sources(desired);
 
         let inputs = self.vip_inputs(desired);
         let scope = self.vip_scope(maps, &inputs);
         let is_incremental = scope == Scope::Incremental;
         let addresses = if is_incremental {
-            distinct_addresses(changed, &newly_served)
+            distinct_addresses(changed_vips, &new_backends)
         } else {
             let all = self.vips.keys().chain(desired.vips.keys()).chain(&inputs.own);
-            distinct_addresses(all, &self.served)
+            distinct_addresses(all, &self.known_local_backends)
         };
-        let VipChanges { updates, unwanted } = self.vip_changes(addresses, &inputs, scope);
+        let VipChanges { updates, unwanted: entries_to_remove } =
+            self.vip_changes(addresses, &inputs, scope);
 
-        let (planned, removed): (Vec<IpAddr>, Vec<IpAddr>) =
-            changed.iter().partition(|address| desired.vips.contains_key(address));
+        let (planned_vips, removed_vips): (Vec<IpAddr>, Vec<IpAddr>) =
+            changed_vips.iter().partition(|address| desired.vips.contains_key(address));
         if !is_incremental {
             self.write_filters(maps, &self.vips.iter().chain(&updates), desired)?;
             // This filter still has the addresses that are about to be removed, so `remove_vips` must rebuild it.
-            self.stale_bits = usize::MAX;
-        } else if !planned.is_empty() || !newly_served.is_empty() {
-            extend_filters(maps, &planned, &newly_served)?;
+            self.stale_bits = FORCE_FILTER_REBUILD;
+        } else if !planned_vips.is_empty() || !new_backends.is_empty() {
+            extend_filters(maps, &planned_vips, &new_backends)?;
         }
-        self.stale_bits = self.stale_bits.saturating_add(removed.len());
+        self.stale_bits = self.stale_bits.saturating_add(removed_vips.len());
 
         self.applied_vips = Some(inputs);
         let written = self.write_vips(maps, updates)?;
-        Ok((written, unwanted))
+        Ok((written, entries_to_remove))
     }
 
     /// Records local backends, and returns those that are new.
-    fn add_served(&mut self, backends: impl Iterator<Item = TransportAddr>) -> Vec<TransportAddr> {
+    fn add_local_backends(
+        &mut self,
+        backends: impl Iterator<Item = TransportAddr>,
+    ) -> Vec<TransportAddr> {
         let mut new = Vec::new();
         for backend in backends {
-            if self.served.insert(backend) {
+            if self.known_local_backends.insert(backend) {
                 new.push(backend);
             }
         }
         new
     }
 
-    /// Adds the plan's NAT source addresses. Former ones stay while there are NAT ports.
+    /// Remembers the node addresses that the plan uses as NAT sources. Addresses from earlier plans are forgotten only
+    /// once the plan has no NAT source ports at all.
     fn update_nat_sources(&mut self, desired: &DataPlane) {
         if desired.nat_ports.is_empty() {
             self.nat_sources.clear();
@@ -163,12 +182,14 @@ impl MapSync {
 
     /// How much of `VIPS` must be examined to apply `inputs`.
     fn vip_scope(&self, maps: &Maps, inputs: &VipInputs) -> Scope {
-        // Programs that considered the agent dead have cleared `FILTER` and marked entries of `VIPS`.
+        // If the programs took the agent for dead, they have emptied `FILTER` and changed flags in `VIPS`. The agent's
+        // copy of `VIPS` is then unreliable, so even entries that seem unchanged must be written.
         if self.has_lost_filters(maps) {
             Scope::Rewrite
         } else if self.applied_vips.as_ref().is_some_and(|old| old.equals_apart_from_vips(inputs)) {
             Scope::Incremental
         } else {
+            // An input that affects every entry may have changed, so all are compared, and written if they differ.
             Scope::Full
         }
     }
@@ -190,7 +211,11 @@ impl MapSync {
         VipChanges { updates: BTreeMap::from_iter(updates), unwanted }
     }
 
-    /// Shows the egress program the service proxy's replies, which confirm the flows that a peer has returned.
+    /// Adds the new frontends that the service proxy can serve to the bitmap of local backends. The egress program
+    /// examines only replies whose source is in that bitmap.
+    ///
+    /// A peer without a route to a client sends the client's flow back to this host, which leaves it to the proxy. The
+    /// proxy replies from the frontend's address, and the egress program must see that reply to confirm the flow.
     pub(super) fn watch_proxy_replies(
         &self,
         maps: &mut Maps,
@@ -199,7 +224,7 @@ impl MapSync {
         let mut new_ports = Vec::new();
         for (port, _) in &delta.changed {
             let is_watched =
-                self.ports.get(port).is_some_and(|old| old.flags & PROXY_CAN_SERVE != 0);
+                self.frontend_entries.get(port).is_some_and(|old| old.flags & PROXY_CAN_SERVE != 0);
             if !is_watched && self.proxy_can_serve(port) {
                 new_ports.push(*port);
             }
@@ -230,7 +255,7 @@ impl MapSync {
             return Err(error.into());
         }
 
-        // `append` rebuilds the whole tree, but searches for no key.
+        // `append` rebuilds the whole tree but searches for no key, so it is faster only for many entries.
         if entries.len() > self.vips.len() / 8 {
             self.vips.append(&mut entries);
         } else {
@@ -245,8 +270,10 @@ impl MapSync {
         !self.vips.is_empty() && filter.is_ok_and(|filter| filter == Filter::EMPTY)
     }
 
-    /// Removes addresses from `VIPS`. A stale bit in `FILTER` costs only one lookup, so rebuilding it may be
-    /// deferred.
+    /// Removes the `unwanted` addresses from the eBPF map `VIPS`.
+    ///
+    /// Their bits in the bitmaps of `FILTER` can be cleared only by a rebuild. A stale bit costs the programs only one
+    /// lookup, so with many VIPs the rebuild waits until enough bits are stale.
     pub(super) fn remove_vips(
         &mut self,
         maps: &mut Maps,
@@ -268,6 +295,7 @@ impl MapSync {
         Ok(())
     }
 
+    /// Collects everything that the maps `VIPS` and `FILTER` are computed from, apart from the local backends.
     fn vip_inputs(&self, desired: &DataPlane) -> VipInputs {
         VipInputs {
             vips: desired.vips.clone(),
@@ -292,43 +320,52 @@ impl MapSync {
     }
 
     /// The desired `VIPS` entry for a VIP, a node address or a local backend's address; `None` for any other address.
+    /// `Vip` is the map's value type, and `plan::Vip` the planner's description from which it is derived.
     fn vip_entry(&self, address: IpAddr, inputs: &VipInputs) -> Option<Vip> {
-        let local_flags = flag_if(OWN, inputs.own.contains(&address))
-            | flag_if(SERVED, self.has_local_backend_at(address));
+        let is_node_address = inputs.own.contains(&address);
+        let is_backend_address = self.has_local_backend_at(address);
+        let local_flags = flag_if(OWN, is_node_address) | flag_if(SERVED, is_backend_address);
 
-        let Some(vip) = inputs.vips.get(&address) else {
+        let Some(planned) = inputs.vips.get(&address) else {
             if local_flags == 0 {
                 return None;
             }
+            // The address is no VIP, so it has no lease and no owner (0). `HELD` passes its other packets to the
+            // kernel.
             return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: 0 });
         };
 
-        let lease = if vip.routed { None } else { self.leases.get(&address) };
+        let lease = if planned.routed { None } else { self.lease_indices.get(&address) };
         Some(Vip {
-            flags: inputs.flags(address, vip) | local_flags,
+            flags: inputs.flags(address, planned) | local_flags,
             lease: lease.unwrap_or(NO_LEASE),
-            owner: inputs.owner_id(vip),
+            owner: inputs.owner_id(planned),
         })
     }
 
+    /// Whether a current or former local backend has this address, at any port.
     fn has_local_backend_at(&self, address: IpAddr) -> bool {
-        let next = self.served.range((address, 0, Protocol::Tcp)..).next();
+        let next = self.known_local_backends.range((address, 0, Protocol::Tcp)..).next();
         next.is_some_and(|(ip, ..)| *ip == address)
     }
 
-    /// Rebuilds `FILTER` from `vips`, the desired state, and the frontends and backends still in the maps.
+    /// Rebuilds the three bitmaps of `FILTER` from `vips`, the desired state, and the frontends and backends that are
+    /// still in the maps. The programs skip their hash map lookups for a packet whose bit is not set.
     fn write_filters<'a>(
         &self,
         maps: &mut Maps,
         vips: &(impl Iterator<Item = (&'a IpAddr, &'a Vip)> + Clone),
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        // Each filter has a bit for every address, or address and port, whose packets need a lookup.
+        // The first bitmap has every address that the programs handle in any way.
         let mut addresses = Box::new(Filter::EMPTY);
         set_address_bits(&mut addresses, vips.clone().map(|(ip, _)| ip));
         set_address_bits(&mut addresses, &self.nat_sources);
         write_filter(maps, filter::ADDRESSES, &addresses)?;
 
+        // The second is for plain TCP and UDP. It has VIPs, frontend addresses and NAT sources as a whole. Of the
+        // host's other addresses it has only the probe port and the backends' ports, so that the host's own servers
+        // stay fast.
         let mut transport = Box::new(Filter::EMPTY);
         for (ip, vip) in vips.clone() {
             if vip.flags & VIRTUAL != 0 {
@@ -339,14 +376,17 @@ impl MapSync {
             }
         }
         set_address_bits(&mut transport, desired.vips.keys());
-        set_address_bits(&mut transport, self.ports.keys().map(|(ip, ..)| ip));
+        set_address_bits(&mut transport, self.frontend_entries.keys().map(|(ip, ..)| ip));
         set_address_bits(&mut transport, &self.nat_sources);
-        set_port_bits(&mut transport, &self.served);
+        set_port_bits(&mut transport, &self.known_local_backends);
         write_filter(maps, filter::TRANSPORT, &transport)?;
 
+        // The third has the sources of the replies that the egress program must see: local backends, and the frontends
+        // for which the service proxy may reply.
         let mut backends = Box::new(Filter::EMPTY);
-        set_port_bits(&mut backends, &self.served);
-        let proxied = self.ports.iter().filter(|(_, entry)| entry.flags & PROXY_CAN_SERVE != 0);
+        set_port_bits(&mut backends, &self.known_local_backends);
+        let proxied =
+            self.frontend_entries.iter().filter(|(_, entry)| entry.flags & PROXY_CAN_SERVE != 0);
         set_port_bits(&mut backends, proxied.map(|(port, _)| port));
         write_filter(maps, filter::BACKENDS, &backends)
     }
@@ -371,7 +411,8 @@ fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
     for port in &desired.service_proxy_ports {
         let (address, ..) = *port;
         let flags = all.entry(address).or_insert(PROXIED);
-        // Packets to a port without a frontend must pass to the kernel.
+        // `HELD` marks an address as local, so that packets which match no frontend pass to the kernel. The service
+        // proxy needs that for the ports that are not balanced here.
         if !desired.frontends.contains_key(port) {
             *flags |= HELD;
         }
@@ -379,24 +420,25 @@ fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
     all
 }
 
-/// Sets the filter bits of new VIPs and local backends.
+/// Adds new VIPs and local backends to the three bitmaps of `FILTER`, without clearing any bit. The programs skip their
+/// hash map lookups for a packet whose bit is not set.
 fn extend_filters(
     maps: &mut Maps,
     vips: &[IpAddr],
-    served: &[TransportAddr],
+    local_backends: &[TransportAddr],
 ) -> Result<(), SyncError> {
     let mut addresses = read_filter(maps, filter::ADDRESSES)?;
     set_address_bits(&mut addresses, vips);
-    set_address_bits(&mut addresses, served.iter().map(|(ip, ..)| ip));
+    set_address_bits(&mut addresses, local_backends.iter().map(|(ip, ..)| ip));
     write_filter(maps, filter::ADDRESSES, &addresses)?;
 
     let mut transport = read_filter(maps, filter::TRANSPORT)?;
     set_address_bits(&mut transport, vips);
-    set_port_bits(&mut transport, served);
+    set_port_bits(&mut transport, local_backends);
     write_filter(maps, filter::TRANSPORT, &transport)?;
 
     let mut backends = read_filter(maps, filter::BACKENDS)?;
-    set_port_bits(&mut backends, served);
+    set_port_bits(&mut backends, local_backends);
     write_filter(maps, filter::BACKENDS, &backends)
 }
 
@@ -421,7 +463,8 @@ fn set_port_bits<'a>(filter: &mut Filter, ports: impl IntoIterator<Item = &'a Tr
     }
 }
 
-/// The closed port on each node address, to which segments are redirected to be reset.
+/// The TCP `port` at each of this node's addresses. Nothing listens there, so the programs redirect segments to it to
+/// have them reset. Empty if `port` is 0, which means that none is reserved.
 pub(super) fn closed_ports(desired: &DataPlane, port: u16) -> impl Iterator<Item = TransportAddr> {
     let addresses = match desired.nodes.values().find(|node| node.local) {
         Some(node) if port != 0 => node.addresses.as_slice(),

@@ -40,26 +40,30 @@ pub(super) struct Adoption {
     period_start: Option<Instant>,
     spent: Duration,
     /// All ports that the proxy had connections for when the whole table was last read.
-    in_use: BTreeSet<TransportAddr>,
+    ports_in_last_full_read: BTreeSet<TransportAddr>,
     /// Empty after the agent's start.
     last_owned: LastOwned,
     /// The new ports of this update that have such connections.
-    pub(super) ports: BTreeSet<TransportAddr>,
+    pub(super) ports_with_connections: BTreeSet<TransportAddr>,
 }
 
 impl Adoption {
-    /// Adopts the service proxy's connections to `new_ports`, and remembers in `self.ports` which had any. To be called
-    /// before their tables are built.
+    /// Adopts the connections that the service proxy (such as kube-proxy) already has at `new_ports`: gives them flow
+    /// records that leave their packets to the proxy. Remembers in `self.ports_with_connections` which ports had any.
+    /// Call this before their tables are built.
+    ///
+    /// `last_owned` lists the VIPs that this node had before the agent started.
     pub(super) fn begin(
         &mut self,
         tables: &FlowTables,
         desired: &DataPlane,
         new_ports: impl Iterator<Item = TransportAddr>,
-        deleted: &DeletedPorts,
+        recently_deleted: &DeletedPorts,
         last_owned: &LastOwned,
     ) -> Result<(), SysError> {
         let first_update = self.first_update.get_or_insert_with(Instant::now);
         let is_starting = first_update.elapsed() < STARTUP_TIME;
+        // The plan leaves UDP sockets alone exactly if the host runs a service proxy.
         let has_service_proxy = desired.clients.leaves_udp;
         if !has_service_proxy {
             return Ok(());
@@ -69,19 +73,24 @@ impl Adoption {
         let now = Instant::now();
         self.renew_budget(now);
 
-        // A port is likely to have connections if it predates this agent, or returns. Other UDP ports are skipped,
-        // because their conntrack entries may lead to a deleted Service's Pods.
-        let likely_has_connections = |port: &TransportAddr| is_starting || deleted.contains(port);
+        // A port is likely to have connections if it predates this agent, or was deleted and is now added again. Other
+        // UDP ports are skipped, because their conntrack entries may lead to a deleted Service's Pods.
+        let likely_has_connections =
+            |port: &TransportAddr| is_starting || recently_deleted.contains(port);
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| likely_has_connections(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
 
+        // For many ports, the whole conntrack table is read, which is slow. Once the time budget for that is spent,
+        // only the promising ports are examined.
         let is_budget_spent = self.spent >= BUDGET;
         if needs_full_read(&ports) && is_budget_spent {
-            ports.retain(|port| likely_has_connections(port) || self.in_use.contains(port));
+            ports.retain(|port| {
+                likely_has_connections(port) || self.ports_in_last_full_read.contains(port)
+            });
         }
 
-        self.ports = self.adopt(tables, desired, &ports)?;
+        self.ports_with_connections = self.adopt(tables, desired, &ports)?;
         if needs_full_read(&ports) {
             self.spent += now.elapsed();
         }
@@ -96,13 +105,15 @@ impl Adoption {
         }
     }
 
-    /// Adopts the connections that began before the programs had the new ports. To be called once they are attached.
+    /// Reads conntrack once more for the ports at which [`begin`](Self::begin) has found connections of the service
+    /// proxy, and records those that the proxy has accepted since. Call this once the programs are attached, because
+    /// the proxy gets no new connections from then on.
     pub(super) fn finish(
         &mut self,
         tables: &FlowTables,
         desired: &DataPlane,
     ) -> Result<(), SysError> {
-        let pending = std::mem::take(&mut self.ports);
+        let pending = std::mem::take(&mut self.ports_with_connections);
         let ports = self.adopt(tables, desired, &pending)?;
         if !ports.is_empty() {
             info!(ports = ports.len(), "keeping the service proxy's open connections");
@@ -117,15 +128,17 @@ impl Adoption {
         desired: &DataPlane,
         ports: &BTreeSet<TransportAddr>,
     ) -> Result<BTreeSet<TransportAddr>, SysError> {
-        let mut used = BTreeSet::new();
+        let mut ports_with_flows = BTreeSet::new();
         if ports.is_empty() {
-            return Ok(used);
+            return Ok(ports_with_flows);
         }
 
-        for flow in proxied_flows(ports, &mut self.in_use) {
-            // A former owner's entry would draw the session away from its present Pod.
-            let may_be_stale = flow.is_udp() && !self.gets_clients(desired, flow.vip.ip());
-            if is_local(desired, flow.client.ip()) || may_be_stale {
+        for flow in proxied_flows(ports, &mut self.ports_in_last_full_read) {
+            // A host that no longer receives the VIP's traffic may still have old conntrack entries for UDP. A record
+            // made from one would pull the session here, away from the Pod that serves it now.
+            let may_be_stale =
+                flow.is_udp() && !self.receives_client_traffic(desired, flow.vip.ip());
+            if is_local_client(desired, flow.client.ip()) || may_be_stale {
                 continue;
             }
 
@@ -133,14 +146,14 @@ impl Adoption {
                 SocketAddr::V4(_) => record::<V4>(tables, &flow)?,
                 SocketAddr::V6(_) => record::<V6>(tables, &flow)?,
             }
-            used.extend(flow.port());
+            ports_with_flows.extend(flow.port());
         }
-        Ok(used)
+        Ok(ports_with_flows)
     }
 
     /// Whether clients send to this host for a VIP. Go kube-vip removes its addresses when it exits, but clients keep
     /// sending to its node until a successor answers.
-    fn gets_clients(&self, desired: &DataPlane, address: IpAddr) -> bool {
+    fn receives_client_traffic(&self, desired: &DataPlane, address: IpAddr) -> bool {
         let Some(vip) = desired.vips.get(&address) else { return false };
         let local = desired.local().map(|(name, _)| name.as_str());
         let has_other_owner = vip.owner.is_some_and(|owner| Some(owner.as_str()) != local);
@@ -155,10 +168,13 @@ fn needs_full_read(ports: &BTreeSet<TransportAddr>) -> bool {
     ports.len() > MAX_SEARCHES
 }
 
-/// Returns the connections to `ports`. If that reads the whole table, it sets `in_use` to all ports that have any.
+/// Lists the service proxy's open connections to `ports`, from conntrack. A failure is only logged.
+///
+/// A few ports are searched one by one. For more, the whole table is read, and `ports_in_last_full_read` is set to all
+/// ports that have such connections.
 fn proxied_flows(
     ports: &BTreeSet<TransportAddr>,
-    in_use: &mut BTreeSet<TransportAddr>,
+    ports_in_last_full_read: &mut BTreeSet<TransportAddr>,
 ) -> Vec<Flow> {
     let mut flows = Vec::new();
     let result = Filter::open().and_then(|filter| {
@@ -170,12 +186,12 @@ fn proxied_flows(
             return Ok(());
         }
 
-        in_use.clear();
+        ports_in_last_full_read.clear();
         filter.connections(|connection| {
             if let Some(flow) = proxied_flow(&connection)
                 && let Some(port) = flow.port()
             {
-                in_use.insert(port);
+                ports_in_last_full_read.insert(port);
                 if ports.contains(&port) {
                     flows.push(flow);
                 }
@@ -193,24 +209,30 @@ fn proxied_flows(
     flows
 }
 
+/// The flow of a conntrack entry, if the connection is open and the service proxy has translated it.
 fn proxied_flow(connection: &Connection) -> Option<Flow> {
-    if connection.is_closed || connection.server == connection.target {
+    // `target` is the original destination, and `server` the destination after DNAT.
+    let is_untranslated = connection.server == connection.target;
+    if connection.is_closed || is_untranslated {
         return None;
     }
 
-    let client = SocketAddr::new(connection.addresses[0], connection.client_port);
+    let [client_ip, ..] = connection.addresses;
+    let client = SocketAddr::new(client_ip, connection.client_port);
     Some(Flow { client, vip: connection.target, protocol: connection.protocol })
 }
 
-/// The packets of such a client pass no uplink.
-fn is_local(desired: &DataPlane, client: IpAddr) -> bool {
-    let Some((_, node)) = desired.local() else { return false };
-    node.addresses.contains(&client)
-        || node.pods.iter().any(|range| range.contains(&client))
+/// Whether `client` is an address of this host, of one of its Pods, or a VIP. Packets from there pass no uplink, so the
+/// balancer never sees them.
+fn is_local_client(desired: &DataPlane, client: IpAddr) -> bool {
+    let Some((_name, this_node)) = desired.local() else { return false };
+    this_node.addresses.contains(&client)
+        || this_node.pods.iter().any(|range| range.contains(&client))
         || desired.vips.contains_key(&client)
 }
 
-/// Adds records for both directions of a flow that leave its packets unchanged, unless the flow is known.
+/// Records a connection of the service proxy in the flow tables, unless it is known. The records for both directions
+/// name the VIP as the address to rewrite to, so its packets pass unchanged.
 fn record<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
     // A TCP flow's stamp is its start, which is unknown.
     let stamp = if flow.is_udp() { clock::seconds() } else { 0 };

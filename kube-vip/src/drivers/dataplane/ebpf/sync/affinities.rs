@@ -47,10 +47,11 @@ impl MapSync {
         self.affinities.sessions.clone()
     }
 
-    /// Restores a previous agent's sessions. Its frontends must be recovered first.
+    /// Restores the affinity sessions from the entries that a previous agent left in the eBPF map `AFFINITIES`, and
+    /// removes the stale entries. That agent's frontends must be recovered first.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
         let ports: BTreeMap<u32, TransportAddr> =
-            self.ports.iter().map(|(port, frontend)| (frontend.id, *port)).collect();
+            self.frontend_entries.iter().map(|(port, frontend)| (frontend.id, *port)).collect();
 
         for (key, affinity) in read_entries(maps)? {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
@@ -74,7 +75,8 @@ impl MapSync {
         Ok(())
     }
 
-    /// Adds entries for the clients that the new tables would move. Pass the result to
+    /// Adds entries to `AFFINITIES` for the clients with session affinity that the new Maglev tables would send to
+    /// another backend. Returns the wanted entries of all frontends whose entries were outdated. Pass those to
     /// [`remove_affinities`](Self::remove_affinities) once the tables are installed.
     pub(super) fn add_affinities(
         &mut self,
@@ -95,31 +97,35 @@ impl MapSync {
             }
         }
 
-        if sessions.are_due()
+        // Scan the flow maps first, so that the entries cover the most recent clients too.
+        if sessions.has_outdated_entries()
             && let Err(error) = sessions.look()
         {
             warn!(%error, "failed to scan the flow maps; recent clients may lose session affinity");
         }
 
-        let due = sessions.due();
-        for entries in &due {
+        let wanted_entries = sessions.take_outdated_entries();
+        for entries in &wanted_entries {
             if let Err(error) = self.add_entries(maps, entries) {
-                self.affinities.sessions.mark_due(due.iter().map(|entries| entries.port));
+                self.affinities
+                    .sessions
+                    .mark_outdated(wanted_entries.iter().map(|entries| entries.port));
                 return Err(error);
             }
         }
-        Ok(due)
+        Ok(wanted_entries)
     }
 
-    /// Writes a frontend's new and changed entries while the map has room, and makes the programs consult the map.
+    /// Writes a frontend's new and changed session affinity entries to the eBPF map `AFFINITIES`. New clients are
+    /// skipped once the map is full. The first entry also sets the flag that makes the programs consult the map.
     fn add_entries(&mut self, maps: &mut Maps, entries: &Entries) -> Result<(), SyncError> {
         let Some(size) = entries.size else { return Ok(()) };
         if entries.by_client.is_empty() {
             return Ok(());
         }
 
-        let id = self.frontends.get_or_take(&(entries.port, size), "frontends")?;
-        let mut used: usize = self.affinities.written.values().map(BTreeMap::len).sum();
+        let id = self.frontend_ids.get_or_take(&(entries.port, size), "frontends")?;
+        let mut entry_count: usize = self.affinities.written.values().map(BTreeMap::len).sum();
         let written = self.affinities.written.entry((entries.port, id)).or_default();
 
         let mut updates = Vec::new();
@@ -129,10 +135,10 @@ impl MapSync {
                 continue;
             }
             if known.is_none() {
-                if used >= CLIENTS {
+                if entry_count >= CLIENTS {
                     continue;
                 }
-                used += 1;
+                entry_count += 1;
             }
             updates.push((*client, *affinity));
         }
@@ -151,30 +157,32 @@ impl MapSync {
         Ok(())
     }
 
-    /// Removes the entries of clients whose slot now selects their backend, or whose session has ended.
+    /// Removes the entries of `AFFINITIES` that are not among the `wanted_entries` of their frontend. Such a client's
+    /// session has ended, or the new Maglev table selects its backend anyway.
     pub(super) fn remove_affinities(
         &mut self,
         maps: &Maps,
-        due: Vec<Entries>,
+        wanted_entries: Vec<Entries>,
     ) -> Result<(), SyncError> {
-        for Entries { port, size, by_client } in due {
-            let current_id = size.and_then(|size| self.frontends.get(&(port, size)));
-            let written = self.affinities.written.range_mut((port, 0)..=(port, u32::MAX));
-            for ((_, id), known) in written {
-                let mut stale: Vec<IpAddr> = known.keys().copied().collect();
+        for Entries { port, size: table_size, by_client: wanted_by_client } in wanted_entries {
+            // A frontend gets a new id when its table size changes. The size is `None` if it has lost session affinity.
+            let current_id = table_size.and_then(|size| self.frontend_ids.get(&(port, size)));
+            let written_by_id = self.affinities.written.range_mut((port, 0)..=(port, u32::MAX));
+            for ((_, id), written_by_client) in written_by_id {
+                let mut stale: Vec<IpAddr> = written_by_client.keys().copied().collect();
                 // Entries under a former id of the frontend are all stale.
                 if current_id == Some(*id) {
-                    stale.retain(|client| !by_client.contains_key(client));
+                    stale.retain(|client| !wanted_by_client.contains_key(client));
                 }
 
                 for client in stale {
                     sys::remove(maps.affinities.as_fd(), MAP_NAME, &key(client, *id))?;
-                    known.remove(&client);
+                    written_by_client.remove(&client);
                 }
             }
         }
 
-        self.affinities.written.retain(|_, known| !known.is_empty());
+        self.affinities.written.retain(|_, written_by_client| !written_by_client.is_empty());
         self.affinities.in_use = !self.affinities.written.is_empty();
         Ok(())
     }

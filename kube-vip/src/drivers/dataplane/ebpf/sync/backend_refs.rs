@@ -14,7 +14,7 @@ pub(super) struct RefCounts {
     /// The frontends for which it is down.
     down: u32,
     /// The frontends that send it new flows, or would if it were up.
-    serving: u32,
+    not_draining: u32,
 }
 
 impl RefCounts {
@@ -34,24 +34,27 @@ impl RefCounts {
 
     /// Whether the backend accepts new flows.
     pub(super) const fn serves(self) -> bool {
-        self.serving > 0
+        self.not_draining > 0
     }
 
+    /// Counts a frontend's reference to the backend. A backend that is down gets no new flows, but it is not draining:
+    /// it may recover.
     fn add(&mut self, entry: &Entry) {
         self.all += 1;
         self.down += u32::from(entry.is_down);
-        self.serving += u32::from(entry.weight > 0 || entry.is_down);
+        self.not_draining += u32::from(entry.weight > 0 || entry.is_down);
     }
 
+    /// Takes back a frontend's reference to the backend, which [`add`](Self::add) has counted for the same `entry`.
     fn remove(&mut self, entry: &Entry) {
         self.all -= 1;
         self.down -= u32::from(entry.is_down);
-        self.serving -= u32::from(entry.weight > 0 || entry.is_down);
+        self.not_draining -= u32::from(entry.weight > 0 || entry.is_down);
     }
 }
 
 /// A backend whose reference counts may have changed.
-pub(super) struct Touched {
+pub(super) struct AffectedBackend {
     pub(super) server: TransportAddr,
     /// The index into `BACKENDS`; `None` if it was removed.
     pub(super) id: Option<u32>,
@@ -60,15 +63,21 @@ pub(super) struct Touched {
 }
 
 impl MapSync {
-    /// Updates the counts for changed and removed frontends. Returns the affected backends, or all unless `was_synced`.
+    /// Updates how many frontends reference each backend, after the tables of the `changed` frontends were replaced and
+    /// the `gone` ones removed.
+    ///
+    /// Returns the affected backends with their new counts. If the last update did not complete (`was_synced` is
+    /// false), returns all backends.
     pub(super) fn update_ref_counts(
         &mut self,
         changed: &[(TransportAddr, Arc<TableSpec>)],
         gone: &[TransportAddr],
         was_synced: bool,
-    ) -> Vec<Touched> {
+    ) -> Vec<AffectedBackend> {
         let mut affected = Vec::new();
         let mut old_tables = Vec::new();
+
+        // Count the new tables, and collect those that they replace.
         for (port, spec) in changed {
             let (.., protocol) = *port;
             for entry in spec.entries() {
@@ -83,6 +92,7 @@ impl MapSync {
             old_tables.extend(self.counted_tables.remove_entry(port));
         }
 
+        // Take back the references of the replaced and removed tables.
         for ((.., protocol), spec) in &old_tables {
             for entry in spec.entries() {
                 self.ref_counts[entry.backend as usize].remove(&entry);
@@ -97,18 +107,19 @@ impl MapSync {
         // With up to 100,000 backends, sorting once is faster than inserting into a set.
         affected.sort_by_key(|(id, _)| *id);
         affected.dedup_by_key(|(id, _)| *id);
-        affected.into_iter().map(|(id, server)| self.touched(server, Some(id))).collect()
+        affected.into_iter().map(|(id, server)| self.with_ref_counts(server, Some(id))).collect()
     }
 
-    /// Includes the local backends that have been removed.
-    fn all_backends(&self) -> Vec<Touched> {
+    /// Lists every backend with its reference counts. That includes the local backends that have been removed, and so
+    /// have no id, but may still have connections.
+    fn all_backends(&self) -> Vec<AffectedBackend> {
         let mut all = Vec::new();
-        for (server, id) in self.backends.iter() {
-            all.push(self.touched(*server, Some(id)));
+        for (server, id) in self.backend_ids.iter() {
+            all.push(self.with_ref_counts(*server, Some(id)));
         }
-        for server in &self.served {
-            if self.backends.get(server).is_none() {
-                all.push(self.touched(*server, None));
+        for server in &self.known_local_backends {
+            if self.backend_ids.get(server).is_none() {
+                all.push(self.with_ref_counts(*server, None));
             }
         }
         all
@@ -122,8 +133,8 @@ impl MapSync {
         &mut self.ref_counts[index]
     }
 
-    fn touched(&self, server: TransportAddr, id: Option<u32>) -> Touched {
+    fn with_ref_counts(&self, server: TransportAddr, id: Option<u32>) -> AffectedBackend {
         let uses = id.and_then(|id| self.ref_counts.get(id as usize));
-        Touched { server, id, uses: uses.copied().unwrap_or_default() }
+        AffectedBackend { server, id, uses: uses.copied().unwrap_or_default() }
     }
 }

@@ -8,7 +8,7 @@ use kube_vip_base::reuse;
 use kube_vip_common::backend::{Backend, DOWN, IN_USE};
 use kube_vip_common::node::THIS_NODE;
 
-use super::backend_refs::Touched;
+use super::backend_refs::AffectedBackend;
 use super::{MapSync, SyncError, server};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::maps::Maps;
@@ -31,7 +31,7 @@ impl MapSync {
         changed: &[(TransportAddr, Arc<Frontend>)],
     ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
         let mut new = Vec::new();
-        let specs = self.assign_backend_ids(desired, changed, &mut new).and_then(|specs| {
+        let specs = self.build_table_specs(desired, changed, &mut new).and_then(|specs| {
             self.write_new_backends(maps, &new)?;
             Ok(specs)
         });
@@ -39,15 +39,17 @@ impl MapSync {
         if specs.is_err() {
             // Release the unwritten ids, so that the next attempt writes them.
             for backend in &new {
-                self.backends.release(&backend.server);
+                self.backend_ids.release(&backend.server);
             }
         }
         specs
     }
 
+    /// Writes new backends to the eBPF map `BACKENDS`, after clearing the counters that a previous user of their id
+    /// left.
     fn write_new_backends(&mut self, maps: &mut Maps, new: &[NewBackend]) -> Result<(), SyncError> {
         for backend in new {
-            if self.backends.take_reused(backend.id) {
+            if self.backend_ids.take_reused(backend.id) {
                 counters::clear(&mut maps.backend_stats, backend.id);
                 maps.handshakes.remove(backend.id);
             }
@@ -58,8 +60,9 @@ impl MapSync {
         Ok(sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?)
     }
 
-    /// Returns the table inputs of each changed frontend. Backends that had no id get one, and are appended to `new`.
-    fn assign_backend_ids(
+    /// Returns the inputs of the Maglev table of each changed frontend. Backends that had no id get one, and are
+    /// appended to `new`.
+    fn build_table_specs(
         &mut self,
         desired: &DataPlane,
         changed: &[(TransportAddr, Arc<Frontend>)],
@@ -68,18 +71,24 @@ impl MapSync {
         let mut specs = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
             let mut entries = self.assign_table_entries(desired, port, frontend, new)?;
-            // Replaced Pods stay in the table for a while, without slots.
+            let previous_spec = self.counted_tables.get(port);
+
+            // A local Pod that has just been replaced stays listed for a while with weight 0, because peers with the
+            // old table still send it new flows.
             if let Some(pods) = self.retained.replaced_pods.get(port)
-                && let Some(previous) = self.counted_tables.get(port)
+                && let Some(previous) = previous_spec
             {
                 entries.extend(replaced_entries(previous, pods));
             }
 
-            let shared_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
-            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, shared_backends);
+            // To save memory, the spec shares the Service's list of backends if that matches.
+            let service_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
+            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, service_backends);
+            // If a client's session covers all ports of a Service, the tables of all of them must select the same Pod.
             spec.ignores_ports =
                 self.service_ports.get(port).is_some_and(|port| plan::shares_sessions(port));
-            specs.push((*port, reuse(self.counted_tables.get(port), spec)));
+            // An unchanged spec keeps its existing `Arc`.
+            specs.push((*port, reuse(previous_spec, spec)));
         }
         Ok(specs)
     }
@@ -106,10 +115,10 @@ impl MapSync {
             };
 
             let server = server(protocol, *address);
-            let id = match self.backends.get(&server) {
+            let id = match self.backend_ids.get(&server) {
                 Some(id) => id,
                 None => {
-                    let id = self.backends.take(server, "backends")?;
+                    let id = self.backend_ids.take(server, "backends")?;
                     new.push(NewBackend { server, id });
                     id
                 }
@@ -128,11 +137,15 @@ impl MapSync {
     }
 
     /// Updates the backends' `DOWN` flags. Call this after swapping the tables, so that UDP flows find a new backend.
-    pub(super) fn mark_down(&mut self, maps: &Maps, touched: &[Touched]) -> Result<(), SyncError> {
+    pub(super) fn mark_down(
+        &mut self,
+        maps: &Maps,
+        affected_backends: &[AffectedBackend],
+    ) -> Result<(), SyncError> {
         let mut ids = Vec::new();
         let mut values = Vec::new();
         let mut changed = Vec::new();
-        for Touched { server, id, uses } in touched {
+        for AffectedBackend { server, id, uses } in affected_backends {
             let Some(id) = *id else { continue };
             let is_down = uses.is_down();
             if is_down != self.down.contains(server) {
@@ -157,12 +170,12 @@ impl MapSync {
     pub(super) fn release_backends(
         &mut self,
         maps: &mut Maps,
-        touched: &[Touched],
+        affected_backends: &[AffectedBackend],
     ) -> Result<(), SyncError> {
         let mut ids = Vec::new();
-        for Touched { server, uses, .. } in touched {
+        for AffectedBackend { server, uses, .. } in affected_backends {
             if uses.is_free() {
-                ids.extend(self.backends.release(server));
+                ids.extend(self.backend_ids.release(server));
                 self.down.remove(server);
             }
         }
@@ -173,6 +186,7 @@ impl MapSync {
     }
 }
 
+/// Builds a backend's entry for the eBPF map `BACKENDS`.
 fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     Backend {
         address: (*address).into(),
@@ -183,7 +197,8 @@ fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     }
 }
 
-/// The entries of replaced Pods, without slots. One that has left the table has lost its id, and cannot return.
+/// Copies the entries of these local `pods` from the `previous` table, with weight 0 so that they get no slots. A Pod
+/// that the previous table lacks is skipped, because its backend id may have been released.
 fn replaced_entries(previous: &TableSpec, pods: &[SocketAddr]) -> Vec<Entry> {
     let mut entries = Vec::new();
     for entry in previous.entries() {

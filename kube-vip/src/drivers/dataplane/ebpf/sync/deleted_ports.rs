@@ -10,6 +10,7 @@ const MAX_PORTS: usize = 256;
 pub(super) struct DeletedPorts(VecDeque<TransportAddr>);
 
 impl DeletedPorts {
+    /// Remembers a deleted TCP port, and forgets the oldest beyond [`MAX_PORTS`]. Other protocols are ignored.
     pub(super) fn insert(&mut self, port: TransportAddr) {
         if matches!(port, (_, _, Protocol::Tcp)) {
             self.0.push_front(port);

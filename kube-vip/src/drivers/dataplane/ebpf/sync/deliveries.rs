@@ -33,7 +33,9 @@ pub(super) struct Deliveries {
 type Changes = Vec<(TransportAddr, Option<Targets>)>;
 
 impl Deliveries {
-    pub(super) fn is_possible(&self) -> bool {
+    /// Whether some frontend could leave its DNAT to netfilter instead of the eBPF programs. The default policy never
+    /// chooses that.
+    pub(super) fn may_use_netfilter(&self) -> bool {
         self.policy != DeliveryPolicy::default()
     }
 
@@ -45,7 +47,7 @@ impl Deliveries {
         self.tables.as_ref()?.ports().get(port)
     }
 
-    /// The targets of the present rules for `port`, together with the `wanted` ones.
+    /// Merges the backends that the present DNAT rules for `port` lead to with the `wanted` ones.
     fn merged_targets(&self, port: &TransportAddr, wanted: &Targets) -> Targets {
         let mut merged = self.targets(port).cloned().unwrap_or_default();
         merged.backends.extend(&wanted.backends);
@@ -53,7 +55,9 @@ impl Deliveries {
         merged
     }
 
-    /// The frontends that must be written even if their plan is unchanged. Clears `is_outdated`.
+    /// If the choice between eBPF and netfilter DNAT may have changed, returns the frontends that this can affect:
+    /// those that have or need netfilter rules. They must be written even if their plan is unchanged. Clears
+    /// `is_outdated`.
     pub(super) fn take_outdated(&mut self, desired: &DataPlane) -> BTreeSet<TransportAddr> {
         let was_outdated = std::mem::take(&mut self.is_outdated);
         if !was_outdated {
@@ -77,7 +81,8 @@ impl Deliveries {
 }
 
 impl MapSync {
-    /// Takes effect with the next [`apply`](Self::apply).
+    /// Sets the policy that decides which frontends leave their DNAT to netfilter instead of the eBPF programs. It
+    /// takes effect with the next [`apply`](Self::apply).
     pub(crate) fn set_delivery_policy(&mut self, instance: &str, policy: DeliveryPolicy) {
         let deliveries = &mut self.deliveries;
         deliveries.tables.get_or_insert_with(|| DeliveryTables::new(instance));
@@ -89,32 +94,41 @@ impl MapSync {
         self.deliveries.tables.as_ref()?.error()
     }
 
-    /// Without our rules, a Service's packets still meet those of kube-proxy. The control plane's would be lost.
+    /// Whether the programs leave the DNAT of a frontend's new flows to netfilter.
+    ///
+    /// If our DNAT rules could not be written, that holds only for the ports of Services, which kube-proxy's rules then
+    /// translate. Other ports, such as the control plane's, would have no rule at all.
     pub(super) fn uses_netfilter(&self, port: &TransportAddr) -> bool {
-        self.deliveries.chosen.contains(port)
-            && (self.delivery_error().is_none() || self.service_ports.contains_key(port))
+        if !self.deliveries.chosen.contains(port) {
+            return false;
+        }
+        let are_rules_written = self.delivery_error().is_none();
+        are_rules_written || self.service_ports.contains_key(port)
     }
 
-    /// Decides which changed frontends go through netfilter, and adds the rules for their new backends. Returns the
-    /// changes that remove the old rules, to be written once no table needs those.
+    /// Decides which changed frontends leave their DNAT to netfilter, and adds the rules for their new local backends.
+    /// The rules for the old backends stay for now. Returns the final targets of those frontends; writing them removes
+    /// the old rules, once no table needs those.
     pub(super) fn add_deliveries(
         &mut self,
         delta: &Delta,
         specs: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Changes {
         let deliveries = &mut self.deliveries;
-        let mut additions = Changes::new();
-        let mut removals = Changes::new();
+        let mut old_and_new_targets = Changes::new();
+        let mut final_targets = Changes::new();
 
         for ((port, frontend), (_, spec)) in delta.changed.iter().zip(specs) {
             let delivery = deliveries.policy.choose(port, frontend);
-            if delivery.uses_netfilter && frontend.delegated.is_none() {
+            let is_left_to_service_proxy = frontend.delegated.is_some();
+            if delivery.uses_netfilter && !is_left_to_service_proxy {
                 deliveries.chosen.insert(*port);
             } else {
                 deliveries.chosen.remove(port);
             }
 
-            // A port that has fallen back to the proxy returns once a probe passes these rules.
+            // A port that is left to the service proxy for now still needs the rules, because a probe must pass through
+            // them before the port is taken back. Only a port that is configured to bypass the balancer needs none.
             let service_port = self.service_ports.get(port);
             let is_balanced = service_port.is_none_or(|port| port.forwarding != Forwarding::Bypass);
             let needs_rules = delivery.uses_netfilter && is_balanced;
@@ -129,22 +143,23 @@ impl MapSync {
                     .is_some_and(|balancer| delivery.needs_proxy_mark(balancer)),
             };
 
-            additions.push((*port, Some(deliveries.merged_targets(port, &wanted))));
-            removals.push((*port, Some(wanted)));
+            old_and_new_targets.push((*port, Some(deliveries.merged_targets(port, &wanted))));
+            final_targets.push((*port, Some(wanted)));
         }
 
         for port in &delta.gone {
             if deliveries.has_rules_for(port) {
                 deliveries.chosen.remove(port);
-                removals.push((*port, None));
+                final_targets.push((*port, None));
             }
         }
 
-        deliveries.write(additions);
-        removals
+        deliveries.write(old_and_new_targets);
+        final_targets
     }
 
-    /// Restores the rules after a firewall has flushed the ruleset.
+    /// Restores our nftables DNAT rules after a firewall has flushed the ruleset, and deletes the conntrack entries of
+    /// the flows that missed those rules meanwhile.
     pub(crate) fn repair_deliveries(&mut self) {
         let Some(tables) = &mut self.deliveries.tables else { return };
         let had_failed = tables.error().is_some();
@@ -163,12 +178,13 @@ impl MapSync {
             let is_udp = *protocol == Protocol::Udp as u8;
             let protocol = if is_udp { Protocol::Udp } else { Protocol::Tcp };
             let frontend = (target.ip(), target.port(), protocol);
-            let is_stuck = server == target && (is_udp || !is_replied);
+            let is_untranslated = server == target;
+            let is_stuck = is_untranslated && (is_udp || !is_replied);
             is_stuck && tables.ports().contains_key(&frontend)
         });
     }
 
-    /// Removes the rules, also those of an earlier agent.
+    /// Removes the nftables DNAT rules that lead to local backends, also those of an earlier agent.
     pub(crate) fn close_deliveries(&mut self) {
         if let Some(tables) = self.deliveries.tables.take()
             && let Err(error) = tables.remove()
@@ -178,6 +194,7 @@ impl MapSync {
     }
 }
 
+/// Deletes the conntrack entries that `is_stale` selects. A failure is only logged.
 pub(super) fn delete_connections(is_stale: impl Fn(&Connection) -> bool) {
     if let Err(error) = Filter::open().and_then(|filter| filter.delete_connections(is_stale)) {
         warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may fail");

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
 
-use super::backend_refs::Touched;
+use super::backend_refs::AffectedBackend;
 use super::frontends::protocol_of;
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::maps::Maps;
@@ -41,10 +41,15 @@ pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> 
 }
 
 impl Drains {
-    /// Starts or cancels the drain timers of the local backends in `touched`.
-    pub(super) fn update_timers(&mut self, local: &BTreeSet<TransportAddr>, touched: &[Touched]) {
+    /// Starts the drain timer of each affected backend that is `local` and gets no new flows, and cancels the timer of
+    /// each that serves again. A timer that has already started is left alone.
+    pub(super) fn update_timers(
+        &mut self,
+        local: &BTreeSet<TransportAddr>,
+        affected_backends: &[AffectedBackend],
+    ) {
         let now = Instant::now();
-        for Touched { server, uses, .. } in touched {
+        for AffectedBackend { server, uses, .. } in affected_backends {
             if uses.serves() {
                 self.started.remove(server);
             } else if local.contains(server) {
@@ -81,6 +86,7 @@ impl Drains {
 
         remove_flows(maps, &ended)?;
         for server in ended {
+            // `None` marks the drain as finished, so that it does not start again.
             self.started.insert(server, None);
         }
         Ok(())
@@ -101,10 +107,13 @@ fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), S
         })?;
     }
 
-    // A handshake in the flow cache ends with the record of its replies.
+    // A handshake in the flow cache, which exists only for IPv4, has no flow record that the passes above could find.
+    // It has only a reply record, whose key has the backend as its source. Removing that ends the handshake.
     tables.half_open::<V4>().remove_if(|reply: &Tuple4, _: &Endpoint4| {
         backends.contains(&server(reply.protocol, reply.source.into(), reply.source_port))
     })?;
+
+    // The flow cache may still have copies of the removed connections.
     tables.cache.pause()
 }
 

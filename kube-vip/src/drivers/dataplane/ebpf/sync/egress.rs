@@ -11,7 +11,9 @@ use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
 impl MapSync {
-    /// Writes, for each egress VIP, the id of the node that has claimed each block.
+    /// Writes the maps from which the programs find the node that an egress VIP's packets are tunnelled to. The VIP's
+    /// source ports are divided into 256 blocks, and the maps hold the id of the node that has claimed each block, or
+    /// 0.
     pub(super) fn write_egress_tunnels(
         &self,
         maps: &mut Maps,

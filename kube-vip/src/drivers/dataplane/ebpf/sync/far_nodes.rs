@@ -24,6 +24,8 @@ pub(super) struct FarNodes {
 type Updates = BTreeMap<u32, u16>;
 
 impl FarNodes {
+    /// Reads a previous agent's entries of the eBPF map `FAR_NODES`, which holds the node index of each backend whose
+    /// index is too large for a Maglev slot.
     pub(super) fn recover(&mut self, maps: &Maps) -> Result<(), SysError> {
         sys::read_batches(maps.far_nodes.as_fd(), MAP_NAME, |backends: &[u32], nodes: &[u32]| {
             for (&backend, &node) in backends.iter().zip(nodes) {
@@ -34,13 +36,17 @@ impl FarNodes {
         })
     }
 
-    /// The index into `NODES` of a slot in an installed table.
+    /// The host of a slot in an installed Maglev table, as an index into `NODES`. A slot has only one byte for that
+    /// index. For larger indices it holds the marker [`FAR`], and the real index is stored here, by backend id.
     pub(super) fn node_of(&self, slot: Slot) -> u16 {
         if slot.node() == FAR { self.get(slot.backend()) } else { slot.node() }
     }
 
-    /// Writes the entries that new tables need, and returns the changes of existing ones. Those must follow the
-    /// tables, whose histories lead open connections to the previous node.
+    /// Stores the node index of each backend in `tables` whose index is too large for a slot ([`FAR`] or more).
+    ///
+    /// Only backends without an entry are written now. Returns the updates for backends that have moved to another
+    /// node. The caller must write those after installing the tables: only the new tables remember the previous node,
+    /// and so keep its open connections working.
     pub(super) fn add(
         &mut self,
         maps: &Maps,
@@ -49,7 +55,8 @@ impl FarNodes {
         let mut new = Updates::new();
         let mut changed = Updates::new();
         for entry in tables.iter().flat_map(|(_, table)| table.entries()) {
-            // Another table may still refer to the entry of a backend that is no longer far, so it stays.
+            // This index fits into a slot. Any entry that the backend has stays, because another table may still need
+            // it.
             if entry.node < FAR {
                 continue;
             }
@@ -66,7 +73,7 @@ impl FarNodes {
         Ok(changed)
     }
 
-    /// Clears the entries of backend ids that no table refers to.
+    /// Clears the node indices that the eBPF map `FAR_NODES` holds for these backend ids, which are no longer in use.
     pub(super) fn release(&mut self, maps: &Maps, backends: &[u32]) -> Result<(), SysError> {
         let mut updates = Updates::new();
         for &backend in backends {
@@ -77,6 +84,7 @@ impl FarNodes {
         self.write(maps, &updates)
     }
 
+    /// Writes node indices, by backend id, to the eBPF map `FAR_NODES` and to its copy in memory.
     pub(super) fn write(&mut self, maps: &Maps, updates: &Updates) -> Result<(), SysError> {
         let backends: Vec<u32> = updates.keys().copied().collect();
         let nodes: Vec<u32> = updates.values().copied().map(u32::from).collect();

@@ -29,17 +29,21 @@ impl MapSync {
         desired: &DataPlane,
         closed_port: u16,
     ) {
-        if self.served.len() < self.sweep_at {
+        if self.known_local_backends.len() < self.sweep_at {
             return;
         }
 
+        // The candidates are the local backends that get no new flows.
         let mut former = BTreeSet::new();
         for backend @ (address, ..) in self.drains.backends() {
-            // A VIP stands for the service proxy, whose connections may have no records.
-            if self.backends.get(backend).is_none() && !desired.vips.contains_key(address) {
+            let is_removed = self.backend_ids.get(backend).is_none();
+            // A backend with a VIP's address represents the service proxy, whose connections may have no flow records.
+            let is_service_proxy = desired.vips.contains_key(address);
+            if is_removed && !is_service_proxy {
                 former.insert(*backend);
             }
         }
+        // The port to which segments are delivered to be reset is listed like a backend, and must stay.
         for port in closed_ports(desired, closed_port) {
             former.remove(&port);
         }
@@ -48,12 +52,14 @@ impl MapSync {
             Ok(unused) => self.forget_backends(&unused),
             Err(error) => warn!(%error, "failed to read the flow maps; keeping removed backends"),
         }
-        self.sweep_at = self.served.len() + SWEEP_AFTER;
+        self.sweep_at = self.known_local_backends.len() + SWEEP_AFTER;
     }
 
+    /// Forgets these removed local backends, and makes the next update compare all of the map `VIPS`, so that their
+    /// addresses leave it.
     fn forget_backends(&mut self, backends: &BTreeSet<TransportAddr>) {
         for backend in backends {
-            self.served.remove(backend);
+            self.known_local_backends.remove(backend);
             self.drains.forget(backend);
         }
 
@@ -75,14 +81,17 @@ fn without_flows(
     let tables = &maps.flow_tables;
     let now = clock::seconds();
 
-    // A handshake in the flow cache has only the record of its replies.
+    // A handshake in the flow cache, which exists only for IPv4, has just a reply record, whose key has the backend as
+    // its source. Records do not show their direction, so this pass takes every key for a reply. At worst, that keeps a
+    // backend for longer.
     tables.half_open::<V4>().read_batches(|keys: &[Tuple4], _: &[Endpoint4]| {
         for reply in keys {
             backends.remove(&server(reply.protocol, reply.source.into(), reply.source_port));
         }
     })?;
 
-    // In this order, a flow whose handshake completes meanwhile is not missed.
+    // All other flows have a record with the backend as its value. Half-open ones are read first, so that a flow whose
+    // handshake completes meanwhile is not missed.
     for table in [tables.half_open::<V4>(), tables.established::<V4>()] {
         table.read_batches(|keys: &[Tuple4], values: &[Endpoint4]| {
             for (tuple, flow) in keys.iter().zip(values) {

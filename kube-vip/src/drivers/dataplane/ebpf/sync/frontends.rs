@@ -77,69 +77,81 @@ type Outer<'a> = (BorrowedFd<'a>, &'static str);
 struct HistoryInputs<'a> {
     desired: &'a DataPlane,
     /// The hosts that may remain in a history.
-    kept: &'a BTreeSet<u32>,
+    running_hosts: &'a BTreeSet<u32>,
     absent: &'a AbsentNodes,
     /// No host has to leave an existing history.
-    all_kept: bool,
-    /// See [`plan::OpenFlows::ahead`].
-    ahead: &'a BTreeSet<u32>,
+    keeps_all_hosts: bool,
+    /// The hosts that may have Pods which this host has not heard of; see [`plan::OpenFlows::ahead`].
+    hosts_with_unknown_pods: &'a BTreeSet<u32>,
     /// The existing histories lack one of those hosts.
-    has_new_host_ahead: bool,
+    has_new_host_with_unknown_pods: bool,
     /// The frontends whose flows get other slots, with the id and size of their present table.
-    rehashed: BTreeMap<TransportAddr, (u32, TableSize)>,
+    rehashed_frontends: BTreeMap<TransportAddr, (u32, TableSize)>,
     inherited_slots: UsedSlots,
 }
 
 impl MapSync {
-    /// Builds and installs new tables. Each inherits the slot histories of its predecessor, without the hosts outside
-    /// `kept`. Returns the number of installed tables.
+    /// Builds and installs new Maglev tables, and returns their number.
+    ///
+    /// Each slot has a history, a list of the hosts that it pointed to before, where the programs look for connections
+    /// that they do not know. A new table inherits these histories, without the hosts that are not among
+    /// `running_hosts`.
     pub(super) fn swap_tables(
         &mut self,
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
         mut specs: Vec<(TransportAddr, Arc<TableSpec>)>,
-        kept: &BTreeSet<u32>,
+        running_hosts: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
-        let absent = AbsentNodes::new(&self.open_flows, &self.nodes);
+        let absent = AbsentNodes::new(&self.open_flows, &self.node_ids);
+        // Forget the flows that were reported by hosts which their frontend has given up.
         absent.remove_lost_strays(&maps.flow_tables)?;
 
-        let inherited_slots = if self.leftover_tables.is_empty() {
+        // In a previous agent's tables, the slots that have flows on this host must remember that.
+        let inherited_slots = if self.inherited_tables.is_empty() {
             UsedSlots::new()
         } else {
-            used_slots(&maps.flow_tables, &self.ports)?
+            used_slots(&maps.flow_tables, &self.frontend_entries)?
         };
-        let ahead: BTreeSet<u32> =
-            self.open_flows.ahead.iter().filter_map(|name| self.nodes.get(name)).collect();
-        let all_kept = self.history_hosts.is_subset(kept)
-            && absent == self.absent_nodes
-            && self.hosts_ahead.is_subset(&ahead);
+        // These peers know endpoints that this host has missed, and may have connections to them.
+        let hosts_with_unknown_pods: BTreeSet<u32> =
+            self.open_flows.ahead.iter().filter_map(|name| self.node_ids.get(name)).collect();
+
+        // A host must leave the histories if it has stopped, if its absence has changed, or if its Pods are known now.
+        let are_all_running = self.history_hosts.is_subset(running_hosts);
+        let has_same_absent_hosts = absent == self.absent_nodes;
+        let are_pods_still_unknown =
+            self.hosts_with_unknown_pods.is_subset(&hosts_with_unknown_pods);
+        let keeps_all_hosts = are_all_running && has_same_absent_hosts && are_pods_still_unknown;
         let inputs = HistoryInputs {
             desired,
-            kept,
+            running_hosts,
             absent: &absent,
-            all_kept,
-            ahead: &ahead,
-            has_new_host_ahead: !ahead.is_subset(&self.hosts_ahead),
-            rehashed: self.rehashed(delta),
+            keeps_all_hosts,
+            hosts_with_unknown_pods: &hosts_with_unknown_pods,
+            has_new_host_with_unknown_pods: !hosts_with_unknown_pods
+                .is_subset(&self.hosts_with_unknown_pods),
+            rehashed_frontends: self.find_rehashed_frontends(delta),
             inherited_slots,
         };
 
         // A host must leave or join the histories, which may affect unchanged frontends too.
-        if !inputs.all_kept || inputs.has_new_host_ahead {
+        if !inputs.keeps_all_hosts || inputs.has_new_host_with_unknown_pods {
             self.add_unchanged(&mut specs);
         }
         // Until all tables are replaced, histories may name both the old and the new hosts.
-        self.history_hosts.extend(kept);
+        self.history_hosts.extend(running_hosts);
 
         let count = self.rebuild_tables(maps, &specs, &inputs)?;
-        self.history_hosts.clone_from(kept);
+        self.history_hosts.clone_from(running_hosts);
         self.absent_nodes = absent;
-        self.hosts_ahead = ahead;
+        self.hosts_with_unknown_pods = hosts_with_unknown_pods;
         Ok(count)
     }
 
-    /// Replaces the outdated tables among `specs`, and returns their number.
+    /// Builds and installs a new Maglev table for each frontend in `specs` whose table is outdated, and returns their
+    /// number.
     fn rebuild_tables(
         &mut self,
         maps: &Maps,
@@ -148,7 +160,7 @@ impl MapSync {
     ) -> Result<usize, SyncError> {
         let mut requests = Vec::with_capacity(specs.len());
         for (port, spec) in specs {
-            let id = self.frontends.get_or_take(&(*port, spec.size), "frontends")?;
+            let id = self.frontend_ids.get_or_take(&(*port, spec.size), "frontends")?;
             requests.push(TableRequest { port: *port, id, spec });
         }
 
@@ -157,17 +169,17 @@ impl MapSync {
         // Record the installed tables even if a later batch has failed.
         let count = installed.len();
         for (id, spec) in installed {
-            self.leftover_tables.remove(&id);
-            self.specs.insert(id, spec);
+            self.inherited_tables.remove(&id);
+            self.installed_specs.insert(id, spec);
         }
         result.map(|()| count)
     }
 
     /// The frontends whose table size or hash has changed, each with the id and size of its present table.
-    fn rehashed(&self, delta: &Delta) -> BTreeMap<TransportAddr, (u32, TableSize)> {
+    fn find_rehashed_frontends(&self, delta: &Delta) -> BTreeMap<TransportAddr, (u32, TableSize)> {
         let mut rehashed = BTreeMap::new();
         for (port, new) in &delta.changed {
-            let Some(old) = self.ports.get(port) else { continue };
+            let Some(old) = self.frontend_entries.get(port) else { continue };
             let Some(size) = TableSize::from_slots(old.slots) else { continue };
 
             let had_affinity = old.flags & CLIENT_AFFINITY != 0;
@@ -210,12 +222,16 @@ impl MapSync {
         })
     }
 
-    /// Installs tables in the outer maps.
+    /// Makes the programs use the `built` Maglev tables, and returns the frontend id and spec of each.
+    ///
+    /// A table either has a map of its own, which is stored in an outer array of maps, or lives in the shared table
+    /// pool.
     fn install_tables(
         &self,
         maps: &Maps,
         built: Vec<BuiltTable>,
     ) -> Result<Vec<(u32, Arc<TableSpec>)>, SyncError> {
+        // Tables of the default size have one outer array, and all other sizes share another.
         for is_default_size in [true, false] {
             let mut ids = Vec::new();
             let mut fds = Vec::new();
@@ -231,9 +247,10 @@ impl MapSync {
             sys::update_batch(map, name, &ids, &fds)?;
         }
 
+        // The new maps are in use, so their pins can replace those of the old ones.
         for table in &built {
             if matches!(table.storage, Storage::Map { has_temporary_pin: true, .. }) {
-                self.table_pins.replace(table.id);
+                self.table_pins.commit_temporary_pin(table.id);
             }
         }
 
@@ -272,6 +289,7 @@ impl MapSync {
         })
     }
 
+    /// Builds a new Maglev table for each request whose present table is outdated.
     fn build_tables(
         &self,
         maps: &Maps,
@@ -287,7 +305,8 @@ impl MapSync {
         Ok(tables)
     }
 
-    /// Builds a frontend's new table; `None` if the current one is up to date.
+    /// Builds a frontend's new Maglev table; `None` if the current one is up to date. Each slot gets a history: the
+    /// previous hosts that may still have its connections.
     fn build_table(
         &self,
         maps: &Maps,
@@ -296,14 +315,16 @@ impl MapSync {
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
         let is_unchanged = self.is_table_unchanged(request, inputs);
-        if is_unchanged && inputs.all_kept {
+        if is_unchanged && inputs.keeps_all_hosts {
             return Ok(None);
         }
 
         let udp_hosts = self.udp_hosts(request, inputs);
+        // A host stays in the histories if it runs, this frontend has not given it up, and, for UDP, it may have
+        // sessions.
         let is_kept = |node: u16| {
             let node = u32::from(node);
-            inputs.kept.contains(&node)
+            inputs.running_hosts.contains(&node)
                 && !inputs.absent.is_lost(&port, node)
                 && udp_hosts.as_ref().is_none_or(|hosts| hosts.contains(&node))
         };
@@ -318,60 +339,75 @@ impl MapSync {
         }
 
         let mut table = spec.table();
-        let history =
+        let predecessor =
             self.complete_history(previous, &table.nodes, request, inputs, udp_hosts.as_ref());
-        let pasts = history.carry_over(&mut table, is_kept, |node| self.is_hop(node.into()));
+        let histories =
+            predecessor.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
 
-        // A table resets nothing just after a change, but the clients of a lost host have waited long enough.
+        // For a moment after `changed_at`, the programs drop segments of unknown connections instead of resetting them.
+        // Skip that grace period if only a lost host is removed, because its clients have waited long enough.
         let resets_at_once = is_unchanged && inputs.absent.lost.contains_key(&port);
         let changed_at = if resets_at_once { 0 } else { clock::seconds() };
 
+        // The first frontends get a map each. Later ones share the table pool, if their table fits its compact form.
         let storage = if id >= FIRST_POOLED_ID
-            && let Some(pooled) = PooledTable::new(&table.slots, &table.locals, &pasts, changed_at)
+            && let Some(pooled) =
+                PooledTable::new(&table.slots, &table.locals, &histories, changed_at)
         {
             Storage::Pooled(Box::new(pooled))
         } else {
-            self.create_table_map(id, spec.size, &table.lines(&pasts, changed_at))?
+            self.create_table_map(id, spec.size, &table.lines(&histories, changed_at))?
         };
         Ok(Some(BuiltTable { id, spec: Arc::clone(spec), storage }))
     }
 
-    /// Whether the installed table is the requested one, apart from hosts that must leave its histories.
+    /// Whether the installed Maglev table has the requested backends, size and hash, and no host must be added to its
+    /// slots' lists of previous hosts (their histories). Whether a host must be removed from those is not checked here.
     fn is_table_unchanged(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
-        let lacks_host_ahead =
-            inputs.has_new_host_ahead && self.searches_hosts_ahead(request, inputs);
-        !lacks_host_ahead
-            && !inputs.rehashed.contains_key(&request.port)
-            && self.specs.get(&request.id) == Some(request.spec)
+        let lacks_host_in_histories = inputs.has_new_host_with_unknown_pods
+            && self.must_try_hosts_with_unknown_pods(request, inputs);
+        !lacks_host_in_histories
+            && !inputs.rehashed_frontends.contains_key(&request.port)
+            && self.installed_specs.get(&request.id) == Some(request.spec)
     }
 
-    /// The [hosts that may have sessions](Self::session_hosts), with those whose Pods this host has missed.
+    /// The hosts that may have sessions of a UDP frontend; `None` for other protocols. These are the hosts of its known
+    /// backends, and sometimes the peers that know Pods which this host has not heard of.
     fn udp_hosts(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> Option<BTreeSet<u32>> {
-        let unattended = &inputs.absent.unattended;
+        let hosts_without_agent = &inputs.absent.without_agent;
         let mut hosts =
-            self.session_hosts(inputs.desired, &request.port, request.spec, unattended)?;
-        if self.searches_hosts_ahead(request, inputs) {
-            hosts.extend(inputs.ahead);
+            self.session_hosts(inputs.desired, &request.port, request.spec, hosts_without_agent)?;
+        if self.must_try_hosts_with_unknown_pods(request, inputs) {
+            hosts.extend(inputs.hosts_with_unknown_pods);
         }
         Some(hosts)
     }
 
-    /// Whether this host would itself take a port's flows from the Pods that it has missed. It forwards the packets of
-    /// other hosts' slots anyway.
-    fn searches_hosts_ahead(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
+    /// Whether this host must look for a frontend's unknown flows on the peers that know Pods which it has not heard
+    /// of.
+    ///
+    /// That is necessary only for a Service that this host balances to a backend of its own. It would otherwise give
+    /// those Pods' flows to that backend, whereas it forwards the packets for remote backends anyway.
+    fn must_try_hosts_with_unknown_pods(
+        &self,
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+    ) -> bool {
         let TableRequest { port, spec, .. } = *request;
         let frontend = inputs.desired.frontends.get(&port);
 
-        self.service_ports.contains_key(&port)
-            && frontend.is_some_and(|frontend| frontend.delegated.is_none())
-            && spec.entries().any(|entry| entry.node == THIS_NODE)
+        let is_service = self.service_ports.contains_key(&port);
+        // A delegated frontend is left to the service proxy.
+        let is_balanced_here = frontend.is_some_and(|frontend| frontend.delegated.is_none());
+        is_service && is_balanced_here && spec.entries().any(|entry| entry.node == THIS_NODE)
     }
 
-    /// Reads the slot histories that a new table inherits.
+    /// Reads the table that a new Maglev table replaces, with each slot's present and previous hosts; `None` if there
+    /// is none.
     fn read_history(
         &self,
         maps: &Maps,
@@ -379,57 +415,69 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<PreviousTable>, SyncError> {
         let size = request.spec.size;
-        let Some(&(old_id, old_size)) = inputs.rehashed.get(&request.port) else {
+        let Some(&(old_id, old_size)) = inputs.rehashed_frontends.get(&request.port) else {
             return self.read_previous_table(maps, request.id, size);
         };
 
+        // The table's size or hash changes, so flows move to unrelated slots. Every new slot inherits the hosts of the
+        // whole old table.
         let Some(old) = self.read_previous_table(maps, old_id, old_size)? else { return Ok(None) };
-        Ok(Some(old.rehashed(size.slots(), |node| self.is_hop(node.into()))))
+        Ok(Some(old.rehashed(size.slots(), |node| self.is_nat_hop(node.into()))))
     }
 
-    /// Adds the hosts that may have flows although `previous` does not name them. `nodes` are those of the new slots.
+    /// Returns the `previous` table, or a substitute if there is none, with further hosts in its slots' histories:
+    /// those that may have a slot's flows although the table never pointed to them. `new_nodes` has each slot's host in
+    /// the new table.
     fn complete_history(
         &self,
         previous: Option<PreviousTable>,
-        nodes: &[u16],
+        new_nodes: &[u16],
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
         udp_hosts: Option<&BTreeSet<u32>>,
     ) -> PreviousTable {
         let TableRequest { port, id, spec } = *request;
         let is_recreated = previous.is_none() && self.deleted_ports.contains(&port);
-        // The node that each slot has for peers that do not count on this host.
+        // Peers that consider this host dead use the table without its backends. The hosts in that table are the
+        // standbys.
         let standbys = spec.without_this_host().map(|others| others.nodes());
-        let initial_nodes = standbys.as_deref().unwrap_or(nodes);
-        let mut history = previous.unwrap_or_else(|| PreviousTable::of(initial_nodes));
+        let initial_nodes = standbys.as_deref().unwrap_or(new_nodes);
+        let mut table = previous.unwrap_or_else(|| PreviousTable::of(initial_nodes));
 
         if let Some(standbys) = &standbys {
-            history.add_standbys(nodes, standbys);
+            table.add_standbys(new_nodes, standbys);
         }
-        if !inputs.ahead.is_empty() && self.searches_hosts_ahead(request, inputs) {
-            history.add_hosts(nodes, inputs.ahead);
+        // Some peers may have connections to Pods that this host has not heard of.
+        if !inputs.hosts_with_unknown_pods.is_empty()
+            && self.must_try_hosts_with_unknown_pods(request, inputs)
+        {
+            table.add_hosts(new_nodes, inputs.hosts_with_unknown_pods);
         }
-        let has_proxy_connections = self.adoption.ports.contains(&port);
+        // This host may have flows in any slot: those of a deleted frontend at the same port, or those of the service
+        // proxy.
+        let has_proxy_connections = self.adoption.ports_with_connections.contains(&port);
         if is_recreated || has_proxy_connections {
-            history.add_this_host();
+            table.add_this_host();
         }
+        // These slots have flows that arrived here before this agent started.
         if let Some(slots) = inputs.inherited_slots.get(&id) {
-            history.add_this_host_to(slots);
+            table.add_this_host_to(slots);
         }
 
-        // Peers notice an absent agent at different times, and one that still forwards starts sessions on any host.
-        // An inherited table has missed the changes of that time.
+        // In two cases, a UDP session may be on any host with a backend. While a host runs without its agent, its
+        // peers' tables differ. And a table from a previous agent lacks the changes from the time without an agent.
         if let Some(hosts) = udp_hosts {
-            let has_absent_agent = !hosts.is_disjoint(&inputs.absent.unattended);
-            let is_inherited = self.leftover_tables.contains(&id);
+            let has_absent_agent = !hosts.is_disjoint(&inputs.absent.without_agent);
+            let is_inherited = self.inherited_tables.contains(&id);
             if has_absent_agent || is_inherited {
-                history.add_hosts(nodes, hosts);
+                table.add_hosts(new_nodes, hosts);
             }
         }
-        history
+        table
     }
 
-    /// Creates, fills and pins the map for the table of frontend `id`.
+    /// Creates an eBPF array for the Maglev table of frontend `id`, fills it with `lines` (its elements, which hold
+    /// several slots each), and pins it. The programs do not use it until it is installed.
     fn create_table_map(
         &self,
         id: u32,
@@ -447,28 +495,29 @@ impl MapSync {
         sys::update_batch(table.as_fd(), "a table", &keys, lines)?;
 
         let is_first = !self.has_table(id);
-        let has_temporary_pin = self.table_pins.prepare(id, table.as_fd(), is_first);
+        let has_temporary_pin = self.table_pins.pin_new_table(id, table.as_fd(), is_first);
         Ok(Storage::Map { table, has_temporary_pin })
     }
 
     /// Whether this agent or an earlier one has installed a table for a frontend id.
     fn has_table(&self, id: u32) -> bool {
-        self.specs.contains_key(&id) || self.leftover_tables.contains(&id)
+        self.installed_specs.contains_key(&id) || self.inherited_tables.contains(&id)
     }
 
-    /// Appends the table inputs of all unchanged frontends.
+    /// Adds each frontend that is not in `specs` yet, with the inputs of its installed Maglev table.
     fn add_unchanged(&self, specs: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
         let changed: BTreeSet<TransportAddr> = specs.iter().map(|(port, _)| *port).collect();
-        for (port, frontend) in &self.ports {
+        for (port, frontend) in &self.frontend_entries {
             if !changed.contains(port)
-                && let Some(spec) = self.specs.get(&frontend.id)
+                && let Some(spec) = self.installed_specs.get(&frontend.id)
             {
                 specs.push((*port, Arc::clone(spec)));
             }
         }
     }
 
-    /// Reads the frontend's current table from the kernel.
+    /// Reads the installed Maglev table of frontend `id` from the kernel; `None` if there is none. A table is stored
+    /// either in the pool that all frontends share, or in a map of its own.
     fn read_previous_table(
         &self,
         maps: &Maps,
@@ -479,24 +528,28 @@ impl MapSync {
             return Ok(None);
         }
 
+        // A node index that is too large for a slot is stored separately.
         let node_of = |slot: Slot| self.far_nodes.node_of(slot);
         if let Some(table) =
             self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
         {
-            return Ok(Some(PreviousTable::pooled(&table, size.slots(), node_of)));
+            return Ok(Some(PreviousTable::from_pooled(&table, size.slots(), node_of)));
         }
 
-        let (map, name) = outer_map(maps, size.is_usual());
+        let is_default_size = size.is_usual();
+        let (map, name) = outer_map(maps, is_default_size);
         let Some(map_id) = sys::inner_id(map, name, id)? else {
             return Ok(None);
         };
         let pinned = self.table_pins.get(id, map_id);
         let Some(table) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
-            // An unpinned table needs `CAP_SYS_ADMIN` to open. Recompute its slots, without their histories.
-            let spec = self.specs.get(&id);
+            // Opening an unpinned table needs `CAP_SYS_ADMIN`. Recompute its slots instead, which loses their previous
+            // hosts.
+            let spec = self.installed_specs.get(&id);
             return Ok(spec.map(|spec| PreviousTable::of(&spec.nodes())));
         };
 
+        // Each element of the map is one cache line of 32-bit words.
         let mut lines = Vec::new();
         sys::read_batches(table.as_fd(), "a table", |_: &[u32], batch: &[Words]| {
             lines.extend_from_slice(batch);
@@ -504,8 +557,10 @@ impl MapSync {
         Ok(PreviousTable::read(&lines, size.slots(), node_of))
     }
 
-    /// Switches frontends to netfilter ahead of their tables, whose new backends would otherwise skip the firewall.
-    pub(super) fn leave_fast_path(
+    /// Sets [`THROUGH_NETFILTER`] on the existing frontends that are about to leave their DNAT to netfilter. Call this
+    /// before installing their new tables. Otherwise the programs would translate packets to the new backends
+    /// themselves, and the firewall would not see the VIP.
+    pub(super) fn switch_to_netfilter(
         &mut self,
         maps: &mut Maps,
         delta: &Delta,
@@ -513,11 +568,11 @@ impl MapSync {
         let mut keys = Vec::new();
         let mut values = Vec::new();
         for (port, _) in &delta.changed {
-            if let Some(old) = self.ports.get(port)
+            if let Some(old) = self.frontend_entries.get(port)
                 && old.flags & THROUGH_NETFILTER == 0
                 && self.uses_netfilter(port)
             {
-                keys.push(key(port));
+                keys.push(frontend_key(port));
                 values.push(Frontend { flags: old.flags | THROUGH_NETFILTER, ..*old });
             }
         }
@@ -526,11 +581,12 @@ impl MapSync {
         }
 
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
-        self.ports.extend(keys.iter().map(port).zip(values));
+        self.frontend_entries.extend(keys.iter().map(frontend_port).zip(values));
         self.update_cache(maps, &keys, &[])
     }
 
-    /// Updates `FRONTENDS` and its cache. Returns the number of changed entries.
+    /// Writes the changed frontends to `FRONTENDS` and removes those that are gone. Also updates the map's lookup cache
+    /// and the agent's copy (`frontend_entries`), and frees unused ids. Returns the number of changed entries.
     pub(super) fn switch_frontends(
         &mut self,
         maps: &mut Maps,
@@ -538,38 +594,41 @@ impl MapSync {
     ) -> Result<usize, SyncError> {
         let mut keys = Vec::new();
         let mut values = Vec::new();
+        // The old entries whose ids become free. A frontend gets a new id when its table size changes.
         let mut replaced_entries = Vec::new();
         for (port, frontend) in changed {
-            let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
+            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
             let value = self.frontend_entry(port, frontend, id);
-            let previous = self.ports.get(port).copied();
+            let previous = self.frontend_entries.get(port).copied();
             if previous == Some(value) {
                 continue;
             }
 
             let has_new_id = previous.is_none_or(|previous| previous.id != id);
-            if has_new_id && self.frontends.take_reused(id) {
+            if has_new_id && self.frontend_ids.take_reused(id) {
                 counters::clear(&mut maps.frontend_stats, id);
             }
             if has_new_id && let Some(previous) = previous {
                 replaced_entries.push((*port, previous));
             }
-            keys.push(key(port));
+            keys.push(frontend_key(port));
             values.push(value);
         }
 
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
         for (key, value) in keys.iter().zip(&values) {
-            self.ports.insert(port(key), *value);
+            self.frontend_entries.insert(frontend_port(key), *value);
         }
 
         for port in gone {
-            ignore_missing(maps.frontends.remove(&key(port))).map_err(map_error("FRONTENDS"))?;
+            ignore_missing(maps.frontends.remove(&frontend_key(port)))
+                .map_err(map_error("FRONTENDS"))?;
             self.incomplete_frontends.remove(port);
             self.deleted_ports.insert(*port);
-            replaced_entries.extend(self.ports.remove_entry(port));
+            replaced_entries.extend(self.frontend_entries.remove_entry(port));
         }
 
+        // An id is free only when the cache no longer refers to it either.
         self.update_cache(maps, &keys, gone)?;
         for (port, entry) in replaced_entries {
             self.release_frontend_id(port, &entry);
@@ -579,23 +638,28 @@ impl MapSync {
 
     /// A frontend's value in `FRONTENDS`. Its table must be installed.
     fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
-        // The service proxy may have connections that were never recorded here, or were evicted.
-        let is_shared_with_host = frontend.host_address || frontend.delegated.is_some();
+        let is_left_to_proxy = frontend.delegated.is_some();
+        // At a host's own address, or a port that is left to the service proxy, the kernel may have connections for
+        // which there is no flow record. Unknown packets must therefore pass to it.
+        let is_shared_with_host = frontend.host_address || is_left_to_proxy;
         let is_service = self.service_ports.contains_key(port);
         let proxy_serves_pods = is_service && !self.options.redirects_pods;
         let has_affinity = frontend.affinity == Affinity::ClientIp;
 
-        let spec = self.specs.get(&id);
-        let may_switch_backend = matches!(port, (_, _, Protocol::Tcp))
-            && frontend.delegated.is_none()
-            && !frontend.all_down
-            && !(is_service && has_affinity);
+        let spec = self.installed_specs.get(&id);
+        // A refused TCP connection can be retried with another backend, unless the proxy selects the backend, all
+        // backends fail their health checks, or a Service's client must stay with its backend.
+        let is_tcp = matches!(port, (_, _, Protocol::Tcp));
+        let keeps_clients = is_service && has_affinity;
+        let may_retry_elsewhere =
+            is_tcp && !is_left_to_proxy && !frontend.all_down && !keeps_clients;
         let has_spare_backend =
-            may_switch_backend && spec.is_some_and(|spec| spec.has_spare_backend());
-        let is_empty = spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
+            may_retry_elsewhere && spec.is_some_and(|spec| spec.has_spare_backend());
+        let has_no_serving_backend =
+            spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
 
         let flags = flag_if(CLIENT_AFFINITY, has_affinity)
-            | flag_if(AWAITS_BACKEND, is_empty && frontend.awaits_backend())
+            | flag_if(AWAITS_BACKEND, has_no_serving_backend && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
             | flag_if(HOST_ADDRESS, is_shared_with_host)
             | flag_if(FROM_NODE, frontend.from_node)
@@ -615,19 +679,21 @@ impl MapSync {
         }
     }
 
-    /// Whether the port belongs to a Service with policy Cluster.
+    /// Whether this node's service proxy can reach all backends of the port. That holds for a Service with
+    /// `externalTrafficPolicy: Cluster`. The policy `Local` forbids source NAT, and so shows as [`NatSource::Nobody`].
     pub(super) fn proxy_can_serve(&self, port: &TransportAddr) -> bool {
         let service_port = self.service_ports.get(port);
         service_port.is_some_and(|balancer| balancer.nat_source != NatSource::Nobody)
     }
 
-    /// The outer map keeps the old table until the id is reused, because each removal waits for an RCU grace period.
+    /// Frees the id of a frontend's old `entry`, and forgets which Maglev table is installed for it. The table itself
+    /// stays in the kernel until the id is reused, because removing it would wait for an RCU grace period.
     fn release_frontend_id(&mut self, port: TransportAddr, entry: &Frontend) {
         if let Some(size) = TableSize::from_slots(entry.slots)
-            && let Some(id) = self.frontends.release(&(port, size))
+            && let Some(id) = self.frontend_ids.release(&(port, size))
         {
-            self.specs.remove(&id);
-            self.leftover_tables.remove(&id);
+            self.installed_specs.remove(&id);
+            self.inherited_tables.remove(&id);
         }
     }
 
@@ -640,16 +706,20 @@ impl MapSync {
     ) -> Result<(), SyncError> {
         let mut entries = Vec::new();
         if self.frontend_cache.are_unknown() {
-            entries.extend(self.ports.iter().map(|(port, frontend)| (key(port), *frontend)));
+            entries.extend(
+                self.frontend_entries
+                    .iter()
+                    .map(|(port, frontend)| (frontend_key(port), *frontend)),
+            );
         } else {
             for key in changed {
-                if let Some(frontend) = self.ports.get(&port(key)) {
+                if let Some(frontend) = self.frontend_entries.get(&frontend_port(key)) {
                     entries.push((*key, *frontend));
                 }
             }
         }
 
-        let gone: Vec<_> = gone.iter().map(key).collect();
+        let gone: Vec<_> = gone.iter().map(frontend_key).collect();
         Ok(self.frontend_cache.update(maps, &entries, &gone)?)
     }
 }
@@ -658,6 +728,8 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
+/// The array of maps that holds the Maglev tables of the default size, or else the one for all other sizes, with its
+/// name.
 fn outer_map(maps: &Maps, is_default_size: bool) -> Outer<'_> {
     if is_default_size {
         (maps.tables.fd().as_fd(), "TABLES")
@@ -666,14 +738,15 @@ fn outer_map(maps: &Maps, is_default_size: bool) -> Outer<'_> {
     }
 }
 
-pub(crate) fn key((address, port, protocol): &TransportAddr) -> FrontendKey {
+pub(crate) fn frontend_key((address, port, protocol): &TransportAddr) -> FrontendKey {
     FrontendKey { address: (*address).into(), port: *port, protocol: *protocol as u16, pad: 0 }
 }
 
-pub(crate) fn port(key: &FrontendKey) -> TransportAddr {
+pub(crate) fn frontend_port(key: &FrontendKey) -> TransportAddr {
     (key.address.to_ip(), key.port, protocol_of(key.protocol))
 }
 
+/// Converts an IP protocol number from a map entry. Anything but UDP and SCTP is taken as TCP.
 pub(super) fn protocol_of(number: u16) -> Protocol {
     match number {
         number if number == Protocol::Udp as u16 => Protocol::Udp,

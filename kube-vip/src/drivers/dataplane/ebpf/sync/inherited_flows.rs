@@ -19,6 +19,7 @@ pub(super) type UsedSlots = BTreeMap<u32, BTreeSet<u32>>;
 
 type Frontends = BTreeMap<TransportAddr, Frontend>;
 
+/// Finds the Maglev slots to which this host's established flows hash, by frontend id.
 pub(super) fn used_slots(
     tables: &FlowTables,
     frontends: &Frontends,
@@ -29,6 +30,7 @@ pub(super) fn used_slots(
     Ok(used)
 }
 
+/// Adds the Maglev slot of each established flow of IP version `V` to `used`, under its frontend's id.
 fn add_slots<V: Version>(
     tables: &FlowTables,
     frontends: &Frontends,
@@ -43,6 +45,8 @@ fn add_slots<V: Version>(
     })
 }
 
+/// The slot of a frontend's Maglev table to which a flow hashes. With session affinity, only the client's address is
+/// hashed.
 fn slot(frontend: &Frontend, flow: &Flow) -> Option<u32> {
     let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
         hash::of_flow(frontend.seed, flow.client, flow.vip, flow.protocol)?

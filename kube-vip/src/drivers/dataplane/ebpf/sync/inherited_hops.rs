@@ -21,8 +21,9 @@ impl InheritedHops {
         self.entries.insert(id, (node, now + LIFETIME));
     }
 
-    /// Gives a host without a next hop its inherited ones.
-    pub(super) fn complete(&mut self, id: u32, node: &mut Node) {
+    /// If this agent has not resolved a next hop to the host `node` yet, fills in the ones that the previous agent had
+    /// under the same `id`. Those are forgotten once the host has its own, or the id belongs to another host.
+    pub(super) fn fill_in_if_unresolved(&mut self, id: u32, node: &mut Node) {
         let Some((old, _)) = self.entries.get(&id) else { return };
         let is_same_host = old.v4 == node.v4 && old.v6 == node.v6;
         let is_unresolved = node.hop4.ifindex == 0 && node.hop6.ifindex == 0;

@@ -10,7 +10,7 @@ use crate::plan::{DataPlane, Grant};
 pub(super) const NO_LEASE: u32 = u32::MAX;
 
 /// A lease's index, its VIP, and its grant if this host holds it.
-pub(crate) type Placed = (u32, IpAddr, Option<Grant>);
+pub(crate) type LeaseAssignment = (u32, IpAddr, Option<Grant>);
 
 impl MapSync {
     /// Allocates a lease index for every VIP.
@@ -18,23 +18,28 @@ impl MapSync {
     /// # Errors
     ///
     /// `LEASES` is full.
-    pub fn number_leases(&mut self, desired: &DataPlane) -> Result<Vec<Placed>, SyncError> {
+    pub fn number_leases(
+        &mut self,
+        desired: &DataPlane,
+    ) -> Result<Vec<LeaseAssignment>, SyncError> {
         let all: Vec<IpAddr> = desired.vips.keys().copied().collect();
         self.assign_lease_indices(&all, desired)
     }
 
-    /// Allocates lease indices for the given VIPs.
+    /// Gives each VIP among `addresses` an index into the eBPF map `LEASES`, which holds the deadline until which this
+    /// host may answer for it. Returns each VIP with its index, and its grant if the election has given it to this
+    /// host.
     pub(crate) fn assign_lease_indices(
         &mut self,
         addresses: &[IpAddr],
         desired: &DataPlane,
-    ) -> Result<Vec<Placed>, SyncError> {
+    ) -> Result<Vec<LeaseAssignment>, SyncError> {
         // Keep a previous agent's indices, which the running programs still use.
-        for (vip, index) in std::mem::take(&mut self.leftover_leases) {
-            if desired.has_lease(&vip) && self.leases.get(&vip).is_none() {
-                self.leases.adopt(vip, index);
+        for (vip, index) in std::mem::take(&mut self.inherited_lease_indices) {
+            if desired.has_lease(&vip) && self.lease_indices.get(&vip).is_none() {
+                self.lease_indices.adopt(vip, index);
             } else {
-                self.leftover_leases.insert(vip, index);
+                self.inherited_lease_indices.insert(vip, index);
             }
         }
 
@@ -43,14 +48,15 @@ impl MapSync {
             if let Some(vip) = desired.vips.get(address)
                 && !vip.host_address
             {
-                let index = self.leases.get_or_take(address, "VIPs")?;
+                let index = self.lease_indices.get_or_take(address, "VIPs")?;
                 leases.push((index, *address, vip.grant));
             }
         }
         Ok(leases)
     }
 
-    /// The sorted addresses whose plan may differ from the maps.
+    /// The VIPs whose plan may differ from the maps, in ascending order. After a complete update, these are just the
+    /// changed ones. Otherwise they are all planned VIPs, and all that still have a lease index.
     pub(crate) fn changed_vips(&self, desired: &DataPlane) -> Vec<IpAddr> {
         if self.is_synced
             && let Some(applied) = &self.applied_vips
@@ -58,12 +64,13 @@ impl MapSync {
             return applied.vips.changes(&desired.vips).map(|change| *change.key).collect();
         }
 
-        let leased = self.leases.iter().map(|(vip, _)| vip);
+        let leased = self.lease_indices.iter().map(|(vip, _)| vip);
         let all: BTreeSet<IpAddr> = leased.chain(desired.vips.keys()).copied().collect();
         all.into_iter().collect()
     }
 
-    /// The given addresses that no longer have a lease, with their old indices.
+    /// Those of `addresses` that have an index into the eBPF map `LEASES`, but no longer need one according to the
+    /// plan. Each comes with that index.
     pub(crate) fn lost_leases(
         &self,
         addresses: &[IpAddr],
@@ -72,7 +79,7 @@ impl MapSync {
         let mut lost = Vec::new();
         for vip in addresses {
             if !desired.has_lease(vip)
-                && let Some(index) = self.leases.get(vip)
+                && let Some(index) = self.lease_indices.get(vip)
             {
                 lost.push((*vip, index));
             }

@@ -51,7 +51,7 @@ use kube_vip_common::vip::Vip;
 use tracing::info;
 
 use self::absent_nodes::AbsentNodes;
-use self::addresses::{VipInputs, closed_ports};
+use self::addresses::{FORCE_FILTER_REBUILD, VipInputs, closed_ports};
 use self::adoption::Adoption;
 use self::affinities::Affinities;
 use self::backend_refs::RefCounts;
@@ -61,9 +61,9 @@ use self::deliveries::Deliveries;
 use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
-pub(super) use self::frontends::{key as frontend_key, port as frontend_port};
+pub(super) use self::frontends::{frontend_key, frontend_port};
 use self::inherited_hops::InheritedHops;
-pub(crate) use self::leases::Placed;
+pub(crate) use self::leases::LeaseAssignment;
 use self::proxy_sessions::ProxyPods;
 use self::unrouted::Unrouted;
 use super::counters::TrafficReader;
@@ -104,17 +104,17 @@ pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
 
 /// Writes the maps, and tracks their contents in order to write only changes.
 pub struct MapSync {
-    nodes: Ids<String>,
+    node_ids: Ids<String>,
     node_values: BTreeMap<u32, Node>,
     /// A previous agent's nodes that have not been matched to the plan yet.
-    leftover_nodes: BTreeMap<u32, Node>,
+    inherited_nodes: BTreeMap<u32, Node>,
     inherited_hops: InheritedHops,
     /// The entries that found no room in the last update of `NODES` and its indexes.
     omitted_paths: usize,
     far_nodes: FarNodes,
     peers: BTreeMap<MacAddress, u32>,
     peer_ips: BTreeMap<IpAddr, u32>,
-    backends: Ids<TransportAddr>,
+    backend_ids: Ids<TransportAddr>,
     /// Reference counts, by backend id.
     ref_counts: Vec<RefCounts>,
     /// The tables that `ref_counts` currently counts.
@@ -122,22 +122,23 @@ pub struct MapSync {
     /// The backends flagged `DOWN` in the map.
     down: BTreeSet<TransportAddr>,
     /// A change of size is a new table, so the size is part of the identity.
-    frontends: Ids<(TransportAddr, TableSize)>,
+    frontend_ids: Ids<(TransportAddr, TableSize)>,
     /// The contents of `FRONTENDS`.
-    ports: BTreeMap<TransportAddr, Frontend>,
+    frontend_entries: BTreeMap<TransportAddr, Frontend>,
     /// The last applied frontends; empty after a restart or a failed update.
     applied_frontends: CowMap<TransportAddr, Arc<plan::Frontend>>,
     /// The applied frontends with their tables, for snapshots.
-    balanced: CowMap<TransportAddr, FrontendSnapshot>,
+    frontend_snapshots: CowMap<TransportAddr, FrontendSnapshot>,
     /// The frontends with a backend on a node that is not known yet.
     incomplete_frontends: BTreeSet<TransportAddr>,
     /// The last update completed, so the next can be incremental.
     is_synced: bool,
     /// The contents of `SOURCE_RANGES`.
-    sources: BTreeSet<source_ranges::Range>,
+    source_ranges: BTreeSet<source_ranges::TrieKey>,
     unrouted: Unrouted,
     frontend_cache: FrontendCache,
-    specs: BTreeMap<u32, Arc<TableSpec>>,
+    /// The inputs of the installed tables, by frontend id.
+    installed_specs: BTreeMap<u32, Arc<TableSpec>>,
     /// Hosts that histories in the tables may name.
     history_hosts: BTreeSet<u32>,
     /// The input of the next update.
@@ -145,9 +146,9 @@ pub struct MapSync {
     /// What the histories in the tables follow.
     absent_nodes: AbsentNodes,
     /// The hosts of [`OpenFlows::ahead`] that the histories name.
-    hosts_ahead: BTreeSet<u32>,
+    hosts_with_unknown_pods: BTreeSet<u32>,
     /// Frontends whose table is an earlier agent's.
-    leftover_tables: BTreeSet<u32>,
+    inherited_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
     /// The inputs from which `vips` was last written.
     applied_vips: Option<VipInputs>,
@@ -155,13 +156,13 @@ pub struct MapSync {
     nat_sources: BTreeSet<IpAddr>,
     /// The number of addresses removed since `FILTER` was rebuilt, whose bits are still set.
     stale_bits: usize,
-    leases: Ids<IpAddr>,
+    lease_indices: Ids<IpAddr>,
     /// The lease indices found in a previous agent's maps.
-    leftover_leases: BTreeMap<IpAddr, u32>,
+    inherited_lease_indices: BTreeMap<IpAddr, u32>,
     /// Current and former local backends. Connections to a removed backend continue, so its replies must still be
     /// rewritten.
-    served: BTreeSet<TransportAddr>,
-    /// The size of `served` at which its unused entries are removed.
+    known_local_backends: BTreeSet<TransportAddr>,
+    /// The size of `known_local_backends` at which its unused entries are removed.
     sweep_at: usize,
     adoption: Adoption,
     proxy_pods: ProxyPods,
@@ -224,7 +225,7 @@ fn flag_if(flag: u32, condition: bool) -> u32 {
 
 impl MapSync {
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
-        [("frontends", self.frontends.usage()), ("backends", self.backends.usage())]
+        [("frontends", self.frontend_ids.usage()), ("backends", self.backend_ids.usage())]
     }
 
     /// Creates the state for empty maps.
@@ -234,41 +235,41 @@ impl MapSync {
     /// Querying the `TABLE` map failed.
     pub fn new(maps: &Maps, limits: &Limits) -> Result<Self, SyncError> {
         Ok(Self {
-            nodes: Ids::new(u32::from(THIS_NODE) + 1, maps.nodes.len()),
+            node_ids: Ids::new(u32::from(THIS_NODE) + 1, maps.nodes.len()),
             node_values: BTreeMap::new(),
-            leftover_nodes: BTreeMap::new(),
+            inherited_nodes: BTreeMap::new(),
             inherited_hops: InheritedHops::default(),
             omitted_paths: 0,
             far_nodes: FarNodes::default(),
             peers: BTreeMap::new(),
             peer_ips: BTreeMap::new(),
             // Id 0 means no backend.
-            backends: Ids::new(1, limits.backends),
+            backend_ids: Ids::new(1, limits.backends),
             ref_counts: Vec::new(),
             counted_tables: BTreeMap::new(),
             down: BTreeSet::new(),
-            frontends: Ids::new(0, limits.frontends),
-            ports: BTreeMap::new(),
+            frontend_ids: Ids::new(0, limits.frontends),
+            frontend_entries: BTreeMap::new(),
             applied_frontends: CowMap::new(),
-            balanced: CowMap::new(),
+            frontend_snapshots: CowMap::new(),
             incomplete_frontends: BTreeSet::new(),
             is_synced: false,
-            sources: BTreeSet::new(),
+            source_ranges: BTreeSet::new(),
             unrouted: Unrouted::default(),
             frontend_cache: FrontendCache::default(),
-            specs: BTreeMap::new(),
+            installed_specs: BTreeMap::new(),
             history_hosts: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
-            hosts_ahead: BTreeSet::new(),
-            leftover_tables: BTreeSet::new(),
+            hosts_with_unknown_pods: BTreeSet::new(),
+            inherited_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
             applied_vips: None,
             nat_sources: BTreeSet::new(),
             stale_bits: 0,
-            leases: Ids::new(0, LEASES as u32),
-            leftover_leases: BTreeMap::new(),
-            served: BTreeSet::new(),
+            lease_indices: Ids::new(0, LEASES as u32),
+            inherited_lease_indices: BTreeMap::new(),
+            known_local_backends: BTreeSet::new(),
             sweep_at: former_backends::SWEEP_AFTER,
             adoption: Adoption::default(),
             proxy_pods: ProxyPods::new(),
@@ -292,17 +293,19 @@ impl MapSync {
         self.progress = Box::new(progress);
     }
 
-    /// Takes effect with the next [`apply`](Self::apply).
+    /// Passes on what is known about the hosts that may have open flows, and the ports of the Services. Both take
+    /// effect with the next [`apply`](Self::apply).
     pub(crate) fn set_open_flows(&mut self, flows: OpenFlows, view: &View) {
         self.open_flows = flows;
         self.service_ports = view.ports.clone();
     }
 
-    /// Takes effect with the next [`apply`](Self::apply).
+    /// Sets the parts of earlier plans that the next [`apply`](Self::apply) keeps in the maps.
     pub(super) fn set_retained(&mut self, retained: Retained) {
         self.retained = retained;
     }
 
+    /// Reports whether more than half of the frontend or backend ids are in use, and whether the last update completed.
     pub(super) fn state(&self) -> MapState {
         let is_crowded = self.usage().iter().any(|(_, (used, capacity))| 2 * used > *capacity);
         MapState { is_crowded, is_synced: self.is_synced }
@@ -319,24 +322,26 @@ impl MapSync {
     }
 
     pub(crate) fn has_frontends(&self) -> bool {
-        !self.ports.is_empty()
+        !self.frontend_entries.is_empty()
     }
 
     /// A frontend's index into `FRONTEND_STATS`.
     pub fn frontend_id(&self, port: &TransportAddr) -> Option<u32> {
-        self.ports.get(port).map(|frontend| frontend.id)
+        self.frontend_entries.get(port).map(|frontend| frontend.id)
     }
 
     /// A backend's index into `BACKEND_STATS`.
     pub fn backend_id(&self, backend: &TransportAddr) -> Option<u32> {
-        self.backends.get(backend)
+        self.backend_ids.get(backend)
     }
 
+    /// Creates a reader for the traffic counters. It has its own copy of the current ids, so it can be used while the
+    /// maps are being updated.
     pub(crate) fn traffic(&self, maps: &Maps) -> TrafficReader {
         TrafficReader {
             maps: Some(Arc::clone(&maps.traffic)),
-            frontends: self.frontends.all(),
-            backends: self.backends.all(),
+            frontends: self.frontend_ids.all(),
+            backends: self.backend_ids.all(),
             shared: self.ref_counts.iter().map(|uses| uses.is_shared()).collect(),
         }
     }
@@ -357,7 +362,7 @@ impl MapSync {
         if !was_synced {
             // The maps may hold a partial update, so resynchronise everything.
             self.applied_frontends = CowMap::default();
-            self.balanced = CowMap::default();
+            self.frontend_snapshots = CowMap::default();
             self.ref_counts.clear();
             self.counted_tables.clear();
             self.applied_vips = None;
@@ -372,8 +377,9 @@ impl MapSync {
         Ok(changes)
     }
 
-    /// Completes [`apply`](Self::apply) once the programs are attached.
-    pub(crate) fn finish_adoption(
+    /// Completes [`apply`](Self::apply) once the programs are attached, by recording the connections that the service
+    /// proxy has accepted at the new ports until then.
+    pub(crate) fn adopt_late_proxy_connections(
         &mut self,
         maps: &Maps,
         desired: &DataPlane,
@@ -391,10 +397,10 @@ impl MapSync {
     fn pack(&mut self) {
         self.frontend_cache.pack();
         pack(&mut self.counted_tables);
-        pack(&mut self.ports);
-        pack(&mut self.specs);
+        pack(&mut self.frontend_entries);
+        pack(&mut self.installed_specs);
         pack(&mut self.vips);
-        pack(&mut self.served);
+        pack(&mut self.known_local_backends);
         self.ref_counts.shrink_to_fit();
     }
 
@@ -405,11 +411,15 @@ impl MapSync {
 
     /// Makes the next [`apply`](Self::apply) rebuild `FILTER`.
     pub(crate) fn audit(&mut self) {
-        self.stale_bits = usize::MAX;
+        self.stale_bits = FORCE_FILTER_REBUILD;
     }
 
-    /// Adds the new entries, switches the frontends over, then removes what is unused. `changed_vips` lists the VIPs
-    /// whose plan may differ. `was_synced` is false if the maps may hold a partial update.
+    /// Brings the maps up to date in three phases, so that no packet meets a missing entry: adds the new entries,
+    /// switches the frontends over, and then removes what is unused.
+    ///
+    /// `changed_vips` lists the VIPs whose plan may differ. `closed_port` is a local port without a listener, to which
+    /// the programs deliver segments that the kernel should reset. `was_synced` is false if the maps may hold a partial
+    /// update.
     fn write_changes(
         &mut self,
         maps: &mut Maps,
@@ -420,66 +430,81 @@ impl MapSync {
     ) -> Result<Changes, SyncError> {
         let settings = self.settings(desired, closed_port);
         maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
-        maps.flow_tables.set_service_proxy(desired.clients.leaves_udp);
+        // The plan leaves UDP sockets alone exactly if the host runs a service proxy such as kube-proxy.
+        let has_service_proxy = desired.clients.leaves_udp;
+        maps.flow_tables.set_service_proxy(has_service_proxy);
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
 
+        // Find the changed frontends, and add their backends. Those that netfilter translates also need DNAT rules.
         let expired = std::mem::take(&mut self.retained.expired);
         let outdated = self.deliveries.take_outdated(desired);
         let delta = self.delta(desired, expired, outdated, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
-        let delivery_removals = self.add_deliveries(&delta, &specs);
-        let leaving_fast_path = self.udp_ports_leaving_fast_path(&delta);
+        let dnat_rule_removals = self.add_deliveries(&delta, &specs);
+        let switching_to_netfilter = self.udp_ports_switching_to_netfilter(&delta);
 
-        self.adopt_new_ports(maps, desired, &delta)?;
+        // Add the addresses that the programs must recognise: the VIPs and those of the local backends.
+        self.adopt_proxy_connections(maps, desired, &delta)?;
         self.sweep_former_backends(maps, desired, closed_port);
-        let local_backends = self.served_locally(&specs);
+        let local_backends = self.local_backends_and_translated_ports(&specs);
         self.assign_lease_indices(changed_vips, desired)?;
-        let served = local_backends.into_iter().chain(closed_ports(desired, closed_port));
-        let (written_vips, unwanted_vips) = self.add_vips(maps, desired, changed_vips, served)?;
+        let backends_and_closed_ports =
+            local_backends.into_iter().chain(closed_ports(desired, closed_port));
+        let (written_vips, unwanted_vips) =
+            self.add_vips(maps, desired, changed_vips, backends_and_closed_ports)?;
         self.watch_proxy_replies(maps, &delta)?;
 
+        // Switch the frontends to their new tables.
         let changes = self.update_frontends(maps, desired, &delta, &specs, was_synced)?;
-        // `HAS_UNATTENDED_PEER` must stay set until a peer whose agent has returned is back in the tables.
         self.clear_unattended_flag(maps, settings)?;
         self.update_snapshot_frontends(&delta);
 
-        udp_flows::end_dropped_flows(maps, &leaving_fast_path)?;
+        // End the UDP flows that cannot work any more, so that their next datagram starts afresh.
+        udp_flows::end_flows_dropped_by_firewall(maps, &switching_to_netfilter)?;
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
-        self.deliveries.write(delivery_removals);
+        self.deliveries.write(dnat_rule_removals);
         self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
         for (vip, _) in self.lost_leases(changed_vips, desired) {
-            self.leases.release(&vip);
+            self.lease_indices.release(&vip);
         }
         Ok(Changes { vips: written_vips + unwanted_vips.len(), ..changes })
     }
 
-    /// Begins to adopt the existing connections of the frontends that the maps do not have yet.
-    fn adopt_new_ports(
+    /// Records the connections that the service proxy (such as kube-proxy) already has at the frontends that are new to
+    /// the maps, so that the programs leave those connections to it.
+    fn adopt_proxy_connections(
         &mut self,
         maps: &Maps,
         desired: &DataPlane,
         delta: &Delta,
     ) -> Result<(), SysError> {
         let changed = delta.changed.iter().map(|(port, _)| *port);
-        let new_ports = changed.filter(|port| !self.ports.contains_key(port));
+        let new_ports = changed.filter(|port| !self.frontend_entries.contains_key(port));
         let last_owned = &self.open_flows.last_owned;
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.deleted_ports, last_owned)
     }
 
-    /// The local backends in `specs`, and the ports that count as one at their own address because the service proxy
-    /// or netfilter translates them.
-    fn served_locally(&self, specs: &[(TransportAddr, Arc<TableSpec>)]) -> Vec<TransportAddr> {
+    /// The addresses to which this host delivers balanced packets. These are the local backends in `specs`, and also
+    /// some frontends: if the service proxy or netfilter does the DNAT, the programs deliver to the frontend's own
+    /// address.
+    fn local_backends_and_translated_ports(
+        &self,
+        specs: &[(TransportAddr, Arc<TableSpec>)],
+    ) -> Vec<TransportAddr> {
         let mut local = local_backends(specs);
-        local.extend(&self.adoption.ports);
+        // At these new frontends, the service proxy still has open connections.
+        local.extend(&self.adoption.ports_with_connections);
         local.extend(specs.iter().map(|(port, _)| *port).filter(|port| self.uses_netfilter(port)));
         local
     }
 
-    /// Rewrites `settings` without [`HAS_UNATTENDED_PEER`] if that flag no longer applies.
+    /// Clears [`HAS_UNATTENDED_PEER`], which says that a peer's programs run without an agent, if all peers have an
+    /// agent again. Call this after updating the Maglev tables, because the flag must stay set until such a peer is
+    /// back in them.
     fn clear_unattended_flag(&self, maps: &mut Maps, settings: Settings) -> Result<(), SyncError> {
         if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
             let flags = settings.flags & !HAS_UNATTENDED_PEER;
@@ -490,7 +515,8 @@ impl MapSync {
         Ok(())
     }
 
-    /// Updates the frontends and their tables, then releases unused backends.
+    /// Switches the frontends to new Maglev tables that are built from `specs`, and then releases the backends that no
+    /// table uses. Whatever a table or frontend refers to is written before it, and removed after it.
     fn update_frontends(
         &mut self,
         maps: &mut Maps,
@@ -499,50 +525,69 @@ impl MapSync {
         specs: &[(TransportAddr, Arc<TableSpec>)],
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
+        // Write what the new tables need: the node indices that are too large for a slot, and the entries that keep
+        // clients with session affinity on their backends.
         let moved_backends = self.far_nodes.add(maps, specs)?;
         let affinity_entries = self.add_affinities(maps, delta, specs)?;
 
         let running_nodes = self.running_nodes(desired);
-        // A host may have left or stopped, so forget the UDP sessions that it has reported.
+        // If a host that the old tables may name has left or stopped, forget the UDP sessions that it has reported.
         if !was_synced || !self.history_hosts.is_subset(&running_nodes) {
             udp_flows::retain_hosts(maps, &running_nodes)?;
         }
 
-        self.leave_fast_path(maps, delta)?;
+        // Install the tables.
+        self.switch_to_netfilter(maps, delta)?;
         let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &running_nodes)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
-        let touched = self.update_ref_counts(specs, &delta.gone, was_synced);
-        self.mark_down(maps, &touched)?;
+        let affected_backends = self.update_ref_counts(specs, &delta.gone, was_synced);
+        self.mark_down(maps, &affected_backends)?;
 
-        let ranges_may_change = !was_synced || delta.restricted || self.unrouted.has_changed;
-        let sources = if ranges_may_change { Some(self.add_sources(maps, desired)?) } else { None };
+        // Update the frontends' entries. Their allowed source ranges share a map with the networks to which this host
+        // has no route, so a change of either rewrites it.
+        let ranges_may_change =
+            !was_synced || delta.affects_source_ranges || self.unrouted.has_changed;
+        let wanted_ranges =
+            if ranges_may_change { Some(self.add_sources(maps, desired)?) } else { None };
         let frontends = self.switch_frontends(maps, delta)?;
         self.remove_affinities(maps, affinity_entries)?;
-        if let Some(sources) = sources {
-            self.remove_sources(maps, sources)?;
+        if let Some(wanted_ranges) = wanted_ranges {
+            self.remove_sources(maps, wanted_ranges)?;
         }
 
+        // Clean up after the backends that have left or are draining.
         self.end_udp_flows(maps, desired, delta, was_synced)?;
-        self.drains.update_timers(&self.served, &touched);
-        self.release_backends(maps, &touched)?;
+        self.drains.update_timers(&self.known_local_backends, &affected_backends);
+        self.release_backends(maps, &affected_backends)?;
         self.drains.expire(maps, desired)?;
         Ok(Changes { tables, frontends, vips: 0 })
     }
 
-    /// A peer whose agent has returned counts until the tables have it again. Only visits find its sessions meanwhile.
+    /// Whether a peer is "unattended": its programs run without an agent, so it cannot report its UDP sessions.
+    ///
+    /// A peer whose agent has returned still counts until the installed tables include it again. Until then, its
+    /// sessions are found only by sending unknown datagrams to their slot's previous hosts.
     fn has_unattended_peer(&self) -> bool {
-        !self.open_flows.unattended.is_empty() || !self.absent_nodes.unattended.is_empty()
+        !self.open_flows.unattended.is_empty() || !self.absent_nodes.without_agent.is_empty()
     }
 
+    /// Computes [`Settings::flags`], the global switches of the programs.
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let local = desired.local().map(|(name, _)| Symbol::from(name));
         let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
         let translates = owns_vip || desired.replicates;
-        let can_exclude = self.options.has_peers || self.options.is_plain_host || owns_vip;
+        // A Kubernetes node that cannot report a failing backend to peers can exclude it only if it owns a VIP.
+        let can_exclude_backends = self.options.has_peers || self.options.is_plain_host || owns_vip;
+        // Side devices are the interfaces other than uplinks that run the balancer.
         let has_side_devices = desired.reply_devices.values().any(plan::is_side_device);
+        // No other host sees local connections to a locally assigned VIP, so they must be redirected even without an
+        // agent.
+        let has_assigned_vip = desired.vips.values().any(|vip| vip.held);
+        let is_partitioned_from_peers = desired.cut_off;
 
+        // ICMP errors are always rate-limited. `HAS_UNATTENDED_PEER` means that a peer's programs run without an agent.
         LIMITS_ERRORS
             | self.affinities.flag()
             | flag_if(LOG, desired.logging)
@@ -551,17 +596,18 @@ impl MapSync {
             | flag_if(TRANSLATES, translates)
             | flag_if(REPLICATES, desired.replicates)
             | flag_if(HAS_UNATTENDED_PEER, self.has_unattended_peer())
-            | flag_if(REDIRECT_WITHOUT_AGENT, desired.vips.values().any(|vip| vip.held))
+            | flag_if(REDIRECT_WITHOUT_AGENT, has_assigned_vip)
             | flag_if(ADDRESSES_EXPIRE, desired.addresses_expire)
             | flag_if(ROUTED_VIPS, desired.vips.values().any(|vip| vip.routed))
             | flag_if(ROUTES_EXPIRE, desired.routes_expire)
-            | flag_if(USES_NETFILTER, self.deliveries.is_possible())
+            | flag_if(USES_NETFILTER, self.deliveries.may_use_netfilter())
             | flag_if(LACKS_ROUTES, !self.unrouted.networks.is_empty())
             | flag_if(HAS_SIDE_DEVICES, has_side_devices)
-            | flag_if(PARTITIONED, desired.cut_off)
-            | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude)
+            | flag_if(PARTITIONED, is_partitioned_from_peers)
+            | flag_if(EXCLUDES_BACKENDS, self.options.outlier_detection && can_exclude_backends)
     }
 
+    /// Builds the programs' global settings from the plan. `closed_port` is the port used for TCP resets, or 0.
     fn settings(&self, desired: &DataPlane, closed_port: u16) -> Settings {
         Settings {
             flags: self.settings_flags(desired),

@@ -24,18 +24,24 @@ struct HopEncoder<'a> {
 }
 
 impl<'a> HopEncoder<'a> {
+    /// Creates an encoder for the next hops in `desired`. This node's own MAC address is the source on any interface
+    /// that is not an uplink.
     fn new(desired: &'a DataPlane) -> Self {
         let local_node = desired.nodes.values().find(|node| node.local);
         let local_hop = local_node.and_then(|node| node.hop4.as_ref());
         Self { desired, default_source: local_hop.map(|hop| hop.mac).unwrap_or_default() }
     }
 
+    /// Builds the `NODES` entry for the next hop `name`, through which backends are reached with NAT. Its addresses are
+    /// the NAT source addresses for that hop.
     fn nat_entry(&self, name: &str, hop: &NextHop) -> Node {
         let hop = self.encode(Some(hop));
         let (v4, v6) = first_addresses(self.desired.hop_sources.get(name).into_iter().flatten());
         Node { hop4: hop, hop6: hop, v4, v6, ..Node::default() }
     }
 
+    /// Converts a planned next hop to its form in the eBPF map `NODES`. An unresolved hop becomes the default value,
+    /// whose interface index is 0.
     fn encode(&self, hop: Option<&NextHop>) -> Hop {
         let Some(hop) = hop else { return Hop::default() };
         let source = uplink_mac(self.desired, hop).unwrap_or(self.default_source);
@@ -50,14 +56,16 @@ impl<'a> HopEncoder<'a> {
 }
 
 impl MapSync {
+    /// The index into the eBPF map `NODES` of a host, alternate path or next hop; `None` if it has none yet.
     pub(super) fn node_id(&self, desired: &DataPlane, name: &str) -> Option<u32> {
         match desired.nodes.get(name) {
             Some(node) if node.local => Some(u32::from(THIS_NODE)),
-            _ => self.nodes.get(&name.to_owned()),
+            _ => self.node_ids.get(&name.to_owned()),
         }
     }
 
-    /// Maps source MAC addresses to node ids.
+    /// Computes the contents of the eBPF map `PEERS`: for each source MAC address from which a host's frames arrive,
+    /// that host's node id.
     fn senders(&self, desired: &DataPlane) -> BTreeMap<MacAddress, u32> {
         let mut senders = BTreeMap::new();
         for (mac, name) in &desired.senders {
@@ -79,34 +87,39 @@ impl MapSync {
         senders
     }
 
-    /// Writes the entries of all hosts, detours and NAT next hops, and their indexes. Removes nothing.
+    /// Writes the entries of `NODES` for all hosts, alternate paths to hosts, and NAT next hops. Also writes the maps
+    /// that find a host by its IP or MAC address. Removes nothing.
     pub(super) fn add_nodes(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let encoder = HopEncoder::new(desired);
-        self.adopt_nodes(desired);
-        self.adopt_hops(desired, &encoder);
+        // Inherited tables and flows refer to a previous agent's node ids, so those are restored first.
+        self.restore_host_ids(desired);
+        self.restore_nat_hop_ids(desired, &encoder);
         self.inherited_hops.expire(Instant::now());
+        // Count anew the entries that find no room.
         self.omitted_paths = 0;
 
-        // Ranks follow name order, on which all hosts agree.
+        // A host's id is its index into `NODES`, and differs between hosts. Its rank is its position in name order, on
+        // which all hosts agree.
         for (rank, (name, node)) in (0..).zip(&desired.nodes) {
             let id = if node.local { Some(THIS_NODE.into()) } else { self.take_node_id(name) };
             let Some(id) = id else { continue };
 
             let mut entry = Node { rank, ..host_entry(node, &encoder) };
-            self.inherited_hops.complete(id, &mut entry);
+            self.inherited_hops.fill_in_if_unresolved(id, &mut entry);
             self.write_node(maps, id, entry)?;
             self.add_peer_ips(maps, node, id)?;
         }
 
         self.add_peer_macs(maps, desired)?;
         self.add_alternate_paths(maps, desired, &encoder)?;
-        self.add_hops(maps, desired, &encoder)
+        self.add_nat_hops(maps, desired, &encoder)
     }
 
+    /// Maps each IP address of a peer to its node `id` in the eBPF map `PEER_IPS`. Unchanged entries are skipped.
     fn add_peer_ips(
         &mut self,
         maps: &mut Maps,
@@ -127,6 +140,7 @@ impl MapSync {
         Ok(())
     }
 
+    /// Maps the hosts' source MAC addresses to their node ids in the eBPF map `PEERS`. Unchanged entries are skipped.
     fn add_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
         for (mac, id) in self.senders(desired) {
             if self.peers.get(&mac) == Some(&id) {
@@ -141,9 +155,12 @@ impl MapSync {
         Ok(())
     }
 
-    /// Without an id, only the backends on that path are left out. Each update tries again.
+    /// Returns the index into `NODES` for a host, alternate path or next hop, and allocates one if necessary.
+    ///
+    /// Returns `None` if the map is full. That is only counted, because it affects just the backends behind that entry,
+    /// and the next update tries again.
     fn take_node_id(&mut self, name: &String) -> Option<u32> {
-        let id = self.nodes.get_or_take(name, "nodes").ok();
+        let id = self.node_ids.get_or_take(name, "nodes").ok();
         if id.is_none() {
             self.omitted_paths += 1;
         }
@@ -168,12 +185,13 @@ impl MapSync {
         }
     }
 
+    /// A warning for the operator if the last update found no room in the node maps for some hosts or paths.
     pub(crate) fn capacity_warning(&self) -> Option<String> {
         if self.omitted_paths == 0 {
             return None;
         }
 
-        let (_, limit) = self.nodes.usage();
+        let (_, limit) = self.node_ids.usage();
         Some(format!(
             "{} paths to hosts exceed the limit of {limit}, and their backends get no connections; put \
              backends without an agent behind a router, which counts once",
@@ -182,10 +200,11 @@ impl MapSync {
     }
 
     /// Whether a node id denotes a NAT next hop instead of a host.
-    pub(super) fn is_hop(&self, id: u32) -> bool {
+    pub(super) fn is_nat_hop(&self, id: u32) -> bool {
         self.node_values.get(&id).is_some_and(|node| node.hop4.way == NAT)
     }
 
+    /// Writes an entry of the eBPF map `NODES`, unless it already has this value.
     fn write_node(&mut self, maps: &mut Maps, id: u32, value: Node) -> Result<(), SyncError> {
         if self.node_values.get(&id) != Some(&value) {
             maps.nodes.set(id, value, 0).map_err(map_error("NODES"))?;
@@ -194,7 +213,8 @@ impl MapSync {
         Ok(())
     }
 
-    /// Adds a `NODES` entry for each detour, which is an alternative path to a peer.
+    /// Adds a `NODES` entry for each detour, which is an alternative path to a peer. The entry is a copy of that
+    /// peer's, with other next hops.
     fn add_alternate_paths(
         &mut self,
         maps: &mut Maps,
@@ -217,7 +237,7 @@ impl MapSync {
     }
 
     /// Adds a `NODES` entry for each NAT next hop.
-    fn add_hops(
+    fn add_nat_hops(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
@@ -231,21 +251,25 @@ impl MapSync {
         Ok(())
     }
 
-    /// Restores the ids of a previous agent's NAT next hops, before a new host can take one.
-    fn adopt_hops(&mut self, desired: &DataPlane, encoder: &HopEncoder<'_>) {
+    /// Gives each NAT next hop the index into `NODES` at which a previous agent left an identical entry. Call this
+    /// before a new host can take that index.
+    fn restore_nat_hop_ids(&mut self, desired: &DataPlane, encoder: &HopEncoder<'_>) {
         for (name, hop) in &desired.hops {
             let entry = encoder.nat_entry(name, hop);
-            if let Some((&id, _)) = self.leftover_nodes.iter().find(|(_, old)| **old == entry) {
-                self.leftover_nodes.remove(&id);
-                self.nodes.adopt(name.clone(), id);
+            if let Some((&id, _)) = self.inherited_nodes.iter().find(|(_, old)| **old == entry) {
+                self.inherited_nodes.remove(&id);
+                self.node_ids.adopt(name.clone(), id);
             }
         }
     }
 
-    /// Restores the node ids of a previous agent. Unmatched ids stay reserved until nothing references them.
-    fn adopt_nodes(&mut self, desired: &DataPlane) {
+    /// Gives each host, and each alternate path to one, the index into `NODES` that it had under the previous agent.
+    /// Old entries are matched by their IP addresses. An index without a match stays reserved until nothing references
+    /// it.
+    fn restore_host_ids(&mut self, desired: &DataPlane) {
+        // Entries with the forwarding mode `NAT` are next hops, not hosts, and are restored separately.
         let old_hosts: Vec<_> =
-            self.leftover_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
+            self.inherited_nodes.extract_if(.., |_, node| node.hop4.way != NAT).collect();
         if old_hosts.is_empty() {
             return;
         }
@@ -262,13 +286,16 @@ impl MapSync {
             self.inherited_hops.insert(id, old, Instant::now());
             let host = by_address.get(&[old.v4.octets, old.v6.octets]);
             let name = host.and_then(|(name, node)| self.matching_path(desired, name, node, &old));
-            // A placeholder reserves an unmatched id. It cannot collide with a host id, which contains no newline.
+            // An unmatched index is reserved under a placeholder name. No real name can equal that, because none
+            // contains a newline.
             let name = name.unwrap_or_else(|| format!("\n{id}"));
-            self.nodes.adopt(name, id);
+            self.node_ids.adopt(name, id);
         }
     }
 
-    /// The name of the path, direct or detour, that best matches a host's old entry.
+    /// Finds which path to `host` a previous agent's entry `old` stood for: the direct path or a detour (an alternate
+    /// path). Among the paths without an id, returns the name of the one with the same interface and kind of next hop,
+    /// or else of the first.
     fn matching_path(
         &self,
         desired: &DataPlane,
@@ -283,7 +310,7 @@ impl MapSync {
             }
         }
         // A path that has an id has been matched already.
-        paths.retain(|(name, _)| self.nodes.get(name).is_none());
+        paths.retain(|(name, _)| self.node_ids.get(name).is_none());
 
         for &(name, hop) in &paths {
             if let Some(hop) = hop
@@ -296,7 +323,7 @@ impl MapSync {
         paths.first().map(|&(name, _)| name.clone())
     }
 
-    /// The ids of all desired nodes and detours, except stopped ones.
+    /// The node ids of all planned hosts and of the detours (alternate paths) to them, except those listed as stopped.
     pub(super) fn running_nodes(&self, desired: &DataPlane) -> BTreeSet<u32> {
         let names = desired.nodes.keys().chain(desired.detours.keys());
         let mut ids: BTreeSet<u32> = names.filter_map(|name| self.node_id(desired, name)).collect();
@@ -318,10 +345,10 @@ impl MapSync {
         self.remove_peer_macs(maps, desired)?;
         self.remove_peer_ips(maps, desired)?;
 
-        let names = self.nodes.iter().map(|(name, _)| name);
+        let names = self.node_ids.iter().map(|(name, _)| name);
         let unused: Vec<_> = names.filter(|name| !needs_node_id(desired, name)).cloned().collect();
         for name in unused {
-            if let Some(id) = self.nodes.release(&name) {
+            if let Some(id) = self.node_ids.release(&name) {
                 maps.nodes.set(id, Node::default(), 0).map_err(map_error("NODES"))?;
                 self.node_values.remove(&id);
             }
@@ -329,6 +356,7 @@ impl MapSync {
         Ok(())
     }
 
+    /// Removes the MAC addresses that no host sends from any more from the eBPF map `PEERS`.
     fn remove_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
         let current = self.senders(desired);
         let stale: Vec<_> =
@@ -342,6 +370,7 @@ impl MapSync {
         Ok(())
     }
 
+    /// Removes the IP addresses that no peer has any more from the eBPF map `PEER_IPS`.
     fn remove_peer_ips(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
         let current: BTreeSet<_> = desired.nodes.values().flat_map(peer_addresses).collect();
         let stale: Vec<_> =
@@ -361,7 +390,7 @@ fn needs_node_id(desired: &DataPlane, name: &str) -> bool {
     is_peer || desired.hops.contains_key(name) || desired.detours.contains_key(name)
 }
 
-/// A host's entry in `NODES`, without its rank.
+/// Builds a host's entry in the eBPF map `NODES`: its next hops, addresses and Pod CIDRs. The caller sets `rank`.
 fn host_entry(node: &plan::Node, encoder: &HopEncoder<'_>) -> Node {
     let mut hop4 = encoder.encode(node.hop4.as_ref());
     let mut hop6 = encoder.encode(node.hop6.as_ref());

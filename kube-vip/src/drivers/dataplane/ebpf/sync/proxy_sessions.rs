@@ -1,7 +1,7 @@
 //! Finds the UDP ports at which no session of the service proxy can continue.
 //!
-//! The records of such sessions must end. They would lead a client that reuses the source port to the proxy, which hides
-//! its address, and whose conntrack entry may still name a Pod that has left.
+//! The records of such sessions must end. They would lead a client that reuses the source port to the proxy, which
+//! hides its address, and whose conntrack entry may still name a Pod that has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,7 +15,9 @@ use crate::plan::Frontend;
 pub(super) type ProxyPods = BTreeMap<TransportAddr, BTreeSet<SocketAddr>>;
 
 impl MapSync {
-    /// Updates `proxy_pods`, and returns the changed UDP ports at which no session of the service proxy can continue.
+    /// Returns the changed UDP ports at which no session of the service proxy (such as kube-proxy) can continue. Also
+    /// updates `proxy_pods`, the Pods that those sessions may use. `was_synced` is false after a restart or a failed
+    /// update, when the previous plan is unknown.
     pub(super) fn ended_proxy_sessions(
         &mut self,
         delta: &Delta,
@@ -27,27 +29,33 @@ impl MapSync {
 
         let mut ended = BTreeSet::new();
         for (port, frontend) in &delta.changed {
-            if matches!(port, (_, _, Protocol::Udp))
-                && !self.keeps_proxy_sessions(port, frontend, was_synced)
-            {
+            if !matches!(port, (_, _, Protocol::Udp)) {
+                continue;
+            }
+
+            let may_have_sessions = self.track_proxy_sessions(port, frontend, was_synced);
+            if !may_have_sessions {
                 ended.insert(*port);
             }
         }
         ended
     }
 
-    /// Updates `proxy_pods` for a changed frontend, and returns whether the proxy may still have sessions.
-    fn keeps_proxy_sessions(
+    /// Returns whether the service proxy may still have UDP sessions at a changed frontend. For a port that was taken
+    /// over from the proxy, also updates the list in `proxy_pods` of the Pods that those sessions may use.
+    fn track_proxy_sessions(
         &mut self,
         port: &TransportAddr,
         frontend: &Frontend,
         was_synced: bool,
     ) -> bool {
         let earlier_pods = self.proxy_pods.remove(port);
+        // The proxy has been dropping this port's traffic, so it has no working sessions.
         if self.open_flows.dropped_by_proxy.contains(port) {
             return false;
         }
 
+        // While the port is left to the proxy, the frontend's own address is among its backends.
         let backends = frontend.served_by();
         let (address, number, _) = *port;
         let is_proxy_a_backend = backends.contains_key(&SocketAddr::new(address, number));
@@ -55,8 +63,8 @@ impl MapSync {
             return true;
         }
 
-        // The sessions last while one of the Pods from the time of the takeover remains.
-        // A rolling update never replaces all Pods in one step.
+        // The port was taken over from the proxy earlier. Its sessions may last while one of the Pods of that time
+        // remains.
         if let Some(mut pods) = earlier_pods {
             pods.retain(|pod| backends.contains_key(pod));
             if pods.is_empty() {
@@ -68,14 +76,17 @@ impl MapSync {
 
         // If the port is being taken over from the proxy now, remember its Pods.
         let old = self.applied_frontends.get(port);
-        if self.adoption.ports.contains(port) || old.is_some_and(|old| old.delegated.is_some()) {
+        let was_left_to_proxy = old.is_some_and(|old| old.delegated.is_some());
+        if self.adoption.ports_with_connections.contains(port) || was_left_to_proxy {
             self.proxy_pods.insert(*port, backends.keys().copied().collect());
             return true;
         }
 
-        // The proxy also serves the clients to which a Pod's node has no route.
+        // Even at a balanced port, the proxy serves the clients to which a Pod's node has no route. Those sessions can
+        // continue if any Pod of the old plan remains.
         match old {
             Some(old) => old.served_by().keys().any(|pod| backends.contains_key(pod)),
+            // The frontend is new, unless the old plan was lost in a restart or a failed update.
             None => !was_synced,
         }
     }

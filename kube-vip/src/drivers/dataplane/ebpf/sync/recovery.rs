@@ -8,7 +8,7 @@ use kube_vip_common::table::TableSize;
 use kube_vip_common::vip::{ROUTED, SERVED, VIRTUAL};
 use tracing::warn;
 
-use super::frontends::{port, protocol_of};
+use super::frontends::{frontend_port, protocol_of};
 use super::{MapSync, drains, source_ranges};
 use crate::drivers::dataplane::ebpf::frontend_cache::FrontendCache;
 use crate::drivers::dataplane::ebpf::maps::Maps;
@@ -23,12 +23,12 @@ impl MapSync {
             warn!(%error, "failed to read the table pool; its free cells stay unused");
         }
 
-        self.sources = source_ranges::recover(maps);
+        self.source_ranges = source_ranges::recover(maps);
         self.recover_vips(maps);
         self.recover_backends(maps);
 
         match drains::recover(maps) {
-            Ok(servers) => self.served.extend(servers),
+            Ok(servers) => self.known_local_backends.extend(servers),
             Err(error) => {
                 warn!(%error, "failed to read the flow maps; connections to removed backends may break");
             }
@@ -44,32 +44,40 @@ impl MapSync {
         self.recover_peers(maps);
     }
 
+    /// Reads a previous agent's frontends from the eBPF map `FRONTENDS`, so that they keep their ids and tables.
     fn recover_frontends(&mut self, maps: &Maps) {
-        self.frontends.mark_inherited();
+        self.frontend_ids.mark_inherited();
         self.frontend_cache = FrontendCache::unknown();
 
         for (key, frontend) in maps.frontends.iter().filter_map(Result::ok) {
             if let Some(size) = TableSize::from_slots(frontend.slots) {
-                let port = port(&key);
-                self.frontends.adopt((port, size), frontend.id);
-                self.leftover_tables.insert(frontend.id);
-                self.ports.insert(port, frontend);
+                let port = frontend_port(&key);
+                self.frontend_ids.adopt((port, size), frontend.id);
+                self.inherited_tables.insert(frontend.id);
+                self.frontend_entries.insert(port, frontend);
             }
         }
     }
 
+    /// Reads a previous agent's `VIPS`, and remembers each VIP's index into `LEASES`, which the running programs still
+    /// use.
     fn recover_vips(&mut self, maps: &Maps) {
         let entries = maps.vips.iter().filter_map(Result::ok);
         self.vips = entries.map(|(address, vip)| (address.to_ip(), vip)).collect();
 
-        let fenced = self.vips.iter().filter(|(_, vip)| vip.flags & (VIRTUAL | ROUTED) == VIRTUAL);
-        self.leftover_leases = fenced.map(|(address, vip)| (*address, vip.lease)).collect();
+        // Only addresses that move between hosts (`VIRTUAL`) have a lease, and of those not the routed ones.
+        let with_lease =
+            self.vips.iter().filter(|(_, vip)| vip.flags & VIRTUAL != 0 && vip.flags & ROUTED == 0);
+        self.inherited_lease_indices =
+            with_lease.map(|(address, vip)| (*address, vip.lease)).collect();
     }
 
-    /// `VIPS` must be recovered first, because it shows which backends are local.
+    /// Reads a previous agent's backends from the eBPF map `BACKENDS`, so that they keep their ids and health. `VIPS`
+    /// must be recovered first, because its flag `SERVED` shows which backends are local.
     fn recover_backends(&mut self, maps: &Maps) {
-        self.backends.mark_inherited();
+        self.backend_ids.mark_inherited();
 
+        // Id 0 means no backend.
         for id in 1..maps.backends.len() {
             let Ok(backend) = maps.backends.get(&id, 0) else { continue };
             if backend.flags & IN_USE == 0 {
@@ -78,28 +86,32 @@ impl MapSync {
 
             let address = backend.address.to_ip();
             let server = (address, backend.port, protocol_of(backend.protocol.into()));
-            self.backends.adopt(server, id);
+            self.backend_ids.adopt(server, id);
             if backend.flags & DOWN != 0 {
                 self.down.insert(server);
             }
             if self.vips.get(&address).is_some_and(|vip| vip.flags & SERVED != 0) {
-                self.served.insert(server);
+                self.known_local_backends.insert(server);
             }
         }
     }
 
+    /// Remembers the entries of `NODES` that a previous agent has used for other hosts and next hops.
     fn recover_nodes(&mut self, maps: &Maps) {
         for id in u32::from(THIS_NODE) + 1..maps.nodes.len() {
             let Ok(node) = maps.nodes.get(&id, 0) else { continue };
 
-            // An unwritten entry is all zeros, whereas the default has `EMPTY` Pod ranges.
+            // An unused entry is either all zeros (never written) or `Node::default()` (released). The two differ only
+            // in their Pod ranges, so those are set to the default's before comparing.
             let without_pods = Node { pods4: Range4::EMPTY, pods6: Range6::EMPTY, ..node };
-            if without_pods != Node::default() {
-                self.leftover_nodes.insert(id, node);
+            let is_in_use = without_pods != Node::default();
+            if is_in_use {
+                self.inherited_nodes.insert(id, node);
             }
         }
     }
 
+    /// Reads a previous agent's maps from MAC and IP addresses to node ids.
     fn recover_peers(&mut self, maps: &Maps) {
         let by_mac = maps.peers.iter().filter_map(Result::ok);
         self.peers = by_mac.map(|(key, peer)| (key.mac, peer.node)).collect();

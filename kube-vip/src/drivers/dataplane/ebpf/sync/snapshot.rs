@@ -24,7 +24,7 @@ impl MapSync {
         }
 
         let mut snapshot = MapSnapshot {
-            frontends: self.balanced.clone(),
+            frontends: self.frontend_snapshots.clone(),
             vips: desired.vips.clone(),
             local: desired.local().map(|(name, _)| Symbol::from(name)),
             uplink: uplinks.get(&config.interface).copied(),
@@ -37,25 +37,30 @@ impl MapSync {
         snapshot
     }
 
+    /// Fills in the snapshot's two lookups between peers and their indices into `NODES`: `nodes` from name to index,
+    /// and `names` from index to name. The latter has only the indices that fit into a table slot.
     fn add_node_names(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
         for (name, node) in &desired.nodes {
             if !node.local
                 && let Some(id) = self.node_id(desired, name)
             {
                 snapshot.nodes.insert(name.clone(), id);
-                if let Some(id) = near_node_id(id) {
-                    snapshot.names.insert(id, name.into());
+                if let Some(short_id) = as_slot_node_id(id) {
+                    snapshot.names.insert(short_id, name.into());
                 }
             }
         }
 
-        for (name, alternate) in &desired.detours {
-            if let Some(id) = self.node_id(desired, name).and_then(near_node_id) {
-                snapshot.names.insert(id, (&alternate.peer).into());
+        // A detour is an alternate path to a peer. It has an index of its own, which gets that peer's name.
+        for (path_name, detour) in &desired.detours {
+            if let Some(short_id) = self.node_id(desired, path_name).and_then(as_slot_node_id) {
+                snapshot.names.insert(short_id, (&detour.peer).into());
             }
         }
     }
 
+    /// Fills in the snapshot's IPv4 and IPv6 next hops (`ways`) for each index into `NODES`: those of the peers, of the
+    /// detours (alternate paths) to them, and of the NAT next hops.
     fn add_links(&self, snapshot: &mut MapSnapshot, desired: &DataPlane) {
         let mut paths = Vec::new();
         for (name, node) in &desired.nodes {
@@ -80,28 +85,34 @@ impl MapSync {
     /// Updates the snapshot entries of the changed frontends.
     pub(super) fn update_snapshot_frontends(&mut self, delta: &Delta) {
         for (port, frontend) in &delta.changed {
-            let spec = self.ports.get(port).and_then(|entry| self.specs.get(&entry.id));
-            let balanced = spec.map(|spec| FrontendSnapshot {
+            let table_spec = self
+                .frontend_entries
+                .get(port)
+                .and_then(|entry| self.installed_specs.get(&entry.id));
+            let snapshot = table_spec.map(|table_spec| FrontendSnapshot {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,
                 frontend: Arc::clone(frontend),
-                recipe: Arc::clone(spec),
+                table_spec: Arc::clone(table_spec),
             });
-            self.balanced.set(port, balanced);
+            self.frontend_snapshots.set(port, snapshot);
         }
 
         for port in &delta.gone {
-            self.balanced.remove(port);
+            self.frontend_snapshots.remove(port);
         }
     }
 }
 
-fn near_node_id(node: u32) -> Option<u8> {
+/// An index into `NODES` as the single byte that a table slot has for it; `None` if it does not fit. The byte's highest
+/// value, [`FAR`], is reserved to mark larger indices.
+fn as_slot_node_id(node: u32) -> Option<u8> {
     (node < FAR.into()).then_some(node as u8)
 }
 
+/// The interface and the MAC addresses with which to send to `hop`; `None` unless it is known and on an uplink.
 fn link(desired: &DataPlane, hop: Option<&NextHop>) -> Option<Link> {
     let hop = hop?;
-    let own = uplink_mac(desired, hop)?;
-    Some(Link { interface: hop.interface, there: hop.mac, own })
+    let source_mac = uplink_mac(desired, hop)?;
+    Some(Link { interface: hop.interface, there: hop.mac, own: source_mac })
 }

@@ -12,33 +12,37 @@ use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::plan::DataPlane;
 
 /// An LPM trie key: prefix length and data.
-pub(super) type Range = (u32, Source);
+pub(super) type TrieKey = (u32, Source);
 
 const NAME: &str = "SOURCE_RANGES";
 
 impl MapSync {
-    /// Adds the missing ranges, and returns all desired ones.
+    /// Adds the missing ranges to the LPM trie `SOURCE_RANGES`, and returns all ranges that it should hold.
+    ///
+    /// The trie has the allowed client ranges of each frontend, under its id. Under a reserved id for each IP version,
+    /// it also has the networks to which this host has no route.
     pub(super) fn add_sources(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
-    ) -> Result<BTreeSet<Range>, SyncError> {
+    ) -> Result<BTreeSet<TrieKey>, SyncError> {
         let mut wanted = BTreeSet::new();
         for (port, frontend) in desired.frontends.iter() {
             let Some(sources) = &frontend.sources else { continue };
-            let id = self.frontends.get_or_take(&(*port, frontend.size), "frontends")?;
-            wanted.extend(sources.iter().map(|range| element(id, range)));
+            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
+            wanted.extend(sources.iter().map(|range| trie_key(id, range)));
         }
 
         for network in &self.unrouted.networks {
-            wanted.insert(element(unrouted_id(network.addr().is_ipv4()), network));
+            wanted.insert(trie_key(unrouted_id(network.addr().is_ipv4()), network));
         }
         self.unrouted.has_changed = false;
 
-        let new: Vec<Range> = wanted.difference(&self.sources).copied().collect();
+        let new: Vec<TrieKey> = wanted.difference(&self.source_ranges).copied().collect();
         for range in new {
+            // Only the key matters.
             maps.source_ranges.insert(&key(range), 0, 0).map_err(map_error(NAME))?;
-            self.sources.insert(range);
+            self.source_ranges.insert(range);
         }
         Ok(wanted)
     }
@@ -47,29 +51,31 @@ impl MapSync {
     pub(super) fn remove_sources(
         &mut self,
         maps: &mut Maps,
-        wanted: BTreeSet<Range>,
+        wanted: BTreeSet<TrieKey>,
     ) -> Result<(), SyncError> {
-        for range in self.sources.difference(&wanted) {
+        for range in self.source_ranges.difference(&wanted) {
             let removed = maps.source_ranges.remove(&key(*range));
             ignore_missing(removed).map_err(map_error(NAME))?;
         }
-        self.sources = wanted;
+        self.source_ranges = wanted;
         Ok(())
     }
 }
 
 /// Reads the ranges that a previous agent wrote.
-pub(super) fn recover(maps: &Maps) -> BTreeSet<Range> {
+pub(super) fn recover(maps: &Maps) -> BTreeSet<TrieKey> {
     let keys = maps.source_ranges.keys().filter_map(Result::ok);
     keys.map(|key| (key.prefix_len(), key.data())).collect()
 }
 
-fn element(frontend: u32, range: &IpNet) -> Range {
+/// The key in the LPM trie `SOURCE_RANGES` for a frontend's address range: its prefix length and its data.
+fn trie_key(frontend_id: u32, range: &IpNet) -> TrieKey {
     let address = Address::from(range.network()).octets;
-    let prefix_len = bits(range.addr().is_ipv4(), range.prefix_len().into());
-    (prefix_len, Source { frontend, address })
+    // The trie's prefix also covers the frontend id, and for IPv4 the prefix that maps the address to IPv6.
+    let key_bits = bits(range.addr().is_ipv4(), range.prefix_len().into());
+    (key_bits, Source { frontend: frontend_id, address })
 }
 
-fn key((bits, source): Range) -> Key<Source> {
+fn key((bits, source): TrieKey) -> Key<Source> {
     Key::new(bits, source)
 }

@@ -69,8 +69,9 @@ impl MapSync {
         Ok(())
     }
 
-    /// Deletes the conntrack entries of affected flows that are untranslated, or whose backend has left. Conntrack
-    /// would keep a flow with its old backend, or untranslated, whatever its label.
+    /// Deletes outdated conntrack entries of the affected UDP frontends that have our DNAT rules: the entries whose
+    /// backend has left, and those without any DNAT. Netfilter decides NAT only for a flow's first packet, so such a
+    /// flow would otherwise never reach the backend that the programs select now.
     fn end_translations(&self, affected: &Affected) {
         let has_rules = |frontend: &SocketAddr| {
             self.deliveries.has_rules_for(&server(Protocol::Udp, *frontend))
@@ -79,20 +80,23 @@ impl MapSync {
             return;
         }
 
-        delete_connections(|Connection { target, server, protocol, .. }| {
-            let Some(members) = affected.members(*target, *protocol) else { return false };
-            let is_untranslated = server == target;
-            has_rules(target) && (is_untranslated || !members.backends.contains(server))
+        delete_connections(|Connection { target: frontend, server: backend, protocol, .. }| {
+            let Some(members) = affected.members(*frontend, *protocol) else { return false };
+            let is_untranslated = backend == frontend;
+            has_rules(frontend) && (is_untranslated || !members.backends.contains(backend))
         });
     }
 
     /// The UDP frontends that are about to be delivered through netfilter. Call this before switching the frontends.
-    pub(super) fn udp_ports_leaving_fast_path(&self, delta: &Delta) -> BTreeSet<SocketAddr> {
+    pub(super) fn udp_ports_switching_to_netfilter(&self, delta: &Delta) -> BTreeSet<SocketAddr> {
         let mut ports = BTreeSet::new();
         for (port, _) in &delta.changed {
             if matches!(port, (_, _, Protocol::Udp))
                 && self.uses_netfilter(port)
-                && self.ports.get(port).is_some_and(|old| old.flags & THROUGH_NETFILTER == 0)
+                && self
+                    .frontend_entries
+                    .get(port)
+                    .is_some_and(|old| old.flags & THROUGH_NETFILTER == 0)
             {
                 ports.insert(socket_address(port));
             }
@@ -136,14 +140,16 @@ impl MapSync {
         Affected { frontends }
     }
 
-    /// The hosts that may have a frontend's sessions; `None` unless it is UDP. Its histories name no others, because
-    /// each new flow visits them.
+    /// The hosts that may have sessions of a UDP frontend, as indices into `NODES`; `None` for other protocols.
+    ///
+    /// Only these are kept as previous hosts of the frontend's slots. After a table change, the first datagram of every
+    /// new flow is sent to those previous hosts, so each needless one would cost a detour.
     pub(super) fn session_hosts(
         &self,
         desired: &DataPlane,
         port: &TransportAddr,
         spec: &TableSpec,
-        unattended: &BTreeSet<u32>,
+        hosts_without_agent: &BTreeSet<u32>,
     ) -> Option<BTreeSet<u32>> {
         if !matches!(port, (_, _, Protocol::Udp)) {
             return None;
@@ -155,11 +161,11 @@ impl MapSync {
         }
 
         // A host whose agent is down has left the table, but keeps its sessions and cannot report them.
-        if !unattended.is_empty()
+        if !hosts_without_agent.is_empty()
             && let Some(frontend) = desired.frontends.get(port)
         {
             let members = self.members(desired, socket_address(port), frontend);
-            hosts.extend(members.hosts.intersection(unattended));
+            hosts.extend(members.hosts.intersection(hosts_without_agent));
         }
         Some(hosts)
     }
@@ -175,13 +181,15 @@ impl MapSync {
             }
         }
 
+        // A detour is an alternate path to a host, and has an index of its own. Include those to the hosts found above.
         for (name, path) in &desired.detours {
             if self.node_id(desired, &path.peer).is_some_and(|peer| members.hosts.contains(&peer)) {
                 members.hosts.extend(self.node_id(desired, name));
             }
         }
 
-        // The service proxy ends its own flows when one of their Pods leaves.
+        // Flows that are left to the service proxy are recorded with the VIP itself as their backend. They may
+        // continue, because the proxy ends them when their Pod leaves. A host's own address has no such flows.
         if !frontend.host_address {
             members.backends.insert(address);
         }
@@ -193,18 +201,25 @@ fn socket_address(&(address, port, _): &TransportAddr) -> SocketAddr {
     SocketAddr::new(address, port)
 }
 
-/// Ends the flows that the firewall has dropped on the fast path. Conntrack knows all others.
-pub(super) fn end_dropped_flows(maps: &Maps, ports: &BTreeSet<SocketAddr>) -> Result<(), SysError> {
+/// Removes the UDP flows to `ports` that have no conntrack entry. Call this when those frontends have switched from
+/// DNAT by the programs to DNAT by netfilter.
+///
+/// A flow without an entry never got through the host's firewall. Its record would keep it on the old, blocked path,
+/// whereas a new flow goes through netfilter.
+pub(super) fn end_flows_dropped_by_firewall(
+    maps: &Maps,
+    ports: &BTreeSet<SocketAddr>,
+) -> Result<(), SysError> {
     if ports.is_empty() {
         return Ok(());
     }
 
-    let mut passed = BTreeSet::new();
+    let mut known_to_conntrack = BTreeSet::new();
     let listed = Filter::open().and_then(|filter| {
         filter.connections(|Connection { protocol, addresses, client_port, target, .. }| {
             if protocol == Protocol::Udp as u8 {
                 let [client, ..] = addresses;
-                passed.insert((SocketAddr::new(client, client_port), target));
+                known_to_conntrack.insert((SocketAddr::new(client, client_port), target));
             }
         })
     });
@@ -213,25 +228,31 @@ pub(super) fn end_dropped_flows(maps: &Maps, ports: &BTreeSet<SocketAddr>) -> Re
         return Ok(());
     }
 
-    end_other_flows::<V4>(&maps.flow_tables, ports, &passed)?;
-    end_other_flows::<V6>(&maps.flow_tables, ports, &passed)
+    end_flows_unknown_to_conntrack::<V4>(&maps.flow_tables, ports, &known_to_conntrack)?;
+    end_flows_unknown_to_conntrack::<V6>(&maps.flow_tables, ports, &known_to_conntrack)
 }
 
-/// Removes the UDP flows to `ports` that have not passed the firewall. `passed` has the client and backend of those
-/// that have.
-fn end_other_flows<V: Version>(
+/// Removes the UDP flows to `ports` that have not passed the firewall. `known_to_conntrack` has the client and backend
+/// of those that have.
+fn end_flows_unknown_to_conntrack<V: Version>(
     tables: &FlowTables,
     ports: &BTreeSet<SocketAddr>,
-    passed: &BTreeSet<(SocketAddr, SocketAddr)>,
+    known_to_conntrack: &BTreeSet<(SocketAddr, SocketAddr)>,
 ) -> Result<(), SysError> {
     for table in [tables.half_open::<V>(), tables.established::<V>()] {
         table.remove_if(|key: &V::Tuple, endpoint: &V::Endpoint| {
             let (client, frontend, protocol) = V::parts(key);
-            let (backend, _) = V::server(endpoint);
+            let backend = V::address(endpoint);
             let is_affected = protocol == Protocol::Udp as u8 && ports.contains(&frontend);
             // A flow that the service proxy has is recorded with the frontend as its backend.
             let is_proxied = backend == frontend;
-            is_affected && !is_proxied && !passed.contains(&(V::client(endpoint, client), backend))
+            if !is_affected || is_proxied {
+                return false;
+            }
+
+            // Conntrack sees the packets after the programs have rewritten them.
+            let rewritten_client = V::rewrite_client_port(endpoint, client);
+            !known_to_conntrack.contains(&(rewritten_client, backend))
         })?;
     }
     Ok(())
@@ -243,6 +264,7 @@ pub(super) fn retain_hosts(maps: &Maps, hosts: &BTreeSet<u32>) -> Result<(), Sys
     retain_strays::<V6>(&maps.flow_tables, hosts)
 }
 
+/// Forgets the UDP sessions that peers other than `hosts` have reported as their own.
 fn retain_strays<V: Version>(tables: &FlowTables, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
     tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
         flow::<V>(key).is_udp() && !hosts.contains(&stray.node)
@@ -250,6 +272,7 @@ fn retain_strays<V: Version>(tables: &FlowTables, hosts: &BTreeSet<u32>) -> Resu
 }
 
 impl Affected {
+    /// The backends and hosts that remain for `frontend`; `None` unless it is a UDP frontend that may have lost one.
     fn members(&self, frontend: SocketAddr, protocol: u8) -> Option<&Members> {
         if protocol != Protocol::Udp as u8 {
             return None;
@@ -261,7 +284,8 @@ impl Affected {
         self.members(frontend, protocol).is_some_and(|members| !members.backends.contains(&backend))
     }
 
-    /// Ends the local flows, stray reports and NAT flows whose backend or host is no longer a member of their frontend.
+    /// Ends the UDP flows whose backend has left their frontend, both to local backends and through NAT. Also forgets
+    /// the flows that a peer has reported (strays), if that peer no longer hosts one of the frontend's backends.
     fn end_flows<V: Version>(
         &self,
         tables: &FlowTables,
@@ -303,6 +327,7 @@ impl Affected {
         Ok(())
     }
 
+    /// Removes the records that redirect this host's own UDP sockets to a backend which has left its frontend.
     fn end_socket_redirects(&self, tables: &FlowTables) -> Result<(), SysError> {
         tables.of(Group::Clients)[0].remove_if(|key: &ClientKey, end: &ClientEnd| {
             let frontend = SocketAddr::new(key.address.to_ip(), key.port);

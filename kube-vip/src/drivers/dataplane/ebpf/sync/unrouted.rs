@@ -1,5 +1,6 @@
 //! Follows the networks to which this host has no route. They share `SOURCE_RANGES` with the frontends' ranges.
 
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -23,52 +24,59 @@ pub(super) struct Unrouted {
 }
 
 impl Unrouted {
-    /// Ends the UDP sessions that get no reply, so that their next datagram returns to the owner.
+    /// Once the grace period is over, removes the UDP sessions of the clients to which this host has lost its route,
+    /// and so cannot reply. Their next datagram is sent back to the VIP's owner, which serves them itself.
     ///
-    /// A TCP connection could only be reset, so it waits for the route.
+    /// TCP connections are kept: removing one could only reset it, whereas it continues if the route returns.
     pub(super) fn end_sessions(
         &mut self,
         tables: &FlowTables,
         desired: &DataPlane,
     ) -> Result<(), SysError> {
         let is_due = self.deadline.take_if(|deadline| *deadline <= Instant::now()).is_some();
-        if is_due && self.reaches_peer(desired) {
+        // Without a route to any peer, the whole uplink is down, and the sessions can continue when it returns.
+        if is_due && self.has_route_to_any_peer(desired) {
             self.end_sessions_in::<V4>(tables)?;
             self.end_sessions_in::<V6>(tables)?;
         }
         Ok(())
     }
 
-    /// Otherwise the uplink is down, and the sessions continue when it returns.
-    fn reaches_peer(&self, desired: &DataPlane) -> bool {
+    /// Whether this host has a route to at least one of its peers.
+    fn has_route_to_any_peer(&self, desired: &DataPlane) -> bool {
         let peers = desired.nodes.values().filter(|node| !node.local);
         let mut addresses = peers.filter_map(|node| node.addresses.first());
-        addresses.any(|address| !self.contains((*address).into()))
+        let has_route = |address: &IpAddr| !self.is_unrouted(IpNet::from(*address));
+        addresses.any(has_route)
     }
 
+    /// Removes the established UDP flows of IP version `V` whose client is in a network to which this host has no
+    /// route.
     fn end_sessions_in<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
         tables.established::<V>().remove_if(|key: &V::Tuple, _: &V::Endpoint| {
             let (client, _, protocol) = V::parts(key);
-            protocol == Protocol::Udp as u8 && self.contains(client.ip().into())
+            protocol == Protocol::Udp as u8 && self.is_unrouted(client.ip().into())
         })
     }
 
-    /// The networks are sorted, and do not overlap.
-    fn contains(&self, other: IpNet) -> bool {
+    /// Whether `other` lies within a network to which this host has no route. Those networks are sorted, and do not
+    /// overlap.
+    fn is_unrouted(&self, other: IpNet) -> bool {
         let after = self.networks.partition_point(|network| network.addr() <= other.addr());
         self.networks[..after].last().is_some_and(|network| network.contains(&other))
     }
 }
 
 impl MapSync {
-    /// Takes effect with the next [`apply`](Self::apply).
+    /// Sets the networks to which this host has no route, for the next [`apply`](Self::apply). If one is new, its UDP
+    /// sessions end after a grace period.
     pub(crate) fn set_unrouted_networks(&mut self, networks: &[IpNet]) {
         let unrouted = &mut self.unrouted;
         if unrouted.networks == networks {
             return;
         }
 
-        if networks.iter().any(|network| !unrouted.contains(*network)) {
+        if networks.iter().any(|network| !unrouted.is_unrouted(*network)) {
             unrouted.deadline = Some(Instant::now() + GRACE);
         }
         unrouted.networks = networks.to_vec();

@@ -27,12 +27,14 @@ impl RawMap {
         Self::of(open_pinned(path).map_err(error)?, what)
     }
 
+    /// Wraps a map's descriptor for access with raw bytes. `what` names the map in errors.
     pub(crate) fn of(map: OwnedFd, what: &'static str) -> Result<Self, SysError> {
         /// `BPF_MAP_TYPE_PERCPU_HASH`.
         const PER_CPU_HASH: u32 = 5;
 
         let info = map_info(map.as_fd(), what)?;
         let mut value_size = info.value_size as usize;
+        // A per-CPU map has a value for each possible CPU, padded to 8 bytes.
         if info.kind == PER_CPU_HASH {
             let cpus =
                 aya::util::nr_cpus().map_err(|(call, source)| SysError { call, what, source })?;
@@ -97,7 +99,7 @@ impl RawMap {
             return self.read_singly(each);
         }
 
-        // Per-CPU values are large, and read often.
+        // Per-CPU values are large, and are read often, so their batches are smaller.
         let (key_size, value_size) = self.sizes();
         let is_per_cpu = value_size > self.info.value_size as usize;
         let limit = if is_per_cpu { BATCH_SIZE / 32 } else { BATCH_SIZE };
@@ -118,6 +120,7 @@ impl RawMap {
                 map_fd: fd_number(self.map.as_fd()),
                 ..Batch::default()
             };
+            // `ENOENT` marks the end of the map. That call may still return entries.
             let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
                 Ok(_) => false,
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
@@ -151,6 +154,7 @@ impl RawMap {
         let mut next = vec![0_u8; self.info.key_size as usize];
 
         loop {
+            // For this command, `value` receives the next key, and a null key asks for the first.
             let mut attr = Update {
                 map_fd: fd_number(self.map.as_fd()),
                 pad: 0,
@@ -202,6 +206,7 @@ impl RawMap {
         }
     }
 
+    /// Writes packed entries one at a time, for map types without batch operations.
     fn write_singly(&self, keys: &[u8], values: &[u8]) -> Result<(), SysError> {
         let (key_size, value_size) = self.sizes();
         for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {

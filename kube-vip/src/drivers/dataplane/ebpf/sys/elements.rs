@@ -104,6 +104,7 @@ pub(crate) fn replace<K: Pod, V: Pod>(
     }
 }
 
+/// Writes one entry with `BPF_MAP_UPDATE_ELEM`. `flags` is 0, [`EXIST`] or [`NO_EXIST`].
 fn write<K: Pod, V: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -125,6 +126,7 @@ fn write<K: Pod, V: Pod>(
     }
 }
 
+/// Looks up a key in a map; `None` if it does not exist. `what` names the map in errors.
 pub(crate) fn lookup<K: Pod, V: Pod + Default>(
     map: BorrowedFd<'_>,
     what: &'static str,
@@ -167,7 +169,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     what: &'static str,
     mut each: impl FnMut(&[K], &[V]),
 ) -> Result<(), SysError> {
-    // Most tables are nearly empty, and some are read every second.
+    // The first batch is small, because most tables are nearly empty, and some are read every second.
     let mut keys = vec![K::default(); BATCH_SIZE / 32];
     let mut values = vec![V::default(); keys.len()];
 
@@ -184,6 +186,7 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
             map_fd: fd_number(map),
             ..Batch::default()
         };
+        // `ENOENT` marks the end of the map. That call may still return entries.
         let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
             Ok(_) => false,
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,

@@ -19,22 +19,23 @@ pub(crate) fn loader() -> EbpfLoader<'static> {
     loader
 }
 
-/// Makes every later `openat` in this thread fail.
+/// Installs a seccomp filter that makes every later `openat` in this thread fail with `ENOENT`.
 fn deny_openat() -> io::Result<()> {
     /// The offset of the system call number in `struct seccomp_data` (include/uapi/linux/seccomp.h).
     const NUMBER: u32 = 0;
 
-    let step = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
+    // This classic BPF program loads the system call number, refuses `openat`, and allows everything else.
+    let instruction = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
     let refused = libc::SECCOMP_RET_ERRNO | libc::ENOENT as u32;
     let mut filter = [
-        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER),
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER),
         libc::sock_filter {
             // Any other system call skips the refusal.
             jf: 1,
-            ..step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, libc::SYS_openat as u32)
+            ..instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, libc::SYS_openat as u32)
         },
-        step(libc::BPF_RET | libc::BPF_K, refused),
-        step(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
+        instruction(libc::BPF_RET | libc::BPF_K, refused),
+        instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
 

@@ -144,6 +144,7 @@ impl MapInfo {
     }
 }
 
+/// Makes the `bpf` system call. `attr` must be the variant of `union bpf_attr` for `command`.
 fn bpf<T>(command: c_long, attr: &mut T) -> io::Result<c_long> {
     // SAFETY: `attr` is this command's variant of `bpf_attr`, passed with its size; the kernel zero-fills the rest.
     // Callers keep the pointers in it valid for the call.

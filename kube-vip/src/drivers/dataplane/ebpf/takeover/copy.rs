@@ -25,18 +25,19 @@ pub(super) struct Transfer {
     conversion: Conversion,
     hasher: RandomState,
     /// By the hash of their keys.
-    written: HashMap<u64, CopiedEntry>,
+    copied_entries: HashMap<u64, CopiedEntry>,
     round: u32,
 }
 
 struct CopiedEntry {
     value_hash: u64,
     /// The last round in which the old map had the entry.
-    round: u32,
+    last_seen_round: u32,
 }
 
 impl Transfer {
-    /// Returns `None` if the old layout lacks the map.
+    /// Prepares copying the entries of the map `name` from a previous agent's data plane to the new one, converting
+    /// them between the two layouts. Returns `None` if the old layout lacks the map.
     ///
     /// # Errors
     ///
@@ -59,18 +60,18 @@ impl Transfer {
             to,
             conversion,
             hasher: RandomState::new(),
-            written: HashMap::new(),
+            copied_entries: HashMap::new(),
             round: 0,
         }))
     }
 
     /// The number of copied entries that still exist.
     pub(super) fn records(&self) -> usize {
-        self.written.len()
+        self.copied_entries.len()
     }
 
-    /// Applies the changes and removals since the last round. Entries that the new programs have written take
-    /// precedence.
+    /// Brings the new map up to date with the old one, by applying the changes and removals since the last call.
+    /// Entries that the new programs have written take precedence.
     ///
     /// # Errors
     ///
@@ -78,12 +79,16 @@ impl Transfer {
     pub(super) fn round(&mut self) -> Result<(), SysError> {
         self.round += 1;
         self.copy_changes()?;
-        self.copy_removals()
+        self.remove_deleted_entries()
     }
 
-    /// Copies the entries that are new or have changed since the last round, unless the new programs have written them.
+    /// Copies the entries of the old map that are new or have changed since the last round.
+    ///
+    /// From the second round on, the new programs may write to the new map too, and their entries must not be
+    /// overwritten. To recognise those, `copied_entries` remembers the hash of each value that was copied, by the hash
+    /// of its key.
     fn copy_changes(&mut self) -> Result<(), SysError> {
-        let Self { from, to, conversion, hasher, written, round } = self;
+        let Self { from, to, conversion, hasher, copied_entries, round } = self;
         let [key_size, value_size] = sizes(to);
 
         from.read(|keys, values| {
@@ -99,37 +104,42 @@ impl Transfer {
                 }
 
                 let value_hash = hasher.hash_one(value);
-                let entry = CopiedEntry { value_hash, round: *round };
-                let earlier_copy = written.insert(hasher.hash_one(key), entry);
-                let joins_batch = match earlier_copy {
-                    // The new programs do not run yet in the first round.
-                    None if *round == 1 => true,
-                    // The new programs may have this key by now, so insert it singly: a batch would overwrite it.
-                    None => {
-                        to.insert(key, value)?;
-                        false
+                let entry = CopiedEntry { value_hash, last_seen_round: *round };
+                let earlier_copy = copied_entries.insert(hasher.hash_one(key), entry);
+                if let Some(earlier_copy) = earlier_copy {
+                    let is_original_unchanged = earlier_copy.value_hash == value_hash;
+                    if is_original_unchanged {
+                        continue;
                     }
-                    Some(copied) if copied.value_hash == value_hash => false,
-                    // The copy is updated only if the new programs have neither changed nor removed it.
-                    Some(copied) => {
-                        let current_hash = to.get(key)?.map(|value| hasher.hash_one(&value[..]));
-                        current_hash == Some(copied.value_hash)
-                    }
-                };
 
-                if joins_batch {
-                    changed_keys.extend_from_slice(key);
-                    changed_values.extend_from_slice(value);
+                    let hash_in_new_map = to.get(key)?.map(|value| hasher.hash_one(&value[..]));
+                    let is_changed_by_new_programs =
+                        hash_in_new_map != Some(earlier_copy.value_hash);
+                    if is_changed_by_new_programs {
+                        continue;
+                    }
+                } else if *round > 1 {
+                    // The new programs may have this key by now. Unlike the batch, an insert would not overwrite it.
+                    to.insert(key, value)?;
+                    continue;
                 }
+
+                changed_keys.extend_from_slice(key);
+                changed_values.extend_from_slice(value);
             }
             to.write(&changed_keys, &changed_values)
         })
     }
 
-    /// Removes the unchanged copies of entries that have left the old map.
-    fn copy_removals(&mut self) -> Result<(), SysError> {
-        let gone: HashMap<_, _> =
-            self.written.extract_if(|_, copied| copied.round != self.round).collect();
+    /// Removes from the new map the entries that have been deleted from the old map since they were copied. An entry
+    /// stays if the new programs have changed it meanwhile.
+    fn remove_deleted_entries(&mut self) -> Result<(), SysError> {
+        // An entry that this round has not seen is no longer in the old map. Only the hashes of its key and value are
+        // known, so the new map must be searched for them.
+        let gone: HashMap<_, _> = self
+            .copied_entries
+            .extract_if(|_, copied| copied.last_seen_round != self.round)
+            .collect();
         if gone.is_empty() {
             return Ok(());
         }
@@ -178,6 +188,7 @@ pub(super) fn reuse_tables(
         return Err(TakeoverError::Tables);
     }
 
+    // Some tables are stored in the table pool, whose maps (chunks) are reused as they are.
     for (index, chunk) in (0..).zip(&chunks) {
         new_pins.pin_chunk(index, chunk.as_fd());
     }
@@ -186,10 +197,12 @@ pub(super) fn reuse_tables(
     let frontends: Vec<_> = maps.frontends.iter().flatten().map(|(_, frontend)| frontend).collect();
     copy_pool_cells(old, &frontends, maps)?;
 
+    // The other tables have a map each.
     fill_outer_maps(old, &old_pins, &new_pins, &frontends, maps)
 }
 
-/// Pins the tables of `frontends` anew, and inserts each into the new outer map for its size.
+/// Carries the previous agent's Maglev tables over to the new data plane: pins the table of each of `frontends` in the
+/// new directory, and inserts it into the new array of maps for its size.
 fn fill_outer_maps(
     old: &Leftover,
     old_pins: &TablePins,
@@ -222,6 +235,8 @@ fn fill_outer_maps(
     Ok(())
 }
 
+/// Copies the map `POOL_CELLS`, which says where in the table pool each frontend's Maglev table is, from a previous
+/// agent's data plane. Does nothing if that has no pool.
 fn copy_pool_cells(old: &Leftover, frontends: &[Frontend], maps: &Maps) -> Result<(), SysError> {
     let Ok(cells) = sys::open_pinned(&old.map("POOL_CELLS")) else { return Ok(()) };
     for Frontend { id, .. } in frontends {
@@ -231,22 +246,24 @@ fn copy_pool_cells(old: &Leftover, frontends: &[Frontend], maps: &Maps) -> Resul
     Ok(())
 }
 
-/// Opens the table of frontend `id`, and pins it in the new directory.
+/// Opens a frontend's Maglev table, which is the kernel's map `map_id`, and pins it among `new_pins`.
 fn repin_table(
-    from: &TablePins,
-    to: &TablePins,
-    id: u32,
+    old_pins: &TablePins,
+    new_pins: &TablePins,
+    frontend_id: u32,
     map_id: u32,
 ) -> Result<OwnedFd, TakeoverError> {
-    let table = match from.get(id, map_id) {
+    let table = match old_pins.get(frontend_id, map_id) {
         Some(pinned) => pinned,
-        None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(id))?,
+        None => sys::map_by_id(map_id).map_err(|_| TakeoverError::Table(frontend_id))?,
     };
 
-    let is_first = true;
-    let has_temporary_pin = to.prepare(id, table.as_fd(), is_first);
+    // The new directory usually has no pin for this frontend yet. If it has, the table gets a temporary pin, which then
+    // replaces that one.
+    let is_first_table = true;
+    let has_temporary_pin = new_pins.pin_new_table(frontend_id, table.as_fd(), is_first_table);
     if has_temporary_pin {
-        to.replace(id);
+        new_pins.commit_temporary_pin(frontend_id);
     }
     Ok(table)
 }

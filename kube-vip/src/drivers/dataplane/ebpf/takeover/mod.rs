@@ -91,8 +91,8 @@ pub(crate) enum TakeoverError {
 }
 
 /// Reads the map layout that a previous agent pinned, if any.
-pub(crate) fn read_layout(left: &Leftover) -> Option<Layout> {
-    let map = RawMap::open_pinned(&left.map(LAYOUT), LAYOUT).ok()?;
+pub(crate) fn read_layout(leftover: &Leftover) -> Option<Layout> {
+    let map = RawMap::open_pinned(&leftover.map(LAYOUT), LAYOUT).ok()?;
     let text = map.get(&0_u32.to_ne_bytes()).ok()??;
     Layout::read(std::str::from_utf8(&text).ok()?)
 }
@@ -115,54 +115,59 @@ pub(crate) fn pin_layout(pins: &Pins, layout: &Layout) -> Result<(), SysError> {
     sys::pin(&pins.maps().join(LAYOUT), map.map().as_fd()).map_err(error)
 }
 
-/// Migrates the data planes in `left` to a new one at `pins`. `tag` identifies this instance's clsact filters.
+/// Replaces the data planes that previous agents have left (`leftovers`) with a new one at `pins`, and keeps their
+/// flows. The new one is built in a staging directory, and filled with the entries of the old maps while traffic flows.
+/// `tag` identifies this instance's clsact filters.
 ///
 /// # Errors
 ///
 /// On failure the old data plane is unchanged, and the caller must remove the partial new one.
 pub(crate) fn take_over(
     pins: &Pins,
-    left: &[Leftover],
+    leftovers: &[Leftover],
     limits: &Limits,
     hook: Hook,
     tag: u32,
 ) -> Result<Object, TakeoverError> {
-    let old_layouts: Option<Vec<_>> = left.iter().map(read_layout).collect();
+    let old_layouts: Option<Vec<_>> = leftovers.iter().map(read_layout).collect();
     let old_layouts = old_layouts.ok_or(TakeoverError::Unknown)?;
 
     let began = Instant::now();
-    let next = pins.create_staging()?;
-    let mut object = Object::load_for(hook, limits, Some(next.maps()))?;
-    // The verifier must not run between the copies.
-    let ingress = load_ingress(&mut object, left, tag)?;
-    let layout = pinned_layout(&next);
-    pin_layout(&next, &layout)?;
+    let staging = pins.create_staging()?;
+    let mut object = Object::load_for(hook, limits, Some(staging.maps()))?;
+    // Load all programs before flows are copied. The verifier is slow, and the copies would fall behind meanwhile.
+    let ingress_hooks = load_ingress(&mut object, leftovers, tag)?;
+    let layout = pinned_layout(&staging);
+    pin_layout(&staging, &layout)?;
 
-    let new = (&next, &layout);
-    for old in left.iter().zip(&old_layouts) {
+    let new = (&staging, &layout);
+    for old in leftovers.iter().zip(&old_layouts) {
         copy_config(old, new)?;
         reuse_tables(old, new, &object.maps)?;
     }
-    let has_sockets = load_sockets(&mut object, left);
-    reserve(&object.maps.flow_tables, left)?;
+    let has_sockets = load_sockets(&mut object, leftovers);
+    reserve(&object.maps.flow_tables, leftovers)?;
 
-    let mut transfers = flow_transfers(left, &old_layouts, new)?;
+    let mut transfers = flow_transfers(leftovers, &old_layouts, new)?;
 
     // The first round copies everything and is slow. The second catches up with the changes of that time.
     copy_round(&mut transfers)?;
     set_migrating(&mut object, true)?;
     copy_round(&mut transfers)?;
 
-    // Attach as late as possible: the old balancer depends on the old egress program recording replies.
-    let second_egresses =
-        SecondEgress::all(object.egress()?, left, &next, tag).map_err(TakeoverError::Egress)?;
-    next.go_live()?;
+    // Attach the new egress program ahead of the old one, so that both run for a while. Do so as late as possible,
+    // because the old balancer depends on the old egress program recording replies.
+    let overlapping_egress_programs =
+        SecondEgress::attach_all(object.egress()?, leftovers, &staging, tag)
+            .map_err(TakeoverError::Egress)?;
+    staging.go_live()?;
 
-    // There is no rollback from here on, so failures are only logged.
+    // There is no rollback from here on, so failures are only logged. The remaining `?` only concern access to programs
+    // that are loaded already.
     let went_live = Instant::now();
-    switch_ingress(&mut object, left, &next, ingress)?;
+    switch_ingress(&mut object, leftovers, &staging, ingress_hooks)?;
     if has_sockets {
-        switch_sockets(&mut object, left);
+        switch_sockets(&mut object, leftovers);
     }
 
     log_failure(copy_round(&mut transfers));
@@ -171,11 +176,11 @@ pub(crate) fn take_over(
     let switchover = went_live.elapsed();
 
     let program = object.egress()?;
-    for egress in second_egresses {
+    for egress in overlapping_egress_programs {
         log_failure(egress.replace_old(program));
     }
     log_failure(set_migrating(&mut object, false));
-    log_failure(pins.promote(&next, left));
+    log_failure(pins.promote(&staging, leftovers));
 
     let records: usize = transfers.iter().map(Transfer::records).sum();
     info!(records, elapsed = ?began.elapsed(), ?switchover, "took over the flow tables");
@@ -185,13 +190,14 @@ pub(crate) fn take_over(
 /// Prepares the copies of the flow tables, which take several rounds because programs write them. The frontend cache
 /// and the counters are not copied.
 fn flow_transfers(
-    left: &[Leftover],
+    leftovers: &[Leftover],
     old_layouts: &[Layout],
     new: (&Pins, &Layout),
 ) -> Result<Vec<Transfer>, TakeoverError> {
     let mut transfers = Vec::new();
-    for old in left.iter().zip(old_layouts) {
-        // Half-open connections first, or one that is promoted during a round could be missed in both tables.
+    for old in leftovers.iter().zip(old_layouts) {
+        // The reverse order puts the half-open tables first. Otherwise a connection whose handshake completes during
+        // a round could be missed in both tables.
         for (_, spec) in sizes::all().rev() {
             transfers.extend(Transfer::new(old, new, spec.name)?);
         }
@@ -206,28 +212,34 @@ struct IngressHooks {
     filters: Vec<Filters>,
 }
 
-/// Loads the balancer for each hook that the old one uses.
+/// Loads the new balancer into the kernel for each hook, XDP or TC, at which previous agents have left theirs. Returns
+/// those hooks.
 fn load_ingress(
     object: &mut Object,
-    left: &[Leftover],
+    leftovers: &[Leftover],
     tag: u32,
 ) -> Result<IngressHooks, LoadError> {
-    let has_xdp = left.iter().any(|old| old.map(PROGRAM).exists())
-        || XDP_HOOKS.iter().any(|hook| !links(left, hook).is_empty());
+    // A program that is chained behind another instance's has a pin, but no link of its own.
+    let has_xdp = leftovers.iter().any(|leftover| leftover.path().join(PROGRAM).exists())
+        || XDP_HOOKS.iter().any(|hook| !pinned_links(leftovers, hook).is_empty());
     if has_xdp {
+        // The first access to a program loads it.
         object.xdp()?;
     }
 
-    let filters = filters(left, Direction::Ingress, tag);
-    let has_tc = !filters.is_empty() || !links(left, TCX_INGRESS).is_empty();
+    let filters = filters(leftovers, Direction::Ingress, tag);
+    let has_tc = !filters.is_empty() || !pinned_links(leftovers, TCX_INGRESS).is_empty();
     if has_tc {
         object.tc()?;
     }
     Ok(IngressHooks { has_xdp, has_tc, filters })
 }
 
+/// Copies the configuration maps from a previous agent's data plane to the new one. Only agents write them, so one copy
+/// suffices.
 fn copy_config(old: (&Leftover, &Layout), new: (&Pins, &Layout)) -> Result<(), TakeoverError> {
-    // A direct connection that this single copy misses is recorded again by its next packet.
+    // The programs do write `DIRECT_FLOWS`, but a connection that this copy misses is recorded again by its next
+    // packet.
     for name in CONFIG_MAPS.into_iter().chain(["DIRECT_FLOWS"]) {
         if let Some(mut transfer) = Transfer::new(old, new, name)? {
             transfer.round()?;
@@ -236,50 +248,54 @@ fn copy_config(old: (&Leftover, &Layout), new: (&Pins, &Layout)) -> Result<(), T
     Ok(())
 }
 
-/// Substitutes the new balancer for the old one at all its hooks.
+/// Points all XDP links, TCX links and clsact filters of the old balancers in `leftovers` to the new balancer in
+/// `object`, whose pins are in `staging`.
 fn switch_ingress(
     object: &mut Object,
-    left: &[Leftover],
-    next: &Pins,
+    leftovers: &[Leftover],
+    staging: &Pins,
     hooks: IngressHooks,
 ) -> Result<(), LoadError> {
-    let directories: Vec<_> = left.iter().map(|old| old.path().clone()).collect();
-    publish_xdp_program(object, &directories, next);
+    let directories: Vec<_> = leftovers.iter().map(|old| old.path().clone()).collect();
+    publish_xdp_program(object, &directories, staging);
     if hooks.has_xdp
         && let Ok(program) = object.xdp()?.fd()
     {
         for hook in XDP_HOOKS {
-            switch_links(left, hook, program.as_fd());
+            switch_links(leftovers, hook, program.as_fd());
         }
     }
 
     if hooks.has_tc
         && let Ok(program) = object.tc()?.fd()
     {
-        switch_links(left, TCX_INGRESS, program.as_fd());
+        switch_links(leftovers, TCX_INGRESS, program.as_fd());
     }
     for filters in hooks.filters {
-        // Dropping the link would detach the program.
-        log_failure(filters.install(object.tc()?).map(std::mem::forget));
+        let program = object.tc()?;
+        let installed = filters.install(program);
+        // Forget the link, because dropping it would detach the program.
+        log_failure(installed.map(std::mem::forget));
     }
     Ok(())
 }
 
-fn switch_sockets(object: &mut Object, left: &[Leftover]) {
+/// Points the previous agents' cgroup links to the new socket programs in `object`.
+fn switch_sockets(object: &mut Object, leftovers: &[Leftover]) {
     for name in PROGRAMS {
         if let Ok(program) = object.socket(name)
             && let Ok(fd) = program.fd()
         {
-            switch_links(left, name, fd.as_fd());
+            switch_links(leftovers, name, fd.as_fd());
         }
     }
 }
 
 /// Grows the new tables to hold the entries of the old ones.
-fn reserve(tables: &FlowTables, left: &[Leftover]) -> Result<(), SysError> {
+fn reserve(tables: &FlowTables, leftovers: &[Leftover]) -> Result<(), SysError> {
     for (group, spec) in sizes::all() {
         let mut entries = 0;
-        for old in left {
+        for old in leftovers {
             if let Ok(map) = RawMap::open_pinned(&old.map(spec.name), spec.name) {
                 entries += map.count()?;
             }
@@ -301,11 +317,12 @@ fn log_failure<E: Into<anyhow::Error>>(result: Result<(), E>) {
     }
 }
 
-/// The pinned links at a hook.
-fn links(left: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
-    let mut links: Vec<_> = left.iter().flat_map(|old| old.links(hook)).collect();
+/// The links that previous agents have pinned at `hook`, each with its interface index or cgroup id. Links on bridge
+/// ports are left out.
+fn pinned_links(leftovers: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
+    let mut links: Vec<_> = leftovers.iter().flat_map(|old| old.links(hook)).collect();
 
-    // A bridge port's program has no state. The first plan replaces it.
+    // A bridge port runs a different program, which has no state. The first update of the data plane replaces it.
     if hook == TCX_INGRESS {
         let is_port = |ifindex| interface_name(ifindex).is_some_and(|name| is_bridge_port(&name));
         links.retain(|(ifindex, _)| !is_port(*ifindex as u32));
@@ -314,8 +331,8 @@ fn links(left: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
 }
 
 /// Switches the links at a hook to `program`. A link that fails is removed, and attached again later.
-fn switch_links(left: &[Leftover], hook: &str, program: BorrowedFd<'_>) {
-    for (_, pin) in links(left, hook) {
+fn switch_links(leftovers: &[Leftover], hook: &str, program: BorrowedFd<'_>) {
+    for (_, pin) in pinned_links(leftovers, hook) {
         if let Err(error) = update_link(&pin, program) {
             warn!(path = %pin.display(), error = %chain(&error), "failed to update a pinned link");
             remove(&pin);
@@ -329,7 +346,8 @@ fn remove(pin: &Path) {
     }
 }
 
-/// Sets or clears the flag that warns the programs of missing flow entries.
+/// Sets or clears the flag that tells the programs that flows are still being copied from a previous agent's maps, so
+/// that an entry may be missing.
 fn set_migrating(object: &mut Object, is_migrating: bool) -> Result<(), LoadError> {
     let error = |source| LoadError::Map { name: "SETTINGS", source };
     let map = &mut object.maps.settings;
@@ -343,9 +361,14 @@ fn set_migrating(object: &mut Object, is_migrating: bool) -> Result<(), LoadErro
     map.set(0, settings, 0).map_err(error)
 }
 
-/// Loads the socket programs if old ones are attached, so that the verifier does not delay the switchover. Returns
-/// whether all were loaded.
-fn load_sockets(object: &mut Object, left: &[Leftover]) -> bool {
-    let wanted = PROGRAMS.into_iter().any(|name| !links(left, name).is_empty());
-    wanted && PROGRAMS.into_iter().all(|name| object.socket(name).is_ok())
+/// Loads the cgroup socket programs into the kernel if previous agents have left theirs attached, so that the verifier
+/// does not delay the switchover. Returns whether they are needed and all were loaded.
+fn load_sockets(object: &mut Object, leftovers: &[Leftover]) -> bool {
+    let has_old_links = PROGRAMS.into_iter().any(|name| !pinned_links(leftovers, name).is_empty());
+    if !has_old_links {
+        return false;
+    }
+
+    // The first access to a program loads it.
+    PROGRAMS.into_iter().all(|name| object.socket(name).is_ok())
 }

@@ -14,55 +14,67 @@ use crate::drivers::dataplane::ebpf::pins::{Leftover, Pins, TCX_EGRESS, interfac
 
 /// The new egress program, attached ahead of the old one.
 pub(super) enum SecondEgress {
-    /// TCX rejects a program that is already attached, so the new link stays and the `old` links are removed.
-    Tcx { old: Vec<PathBuf> },
+    /// TCX rejects a program that is already attached, so the new link stays and the old links are removed.
+    Tcx { old_link_pins: Vec<PathBuf> },
     /// At a clsact qdisc. Dropping the link detaches the program.
-    Clsact { _link: SchedClassifierLink, old: Filters },
+    Clsact { _link: SchedClassifierLink, old_filters: Filters },
 }
 
 impl SecondEgress {
-    /// Attaches `program` on every interface that has an old egress program.
-    pub(super) fn all(
+    /// Attaches the new egress `program` ahead of the previous agents' one, on every interface that has one. Both then
+    /// run until [`replace_old`](Self::replace_old). New TCX links are pinned in `staging`.
+    pub(super) fn attach_all(
         program: &mut SchedClassifier,
-        left: &[Leftover],
-        next: &Pins,
+        leftovers: &[Leftover],
+        staging: &Pins,
         tag: u32,
     ) -> Result<Vec<Self>> {
         // After an interrupted takeover, an interface has two links.
         let mut links = BTreeMap::<u32, Vec<PathBuf>>::new();
-        for (ifindex, pin) in super::links(left, TCX_EGRESS) {
+        for (ifindex, pin) in super::pinned_links(leftovers, TCX_EGRESS) {
             links.entry(ifindex as u32).or_default().push(pin);
         }
 
         let mut all = Vec::new();
-        for (ifindex, old) in links {
+        for (ifindex, old_link_pins) in links {
             let Some(name) = interface_name(ifindex) else { continue };
             let link = attach_first(program, &name, Direction::Egress).context(name)?;
-            link.pin(next.link(TCX_EGRESS, ifindex))?;
-            all.push(Self::Tcx { old });
+            link.pin(staging.link(TCX_EGRESS, ifindex))?;
+            all.push(Self::Tcx { old_link_pins });
         }
 
-        for old in filters(left, Direction::Egress, tag) {
-            all.push(Self::Clsact { _link: old.prepend(program)?, old });
+        for old_filters in filters(leftovers, Direction::Egress, tag) {
+            all.push(Self::Clsact { _link: old_filters.prepend(program)?, old_filters });
         }
         Ok(all)
     }
 
-    /// Detaches the old program, leaving only the new one.
+    /// Ends the overlap of the two egress programs, so that only the new `program` runs, and only once.
     pub(super) fn replace_old(self, program: &mut SchedClassifier) -> Result<()> {
         match &self {
-            Self::Tcx { old } => old.iter().try_for_each(std::fs::remove_file)?,
-            // Dropping the link would detach the program.
-            Self::Clsact { old, .. } => std::mem::forget(old.install(program)?),
+            // Removing the pins of the old links detaches the old program.
+            Self::Tcx { old_link_pins } => {
+                old_link_pins.iter().try_for_each(std::fs::remove_file)?;
+            }
+            // The old filter gets the new program. The additional filter is detached when `self` is dropped.
+            Self::Clsact { old_filters, .. } => {
+                let link = old_filters.install(program)?;
+                // Dropping this link would detach the program.
+                std::mem::forget(link);
+            }
         }
         Ok(())
     }
 }
 
-/// The clsact chains in which an earlier agent has left a filter.
-pub(super) fn filters(left: &[Leftover], direction: Direction, tag: u32) -> Vec<Filters> {
-    let names: BTreeSet<_> =
-        left.iter().flat_map(Leftover::filters).filter_map(interface_name).collect();
+/// The clsact filters of each interface on which a previous agent has left one in `direction`. The ingress of bridge
+/// ports is skipped, because it runs a different program.
+pub(super) fn filters(leftovers: &[Leftover], direction: Direction, tag: u32) -> Vec<Filters> {
+    let names: BTreeSet<_> = leftovers
+        .iter()
+        .flat_map(Leftover::interfaces_with_filters)
+        .filter_map(interface_name)
+        .collect();
 
     let mut chains = Vec::new();
     for name in &names {

@@ -33,7 +33,8 @@ const MAX_REVIEW_PAUSE: Duration = Duration::from_millis(20);
 /// The loser of a conflict has yielded after this long, so that only the winner announces the addresses.
 const YIELD_TIME: Duration = Duration::from_millis(20);
 
-/// A socket's whole queue is read with this many frames, unless they arrive faster. The kernel doubles the reserved room.
+/// A socket's whole queue is read with this many frames, unless they arrive faster. The kernel doubles the reserved
+/// room.
 const BACKLOG: usize = 4 * QUEUED_FRAMES;
 
 /// The longest claim, and the part of an ARP or neighbour discovery frame that is read.
@@ -82,7 +83,8 @@ impl UdpSenders {
 }
 
 impl Runner {
-    /// Waits for a message, an answer or a deadline, and then does the group's pending work. Never returns.
+    /// The I/O loop of the agents' group: waits for a message from another agent, an ARP or neighbour discovery answer,
+    /// or a deadline, and then does the pending work. Never returns.
     pub(super) async fn run(mut self) {
         let senders = UdpSenders::open();
         let mut checker = LinkChecker::default();
@@ -121,7 +123,7 @@ impl Runner {
             self.poll_group(&mut checker, &senders, now).await;
             self.search_links(&mut checker).await;
 
-            // Every event calls for a review, but one that comes too soon after the last is postponed.
+            // Any event may change which nodes are probed and which links are dead. That review is rate limited.
             is_review_postponed = now < next_review;
             if !is_review_postponed {
                 next_review = self.review();
@@ -134,7 +136,8 @@ impl Runner {
         group_deadline.min(checker.next_deadline()).min(self.link_watch.next_deadline())
     }
 
-    /// Sends the claims that are due, and runs the link checks that the group asks for.
+    /// Advances the election: sends this agent's claims to Leases if they are due, and runs the requested checks of who
+    /// answers for a Lease's addresses.
     async fn poll_group(&mut self, checker: &mut LinkChecker, senders: &UdpSenders, now: Duration) {
         let (message, requests) = self.shared.group.with(|group| {
             let message = group.poll(now);
@@ -151,10 +154,11 @@ impl Runner {
         self.run_checks(checker, now, requests).await;
     }
 
-    /// Updates the probed nodes, the dead links and the conflicts. Returns the earliest time of the next review.
+    /// Updates which nodes are probed and which links are dead, and reports conflicts. Returns the earliest time of the
+    /// next review, which is later the longer this one took.
     fn review(&mut self) -> Duration {
         let start = now();
-        self.monitor();
+        self.update_probed_nodes();
         self.judge_links();
         self.report_conflicts();
 
@@ -162,13 +166,16 @@ impl Runner {
         end + MAX_REVIEW_PAUSE.min(end.saturating_sub(start) * REVIEW_PAUSE_FACTOR)
     }
 
+    /// Moves the group's next heartbeat onto the agent's shared timer beat, so that periodic work causes fewer
+    /// wake-ups.
     fn align_heartbeat(&self) {
         let start = Instant::now();
         let next_round = now() + (beat::after(start, ROUND) - start);
         self.shared.group.with(|group| group.align_heartbeat(next_round));
     }
 
-    /// Reads all claims that have arrived, which a takeover waits for.
+    /// Reads all queued messages from other agents, and tells the group. It waits for this before taking a Lease over,
+    /// so that it does not overlook the holder's latest claim.
     async fn catch_up(&mut self) {
         let as_of = now();
 
@@ -185,7 +192,8 @@ impl Runner {
         self.shared.group.with(|group| group.caught_up(as_of));
     }
 
-    /// Reads all answers that have arrived, so that a check overlooks none.
+    /// Passes all queued ARP and neighbour discovery answers to `checker`, including those that the eBPF programs have
+    /// intercepted, so that a check overlooks none.
     fn read_answers(&mut self, checker: &mut LinkChecker) {
         let mut answer = [0; ANSWER_LEN];
         for _ in 0..BACKLOG {
@@ -219,10 +227,13 @@ impl Runner {
         }
     }
 
+    /// Handles a message from another agent. `link` is the interface and Ethernet source of its frame, or `None` if it
+    /// came by UDP.
     async fn receive(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
         let (interface, source) = link.unzip();
         match self.deliver(bytes, interface, source) {
             Ok(node) => self.hear_peer(&node, interface),
+            // The pause bounds the CPU time that a flood of forged signatures can take.
             Err(Rejection::Forged) => sleep(FORGERY_PAUSE).await,
             Err(Rejection::Irrelevant) => {}
         }
@@ -242,7 +253,8 @@ impl Runner {
         Ok(node.to_owned())
     }
 
-    /// Broadcasts on the addresses' links, where no host firewall applies, and sends UDP to each agent.
+    /// Signs `message` and sends it to the other agents in two ways: as an Ethernet broadcast on the VIPs' links, where
+    /// no host firewall applies, and by UDP to each agent.
     fn send(&mut self, message: &Message, senders: &UdpSenders) {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -261,7 +273,7 @@ impl Runner {
         drop(config);
 
         let macs = links.iter().map(|link| link.mac).collect();
-        // Errors show up as silence.
+        // Send errors are ignored: the other agents treat them like packet loss.
         for datagram in self.signer.encode(message, &macs) {
             for link in &links {
                 let frame = frames::broadcast(link.mac, ETHERTYPE, &datagram);
@@ -273,13 +285,15 @@ impl Runner {
         }
     }
 
+    /// The interfaces on which the Leases' addresses are answered.
     fn links(&self) -> Vec<Link> {
         let all = self.connections.links.borrow();
         let used = self.shared.interfaces.borrow();
         all.values().filter(|link| used.contains(&link.index)).cloned().collect()
     }
 
-    /// Starts the requested link checks, advances the running ones, and reports those that have finished.
+    /// Runs the checks of whether any node answers for a Lease's addresses on the link: starts the requested ones,
+    /// advances the running ones, and reports those that have finished.
     async fn run_checks(
         &mut self,
         checker: &mut LinkChecker,
@@ -304,7 +318,9 @@ impl Runner {
         }
     }
 
-    /// Tells the group who has answered a check. Of several responders, the highest ranking one counts.
+    /// Tells the group who has answered for a Lease's addresses in a finished check: a live agent, another node, or
+    /// possibly anyone, if a probe could not be sent. Of several, the last in that order counts. Hosts outside the
+    /// cluster are ignored.
     fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
         let directory = self.shared.directory();
         self.shared.group.with(|group| {
@@ -330,7 +346,7 @@ impl Runner {
         });
     }
 
-    /// The addresses that are answered on a link, each with its Lease and record.
+    /// The elected VIPs that are announced with ARP or neighbour discovery, each with the ID of its Lease.
     fn on_link_vips<'a>(
         &self,
         config: &'a Config,
@@ -349,7 +365,7 @@ impl Runner {
         })
     }
 
-    /// For each requested Lease, the lowest address on each interface.
+    /// Chooses the addresses to probe for each requested Lease: the lowest one on each of its interfaces.
     fn samples(&self, config: &Config, requests: &[CheckRequest]) -> BTreeMap<LeaseId, Samples> {
         let mut samples: BTreeMap<_, _> =
             requests.iter().map(|request| (request.lease, Samples::new())).collect();
@@ -403,7 +419,8 @@ impl Runner {
         config.vips.macvlan(address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
     }
 
-    /// Reports the addresses of the contested Leases to the agent, after [`YIELD_TIME`].
+    /// If another agent has answered for addresses of this host's Leases, asks the main loop to announce them again.
+    /// That is delayed by [`YIELD_TIME`], so that the loser of the conflict has given up.
     fn report_conflicts(&self) {
         let leases = self.shared.group.with(Group::take_contested);
         if leases.is_empty() {

@@ -20,8 +20,9 @@ use crate::view::{DeadLinks, Hop};
 const LINGER_TIME: Duration = rounds(2.0);
 
 impl Runner {
-    /// Requests probes of the nodes that the group monitors, or did until [`LINGER_TIME`] ago.
-    pub(super) fn monitor(&mut self) {
+    /// Tells the failure detector which nodes to probe for the election: those that the group asks for now, or did less
+    /// than [`LINGER_TIME`] ago.
+    pub(super) fn update_probed_nodes(&mut self) {
         let now = now();
         self.monitored.retain(|_, requested_at| now < *requested_at + LINGER_TIME);
         for node in self.shared.group.with(|group| group.monitored()) {
@@ -35,7 +36,10 @@ impl Runner {
         }
     }
 
-    /// The addresses to probe. A node that the group has not asked for `now` is probed only if it has several links.
+    /// The addresses of the nodes that are probed for the election, one per link.
+    ///
+    /// A node that the group no longer asks for is included only if it has several links: it may have released its
+    /// Leases because one has failed, which the probes are about to show.
     fn monitored_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -68,7 +72,8 @@ impl Runner {
         });
     }
 
-    /// Counts a message as a heartbeat. It came by UDP unless it has a `link`.
+    /// Counts a message from `node` as a sign of life, for the failure detector and for the search for dead links.
+    /// `link` is the interface of its frame, or `None` if it came by UDP.
     pub(super) fn hear_peer(&mut self, node: &str, link: Option<u32>) {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
@@ -88,7 +93,8 @@ impl Runner {
         }
     }
 
-    /// Asks for any other host on the links that have lost all peers.
+    /// On each link where no peer is heard any more, asks other neighbours to answer. That tells whether this host's
+    /// own port has failed, or those of the peers.
     pub(super) async fn search_links(&mut self, checker: &mut LinkChecker) {
         for index in self.link_watch.due_searches(now()) {
             self.read_answers(checker);
@@ -103,7 +109,7 @@ impl Runner {
             match search.await {
                 Some(has_neighbours) => self.link_watch.record_search(now(), index, has_neighbours),
                 None => {
-                    // A search that could not run proves nothing.
+                    // A search that could not run proves nothing, so count it as answered.
                     self.link_watch.record_search(now(), index, false);
                     self.link_watch.hear_neighbour(index);
                 }
@@ -111,7 +117,8 @@ impl Runner {
         }
     }
 
-    /// Decides which ports have failed, and logs and publishes the verdict if it has changed.
+    /// Decides which network ports, of this host or of its peers, have failed with their carrier up. Logs and publishes
+    /// the result if it has changed.
     pub(super) fn judge_links(&mut self) {
         // The link watch is moved out for a moment, because the closure below borrows `self`.
         let mut watch = std::mem::take(&mut self.link_watch);
@@ -127,7 +134,7 @@ impl Runner {
         drop(config);
 
         if *verdict != *self.connections.dead_links.borrow() {
-            self.log(verdict);
+            self.log_dead_links(verdict);
             let verdict = verdict.clone();
             self.shared.detection_time.send_replace(watch.detection_time());
             self.connections.dead_links.send_replace(verdict);
@@ -135,6 +142,7 @@ impl Runner {
         self.link_watch = watch;
     }
 
+    /// The probe results of the agent on `node`, by the interface through which each of its addresses is reached.
     fn probe_results(&self, node: &str, card: &Card, config: &Config) -> Probes {
         let addresses = self.addresses_by_link(node, card, config);
         let results = self.connections.liveness.borrow();
@@ -148,7 +156,7 @@ impl Runner {
         probes
     }
 
-    fn log(&self, verdict: &DeadLinks) {
+    fn log_dead_links(&self, verdict: &DeadLinks) {
         if verdict.is_empty() {
             info!("all nodes are heard on all their links again");
         }
@@ -157,7 +165,8 @@ impl Runner {
         }
     }
 
-    /// An agent's primary address, and one on each further link that has addresses to serve.
+    /// One address of the agent on `node` for each local interface that leads to it. Apart from that of its primary
+    /// address, only interfaces that carry VIPs are included.
     fn addresses_by_link(&self, node: &str, card: &Card, config: &Config) -> BTreeMap<u32, IpAddr> {
         let primary = primary_address(card, config);
         let further = config.link_addresses.get(node).into_iter().flatten();
@@ -175,6 +184,7 @@ impl Runner {
         addresses
     }
 
+    /// The index of the interface through which `address` is reached.
     fn link_to(&self, address: &IpAddr) -> Option<u32> {
         match *self.connections.hops.borrow().get(address)? {
             Hop::Neighbour { interface, .. }

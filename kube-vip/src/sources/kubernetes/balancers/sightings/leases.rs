@@ -11,38 +11,35 @@ use kube_vip_kubernetes::services::{Name, Service, Time};
 use kube_vip_kubernetes::survey::Lease;
 
 use super::super::balancer::{Balancer, KUBE_VIP_CLASS, NO_CLASS, State, class_of};
-use super::{GO_LEASE, Scene};
+use super::{GO_LEASE, SurveyAnalysis};
 use crate::sources::peer_annotation;
 
-/// The field manager of the first releases, which sent no User-Agent.
-const NAMELESS: &str = "unknown";
+/// The field manager of this program's first versions, which sent no User-Agent.
+const MANAGER_WITHOUT_USER_AGENT: &str = "unknown";
 
 /// An installation counts as new for this long, which covers the start of its first agents.
 const SETTLING_TIME: Duration = Duration::from_secs(120);
 
-impl Scene<'_> {
+impl SurveyAnalysis<'_> {
     pub(super) fn live_leases(&self) -> impl Iterator<Item = (&LeaseName, &Lease, State)> {
         let all = self.survey.leases.iter().map(|(name, (lease, state))| (name, lease, *state));
         all.filter(|(_, _, state)| *state != State::Stopped)
     }
 
-    /// The other load balancer that holds a Lease, and the classes that this shows it to take.
+    /// Identifies the other load balancer that holds a Lease; `None` if the Lease is our own, or belongs to no load
+    /// balancer. Also returns the `loadBalancerClass` values that the holder serves, as far as the Lease reveals them.
     pub(super) fn holder_of(
         &self,
         name: &LeaseName,
         lease: &Lease,
     ) -> Option<(Balancer, BTreeSet<String>)> {
         if name.name == CLOUD_PROVIDER_LEASE {
-            let is_agent = lease.manager == "kube-vip" || lease.manager == NAMELESS;
-            if is_agent {
-                return None;
-            }
-            return Some((Balancer::CloudProvider, BTreeSet::from([NO_CLASS.to_owned()])));
+            return holder_of_cloud_provider_lease(lease);
         }
         if name.name.starts_with("cilium-l2announce-") {
             return Some((Balancer::Cilium, BTreeSet::new()));
         }
-        if self.is_of_go(name, lease) {
+        if self.is_written_by_go_kube_vip(name, lease) {
             return Some((Balancer::KubeVip, self.classes_of_holder(name, lease)));
         }
         if *name == self.identity.lease {
@@ -51,45 +48,71 @@ impl Scene<'_> {
 
         // The Lease of a single Service shows who serves that Service, but no class.
         if let Some(service) = self.service_with_lease(name) {
-            let is_own = self.registered_lease(service).is_some();
-            let writer = self.identity.foreign_writer(service).filter(Balancer::is_kube_vip)?;
-            if is_own || lease.snapshot.is_legacy {
-                return None;
-            }
-            return Some((writer, BTreeSet::new()));
+            let holder = self.holder_of_service_lease(service, lease)?;
+            return Some((holder, BTreeSet::new()));
         }
+        self.holder_of_installation_lease(name, lease)
+    }
 
-        // Any other Lease counts only if it is named after an installation.
+    /// Returns the other kube-vip installation that holds the election Lease of a single Service, going by who wrote
+    /// the Service's status. Returns `None` if the Service's address is registered to this installation, or if the
+    /// Lease has the legacy format that Go kube-vip writes.
+    fn holder_of_service_lease(&self, service: &Service, lease: &Lease) -> Option<Balancer> {
+        let is_in_our_registry = self.registered_lease(service).is_some();
+        if is_in_our_registry || lease.snapshot.is_legacy {
+            return None;
+        }
+        self.identity.foreign_status_writer(service).filter(Balancer::is_kube_vip)
+    }
+
+    /// If a Lease is named after another kube-vip installation, returns that installation and the `loadBalancerClass`
+    /// values that it serves.
+    fn holder_of_installation_lease(
+        &self,
+        name: &LeaseName,
+        lease: &Lease,
+    ) -> Option<(Balancer, BTreeSet<String>)> {
         let balancer = installation_with_lease(&name.name)?;
         if balancer == self.identity.balancer() && self.is_among_own_leases(name) {
             return None;
         }
 
         // Of two installations, the older one takes the Services without a class.
-        let is_older = self.created().is_none_or(|own| lease.created.as_ref() < Some(own));
-        let classes = if is_older { self.classes_of_holder(name, lease) } else { BTreeSet::new() };
+        let is_other_older = match self.installation_created_at() {
+            Some(own_creation) => lease.created.as_ref() < Some(own_creation),
+            None => true,
+        };
+        let classes =
+            if is_other_older { self.classes_of_holder(name, lease) } else { BTreeSet::new() };
         Some((balancer, classes))
     }
 
-    /// Whether Go kube-vip has last written this Lease for Services.
-    pub(super) fn is_of_go(&self, name: &LeaseName, lease: &Lease) -> bool {
+    /// Whether this is a Lease for Services whose last writer was Go kube-vip, the older implementation.
+    pub(super) fn is_written_by_go_kube_vip(&self, name: &LeaseName, lease: &Lease) -> bool {
+        // The last test guesses at a Lease with a custom name, from that name and its field manager.
         let is_for_services = *name == self.identity.lease
             || name.name == GO_LEASE
             || self.service_with_lease(name).is_some()
             || (name.name.contains("svc") && lease.manager == "kube-vip");
 
-        // Releases without the address registry write the same records as Go.
+        // A Lease in the legacy format was written either by Go kube-vip or by one of the first versions of this
+        // program. Those versions sent no User-Agent, and the annotation on their node shows their age.
         let holder = &lease.snapshot.record.holder;
         let has_early_agent =
             self.cluster.nodes.get(holder).is_some_and(peer_annotation::sends_no_claims);
-        let is_early_release = lease.manager == NAMELESS && has_early_agent;
+        let is_early_version = lease.manager == MANAGER_WITHOUT_USER_AGENT && has_early_agent;
 
-        is_for_services && lease.snapshot.is_legacy && !is_early_release
+        is_for_services && lease.snapshot.is_legacy && !is_early_version
     }
 
-    pub(super) fn has_go_written_our_lease(&self) -> bool {
+    /// Whether Go kube-vip, the older implementation, was the last to write the Lease that these agents use for
+    /// Services.
+    pub(super) fn is_our_lease_written_by_go_kube_vip(&self) -> bool {
         let name = &self.identity.lease;
-        self.survey.leases.get(name).is_some_and(|(lease, _)| self.is_of_go(name, lease))
+        self.survey
+            .leases
+            .get(name)
+            .is_some_and(|(lease, _)| self.is_written_by_go_kube_vip(name, lease))
     }
 
     /// Whether this is the agents' main Lease, or any in their namespace.
@@ -97,10 +120,12 @@ impl Scene<'_> {
         name.namespace == self.identity.namespace || *name == self.identity.lease
     }
 
-    /// The classes that the holder of a kube-vip Lease takes.
+    /// Infers which `loadBalancerClass` values the holder of a kube-vip Lease serves, from the Services whose `vipHost`
+    /// annotation names the holder's node.
     fn classes_of_holder(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
+        // A tenant could forge a Lease in its own namespace, so those count only while this installation is new.
         let is_trusted = self.is_among_own_leases(name) || name.namespace == "kube-system";
-        if !is_trusted && !self.trusts_tenants() {
+        if !is_trusted && !self.is_new_installation() {
             return BTreeSet::new();
         }
 
@@ -112,13 +137,8 @@ impl Scene<'_> {
 
         let mut classes = BTreeSet::new();
         for service in candidates {
-            let is_held_by_us = self.registered_lease(service).is_some_and(|own| own != name)
-                && self.holds(service);
-            let is_own_status =
-                self.identity.is_named() && self.identity.foreign_writer(service).is_none();
             if service.annotations.get("vipHost") == Some(holder)
-                && !is_held_by_us
-                && !is_own_status
+                && !self.is_evidently_ours(service, name)
             {
                 classes.insert(class_of(service).to_owned());
             }
@@ -132,18 +152,29 @@ impl Scene<'_> {
         classes
     }
 
+    /// Whether a Service is served by this installation rather than by the holder of `foreign_lease`, although both
+    /// may run on the same node.
+    fn is_evidently_ours(&self, service: &Service, foreign_lease: &LeaseName) -> bool {
+        let is_held_under_other_lease =
+            self.registered_lease(service).is_some_and(|lease| lease != foreign_lease)
+                && self.is_held_by_us(service);
+        // Only an installation with a name can tell its own statuses from those of Go kube-vip.
+        let has_our_status = self.identity.has_installation_name()
+            && self.identity.foreign_status_writer(service).is_none();
+        is_held_under_other_lease || has_our_status
+    }
+
     fn service_with_lease(&self, lease: &LeaseName) -> Option<&Service> {
         let name = Name::new(&lease.namespace, lease.name.strip_prefix("kubevip-")?);
         self.cluster.services.get(&name).map(|service| &**service)
     }
 
-    /// Whether this installation is new: none of its Leases in use has existed for [`SETTLING_TIME`].
+    /// Whether this installation is new: none of the Leases that it uses was created more than [`SETTLING_TIME`] ago.
     ///
-    /// Only then may a Lease in any namespace, or a Service's field manager, show who takes *other* Services, because
-    /// tenants can forge both.
-    pub(super) fn trusts_tenants(&self) -> bool {
+    /// Evidence that tenants can forge, such as a Lease in their namespace, is fully trusted only during that time.
+    pub(super) fn is_new_installation(&self) -> bool {
         let allocator = self.identity.installation.allocator_lease();
-        let registry = self.identity.store(REGISTRY);
+        let registry = self.identity.lease_of_store(REGISTRY);
 
         for (name, (lease, _)) in &self.survey.leases {
             let is_own = if *name == self.identity.lease {
@@ -151,9 +182,11 @@ impl Scene<'_> {
             } else {
                 name.name == allocator
             };
-            let is_own_and_renewed = is_own && lease.snapshot.age < SETTLING_TIME;
-            let is_registry_with_claims = *name == registry && !self.survey.held.is_empty();
-            let is_in_use = is_own_and_renewed || is_registry_with_claims;
+            // Leases that an earlier installation has abandoned do not count. An election's Lease is in use if it was
+            // renewed recently, and the address registry if some address in it is held.
+            let is_recently_renewed = lease.snapshot.age < SETTLING_TIME;
+            let is_registry_in_use = *name == registry && !self.survey.held_addresses.is_empty();
+            let is_in_use = (is_own && is_recently_renewed) || is_registry_in_use;
             if is_in_use && lease.has_existed_for(SETTLING_TIME) {
                 return false;
             }
@@ -161,18 +194,29 @@ impl Scene<'_> {
         true
     }
 
-    /// When this installation first held a Lease; `None` if it is new.
-    pub(super) fn created(&self) -> Option<&Time> {
+    /// Returns the creation time of the older of this installation's two election Leases, for Services and for
+    /// allocating addresses. Returns `None` if neither exists yet.
+    pub(super) fn installation_created_at(&self) -> Option<&Time> {
         let allocator = self.identity.installation.allocator_lease();
-        let own = self
-            .survey
-            .leases
-            .iter()
-            .filter(|(name, _)| **name == self.identity.lease || name.name == allocator);
-        own.filter_map(|(_, (lease, _))| lease.created.as_ref()).min()
+        let leases = self.survey.leases.iter();
+        let own_leases =
+            leases.filter(|(name, _)| **name == self.identity.lease || name.name == allocator);
+        own_leases.filter_map(|(_, (lease, _))| lease.created.as_ref()).min()
     }
 }
 
+/// Identifies the holder of the election Lease of kube-vip-cloud-provider, an address allocator. Returns that
+/// controller, which takes the Services without a class, or `None` if a kube-vip agent has written the Lease.
+fn holder_of_cloud_provider_lease(lease: &Lease) -> Option<(Balancer, BTreeSet<String>)> {
+    let is_agent = lease.manager == "kube-vip" || lease.manager == MANAGER_WITHOUT_USER_AGENT;
+    if is_agent {
+        return None;
+    }
+    Some((Balancer::CloudProvider, BTreeSet::from([NO_CLASS.to_owned()])))
+}
+
+/// Returns the kube-vip installation that uses a Lease of this name. A named installation has the Leases
+/// `kube-vip-NAME-lock` and `kube-vip-NAME-allocator`.
 fn installation_with_lease(lease: &str) -> Option<Balancer> {
     if lease == GO_LEASE {
         return Some(Balancer::KubeVip);

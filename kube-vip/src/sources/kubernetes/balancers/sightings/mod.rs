@@ -10,7 +10,7 @@ use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Name, Service, Services};
 
-use super::balancer::{Balancer, NO_CLASS, Presence, Presences, State, class_of};
+use super::balancer::{Balancer, NO_CLASS, OtherBalancers, Presence, State, class_of};
 use super::filter::was_served;
 use super::identity::Identity;
 use super::survey::Survey;
@@ -37,26 +37,31 @@ impl Cluster {
     }
 }
 
-pub(super) struct Scene<'a> {
+/// Interprets the result of a survey, which is one search for other load balancers.
+pub(super) struct SurveyAnalysis<'a> {
     identity: &'a Identity,
     cluster: &'a Cluster,
     survey: &'a Survey,
 }
 
-impl<'a> Scene<'a> {
+impl<'a> SurveyAnalysis<'a> {
     pub(super) fn new(identity: &'a Identity, cluster: &'a Cluster, survey: &'a Survey) -> Self {
         Self { identity, cluster, survey }
     }
 
-    /// Every other load balancer that runs, or may.
-    pub(super) fn sightings(&self) -> Presences {
+    /// Returns every other load balancer that runs or may run in the cluster. The evidence is its Leases and Pods in
+    /// the API server, and the replies to ARP or NDP probes for its Services' addresses.
+    pub(super) fn detected_balancers(&self) -> OtherBalancers {
         let mut found = self.seen_in_api();
         for (balancer, services) in self.foreign_services() {
             if let Some((state, evidence)) = self.seen_on_link(&balancer, &services) {
-                add(&mut found, balancer.clone(), state, evidence);
+                record_evidence(&mut found, balancer.clone(), state, evidence);
             }
+
+            // A load balancer is assumed to serve the classes of the Services whose status it has written. A tenant
+            // could forge a status to block a whole class, so this is believed only while the installation is new.
             if let Some(presence) = found.get_mut(&balancer)
-                && self.trusts_tenants()
+                && self.is_new_installation()
             {
                 let classes = services.iter().map(|(_, service)| class_of(service).to_owned());
                 presence.classes.extend(classes);
@@ -65,42 +70,63 @@ impl<'a> Scene<'a> {
         found
     }
 
-    /// Those of the [`Self::sightings`] that these agents must keep away from.
-    pub(super) fn rivals(&self) -> Presences {
-        let mut found = self.sightings();
-        if self.would_lock_go_out() {
+    /// Returns the other load balancers whose Services this installation must leave alone: those that have written the
+    /// status of a Service that it would serve, or that compete with it for a class or a Lease.
+    pub(super) fn competitors(&self) -> OtherBalancers {
+        let mut found = self.detected_balancers();
+
+        // Go kube-vip, the older implementation, counts as running for as long as it needs the Lease that we would use.
+        if self.would_block_go_kube_vip() {
             let evidence = format!("its Services need the Lease {}", self.identity.lease);
-            add(&mut found, Balancer::KubeVip, State::Running, evidence).has_our_lease = true;
+            let go = record_evidence(&mut found, Balancer::KubeVip, State::Running, evidence);
+            go.has_our_lease = true;
         }
 
-        if !self.identity.is_named()
-            && let Some(presence) = found.get_mut(&Balancer::KubeVip)
-            && !presence.has_our_lease
-        {
-            // Its statuses look like ours, so it is given no class that these agents evidently serve.
-            for service in self.cluster.services.values().filter(|service| self.holds(service)) {
-                presence.classes.remove(class_of(service));
-            }
-        }
-
-        if let Some(presence) = found.get_mut(&Balancer::KubeVip)
-            && self.may_replace_go(presence)
-        {
-            // A replacement would have stopped the Go agent on this node.
-            presence.state = self.state_of_local_go();
-            if presence.state == State::Stopped {
-                found.remove(&Balancer::KubeVip);
-            }
-        }
+        // Drop the signs of Go kube-vip that really come from this installation, or from its rolling update.
+        self.discount_own_classes(&mut found);
+        self.discount_replaced_go_kube_vip(&mut found);
 
         let services_by_writer = self.foreign_services();
         found.retain(|balancer, presence| {
-            services_by_writer.contains_key(balancer) || self.is_rival(balancer, presence)
+            services_by_writer.contains_key(balancer) || self.is_competitor(balancer, presence)
         });
         found
     }
 
-    /// The addresses of the load balancers that the API server does not show to be running.
+    /// Removes from Go kube-vip's classes those of the Services that this installation holds.
+    ///
+    /// An installation without a name writes the same statuses as Go kube-vip, so its own Services may have been
+    /// attributed to that.
+    fn discount_own_classes(&self, found: &mut OtherBalancers) {
+        if !self.identity.has_installation_name()
+            && let Some(go) = found.get_mut(&Balancer::KubeVip)
+            && !go.has_our_lease
+        {
+            for service in self.cluster.services.values() {
+                if self.is_held_by_us(service) {
+                    go.classes.remove(class_of(service));
+                }
+            }
+        }
+    }
+
+    /// Removes Go kube-vip from `found` if these agents are replacing it in a rolling update.
+    ///
+    /// Such an update stops Go kube-vip on a node before it starts this agent there. So Go kube-vip is a separate
+    /// installation only if it still runs on this node.
+    fn discount_replaced_go_kube_vip(&self, found: &mut OtherBalancers) {
+        if let Some(go) = found.get_mut(&Balancer::KubeVip)
+            && self.may_be_replacing_go_kube_vip(go)
+        {
+            go.state = self.state_of_go_kube_vip_on_this_node();
+            if go.state == State::Stopped {
+                found.remove(&Balancer::KubeVip);
+            }
+        }
+    }
+
+    /// Returns the Service addresses of each other load balancer that no Lease or Pod shows to be running. Probing
+    /// those on the network tells whether it is alive.
     pub(super) fn addresses_to_probe(&self) -> BTreeMap<Balancer, Vec<IpAddr>> {
         let found = self.seen_in_api();
 
@@ -113,99 +139,118 @@ impl<'a> Scene<'a> {
         candidates
     }
 
-    /// Whether it is still open if a load balancer renews its Lease.
-    pub(super) fn awaits_renewal(&self) -> bool {
+    /// Whether some load balancer is only suspected to run, because its Lease has not been watched for long enough to
+    /// see whether it is still renewed.
+    pub(super) fn has_unconfirmed_balancer(&self) -> bool {
         self.seen_in_api().values().any(|presence| presence.state == State::Suspected)
     }
 
-    fn is_rival(&self, balancer: &Balancer, presence: &Presence) -> bool {
+    /// Whether another load `balancer` would contend with this installation: it allocates addresses too, holds our
+    /// Lease, or serves one of our `loadBalancerClass` values. `presence` is what is known about it.
+    fn is_competitor(&self, balancer: &Balancer, presence: &Presence) -> bool {
         if self.identity.works_with(balancer) {
             return false;
         }
 
-        *balancer == Balancer::CloudProvider || presence.has_our_lease || self.competes(presence)
+        *balancer == Balancer::CloudProvider
+            || presence.has_our_lease
+            || self.serves_one_of_our_classes(presence)
     }
 
-    /// Whether Go, even if it is down now, needs these agents' Lease for Services that they would not serve.
-    fn would_lock_go_out(&self) -> bool {
-        let is_class_only = !self.identity.selects_class(NO_CLASS);
-        if !is_class_only || self.identity.takeover == Takeover::Requested {
+    /// Whether taking our usual Lease would leave Services of Go kube-vip, the older implementation, unserved.
+    ///
+    /// That happens if Go kube-vip uses the same Lease for Services without a class, which this installation ignores.
+    /// It applies even while Go kube-vip is down, unless the user has asked for a takeover.
+    fn would_block_go_kube_vip(&self) -> bool {
+        if self.identity.selects_class(NO_CLASS) || self.identity.takeover == Takeover::Requested {
+            return false;
+        }
+        if !self.is_our_lease_written_by_go_kube_vip() {
             return false;
         }
 
-        if !self.has_go_written_our_lease() {
-            return false;
-        }
-
+        // kube-vip sets `vipHost` on the Services that it serves.
         let mut services = self.cluster.services.values();
         services
             .any(|service| service.class.is_none() && service.annotations.get("vipHost").is_some())
     }
 
-    fn competes(&self, presence: &Presence) -> bool {
+    fn serves_one_of_our_classes(&self, presence: &Presence) -> bool {
         presence.classes.iter().any(|class| self.identity.selects_class(class))
     }
 
-    fn state_of_local_go(&self) -> State {
+    /// Whether Go kube-vip, the older implementation, runs on this node, going by the Leases that it holds under this
+    /// node's name. The most alive of them decides: states are ordered from `Stopped` through `Suspected` to `Running`.
+    fn state_of_go_kube_vip_on_this_node(&self) -> State {
         let local = self.live_leases().filter(|(name, lease, _)| {
-            lease.snapshot.record.holder == self.identity.node && self.is_of_go(name, lease)
+            lease.snapshot.record.holder == self.identity.node
+                && self.is_written_by_go_kube_vip(name, lease)
         });
         local.map(|(_, _, state)| state).max().unwrap_or(State::Stopped)
     }
 
-    /// Whether Go's agents and these may be two versions of one DaemonSet, or of one set of static Pods.
-    fn may_replace_go(&self, go: &Presence) -> bool {
-        if self.identity.takeover != Takeover::Implied
-            || self.cluster.known.contains(&Balancer::KubeVip)
-        {
+    /// Whether this agent may be part of a rolling update that replaces Go kube-vip, the older implementation, within
+    /// one DaemonSet or one set of static Pods. `go` is what is known about Go kube-vip.
+    fn may_be_replacing_go_kube_vip(&self, go: &Presence) -> bool {
+        let is_known_as_separate = self.cluster.known.contains(&Balancer::KubeVip);
+        if !self.identity.may_have_go_manifest() || is_known_as_separate {
             return false;
         }
 
+        // Two versions with the same settings serve the same classes or Services. A Service does not count if these
+        // agents hold it under the Lease that they use to keep apart from Go kube-vip.
         let separate_lease = self.identity.installation.services_lease();
         let has_common_service = self.cluster.services.values().any(|service| {
             self.identity.selects(service)
                 && service.annotations.get("vipHost").is_some()
                 && self.registered_lease(service).is_none_or(|lease| lease.name != separate_lease)
         });
-        self.competes(go) || has_common_service
+        self.serves_one_of_our_classes(go) || has_common_service
     }
 
-    /// The other load balancers that live Leases and Pods reveal.
-    fn seen_in_api(&self) -> Presences {
-        let mut found = Presences::new();
+    /// Returns the other load balancers that the API server reveals, through Leases that may still be renewed and
+    /// through Pods. Go kube-vip is the older implementation of this program.
+    fn seen_in_api(&self) -> OtherBalancers {
+        let mut found = OtherBalancers::new();
         for (name, lease, state) in self.live_leases() {
             let Some((balancer, classes)) = self.holder_of(name, lease) else { continue };
-            let is_rust = balancer == Balancer::KubeVip && !lease.snapshot.is_legacy;
+            // `KubeVip` stands for both Go kube-vip and this program. Only the former writes the legacy format.
+            let is_this_program = balancer == Balancer::KubeVip && !lease.snapshot.is_legacy;
 
-            let presence = add(&mut found, balancer, state, format!("it holds the Lease {name}"));
+            let presence =
+                record_evidence(&mut found, balancer, state, format!("it holds the Lease {name}"));
             presence.classes.extend(classes);
             presence.has_our_lease |= *name == self.identity.lease;
-            if is_rust {
+            if is_this_program {
                 presence.name = "another kube-vip installation".to_owned();
             }
         }
 
         for pod in self.survey.pods.iter().flatten() {
+            // If we run from a manifest of Go kube-vip, our own Pods look like its Pods.
             let may_be_own =
-                pod.balancer == Balancer::KubeVip && self.identity.takeover == Takeover::Implied;
-            if may_be_own || (pod.only_allocates && !self.identity.allocates()) {
+                pod.balancer == Balancer::KubeVip && self.identity.may_have_go_manifest();
+            // A Pod that only allocates addresses is no competitor unless we allocate too.
+            let is_harmless_allocator = pod.only_allocates && !self.identity.allocates();
+            if may_be_own || is_harmless_allocator {
                 continue;
             }
 
             let evidence = format!("it has the Pod {}", pod.name);
-            let presence = add(&mut found, pod.balancer.clone(), State::Running, evidence);
+            let presence =
+                record_evidence(&mut found, pod.balancer.clone(), State::Running, evidence);
             presence.classes.extend(pod.classes.iter().cloned());
         }
 
-        // Between two of its holders, Go's Lease still is not free for others.
+        // Go kube-vip needs a Lease that it wrote last, even if none of its agents holds it at the moment.
         if let Some(presence) = found.get_mut(&Balancer::KubeVip) {
-            presence.has_our_lease |= self.has_go_written_our_lease();
+            presence.has_our_lease |= self.is_our_lease_written_by_go_kube_vip();
         }
         found
     }
 
-    fn holds(&self, service: &Service) -> bool {
-        in_status(service).any(|address| self.survey.held.contains(&address))
+    fn is_held_by_us(&self, service: &Service) -> bool {
+        in_status(service).any(|address| self.survey.held_addresses.contains(&address))
     }
 
     fn registered_lease(&self, service: &Service) -> Option<&LeaseName> {
@@ -213,8 +258,16 @@ impl<'a> Scene<'a> {
     }
 }
 
-/// Adds a sign of life, and keeps the first of the strongest as the evidence.
-fn add(found: &mut Presences, balancer: Balancer, state: State, evidence: String) -> &mut Presence {
+/// Notes that `evidence` shows `balancer` to be in `state`, and returns its entry in `found`.
+///
+/// The entry keeps the most alive state seen so far (`Stopped` < `Suspected` < `Running`), with the first evidence for
+/// it.
+fn record_evidence(
+    found: &mut OtherBalancers,
+    balancer: Balancer,
+    state: State,
+    evidence: String,
+) -> &mut Presence {
     let presence = found.entry(balancer).or_insert_with_key(|balancer| Presence {
         name: balancer.to_string(),
         state: State::Stopped,

@@ -6,19 +6,20 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::{Name, Service};
 
 use super::super::balancer::{Balancer, State};
-use super::Scene;
+use super::SurveyAnalysis;
 use crate::settings::Takeover;
 use crate::sources::kubernetes::addresses::in_status;
 
-impl Scene<'_> {
-    /// The Services that others have given a status, and that these agents do not serve.
+impl SurveyAnalysis<'_> {
+    /// Returns the Services whose status another load balancer has written, grouped by that writer. Includes only those
+    /// that this installation would serve if it were alone, but does not serve now.
     pub(super) fn foreign_services(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
         let mut by_writer: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (name, service) in self.cluster.services.iter() {
-            if let Some(writer) = self.identity.foreign_writer(service)
+            if let Some(writer) = self.identity.foreign_status_writer(service)
                 && self.identity.selects(service)
                 && !self.cluster.is_served(name, service)
-                && !self.holds(service)
+                && !self.is_held_by_us(service)
             {
                 by_writer.entry(writer).or_default().push((name, &**service));
             }
@@ -26,31 +27,34 @@ impl Scene<'_> {
         by_writer
     }
 
-    /// The addresses for which an answer would come from another load balancer.
+    /// Returns the addresses in the status of `services` for which only another load balancer can answer an ARP or NDP
+    /// probe: those that belong neither to a node nor to this installation.
     pub(super) fn foreign_addresses(&self, services: &[(&Name, &Service)]) -> Vec<IpAddr> {
-        let of_nodes: BTreeSet<_> =
+        let node_addresses: BTreeSet<_> =
             self.cluster.nodes.values().flat_map(|node| &node.addresses).collect();
 
         let mut addresses: Vec<_> =
             services.iter().flat_map(|(_, service)| in_status(service)).collect();
         addresses.retain(|address| {
-            !of_nodes.contains(address) && !self.survey.registered.contains_key(address)
+            !node_addresses.contains(address) && !self.survey.registered.contains_key(address)
         });
         addresses
     }
 
-    /// Judges from the probes of its Services' addresses whether `balancer` runs. Returns its state
-    /// and the evidence, or `None` without a sign of life.
+    /// Decides whether another load `balancer` is running, from the replies to ARP or NDP probes for the addresses of
+    /// its `services`. Returns its state and a description of the evidence, or `None` if there is no sign of life.
     pub(super) fn seen_on_link(
         &self,
         balancer: &Balancer,
         services: &[(&Name, &Service)],
     ) -> Option<(State, String)> {
-        // The answer may come from a Go agent that is about to be replaced.
-        if balancer.is_kube_vip() && self.identity.takeover == Takeover::Implied {
+        // While these agents may be replacing Go kube-vip, an answer can come from one of its remaining agents, and
+        // does not indicate a separate load balancer.
+        if balancer.is_kube_vip() && self.identity.may_have_go_manifest() {
             return None;
         }
 
+        // States are ordered from `Stopped` through `Suspected` to `Running`.
         let addresses = self.foreign_addresses(services);
         let mut strongest_answer = None;
         for address in &addresses {
@@ -62,9 +66,10 @@ impl Scene<'_> {
             return Some((State::Running, format!("it answers for {address}")));
         }
 
-        // A status that needed no change after a takeover still names the former kube-vip.
+        // If this installation has taken a Service over from another kube-vip, the status needed no change and still
+        // names that one as its writer. It is then no evidence, unless that kube-vip has been seen running.
         let may_be_own = balancer.is_kube_vip()
-            && self.created().is_some()
+            && self.installation_created_at().is_some()
             && !self.cluster.known.contains(balancer);
         if may_be_own {
             return None;
@@ -72,23 +77,36 @@ impl Scene<'_> {
 
         let (name, service) = services.first()?;
         let has_only_dns_name = in_status(service).next().is_none();
-        let is_unverifiable =
+        // A status whose addresses all belong to nodes or to this installation is no sign of another load balancer,
+        // except for ServiceLB, which always publishes the nodes' addresses.
+        let has_foreign_address =
             !addresses.is_empty() || has_only_dns_name || *balancer == Balancer::Servicelb;
         let state = match strongest_answer {
             Some((State::Suspected, _)) => State::Suspected,
-            None if is_unverifiable && self.presumes(balancer) => State::Running,
+            // None of its addresses could be probed.
+            None if has_foreign_address && self.is_presumed_running(balancer) => State::Running,
             _ => return None,
         };
         Some((state, format!("it has written the status of {name}")))
     }
 
-    /// Whether a load balancer counts as running where no probe can tell.
-    fn presumes(&self, balancer: &Balancer) -> bool {
-        // Without pools, the other one may be this installation's allocator.
-        let may_be_allocator = !self.identity.allocates() && !self.identity.is_named();
-        let would_have_pods = matches!(balancer, Balancer::Metallb | Balancer::Servicelb);
-        let is_disproved = would_have_pods && self.survey.pods.is_some();
+    /// Whether a load balancer that has written statuses counts as running, although its addresses cannot be probed.
+    fn is_presumed_running(&self, balancer: &Balancer) -> bool {
+        // Agents that may take Services over need real evidence to hold back.
+        if self.identity.takeover != Takeover::Never {
+            return false;
+        }
 
-        self.identity.takeover == Takeover::Never && !may_be_allocator && !is_disproved
+        // A default installation that allocates no addresses may rely on the other controller to do that.
+        let may_be_our_allocator =
+            !self.identity.allocates() && !self.identity.has_installation_name();
+        if may_be_our_allocator {
+            return false;
+        }
+
+        // MetalLB and ServiceLB are recognised by their Pods, so nothing is presumed if Pods could be listed.
+        let is_recognised_by_pods = matches!(balancer, Balancer::Metallb | Balancer::Servicelb);
+        let could_list_pods = self.survey.pods.is_some();
+        !(is_recognised_by_pods && could_list_pods)
     }
 }

@@ -15,7 +15,7 @@ use kube_vip_kubernetes::services::{Ingress, Name, Services};
 
 use super::super::link_addresses::{self, LinkAddresses};
 use crate::settings::Class;
-use crate::sources::kubernetes::balancers::{claimed_addresses, is_left};
+use crate::sources::kubernetes::balancers::{claimed_addresses, is_left_to_other_balancer};
 use crate::sources::links::Links;
 use crate::text::{quote, words};
 
@@ -93,7 +93,8 @@ impl fmt::Display for AddressOwner<'_> {
 }
 
 impl<'a> Admission<'a> {
-    /// `allowed` applies to namespaces without their own allowed-networks annotation.
+    /// Collects the addresses and networks that the cluster already uses, and that no Service may therefore request.
+    /// `allowed` limits the addresses of the namespaces that have no allowed-networks annotation of their own.
     pub(super) fn new(
         sources: &AddressSources<'a>,
         allowed: Option<&'a [IpNet]>,
@@ -131,6 +132,7 @@ impl<'a> Admission<'a> {
 
     /// The reserved network that contains `address`.
     fn reserved_network(&self, address: IpAddr) -> Option<(IpNet, Purpose<'a>)> {
+        // The networks are sorted and do not overlap, so only the last that starts at or before `address` can have it.
         let end = self.networks.partition_point(|(network, _)| network.network() <= address);
         let &(network, purpose) = self.networks[..end].last()?;
         network.contains(&address).then_some((network, purpose))
@@ -183,7 +185,8 @@ fn outside_error(
 
 type AddressOwners<'a> = HashMap<IpAddr, AddressOwner<'a>>;
 
-/// The owner of each reserved address. Later entries take precedence.
+/// Returns the addresses that no Service may request, each with its present use. If an address has several uses, the
+/// one that is inserted last is reported.
 fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     let mut owners = HashMap::new();
     for (name, addresses) in sources.published {
@@ -206,6 +209,7 @@ fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     if let Some(server) = sources.server {
         owners.insert(server, AddressOwner::ApiServer);
     }
+    // These are the control-plane VIPs that other agents manage.
     for (vip, lease) in sources.others {
         owners.insert(*vip, AddressOwner::ControlPlane(Some(lease)));
     }
@@ -223,27 +227,29 @@ fn add_node<'a>(owners: &mut AddressOwners<'a>, name: &'a str, addresses: &[IpAd
     }
 }
 
-/// Reserves the addresses that other load balancers have assigned, and frees those of the remaining Services.
+/// Updates `owners`, the addresses that no Service may request, from the Services' statuses. Adds the addresses that
+/// other load balancers have assigned, and removes those of our own Services.
 fn apply_service_statuses<'a>(owners: &mut AddressOwners<'a>, sources: &AddressSources<'a>) {
-    let mut own = Vec::new();
+    let mut own_addresses = Vec::new();
     for (name, service) in sources.services.iter() {
         let addresses = service.ingress.iter().filter_map(Ingress::address);
         let is_selected = sources.class.serves(service.class.as_deref());
 
-        // Beside a class-only installation, Services without a class belong to the cluster's default load balancer.
-        if is_left(service) || (!is_selected && service.class.is_none()) {
+        // If we serve only Services with our class, those without any belong to the cluster's default load balancer.
+        let is_for_default_balancer = !is_selected && service.class.is_none();
+        if is_left_to_other_balancer(service) || is_for_default_balancer {
             for address in claimed_addresses(service) {
                 owners.insert(address, AddressOwner::Foreign(name));
             }
         } else if is_selected {
-            own.extend(addresses);
+            own_addresses.extend(addresses);
         } else {
             owners.extend(addresses.map(|address| (address, AddressOwner::Foreign(name))));
         }
     }
 
     // A node may report a VIP that a killed agent left on its interface as its own address.
-    for address in own {
+    for address in own_addresses {
         owners.remove(&address);
     }
 }
@@ -286,6 +292,7 @@ fn reserved_networks<'a>(sources: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a
     reserved
 }
 
+/// Returns the Pod CIDRs of all nodes and the cluster's Service CIDRs. Single cluster IPs are left out.
 fn cluster_networks<'a>(sources: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
     let mut all = Vec::new();
     for (name, node) in sources.nodes {

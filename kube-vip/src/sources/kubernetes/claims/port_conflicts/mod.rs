@@ -65,8 +65,11 @@ struct Loss<'a> {
     holder: &'a Name,
 }
 
-/// Removes ports that another Service holds, and returns the errors and when the result expires. The Services must be
-/// sorted oldest first.
+/// Resolves the conflicts between Services that request the same port of the same address, by removing the port from
+/// the losers in `requests`, which must be sorted oldest first.
+///
+/// Returns the error conditions of the losers, and the time at which the first reservation that has decided a conflict
+/// expires.
 pub(super) fn decide(
     requests: &mut [ServiceRequest<'_>],
     reservations: &BTreeMap<Name, Reservation>,
@@ -78,6 +81,8 @@ pub(super) fn decide(
         for (port, rivals) in contested_ports(&indices, requests) {
             let contest = Contest { vip, port, rivals, requests, reservations };
 
+            // The port's holder is the Service that serves it now, or else one that has reserved it while it has no
+            // endpoints.
             let mut holder = contest.serving_holder();
             if holder.is_none()
                 && let Some((index, until)) = contest.reservation_holder(now)
@@ -173,7 +178,10 @@ impl<'a> Contest<'a, '_> {
         self.oldest(|index| !self.requests[index].waits && self.is_listed(index))
     }
 
-    /// The Service that has a reservation for the port, and when that expires.
+    /// Among the Services that compete for this port, finds the oldest that has lost its endpoints but may keep the
+    /// port for a while. It must have served the port before, or have it in its status.
+    ///
+    /// Returns the Service's index, and when its reservation expires.
     fn reservation_holder(&self, now: Instant) -> Option<(usize, Instant)> {
         for &index in &self.rivals {
             let reservation = self.reservation(index);
@@ -183,7 +191,7 @@ impl<'a> Contest<'a, '_> {
                 continue;
             }
 
-            // A reservation is noted only after the first evaluation without endpoints.
+            // A reservation is recorded only after the first evaluation without endpoints. Until then, it starts now.
             let expiry = reservation.map_or(now + RESERVATION_TIME, Reservation::expires_at);
             if now < expiry {
                 return Some((index, expiry));
@@ -192,6 +200,7 @@ impl<'a> Contest<'a, '_> {
         None
     }
 
+    /// Returns the port reservation of the Service at `index`, ignoring one from a deleted Service of the same name.
     fn reservation(&self, index: usize) -> Option<&Reservation> {
         let request = &self.requests[index];
         self.reservations
@@ -199,14 +208,17 @@ impl<'a> Contest<'a, '_> {
             .filter(|reservation| reservation.uid == request.service.uid)
     }
 
-    /// The rivals that must give up the port now. `holder` is the Service that serves or has
-    /// reserved it.
+    /// Returns the competing Services that must give up this port now, each with the Service that it loses to. `holder`
+    /// is the index of the Service that serves the port or has reserved it.
+    ///
+    /// A conflict that remains among Services with endpoints is decided later, in favour of the oldest.
     fn losses(&self, holder: Option<usize>) -> Vec<Loss<'a>> {
         let winner = self.winner(holder);
 
         let mut losses = Vec::new();
         for &index in &self.rivals {
-            // Waiting Services take no part in the later decision by age, and only one status may list the port.
+            // A Service that waits for endpoints takes no part in that later decision. It must lose the port here,
+            // because only one Service's status may list it.
             let lost_to = if self.requests[index].waits && index != winner {
                 winner
             } else if let Some(holder) = holder
@@ -223,9 +235,11 @@ impl<'a> Contest<'a, '_> {
         losses
     }
 
-    /// The Service that gets the port: the oldest that neither waits for endpoints nor loses to
-    /// `holder`. Failing that, it is the holder, then the oldest with the port in its status, then
-    /// the oldest.
+    /// Returns the index of the Service that gets the contested port. `holder` is the one that serves it or has
+    /// reserved it.
+    ///
+    /// The winner is the oldest Service that neither waits for endpoints nor must yield to the holder. Failing that, it
+    /// is the holder, then the oldest with the port in its status, and then simply the oldest.
     fn winner(&self, holder: Option<usize>) -> usize {
         for &index in &self.rivals {
             let loses = holder.is_some_and(|holder| self.loses_to(index, holder));
@@ -240,9 +254,11 @@ impl<'a> Contest<'a, '_> {
         self.oldest(|index| self.is_listed(index)).unwrap_or(self.rivals[0])
     }
 
+    /// Whether the Service at `index` must be denied the contested port in favour of its current `holder`. Both are
+    /// indices into `requests`, which is sorted oldest first.
     fn loses_to(&self, index: usize, holder: usize) -> bool {
         if self.requests[holder].has_pods {
-            // Younger Services lose later anyway.
+            // A later step gives the port to the oldest Service, so only those older than the holder must be removed.
             index < holder
         } else {
             // A holder without endpoints yields only to its own namespace.
@@ -251,7 +267,7 @@ impl<'a> Contest<'a, '_> {
     }
 }
 
-/// Whether a Service's status has a port.
+/// Whether the Service's load balancer status lists `port` for the address `vip`.
 fn has_port_in_status(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
     let mut entries = service.ingress.iter().filter(|entry| entry.address() == Some(vip));
     entries.any(|entry| {
@@ -261,8 +277,11 @@ fn has_port_in_status(service: &Service, vip: IpAddr, port: &IngressPort) -> boo
     })
 }
 
-/// Reserves the ports of Services that have begun to wait for endpoints, and releases obsolete reservations. Returns
-/// the affected addresses.
+/// Updates the port reservations, given the Services that were `served` before and the `current` ones. A Service that
+/// has just lost its endpoints reserves the ports that it had. One that has endpoints again, or is gone, loses its
+/// reservation.
+///
+/// Returns the addresses whose reservations have changed.
 pub(super) fn update_reservations(
     reservations: &mut BTreeMap<Name, Reservation>,
     served: &ServicesByName,

@@ -1,13 +1,13 @@
-//! What the records of local flows and of NAT flows are worth to the [census](super::census).
+//! Classifies the records of local flows and of NAT flows by their worth, for the [sweep](super::sweep).
 
 use std::marker::PhantomData;
 
 use kube_vip_common::flow::{self, LASTING};
 use kube_vip_common::nat::{self, idle};
 
-use super::census::{Assessment, Subject};
 use super::eviction::Class;
 use super::idle::has_timed_out;
+use super::sweep::{Classification, ClassifiedTable};
 use super::{FlowTable, FlowTables};
 use crate::drivers::dataplane::ebpf::records::Flow;
 use crate::drivers::dataplane::ebpf::records::ip_version::{self, Version, flow_key, reply_key};
@@ -29,35 +29,47 @@ pub(super) struct LocalFlows<'a, V> {
 
 impl<'a, V: Version> LocalFlows<'a, V> {
     pub(super) fn new(tables: &'a FlowTables) -> Result<Self, SysError> {
-        let now = tables.census.now()?;
-        let udp_idle = tables.census.udp_idle()?;
+        let now = tables.sweeper.now()?;
+        let udp_idle = tables.sweeper.udp_idle()?;
         Ok(Self { tables, now, udp_idle, version: PhantomData })
     }
 
-    /// Removes the reply records whose flow has ended or moved, and returns the number that remain.
-    pub(super) fn sweep_replies(&self, flows: u32) -> Result<u32, SysError> {
+    /// Removes orphaned reply records, whose flow has ended or moved, and returns the number of reply records that
+    /// remain. The search is slow, so it is skipped unless there are clearly more reply records than `flow_count`.
+    pub(super) fn sweep_replies(&self, flow_count: u32) -> Result<u32, SysError> {
         let replies = self.tables.replies::<V>();
-        let count = replies.current().count()?;
-        if count <= flows + flows / FLOWS_PER_ORPHAN {
-            return Ok(count);
+        let reply_count = replies.current().count()?;
+        let tolerated_orphans = flow_count / FLOWS_PER_ORPHAN;
+        if reply_count <= flow_count + tolerated_orphans {
+            return Ok(reply_count);
         }
 
-        replies.remove_if(|key, origin| matches!(self.has_flow(key, origin), Ok(false)))?;
+        replies
+            .remove_if(|key, reply_record| matches!(self.has_flow(key, reply_record), Ok(false)))?;
         replies.current().count()
     }
 
-    fn has_flow(&self, reply: &V::Tuple, origin: &V::Endpoint) -> Result<bool, SysError> {
-        // In this order, a flow that is being confirmed is found in one of the tables.
-        if self.tables.half_open::<V>().lookup::<_, V::Endpoint>(reply)?.is_some() {
+    /// Whether the reply record with the key `reply_tuple` still belongs to a flow, either half-open or established.
+    fn has_flow(
+        &self,
+        reply_tuple: &V::Tuple,
+        reply_record: &V::Endpoint,
+    ) -> Result<bool, SysError> {
+        // A flow moves from the half-open table to the established one when its handshake completes. Looking in this
+        // order cannot miss it.
+        if self.tables.half_open::<V>().lookup::<_, V::Endpoint>(reply_tuple)?.is_some() {
             return Ok(true);
         }
 
-        let key = flow_key::<V>(reply, origin);
-        let endpoint = self.table().lookup(&key)?;
-        Ok(endpoint.is_some_and(|endpoint| reply_key::<V>(&key, &endpoint) == *reply))
+        let flow_tuple = flow_key::<V>(reply_tuple, reply_record);
+        let flow_record = self.flow_table().lookup(&flow_tuple)?;
+        // The client may have reused its port for a flow to another backend, which has another reply record.
+        Ok(flow_record
+            .is_some_and(|flow_record| reply_key::<V>(&flow_tuple, &flow_record) == *reply_tuple))
     }
 
-    /// The record for the other direction of a half-open flow. A record does not say which direction it is for.
+    /// Finds the key and record for the other direction of a half-open flow. A record does not say which direction it
+    /// is for, so both possibilities are tried.
     pub(super) fn opposite_half(
         &self,
         key: &V::Tuple,
@@ -73,19 +85,20 @@ impl<'a, V: Version> LocalFlows<'a, V> {
 
     /// Whether the record is that of a UDP flow within its idle timeout.
     pub(super) fn is_live_udp(&self, key: &V::Tuple, record: &V::Endpoint) -> bool {
-        let (_, last_used) = V::server(record);
+        let last_used = V::stamp(record);
         ip_version::flow::<V>(key).is_udp() && !self.is_idle(last_used)
     }
 
-    /// A flow's reply record, unless another flow has taken its key.
+    /// Looks up the record for a flow's reply direction. Returns `None` if there is none, or if it now belongs to
+    /// another flow with the same reply tuple.
     fn reply(
         &self,
         key: &V::Tuple,
         endpoint: &V::Endpoint,
     ) -> Result<Option<V::Endpoint>, SysError> {
         let reply = reply_key::<V>(key, endpoint);
-        let origin = self.tables.replies::<V>().lookup(&reply)?;
-        Ok(origin.filter(|origin| flow_key::<V>(&reply, origin) == *key))
+        let reply_record = self.tables.replies::<V>().lookup(&reply)?;
+        Ok(reply_record.filter(|reply_record| flow_key::<V>(&reply, reply_record) == *key))
     }
 
     fn is_idle(&self, last_used: u32) -> bool {
@@ -93,44 +106,47 @@ impl<'a, V: Version> LocalFlows<'a, V> {
     }
 }
 
-impl<V: Version> Subject for LocalFlows<'_, V> {
+impl<V: Version> ClassifiedTable for LocalFlows<'_, V> {
     type Key = V::Tuple;
     type Value = V::Endpoint;
 
-    fn table(&self) -> &FlowTable {
+    fn flow_table(&self) -> &FlowTable {
         self.tables.established::<V>()
     }
 
-    /// Classifies a flow by its state and, for UDP, by its last use in either direction.
-    fn assess(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Assessment {
+    /// Classifies a flow to a local backend by its state and, for UDP, by its last use in either direction.
+    fn classify(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Classification {
         const FINS: u16 = flow::CLIENT_DONE | flow::BACKEND_DONE;
         let flow = ip_version::flow::<V>(key);
         let flags = V::flags(endpoint);
-        let (_, mut last_used) = V::server(endpoint);
+        // For UDP and for closed connections, a record's stamp is the time of its last packet.
+        let mut last_used = V::stamp(endpoint);
 
         let class = if flow::is_over(flags) {
-            ended(flags & FINS == FINS, self.now.saturating_sub(last_used))
+            let has_both_fins = flags & FINS == FINS;
+            class_of_ended_connection(has_both_fins, self.now.saturating_sub(last_used))
         } else if has_timed_out(flags) {
             Class::Expired
         } else if !flow.is_udp() {
             Class::Connection
         } else if self.is_idle(last_used) {
             // Replies alone keep a session alive too.
-            if let Ok(Some(origin)) = self.reply(key, endpoint) {
-                let (_, last_reply) = V::server(&origin);
-                last_used = last_reply;
+            if let Ok(Some(reply_record)) = self.reply(key, endpoint) {
+                last_used = V::stamp(&reply_record);
             }
-            if self.is_idle(last_used) { Class::Expired } else { Class::Session }
+            if self.is_idle(last_used) { Class::Expired } else { Class::UdpSession }
         } else if flags & LASTING != 0 {
-            Class::Session
+            // The client has kept sending, so this is more than a request and its answer.
+            Class::UdpSession
         } else {
-            Class::Brief
+            Class::UdpExchange
         };
-        Assessment { flow, class, last_used }
+        Classification { flow, class, last_used }
     }
 
+    /// Removes a flow's record, and its reply record unless that now belongs to another flow.
     fn remove(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Result<(), SysError> {
-        self.table().remove(key)?;
+        self.flow_table().remove(key)?;
         if self.reply(key, endpoint)?.is_some() {
             self.tables.replies::<V>().remove(&reply_key::<V>(key, endpoint))?;
         }
@@ -147,20 +163,21 @@ pub(super) struct NatFlows<'a, V> {
 
 impl<'a, V: Version> NatFlows<'a, V> {
     pub(super) fn new(tables: &'a FlowTables) -> Result<Self, SysError> {
-        Ok(Self { table: tables.nat::<V>(), now: tables.census.now()?, version: PhantomData })
+        Ok(Self { table: tables.nat::<V>(), now: tables.sweeper.now()?, version: PhantomData })
     }
 }
 
-impl<V: Version> Subject for NatFlows<'_, V> {
+impl<V: Version> ClassifiedTable for NatFlows<'_, V> {
     type Key = V::Tuple;
     type Value = V::Nat;
 
-    fn table(&self) -> &FlowTable {
+    fn flow_table(&self) -> &FlowTable {
         self.table
     }
 
-    /// Classifies one direction of a NAT flow by its state and idle time.
-    fn assess(&self, key: &V::Tuple, value: &V::Nat) -> Assessment {
+    /// Classifies one direction of a NAT flow by its state and idle time. The class decides how early the record is
+    /// removed from a full table.
+    fn classify(&self, key: &V::Tuple, value: &V::Nat) -> Classification {
         const FINS: u16 = nat::CLIENT_DONE | nat::BACKEND_DONE;
         let direction = V::direction(value);
         let state = direction.state;
@@ -176,20 +193,24 @@ impl<V: Version> Subject for NatFlows<'_, V> {
         let is_established = state & nat::ESTABLISHED != 0;
         let is_connection = !flow.is_udp();
         let class = if nat::has_ended(state) {
-            ended(state & FINS == FINS, idle_seconds)
+            let has_both_fins = state & FINS == FINS;
+            class_of_ended_connection(has_both_fins, idle_seconds)
         } else if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
             Class::Connection
         } else if nat::is_idle(last_used, self.now, state, is_connection) {
-            // Not expired, because a replica's timestamp lags behind the owner's.
+            // The flow seems to have timed out, but this may be a copy from another host, whose timestamp lags. As
+            // `Closed` instead of `Expired`, it is removed only if room is needed.
             Class::Closed
         } else if is_established {
-            Class::Session
+            Class::UdpSession
         } else if flow.is_udp() && state & nat::REPLIED != 0 {
-            Class::Brief
+            // The backend has answered, but the client has not sent again.
+            Class::UdpExchange
         } else {
+            // The flow awaits its first answer, or the end of its handshake.
             Class::Opening
         };
-        Assessment { flow, class, last_used }
+        Classification { flow, class, last_used }
     }
 
     fn remove(&self, key: &V::Tuple, _: &V::Nat) -> Result<(), SysError> {
@@ -197,8 +218,9 @@ impl<V: Version> Subject for NatFlows<'_, V> {
     }
 }
 
-/// The class of a connection that ended `age` seconds ago.
-fn ended(has_both_fins: bool, age: u32) -> Class {
+/// Classifies a TCP connection that ended `age` seconds ago, with a FIN from each side or else with a reset. A reset
+/// may have been forged, so that record is kept as long as an established connection's.
+fn class_of_ended_connection(has_both_fins: bool, age: u32) -> Class {
     let retention = if has_both_fins { idle::CLOSED } else { idle::ESTABLISHED };
     if age > retention {
         Class::Expired

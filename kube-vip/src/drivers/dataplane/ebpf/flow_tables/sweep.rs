@@ -1,0 +1,203 @@
+//! Counts the flows in a table, removes finished ones, and [makes room](super::eviction) if it cannot grow.
+
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd as _, OwnedFd};
+
+use aya::Pod;
+use kube_vip_common::clock::Clock;
+use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, FrontendKey};
+use kube_vip_common::hash::{self, FlowHash};
+use kube_vip_common::settings::Settings;
+
+use super::FlowTable;
+use super::eviction::{Class, ClassCounts, EvictionDetector};
+use crate::drivers::dataplane::ebpf::records::Flow;
+use crate::drivers::dataplane::ebpf::sys::{self, SysError};
+
+/// In seconds, in Kubernetes as on plain hosts.
+const MAX_AFFINITY_TIMEOUT: u32 = 24 * 60 * 60;
+
+/// The maps that decide how long a record is needed.
+pub(super) struct Sweeper {
+    pub(super) clock: OwnedFd,
+    pub(super) settings: OwnedFd,
+    pub(super) frontends: OwnedFd,
+}
+
+/// A table whose records the sweep understands.
+pub(super) trait ClassifiedTable {
+    type Key: Pod + Default;
+    type Value: Pod + Default + PartialEq;
+
+    fn flow_table(&self) -> &FlowTable;
+    fn classify(&self, key: &Self::Key, value: &Self::Value) -> Classification;
+    fn remove(&self, key: &Self::Key, value: &Self::Value) -> Result<(), SysError>;
+}
+
+pub(super) struct Classification {
+    pub(super) flow: Flow,
+    pub(super) class: Class,
+    /// In `CLOCK` seconds.
+    pub(super) last_used: u32,
+}
+
+/// The result of a sweep, in flows.
+#[derive(Default)]
+pub(super) struct Count {
+    /// Those that remain in the table.
+    pub(super) stored: u32,
+    pub(super) open: u32,
+    /// The established ones that were lost since the last sweep.
+    pub(super) evicted: u64,
+}
+
+/// A record that may be removed.
+struct Candidate<S: ClassifiedTable> {
+    class: Class,
+    last_used: u32,
+    fingerprint: u64,
+    key: S::Key,
+    value: S::Value,
+}
+
+/// One pass over a table. The fingerprints are collected only if it cannot grow.
+struct Scan<S: ClassifiedTable> {
+    counts: ClassCounts,
+    removable: Vec<Candidate<S>>,
+    all_fingerprints: Vec<u64>,
+    connection_fingerprints: Vec<u64>,
+}
+
+impl Sweeper {
+    /// Removes a flow table's expired records, and counts the rest. If the table cannot grow, also removes the least
+    /// valuable records to keep room for new flows.
+    ///
+    /// `usable_entries` is the number of records that fit before the kernel evicts some, or `None` if the table can
+    /// still grow. Flows are compared between sweeps by a fingerprint, the hash of their 5-tuple.
+    pub(super) fn sweep<S: ClassifiedTable>(
+        &self,
+        table: &S,
+        usable_entries: Option<u32>,
+        eviction_detector: &mut EvictionDetector,
+    ) -> Result<Count, SysError> {
+        let has_full_size = usable_entries.is_some();
+        let Scan { mut counts, mut removable, all_fingerprints, connection_fingerprints } =
+            self.scan(table, has_full_size)?;
+        let usable_entries = usable_entries.unwrap_or(u32::MAX);
+
+        // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
+        let is_full = counts.total() > usable_entries;
+        let mut evicted =
+            if is_full { eviction_detector.count_missing(all_fingerprints) } else { 0 };
+
+        // The least valuable and oldest come first. The fingerprint keeps the two records of a NAT flow together.
+        removable
+            .sort_unstable_by_key(|record| (record.class, record.last_used, record.fingerprint));
+        // TCP and SCTP connections always stay. The UDP sessions that stay are added below.
+        let mut established_fingerprints = connection_fingerprints;
+        for Candidate { class, fingerprint, key, value, .. } in removable {
+            let is_session = class == Class::UdpSession;
+            // A flow stays if it has been used or replaced since the scan.
+            if counts.must_remove(class, usable_entries)
+                && table.flow_table().lookup(&key)? == Some(value)
+            {
+                table.remove(&key, &value)?;
+                counts.remove(class);
+                if is_session {
+                    evicted += 1;
+                }
+            } else if is_session {
+                established_fingerprints.push(fingerprint);
+            }
+        }
+        eviction_detector.set_established(established_fingerprints);
+
+        let per_flow = table.flow_table().spec.entries_per_flow;
+        Ok(Count {
+            stored: counts.total() / per_flow,
+            open: counts.open() / per_flow,
+            evicted: evicted.div_ceil(per_flow.into()),
+        })
+    }
+
+    /// Reads a flow table once, counts its records by class, and lists those that may be removed.
+    ///
+    /// While the table can grow, only expired records may be removed. Once it `has_full_size`, all records may, except
+    /// those of established TCP and SCTP connections. The fingerprints of all flows are then collected too, to detect
+    /// evictions by the kernel.
+    fn scan<S: ClassifiedTable>(
+        &self,
+        table: &S,
+        has_full_size: bool,
+    ) -> Result<Scan<S>, SysError> {
+        let mut scan = Scan {
+            counts: ClassCounts::default(),
+            removable: Vec::new(),
+            all_fingerprints: Vec::new(),
+            connection_fingerprints: Vec::new(),
+        };
+        let mut affinity_by_frontend = BTreeMap::new();
+        let now = self.now()?;
+
+        table.flow_table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
+            for (&key, &value) in keys.iter().zip(values) {
+                let Classification { flow, mut class, last_used } = table.classify(&key, &value);
+                let age = now.saturating_sub(last_used);
+                // Session affinity learns a client's last backend even from a finished flow. Such a record counts as
+                // merely closed, so that it is removed only if room is needed.
+                if class == Class::Expired && age <= MAX_AFFINITY_TIMEOUT {
+                    let cached = affinity_by_frontend.entry((flow.vip, flow.protocol));
+                    let has_affinity = *cached.or_insert_with(|| self.has_affinity(&flow));
+                    if has_affinity {
+                        class = Class::Closed;
+                    }
+                }
+
+                scan.counts.add(class);
+                let is_only_counted = !has_full_size && class != Class::Expired;
+                if is_only_counted {
+                    continue;
+                }
+
+                let fingerprint = hash::of_flow(0, flow.client, flow.vip, flow.protocol)
+                    .map_or(0, FlowHash::value);
+                scan.all_fingerprints.push(fingerprint);
+                if class == Class::Connection {
+                    scan.connection_fingerprints.push(fingerprint);
+                } else {
+                    scan.removable.push(Candidate { class, last_used, fingerprint, key, value });
+                }
+            }
+        })?;
+        Ok(scan)
+    }
+
+    /// The current time in seconds, as the eBPF programs see it in the map `CLOCK`. They stamp flows with this clock,
+    /// which only advances while an agent runs. By the real time, active flows would seem idle after an agent's
+    /// absence.
+    pub(super) fn now(&self) -> Result<u32, SysError> {
+        let clock: Option<Clock> = sys::lookup(self.clock.as_fd(), "CLOCK", &0_u32)?;
+        Ok(clock.unwrap_or_default().seconds)
+    }
+
+    /// The idle timeout of UDP flows, in seconds.
+    pub(super) fn udp_idle(&self) -> Result<u32, SysError> {
+        Ok(self.settings()?.udp_idle)
+    }
+
+    pub(super) fn settings(&self) -> Result<Settings, SysError> {
+        Ok(sys::lookup(self.settings.as_fd(), "SETTINGS", &0_u32)?.unwrap_or_default())
+    }
+
+    /// Whether the flow's frontend has session affinity.
+    fn has_affinity(&self, flow: &Flow) -> bool {
+        let key = FrontendKey {
+            address: flow.vip.ip().into(),
+            port: flow.vip.port(),
+            protocol: flow.protocol.into(),
+            pad: 0,
+        };
+        let frontend = sys::lookup::<_, Frontend>(self.frontends.as_fd(), "FRONTENDS", &key);
+        matches!(frontend, Ok(Some(frontend)) if frontend.flags & CLIENT_AFFINITY != 0)
+    }
+}
