@@ -22,7 +22,7 @@ use crate::assert_size;
 #[expect(deprecated, reason = "these paths are released")]
 pub use crate::compat::{Hosts, OldSlot, follow, next, straight};
 use crate::mark::LAST;
-use crate::node::{MAX_ENTRIES, THIS_NODE};
+use crate::node::{MAX_ENTRIES, SILENT_RANK, THIS_NODE};
 use crate::table::Slot;
 
 /// Number of previous hosts recorded per slot.
@@ -111,6 +111,9 @@ impl History {
     ///
     /// All hosts try the candidates in the same cyclic order, in which this host has the place `own_rank`. `rank`
     /// returns another host's place, or `None` if it is unreachable or sent the segment.
+    ///
+    /// A host with [`SILENT_RANK`] passes nothing on, so it is tried only if no other candidate or attempt is left. It
+    /// then gets the segment, because the last of the others would reset a connection that may still recover.
     #[inline(always)]
     pub fn next(
         self,
@@ -123,21 +126,32 @@ impl History {
             return None;
         }
 
+        // This is `SILENT_RANK` for the last attempt and 0 before. A branch would double the verifier's work.
+        let preferred = (u32::from(position) + 1) / u32::from(LAST) * SILENT_RANK;
+
         let [a, b, c, d] = self.0;
-        // Packs the rank distance and the node index into one number, to reduce verifier states.
-        // The minimum is then the nearest host after this one in the cyclic order.
+        // Packs the penalty, the rank distance and the node index into one number, to reduce verifier states.
+        // The minimum is then the nearest preferred host after this one in the cyclic order.
         let mut nearest = u64::MAX;
         for node in [current, a, b, c, d] {
             if node != 0
                 && node != THIS_NODE
                 && let Some(rank) = rank(node)
             {
-                let distance = rank.wrapping_sub(own_rank) & 0xffff;
-                nearest = nearest.min(u64::from(distance) << 16 | u64::from(node));
+                let penalty = (rank ^ preferred) & SILENT_RANK;
+                let cost = penalty | distance(own_rank, rank);
+                nearest = nearest.min(u64::from(cost) << 16 | u64::from(node));
             }
         }
         (nearest != u64::MAX).then_some((nearest as u16, position + 1))
     }
+}
+
+/// The number of steps from one rank to another in their cyclic order. [`SILENT_RANK`] does not count.
+#[doc(hidden)]
+#[inline(always)]
+pub const fn distance(from: u32, to: u32) -> u32 {
+    to.wrapping_sub(from) % SILENT_RANK
 }
 
 /// Like [`History::next`], for a connection that a reachable host has reported as a [`stray`](crate::stray).
@@ -212,6 +226,8 @@ mod tests {
         past: History,
         /// The host that reported the connection as a stray, or 0.
         reporter: u16,
+        /// The host that has stopped answering.
+        silent: Option<usize>,
     }
 
     #[derive(Debug)]
@@ -265,12 +281,13 @@ mod tests {
             if home == Some(here) {
                 return Walk { visited, found: home };
             }
-            let SlotView { slots, past, reporter } = views[here];
+            let SlotView { slots, past, reporter, silent } = views[here];
             // A host can identify the sender only if it is a known peer.
             let from = sender.filter(|sender| trust.known[here][*sender]);
             let place = |node: u16| {
                 let node = named(here, node);
-                (Some(node) != from).then_some(node as u32)
+                let flag = if Some(node) == silent { SILENT_RANK } else { 0 };
+                (Some(node) != from).then_some(node as u32 | flag)
             };
             let step = match trust.position(here, sender, mark::position(ttl)) {
                 // Models `ingress/forward.rs`: always the slot's host.
@@ -303,6 +320,7 @@ mod tests {
             // Histories may even contain duplicates.
             past: History(nodes.map(|node| node % (wrap + 1))),
             reporter,
+            silent: None,
         })
     }
 
@@ -339,6 +357,26 @@ mod tests {
             for home in remembered(&moves) {
                 let walk = walk(&views, &Trust::full(), (first, 64), Some(home));
                 prop_assert_eq!(walk.found, Some(home), "{:?}", walk.visited);
+            }
+        }
+
+        #[test]
+        fn a_silent_host_gets_its_own_connections_and_no_others(
+            moves in proptest::collection::vec(0..HOSTS, 1..12),
+            first in 0..HOSTS,
+            silent in 0..HOSTS,
+        ) {
+            // A silent host neither receives from clients nor has slots.
+            if first == silent || moves.last() == Some(&silent) {
+                return Ok(());
+            }
+            let view = |here| SlotView { silent: Some(silent), ..seen(here, &moves) };
+            let views: Vec<_> = (0..HOSTS).map(view).collect();
+
+            for home in remembered(&moves) {
+                let walk = walk(&views, &Trust::full(), (first, 64), Some(home));
+                prop_assert_eq!(walk.found, Some(home), "{:?}", walk.visited);
+                prop_assert!(home == silent || !walk.visited.contains(&silent), "{:?}", walk.visited);
             }
         }
 
@@ -383,7 +421,8 @@ mod tests {
         let past = moves.windows(2).fold(History::default(), |past, pair| {
             past.after(number(here, pair[0]), number(here, pair[1]), |_| true)
         });
-        SlotView { slots: number(here, *moves.last().expect("one at least")), past, reporter: 0 }
+        let slots = number(here, *moves.last().expect("one at least"));
+        SlotView { slots, past, reporter: 0, silent: None }
     }
 
     /// The slot's current host and those still in its history.

@@ -15,6 +15,10 @@ pub const MAX_ENTRIES: u32 = 1 << 13;
 #[doc(hidden)]
 pub const FAR: u16 = 255;
 
+/// The bit in [`Node::rank`] of a host that has stopped answering. It is above those of any position.
+#[doc(hidden)]
+pub const SILENT_RANK: u32 = 1 << 16;
+
 /// Value of `NODES`.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,7 +35,8 @@ pub struct Node {
     pub pods4: Range4,
     /// IPv6 Pod CIDR.
     pub pods6: Range6,
-    /// Position in the second-chance order. Hosts agree on the order, though not always on the numbers.
+    /// Position in the second-chance order. Hosts agree on the order, though not always on the numbers. A host that has
+    /// stopped answering also has the bit [`SILENT_RANK`].
     pub rank: u32,
     /// Always 0.
     pub pad: u32,

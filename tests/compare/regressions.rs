@@ -41,6 +41,16 @@ fn a_rebooted_node_resets_no_connection_of_another() -> Result<()> {
 }
 
 #[test]
+fn a_silent_node_swallows_no_connection_of_another() -> Result<()> {
+    // Without the API server, n2 does not learn that its slots have moved, and so reports no stray.
+    replay_all(
+        Mode::Tc,
+        &["routed/v4 link/v4; 0 start n2/b blue; 0 start n1/a blue; 0 start n3/b green; \
+           9.9 start n3/a green; 13 set selector=green; 7.5+15 silence n1; 9.7+10 cut-api n2"],
+    )
+}
+
+#[test]
 fn an_unanswered_syn_leads_no_later_connection_to_its_pod() -> Result<()> {
     replay_all(
         Mode::Xdp,

@@ -192,7 +192,8 @@ extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_r
     };
 
     // Ranks form a cycle, so compare the distances from this host.
-    let skips_sender = sender_rank.wrapping_sub(here.rank) < next.rank.wrapping_sub(here.rank);
+    let skips_sender =
+        history::distance(here.rank, sender_rank) < history::distance(here.rank, next.rank);
     position + u32::from(may_be_routed != 0 && skips_sender)
 }
 

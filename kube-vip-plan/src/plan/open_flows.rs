@@ -14,6 +14,8 @@ pub struct OpenFlows {
     pub unattended: BTreeSet<String>,
     /// The hosts that may have connections to Pods which this host has missed.
     pub ahead: BTreeSet<String>,
+    /// The hosts that have stopped answering. An unknown connection is looked for on all others first.
+    pub silent: BTreeSet<String>,
     /// The hosts that a frontend has given up, while other frontends still wait for them.
     pub lost: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The ports that return from a service proxy which dropped their traffic. Their UDP flows start afresh.
@@ -32,6 +34,7 @@ impl OpenFlows {
         let last_owned = view.config.features.data.get::<LastOwned>().cloned().unwrap_or_default();
         let mut flows = Self {
             last_owned,
+            silent: view.silent_hosts().keys().cloned().collect(),
             lost: paths_to_lost_hosts(view, dataplane),
             dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
             ..Self::default()

@@ -12,7 +12,7 @@ use kube_vip_common::frontend::{
     AWAITS_BACKEND, CLIENT_AFFINITY, Frontend, FrontendKey, HOST_ADDRESS, RESTRICTED, SILENT,
 };
 use kube_vip_common::lease::Lease;
-use kube_vip_common::node::{Hop, LINK, Node, Range4, Range6, TUNNEL};
+use kube_vip_common::node::{Hop, LINK, Node, Range4, Range6, SILENT_RANK, TUNNEL};
 use kube_vip_common::source::{Source, bits};
 use kube_vip_common::table::Slot;
 use kube_vip_common::vip::{GUARDED, HELD, OWN, ROUTED, SERVED, VIRTUAL, Vip};
@@ -101,7 +101,7 @@ pub(super) fn node_of(id: u32, node: &host::Node) -> Node {
         v6: node.v6.map(Address::from_v6).unwrap_or_default(),
         pods4: Range4::EMPTY,
         pods6: Range6::EMPTY,
-        rank: node.rank.into(),
+        rank: u32::from(node.rank) | if node.is_silent { SILENT_RANK } else { 0 },
         pad: 0,
     }
 }

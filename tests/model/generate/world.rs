@@ -280,7 +280,9 @@ impl World {
             let v4 = octets(true).0.filter(|_| random.percent(95));
             let v6 = octets(false).1.filter(|_| random.percent(95));
             let rank = if random.percent(90) { other as u8 } else { random.next() as u8 };
-            nodes.insert(number, Node { hop4, hop6, v4, v6, rank });
+            // It follows from the rank, so that all paths to a host agree.
+            let is_silent = number != THIS && rank % 4 == 3;
+            nodes.insert(number, Node { hop4, hop6, v4, v6, rank, is_silent });
         }
         (nodes, peers)
     }

@@ -350,7 +350,12 @@ fn second_chance(
         Some(id) => (id, Reason::StrayLed),
         None => {
             let candidates = [&[slot.node][..], &slot.past].concat();
-            let by_rank = |id: &u32| (node(*id).rank.wrapping_sub(here.rank), *id);
+            // A silent host is tried last.
+            let wants_silent = position + 1 == LAST;
+            let by_rank = |id: &u32| {
+                let candidate = node(*id);
+                (candidate.is_silent != wants_silent, candidate.rank.wrapping_sub(here.rank), *id)
+            };
             let Some(next) = candidates.into_iter().filter(reached).min_by_key(by_rank) else {
                 // The sender's table differs; return the packet once, in case it belongs there.
                 if may_return {

@@ -121,6 +121,8 @@ pub(crate) struct Node {
     pub(crate) v6: Option<[u8; 16]>,
     /// The node's position in the cluster-wide order.
     pub(crate) rank: u8,
+    /// The node has stopped answering.
+    pub(crate) is_silent: bool,
 }
 
 impl Node {

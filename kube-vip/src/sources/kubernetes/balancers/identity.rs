@@ -108,9 +108,6 @@ impl Identity {
 
     /// The name of the Lease object whose annotations hold one of this installation's stores.
     pub(super) fn lease_of_store(&self, store: &str) -> LeaseName {
-        LeaseName {
-            namespace: self.namespace.clone(),
-            name: self.installation.store(store),
-        }
+        LeaseName { namespace: self.namespace.clone(), name: self.installation.store(store) }
     }
 }

@@ -8,7 +8,8 @@ use aya::maps::MapError;
 use ipnet::IpNet;
 use kube_vip_common::address::{Address, MacAddress};
 use kube_vip_common::node::{
-    Hop, LINK, LINKED, NAT, Node, Peer, PeerKey, Range4, Range6, THIS_NODE, TUNNEL, tunnelled,
+    Hop, LINK, LINKED, NAT, Node, Peer, PeerKey, Range4, Range6, SILENT_RANK, THIS_NODE, TUNNEL,
+    tunnelled,
 };
 
 use super::{MapSync, SyncError, ignore_missing, map_error};
@@ -109,6 +110,9 @@ impl MapSync {
             let Some(id) = id else { continue };
 
             let mut entry = Node { rank, ..host_entry(node, &encoder) };
+            if self.open_flows.silent.contains(name) {
+                entry.rank |= SILENT_RANK;
+            }
             self.inherited_hops.fill_in_if_unresolved(id, &mut entry);
             self.write_node(maps, id, entry)?;
             self.add_peer_ips(maps, node, id)?;
