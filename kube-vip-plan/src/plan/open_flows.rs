@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{DataPlane, ForwardingPath, Frontend, nat};
 use crate::config::{Peer, TransportAddr};
-use crate::view::{LastOwned, Probe, View};
+use crate::view::{LastOwned, Lead, Probe, View};
 
 /// Hosts are named by all their paths in [`DataPlane::nodes`] and [`DataPlane::detours`].
 #[derive(Debug, Default)]
@@ -13,7 +13,7 @@ pub struct OpenFlows {
     /// The hosts whose programs answer without an agent. They keep their UDP sessions, but cannot report them.
     pub unattended: BTreeSet<String>,
     /// The hosts that may have connections to Pods which this host has missed.
-    pub ahead: BTreeSet<String>,
+    pub ahead: BTreeMap<String, Lead>,
     /// The hosts that have stopped answering. An unknown connection is looked for on all others first.
     pub silent: BTreeSet<String>,
     /// The hosts that a frontend has given up, while other frontends still wait for them.
@@ -43,8 +43,10 @@ impl OpenFlows {
         for peer in view.config.probed_peers() {
             if answers_without_agent(view, peer) {
                 flows.unattended.extend(path_names(dataplane, &peer.id));
-            } else if view.peers_ahead().contains(&peer.id) && is_answering(view, peer) {
-                flows.ahead.insert(peer.id.clone());
+            } else if let Some(lead) = view.peers_ahead().get(&peer.id)
+                && is_answering(view, peer)
+            {
+                flows.ahead.insert(peer.id.clone(), *lead);
             }
         }
         flows

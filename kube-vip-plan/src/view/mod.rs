@@ -30,7 +30,7 @@ pub use self::service_proxy::ProxyPorts;
 #[doc(hidden)]
 pub use self::stateful_paths::{StatefulPaths, StatefulSides};
 pub use self::transient::{
-    LastOwned, LostSessions, OutdatedPorts, Silence, SilentHost, SilentHosts,
+    LastOwned, Lead, LostSessions, OutdatedPorts, Silence, SilentHost, SilentHosts,
 };
 use crate::config::{self, Config, HealthCheck, HttpProbe, ServicePorts};
 

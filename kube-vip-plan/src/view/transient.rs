@@ -56,8 +56,18 @@ pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InheritedAddresses(BTreeSet<IpAddr>);
 
+/// When a peer has known of Pods that this host has missed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[doc(hidden)]
+pub enum Lead {
+    Current,
+    /// This host has caught up, but may soon fall behind again.
+    Recent,
+}
+
 #[derive(Debug, Default, PartialEq, Eq)]
-struct PeersAhead(BTreeSet<String>);
+struct PeersAhead(BTreeMap<String, Lead>);
 
 impl SilentHost {
     /// Starts the record of a host that has just stopped answering. It saves the next hops and probe results that
@@ -145,15 +155,15 @@ impl View {
 
     /// The peers that know of Pods which this host has missed.
     #[doc(hidden)]
-    pub fn peers_ahead(&self) -> &BTreeSet<String> {
-        static NONE: PeersAhead = PeersAhead(BTreeSet::new());
+    pub fn peers_ahead(&self) -> &BTreeMap<String, Lead> {
+        static NONE: PeersAhead = PeersAhead(BTreeMap::new());
         let PeersAhead(peers) = self.config.features.data.get().unwrap_or(&NONE);
         peers
     }
 
     /// Records the peers that know of Pods which this host has missed.
     #[doc(hidden)]
-    pub fn set_peers_ahead(&mut self, peers: BTreeSet<String>) {
+    pub fn set_peers_ahead(&mut self, peers: BTreeMap<String, Lead>) {
         if peers != *self.peers_ahead() {
             self.set_observation(PeersAhead(peers));
         }

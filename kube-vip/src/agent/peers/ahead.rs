@@ -9,10 +9,12 @@ use std::time::{Duration, Instant};
 use kube_vip_base::cadence::rounds;
 use kube_vip_common::history::DEPTH;
 
+use crate::view::Lead;
+
 /// Hosts apply a change at different times, so a shorter difference means nothing.
 pub(super) const LAG: Duration = rounds(0.9);
 
-/// A new peer costs a pass over all tables, so a host that often lags must not forget it in between.
+/// A new peer costs a pass over all TCP tables, so a host that often lags must not forget it in between.
 const HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// Two digests of a peer's endpoints that differ.
@@ -26,8 +28,10 @@ pub(super) struct Mismatch {
 pub(super) struct PeersAhead {
     /// By peer, with the time at which it began.
     mismatches: BTreeMap<String, (Mismatch, Instant)>,
-    /// By peer, until when it counts as ahead.
+    /// By peer, until when it counts as recently ahead.
     ahead_until: BTreeMap<String, Instant>,
+    /// Those of `ahead_until` whose lasting mismatch has not ended.
+    still_ahead: BTreeSet<String>,
 }
 
 impl PeersAhead {
@@ -35,7 +39,8 @@ impl PeersAhead {
     /// Returns whether that set has changed.
     ///
     /// `mismatches` has the peers whose digest of their own endpoints differs from this host's digest of them. Such a
-    /// peer is ahead once the same mismatch has lasted for `lag`, and stays so for [`HOLD_TIME`] after the last one.
+    /// peer is ahead once the same mismatch has lasted for `lag`, until the digests match. It then counts as recently
+    /// ahead for [`HOLD_TIME`].
     pub(super) fn update(
         &mut self,
         mismatches: BTreeMap<String, Mismatch>,
@@ -44,6 +49,7 @@ impl PeersAhead {
     ) -> bool {
         let before = self.peers();
         self.ahead_until.retain(|_, deadline| now < *deadline);
+        self.still_ahead.retain(|peer| mismatches.contains_key(peer));
 
         let previous = std::mem::take(&mut self.mismatches);
         for (peer, mismatch) in mismatches {
@@ -54,8 +60,11 @@ impl PeersAhead {
 
             // These peers are added to each hash slot's list of fallback hosts, which has only `DEPTH` entries.
             let has_room = self.ahead_until.len() < DEPTH;
-            let is_ahead_already = self.ahead_until.contains_key(&peer);
-            if is_ahead_already || (has_room && now >= since + lag) {
+            let was_ahead = self.ahead_until.contains_key(&peer);
+            if now >= since + lag && (was_ahead || has_room) {
+                self.still_ahead.insert(peer.clone());
+            }
+            if self.still_ahead.contains(&peer) {
                 self.ahead_until.insert(peer.clone(), now + HOLD_TIME);
             }
             self.mismatches.insert(peer, (mismatch, since));
@@ -63,8 +72,13 @@ impl PeersAhead {
         self.peers() != before
     }
 
-    pub(super) fn peers(&self) -> BTreeSet<String> {
-        self.ahead_until.keys().cloned().collect()
+    pub(super) fn peers(&self) -> BTreeMap<String, Lead> {
+        let mut peers = BTreeMap::new();
+        for peer in self.ahead_until.keys() {
+            let lead = if self.still_ahead.contains(peer) { Lead::Current } else { Lead::Recent };
+            peers.insert(peer.clone(), lead);
+        }
+        peers
     }
 }
 
@@ -72,8 +86,8 @@ impl PeersAhead {
 mod tests {
     use super::*;
 
-    /// Each step has a second, the digest that the peer reports, and whether it counts as ahead. This host's is 0.
-    fn check(steps: &[(u64, u64, bool)]) {
+    /// Each step has a second, the digest that the peer reports, and its expected lead. This host's digest is 0.
+    fn check(steps: &[(u64, u64, Option<Lead>)]) {
         let start = Instant::now();
         let mut ahead = PeersAhead::default();
         for &(second, reported, expected) in steps {
@@ -83,17 +97,25 @@ mod tests {
             }
 
             ahead.update(mismatches, LAG, start + Duration::from_secs(second));
-            assert_eq!(ahead.peers().contains("b"), expected, "at {second} s");
+            assert_eq!(ahead.peers().get("b").copied(), expected, "at {second} s");
         }
     }
 
     #[test]
     fn changes_that_arrive_a_moment_later_put_no_peer_ahead() {
-        check(&[(0, 1, false), (1, 2, false), (2, 0, false), (3, 2, false)]);
+        check(&[(0, 1, None), (1, 2, None), (2, 0, None), (3, 2, None)]);
     }
 
     #[test]
-    fn a_peer_stays_ahead_for_a_minute_after_the_last_mismatch() {
-        check(&[(0, 1, false), (1, 1, true), (50, 2, true), (109, 0, true), (110, 0, false)]);
+    fn a_lead_ends_with_the_mismatch_and_is_remembered_for_a_minute() {
+        check(&[
+            (0, 1, None),
+            (1, 1, Some(Lead::Current)),
+            (50, 2, Some(Lead::Current)),
+            (51, 0, Some(Lead::Recent)),
+            (60, 3, Some(Lead::Recent)),
+            (109, 0, Some(Lead::Recent)),
+            (110, 0, None),
+        ]);
     }
 }

@@ -18,6 +18,7 @@ use kube_vip_common::table::{DEFAULT_TABLE_LINES, Line, Slot, TableSize};
 
 use super::absent_nodes::AbsentNodes;
 use super::delta::Delta;
+use super::hosts_ahead::HostsAhead;
 use super::inherited_flows::{UsedSlots, used_slots};
 use super::{MapSync, SyncError, flag_if, ignore_missing, map_error};
 use crate::config::{NatSource, TransportAddr};
@@ -81,10 +82,7 @@ struct HistoryInputs<'a> {
     absent: &'a AbsentNodes,
     /// No host has to leave an existing history.
     keeps_all_hosts: bool,
-    /// The hosts that may have Pods which this host has not heard of; see [`plan::OpenFlows::ahead`].
-    hosts_with_unknown_pods: &'a BTreeSet<u32>,
-    /// The existing histories lack one of those hosts.
-    has_new_host_with_unknown_pods: bool,
+    hosts_ahead: &'a HostsAhead,
     /// The frontends whose flows get other slots, with the id and size of their present table.
     rehashed_frontends: BTreeMap<TransportAddr, (u32, TableSize)>,
     inherited_slots: UsedSlots,
@@ -115,29 +113,24 @@ impl MapSync {
             used_slots(&maps.flow_tables, &self.frontend_entries)?
         };
         // These peers know endpoints that this host has missed, and may have connections to them.
-        let hosts_with_unknown_pods: BTreeSet<u32> =
-            self.open_flows.ahead.iter().filter_map(|name| self.node_ids.get(name)).collect();
+        let hosts_ahead = HostsAhead::new(&self.open_flows, &self.node_ids);
 
-        // A host must leave the histories if it has stopped, if its absence has changed, or if its Pods are known now.
+        // A host must leave the histories if it has stopped, or if its absence has changed.
         let are_all_running = self.history_hosts.is_subset(running_hosts);
         let has_same_absent_hosts = absent == self.absent_nodes;
-        let are_pods_still_unknown =
-            self.hosts_with_unknown_pods.is_subset(&hosts_with_unknown_pods);
-        let keeps_all_hosts = are_all_running && has_same_absent_hosts && are_pods_still_unknown;
+        let keeps_all_hosts = are_all_running && has_same_absent_hosts;
         let inputs = HistoryInputs {
             desired,
             running_hosts,
             absent: &absent,
             keeps_all_hosts,
-            hosts_with_unknown_pods: &hosts_with_unknown_pods,
-            has_new_host_with_unknown_pods: !hosts_with_unknown_pods
-                .is_subset(&self.hosts_with_unknown_pods),
+            hosts_ahead: &hosts_ahead,
             rehashed_frontends: self.find_rehashed_frontends(delta),
             inherited_slots,
         };
 
         // A host must leave or join the histories, which may affect unchanged frontends too.
-        if !inputs.keeps_all_hosts || inputs.has_new_host_with_unknown_pods {
+        if !inputs.keeps_all_hosts || hosts_ahead != self.hosts_ahead {
             self.add_unchanged(&mut specs);
         }
         // Until all tables are replaced, histories may name both the old and the new hosts.
@@ -146,7 +139,7 @@ impl MapSync {
         let count = self.rebuild_tables(maps, &specs, &inputs)?;
         self.history_hosts.clone_from(running_hosts);
         self.absent_nodes = absent;
-        self.hosts_with_unknown_pods = hosts_with_unknown_pods;
+        self.hosts_ahead = hosts_ahead;
         Ok(count)
     }
 
@@ -315,7 +308,8 @@ impl MapSync {
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
         let is_unchanged = self.is_table_unchanged(request, inputs);
-        if is_unchanged && inputs.keeps_all_hosts {
+        let has_same_hosts_ahead = inputs.hosts_ahead.get(&port) == self.hosts_ahead.get(&port);
+        if is_unchanged && inputs.keeps_all_hosts && has_same_hosts_ahead {
             return Ok(None);
         }
 
@@ -364,8 +358,10 @@ impl MapSync {
     /// Whether the installed Maglev table has the requested backends, size and hash, and no host must be added to its
     /// slots' lists of previous hosts (their histories). Whether a host must be removed from those is not checked here.
     fn is_table_unchanged(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
-        let lacks_host_in_histories = inputs.has_new_host_with_unknown_pods
-            && self.must_try_hosts_with_unknown_pods(request, inputs);
+        let hosts_ahead = inputs.hosts_ahead.get(&request.port);
+        let has_new_host_ahead = !hosts_ahead.is_subset(self.hosts_ahead.get(&request.port));
+        let lacks_host_in_histories =
+            has_new_host_ahead && self.must_try_hosts_with_unknown_pods(request, inputs);
         !lacks_host_in_histories
             && !inputs.rehashed_frontends.contains_key(&request.port)
             && self.installed_specs.get(&request.id) == Some(request.spec)
@@ -382,7 +378,7 @@ impl MapSync {
         let mut hosts =
             self.session_hosts(inputs.desired, &request.port, request.spec, hosts_without_agent)?;
         if self.must_try_hosts_with_unknown_pods(request, inputs) {
-            hosts.extend(inputs.hosts_with_unknown_pods);
+            hosts.extend(inputs.hosts_ahead.get(&request.port));
         }
         Some(hosts)
     }
@@ -448,10 +444,9 @@ impl MapSync {
             table.add_standbys(new_nodes, standbys);
         }
         // Some peers may have connections to Pods that this host has not heard of.
-        if !inputs.hosts_with_unknown_pods.is_empty()
-            && self.must_try_hosts_with_unknown_pods(request, inputs)
-        {
-            table.add_hosts(new_nodes, inputs.hosts_with_unknown_pods);
+        let hosts_ahead = inputs.hosts_ahead.get(&port);
+        if !hosts_ahead.is_empty() && self.must_try_hosts_with_unknown_pods(request, inputs) {
+            table.add_hosts(new_nodes, hosts_ahead);
         }
         // This host may have flows in any slot: those of a deleted frontend at the same port, or those of the service
         // proxy.

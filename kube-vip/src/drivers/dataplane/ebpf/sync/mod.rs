@@ -18,6 +18,7 @@ mod egress;
 mod far_nodes;
 mod former_backends;
 mod frontends;
+mod hosts_ahead;
 mod inherited_flows;
 mod inherited_hops;
 mod leases;
@@ -62,6 +63,7 @@ use self::delta::Delta;
 use self::drains::Drains;
 use self::far_nodes::FarNodes;
 pub(super) use self::frontends::{frontend_key, frontend_port};
+use self::hosts_ahead::HostsAhead;
 use self::inherited_hops::InheritedHops;
 pub(crate) use self::leases::LeaseAssignment;
 use self::proxy_sessions::ProxyPods;
@@ -146,7 +148,7 @@ pub struct MapSync {
     /// What the histories in the tables follow.
     absent_nodes: AbsentNodes,
     /// The hosts of [`OpenFlows::ahead`] that the histories name.
-    hosts_with_unknown_pods: BTreeSet<u32>,
+    hosts_ahead: HostsAhead,
     /// Frontends whose table is an earlier agent's.
     inherited_tables: BTreeSet<u32>,
     vips: BTreeMap<IpAddr, Vip>,
@@ -261,7 +263,7 @@ impl MapSync {
             history_hosts: BTreeSet::new(),
             open_flows: OpenFlows::default(),
             absent_nodes: AbsentNodes::default(),
-            hosts_with_unknown_pods: BTreeSet::new(),
+            hosts_ahead: HostsAhead::default(),
             inherited_tables: BTreeSet::new(),
             vips: BTreeMap::new(),
             applied_vips: None,
