@@ -54,6 +54,9 @@ impl ClientProcess {
 
 impl<'a> Clients<'a> {
     pub(super) fn start(side: &'a Side, scenarios: &[Scenario]) -> Result<Self> {
+        // The previous round's last datagrams may have arrived after its end, and have its flow numbers.
+        side.servers.take_arrivals();
+
         let mut processes = BTreeMap::new();
         for client in scenarios.iter().flat_map(|scenario| &scenario.clients) {
             if let Entry::Vacant(entry) = processes.entry(client.place) {

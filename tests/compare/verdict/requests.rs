@@ -200,7 +200,7 @@ pub(super) fn has_entry_node(record: &Record, target: Target, span: Span) -> boo
 }
 
 /// Whether the target's address needs no new owner or route in `span`, which takes longer than a table.
-fn is_announced(record: &Record, target: Target, span: Span) -> bool {
+pub(super) fn is_announced(record: &Record, target: Target, span: Span) -> bool {
     record.states(span).iter().all(|state| {
         let Some(service) = state.service(target.frontend.role) else { return false };
         let has_address =

@@ -1,7 +1,7 @@
 //! A session keeps its Pod where the reference's sessions with such a Pod do.
 
 use super::bounds::{ONE_WAY_TIME, RESET_AFTER};
-use super::requests::has_entry_node;
+use super::requests::{has_entry_node, is_announced};
 use super::{Class, Difference, Finding, MARGIN, Symptom, describe};
 use crate::plan::sequence::{FaultKind, Node, Protocol};
 use crate::plan::settings;
@@ -213,6 +213,9 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
         if is_unanswered && !has_entry_node(record, target, span) {
             return Class::Listed(Difference::Failover);
         }
+        if is_unanswered && awaits_announcement(record, interruption) {
+            return Class::Uncompared;
+        }
     }
 
     // Until its agent is back, a former owner keeps the address for its own processes, and its proxied UDP sessions.
@@ -249,6 +252,19 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     } else {
         Class::Failure
     }
+}
+
+/// Whether the session began before its address could be announced, which still cannot be, as without the API server.
+/// It got through only while its router remembered the address's former owner.
+fn awaits_announcement(record: &Record, interruption: &Interruption<'_>) -> bool {
+    let Interruption { flow, span, .. } = *interruption;
+    let start = flow.exchanges[0].span.from;
+    let at_start = record.with_lag(Span::at(start));
+    let at_stall = record.with_lag(span);
+
+    at_stall.from <= start
+        && !is_announced(record, flow.target, at_start)
+        && !is_announced(record, flow.target, at_stall)
 }
 
 /// Whether a UDP session in the cluster has a conntrack entry from a time without the port. kube-proxy deletes a stale
