@@ -88,7 +88,7 @@ codes! {
             "grant the capabilities BPF and PERFMON",
         /// The kernel does not load the eBPF programs.
         EbpfUnavailable(Kernel, Warning, Degraded):
-            "use Linux 5.10 or newer with CONFIG_BPF_SYSCALL, and allow bpf(2) in the security profile",
+            "use Linux 5.10 or newer with CONFIG_BPF_SYSCALL, allow bpf(2) in the security profile, and check the memory limit",
         /// Neither eBPF nor nftables can balance a configured port.
         NothingBalances(Kernel, Error, Fail):
             "let the agent load its eBPF programs, or install the kernel's nftables modules",

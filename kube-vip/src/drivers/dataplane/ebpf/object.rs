@@ -497,6 +497,12 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
         return LoadError::Aya(ProgramError::from(error).into());
     }
 
+    if io_error.raw_os_error() == Some(libc::ENOMEM) {
+        let remedy =
+            "raise the memory limit, since the kernel's verifier briefly needs more than the agent";
+        return LoadError::Program { name, said: format!("{io_error}; {remedy}") };
+    }
+
     let conclusion = conclusion(&log).unwrap_or("no verifier log");
     LoadError::Program { name, said: format!("{io_error}: {conclusion}") }
 }

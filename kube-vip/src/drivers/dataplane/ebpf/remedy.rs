@@ -109,6 +109,12 @@ mod tests {
     }
 
     #[test]
+    fn a_lack_of_memory_names_the_limit() {
+        let message = chain(&failed_load(libc::ENOMEM, "processed 1000 insns"));
+        assert!(message.contains("raise the memory limit"), "{message}");
+    }
+
+    #[test]
     fn the_remedy_lists_only_missing_capabilities() {
         let of_old = advice(false, false);
         for part in
