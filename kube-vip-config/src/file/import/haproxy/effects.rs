@@ -25,8 +25,8 @@ pub(super) const LOG_FORMAT: &str =
     "the access log has kube-vip's format, and goes to standard output (the journal)";
 
 pub(in crate::file::import) const KERNEL_TRADE_OFF: &str = "\
-    with --kernel, no packet passes through the agent, and connections outlast its restart. With `natSource: vip` \
-    and `secretFile` they outlast a failover too. But connections are hashed instead of taking turns, and there are \
+    with --kernel, no packet passes through the agent. With `natSource: vip` and `secretFile`, connections \
+    outlast a failover, which a restart of the master's agent also causes. But connections are hashed instead of taking turns, and there are \
     no timeouts, queues or logs. The host's firewall no longer guards the ports: use `sourceRanges`";
 
 /// What a client could notice, with the difference.
