@@ -49,7 +49,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_verdict: u64) ->
                 former_port = entry.ports(0).source;
             }
             forget::<F>(&flow, entry);
-        } else if is_mid_connection && is_backend_on_new_owner::<F>(ethernet, ip, chosen(), entry) {
+        } else if is_mid_connection && is_cut_off_from_replies::<F>(ethernet, ip, chosen(), entry) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
         } else if let Some(verdict) =
             known::<F>(ctx, ethernet, ip, transport, &flow, entry, Some(chosen()))
@@ -69,21 +69,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_verdict: u64) ->
     })
 }
 
-/// Whether the VIP has moved to the host of this NAT flow's backend, and that host has sent the packet here in search
-/// of its connection. The flow cannot continue: its SNAT source is the VIP, and that host's kernel drops packets from a
-/// local address.
+/// Whether the VIP has moved to a host that has sent the packet here in search of its connection, and the backend's
+/// replies cannot reach the client any more.
 #[inline(always)]
-fn is_backend_on_new_owner<F: Family>(
+fn is_cut_off_from_replies<F: Family>(
     ethernet: &EthHdr,
     ip: &F::Header,
     chosen: Chosen,
     entry: &F::Nat,
 ) -> bool {
-    chosen.is_second_chance()
-        && !entry.is_reply()
-        // The frame comes from the MAC address to which the flow's packets are sent.
-        && is_for(entry.link().addresses, addresses(ethernet))
-        && !agent::owned::<F>(F::destination(ip))
+    if !chosen.is_second_chance() || entry.is_reply() {
+        return false;
+    }
+
+    // The kernel of the backend's host drops packets from the VIP, which is now a local address there.
+    let is_backend_on_new_owner = is_for(entry.link().addresses, addresses(ethernet));
+    // Replies to the VIP arrive at its new owner, which can translate them only with a copy of the flow.
+    let lacks_copy = entry.source() == F::destination(ip) && !maps::replicates();
+    (is_backend_on_new_owner || lacks_copy) && !agent::owned::<F>(F::destination(ip))
 }
 
 /// Whether the NAT entry is stale, so that this packet starts a new flow: its connection has ended or timed out, or its

@@ -44,8 +44,10 @@ pub(super) fn known(
         host.has.translations.remove(&key);
         return None;
     }
-    // The VIP's new owner is looking for a connection to its own backend, whose replies would stay on that host.
-    let back = way.sought && !to.reply && to.link.mac == frame.from && !owned(host, ip);
+    // The VIP's new owner is looking for a connection whose replies would stay on that host: it has the backend, or
+    // they are addressed to the VIP. The model's hosts never copy flows to each other.
+    let replies_stay = to.link.mac == frame.from || to.source == ip.destination;
+    let back = way.sought && !to.reply && replies_stay && !owned(host, ip);
     if back && transport.protocol == TCP && !transport.opens() {
         return Some(refuse(host, frame, ip, Refusal::Closed(Reason::NoFlowReset)));
     }

@@ -10,10 +10,11 @@ use lab::{Agent, BACKEND_PORT, Host, Lab, Server, Topology, VIPS, backends};
 
 type Case = fn(&Lab) -> Result<()>;
 
-const CASES: [(&str, Case); 6] = [
+const CASES: [(&str, Case); 7] = [
     ("wide port range", nat_ports::a_wide_ephemeral_range_is_shared_with_the_host),
     ("hashing", pair::hosts_without_a_list_hash_alike),
     ("stopped server", pair::no_client_is_refused_when_the_standbys_server_stops),
+    ("failback", pair::no_nat_connection_hangs_after_a_failback),
     ("side devices", pair::clients_on_other_devices_are_served),
     ("short connections", nat_ports::short_connections_do_not_wait_for_time_wait),
     ("reload", pair::connections_outlive_their_port),

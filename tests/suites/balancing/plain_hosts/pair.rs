@@ -123,6 +123,37 @@ pub(super) fn no_client_is_refused_when_the_standbys_server_stops(lab: &Lab) -> 
     })
 }
 
+/// The master looks for unknown connections on the standby, which has their NAT state.
+pub(super) fn no_nat_connection_hangs_after_a_failback(lab: &Lab) -> Result<()> {
+    let _of_standby = serve(lab, "n2")?;
+
+    for source in ["node", "vip"] {
+        let port = balancer(lab, &["n2", "x1"], &format!("bindToVip: true, natSource: {source}"));
+        let keys = listed(lab, &port) + ", natPorts: auto";
+
+        with_pair(lab, &keys, |agents| {
+            agents[0].stop()?;
+            wait_for_vips(&mut agents[1])?;
+            let mut open = Vec::new();
+            for vip in VIPS {
+                open.extend(open_to(lab, &["n2", "x1"], vip)?);
+            }
+
+            agents[0].restart()?;
+            wait_for_vips(&mut agents[0])?;
+            sleep(Duration::from_secs(3));
+            for (who, connection) in open.iter_mut().filter(|(who, _)| who.host == "x1") {
+                if let Err(error) = connection.echo("after the failback") {
+                    let is_reset = format!("{error:#}").contains("reset");
+                    ensure!(is_reset, "with natSource {source}, {who:?} hangs: {error:#}");
+                }
+            }
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
 /// The standby has no route to any of the master's other networks.
 pub(super) fn clients_on_other_devices_are_served(lab: &Lab) -> Result<()> {
     let [master, standby, on_card, on_veth] = ["n1", "n2", "c2", "x2"].map(|name| lab.host(name));

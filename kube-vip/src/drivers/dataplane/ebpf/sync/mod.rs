@@ -578,8 +578,10 @@ impl MapSync {
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
         let local = desired.local().map(|(name, _)| Symbol::from(name));
         let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
-        // With replication, a host that has just lost its VIPs can still apply NAT to late packets.
-        let translates = owns_vip || desired.replicates;
+        // With replication, a host that has just lost its VIPs can still apply NAT to late packets. And replies to its
+        // own address keep arriving here, whoever owns the VIP.
+        let has_own_nat_source = !desired.nat_ports.is_empty() || !desired.hop_sources.is_empty();
+        let translates = owns_vip || desired.replicates || has_own_nat_source;
         // A Kubernetes node that cannot report a failing backend to peers can exclude it only if it owns a VIP.
         let can_exclude_backends = self.options.has_peers || self.options.is_plain_host || owns_vip;
         // Side devices are the interfaces other than uplinks that run the balancer.
