@@ -132,14 +132,14 @@ pub(super) fn no_nat_connection_hangs_after_a_failback(lab: &Lab) -> Result<()> 
         let keys = listed(lab, &port) + ", natPorts: auto";
 
         with_pair(lab, &keys, |agents| {
-            agents[0].stop()?;
+            lab.unplug("n1")?;
             wait_for_vips(&mut agents[1])?;
             let mut open = Vec::new();
             for vip in VIPS {
                 open.extend(open_to(lab, &["n2", "x1"], vip)?);
             }
 
-            agents[0].restart()?;
+            lab.plug_in("n1")?;
             wait_for_vips(&mut agents[0])?;
             sleep(Duration::from_secs(3));
             for (who, connection) in open.iter_mut().filter(|(who, _)| who.host == "x1") {
