@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Code, Condition, HOST};
-use crate::status::Topic;
+use crate::status::finding::Topic;
 
 /// A fault that affects every Service would otherwise hide all others.
 const MAX_PER_TOPIC: usize = 10;
