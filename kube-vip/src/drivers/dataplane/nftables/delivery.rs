@@ -108,8 +108,9 @@ impl DeliveryTables {
     /// Writes the DNAT tables again if another program has flushed or replaced them, or the last write failed. Returns
     /// true if they needed that and are now restored.
     pub(crate) fn repair(&mut self) -> bool {
-        let is_intact = self.written.iter().all(|(family, known)| self.identity(*family) == *known);
-        if is_intact && self.error.is_none() {
+        let are_intact =
+            self.written.iter().all(|(family, known)| is_intact(*known, self.identity(*family)));
+        if are_intact && self.error.is_none() {
             return false;
         }
 
@@ -177,6 +178,14 @@ impl DeliveryTables {
         let family = if address.is_ipv4() { Family::Ipv4 } else { Family::Ipv6 };
         Table { family, name: &self.name }
     }
+}
+
+/// Whether a table is as this agent wrote it, given its [identity](DeliveryTables::identity) then and now.
+///
+/// The former is read after the write, so it may already show another program's flush or deletion.
+fn is_intact(written: Option<(u64, usize)>, present: Option<(u64, usize)>) -> bool {
+    let has_rules = present.is_some_and(|(_handle, rules)| rules > 0);
+    has_rules && present == written
 }
 
 pub(crate) fn label_of(backend: SocketAddr) -> u32 {
@@ -345,4 +354,17 @@ fn add_marking(batch: &mut Batch, table: Table<'_>) {
     let clear = [Load(Meta::Mark, One), Mask(One, &other_marks), SetMark(One)];
     batch.add_chain(table, "clear-mark", Some(Hook::AfterForward));
     batch.add_rule(table, "clear-mark", &[&is_lent[..], &clear].concat());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::is_intact;
+
+    #[test]
+    fn a_table_that_was_flushed_right_after_its_write_is_not_intact() {
+        assert!(is_intact(Some((7, 3)), Some((7, 3))));
+        assert!(!is_intact(Some((7, 3)), Some((8, 3))));
+        assert!(!is_intact(Some((7, 0)), Some((7, 0))));
+        assert!(!is_intact(None, None));
+    }
 }
