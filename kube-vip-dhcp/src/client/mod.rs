@@ -189,7 +189,7 @@ impl Client {
             State::Bound => false,
             // A second message is sent only if the first has gone unanswered.
             State::Renewing | State::Rebinding => self.sent > 1,
-            // The client is acquiring an address anew, and only uses the old lease meanwhile.
+            // The client is acquiring a new address, and only uses the old lease meanwhile.
             _ => true,
         }
     }

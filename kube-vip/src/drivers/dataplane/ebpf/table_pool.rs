@@ -50,7 +50,7 @@ impl TablePool {
         // Running programs may still read the unused cells, so those do not become free at once.
         self.pending_free = (0..cell_count).filter(|cell| !used.contains(cell)).collect();
 
-        // Reset the frontends whose cell is in a chunk that has no pin. That chunk will be created anew, and its cells
+        // Reset the frontends whose cell is in a chunk that has no pin. That chunk will be recreated, and its cells
         // will hold the tables of other frontends.
         sys::update_batch(
             maps.pool_cells.as_fd(),

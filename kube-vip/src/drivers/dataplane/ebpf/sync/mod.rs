@@ -579,7 +579,7 @@ impl MapSync {
         let local = desired.local().map(|(name, _)| Symbol::from(name));
         let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
         // With replication, a host that has just lost its VIPs can still apply NAT to late packets. And replies to its
-        // own address keep arriving here, whoever owns the VIP.
+        // own address keep arriving here, regardless of the VIP's owner.
         let has_own_nat_source = !desired.nat_ports.is_empty() || !desired.hop_sources.is_empty();
         let translates = owns_vip || desired.replicates || has_own_nat_source;
         // A Kubernetes node that cannot report a failing backend to peers can exclude it only if it owns a VIP.

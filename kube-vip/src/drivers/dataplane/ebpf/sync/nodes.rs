@@ -100,7 +100,7 @@ impl MapSync {
         self.restore_host_ids(desired);
         self.restore_nat_hop_ids(desired, &encoder);
         self.inherited_hops.expire(Instant::now());
-        // Count anew the entries that find no room.
+        // Recount the entries that find no room.
         self.omitted_paths = 0;
 
         // A host's id is its index into `NODES`, and differs between hosts. Its rank is its position in name order, on
