@@ -1,21 +1,19 @@
 //! Serves clients on devices other than uplinks, such as a second card or a bridge of containers.
 //!
 //! Only packets for a VIP that this host holds are balanced, since the kernel would refuse those. It routes the others.
-
-use core::mem::offset_of;
+//! Direct connections to a local backend are seen too, because their ports may collide with balanced ones.
 
 use aya_ebpf::programs::TcContext;
-use kube_vip_common::address::Address;
 use kube_vip_common::device::{NO_ETHERNET, SIDE_DEVICE};
+use kube_vip_common::filter::BACKENDS;
 use kube_vip_common::settings::HAS_SIDE_DEVICES;
-use kube_vip_common::vip::{HELD, VIRTUAL};
+use kube_vip_common::vip::{GUARDED, HELD, SERVED, VIRTUAL};
 use network_types::eth::EthHdr;
-use network_types::ip::{Ipv4Hdr, Ipv6Hdr};
 
 use crate::ethertype;
-use crate::family::{Family as _, Halves, V4, V6};
+use crate::family::{Family, Ports, V4, V6, protocol};
 use crate::hook::{Hook as _, Tc};
-use crate::maps::{self, SETTINGS};
+use crate::maps::{self, FILTER, SETTINGS};
 
 /// Whether this host has any, which saves the others a lookup.
 #[inline(always)]
@@ -24,8 +22,8 @@ pub(crate) fn exists() -> bool {
 }
 
 /// Whether the balancer may handle a frame from this interface. It always may on an uplink. On a side device, such as a
-/// second card or a container bridge, the frame must be for a VIP that is assigned to this host; the packet is then
-/// flagged as coming from such a device.
+/// second card or a container bridge, the frame must be for a VIP that is assigned to this host, or for a local
+/// backend. The packet is then flagged as coming from such a device.
 #[inline(always)]
 pub(crate) fn admit(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);
@@ -40,17 +38,44 @@ pub(crate) fn admit(ctx: &TcContext) -> bool {
     tc.note_side_device();
     let ip_offset = if flags & NO_ETHERNET == 0 { size_of::<EthHdr>() } else { 0 };
     match tc.protocol() {
-        ethertype::IPV4 => ctx
-            .load::<u32>(ip_offset + offset_of!(Ipv4Hdr, dst_addr))
-            .is_ok_and(|address| is_held(&V4::address(address.to_ne_bytes()))),
-        ethertype::IPV6 => ctx
-            .load::<u128>(ip_offset + offset_of!(Ipv6Hdr, dst_addr))
-            .is_ok_and(|address| is_held(&V6::address(Halves::of(&address.to_ne_bytes())))),
+        ethertype::IPV4 => is_ours::<V4>(ctx, ip_offset),
+        ethertype::IPV6 => is_ours::<V6>(ctx, ip_offset),
         _ => false,
     }
 }
 
+/// Whether the IP packet at `ip_offset` is for a VIP that this host holds, or directly for a local backend.
+#[inline(never)]
+fn is_ours<F: Family>(ctx: &TcContext, ip_offset: usize) -> bool {
+    let Ok(ip) = ctx.load::<F::Header>(ip_offset) else { return false };
+    let destination = F::destination(&ip);
+    let Some(vip) = maps::vip(&F::address(destination)) else { return false };
+
+    if vip.flags & VIRTUAL != 0 {
+        return vip.flags & HELD != 0;
+    }
+    if vip.flags & (SERVED | GUARDED) != SERVED {
+        return false;
+    }
+
+    let Some(protocol @ (protocol::TCP | protocol::UDP)) = F::bare(&ip) else { return false };
+    let Ok([_, port]) = ctx.load::<[u16; 2]>(ip_offset + size_of::<F::Header>()) else {
+        return false;
+    };
+    is_backend::<F>(destination, Ports { source: 0, destination: u16::from_be(port), protocol })
+}
+
+/// Whether a local backend has this address and destination port.
+///
+/// The bitmap of backends has false positives. These must not open the host's frontends or its probe port to a side
+/// device.
 #[inline(always)]
-fn is_held(address: &Address) -> bool {
-    maps::vip(address).is_some_and(|vip| vip.flags & (VIRTUAL | HELD) == VIRTUAL | HELD)
+fn is_backend<F: Family>(address: F::Bytes, ports: Ports) -> bool {
+    let bit = F::bit(address).with_port(ports.destination);
+    if !FILTER.get(BACKENDS).is_some_and(|filter| bit.is_set(filter)) {
+        return false;
+    }
+
+    let is_probe = SETTINGS.get(0).is_some_and(|settings| settings.probe_port == ports.destination);
+    !is_probe && maps::frontend(F::frontend_key(address, ports)).is_none()
 }

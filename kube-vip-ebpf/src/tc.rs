@@ -79,7 +79,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
         device::mirror(&ctx);
     }
 
-    // On devices other than uplinks, only packets for a VIP of this host are balanced.
+    // On devices other than uplinks, only packets for a VIP or a backend of this host are handled.
     if side_device::exists() && !side_device::admit(&ctx) {
         return SKIP;
     }

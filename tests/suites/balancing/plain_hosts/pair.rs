@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use lab::{
-    Agent, Arrivals, BackendReply, Burst, Client, Connection, Host, Lab, TIMEOUT, VIPS, eventually,
+    Agent, Arrivals, BACKEND_PORT, BackendReply, Burst, Client, Connection, Host, Lab, TIMEOUT,
+    VIPS, ask_by_datagram, eventually,
 };
 
 use super::{balancer, file, peer, serve, wait_for_backends, wait_for_vips, with_agents};
@@ -191,6 +192,7 @@ pub(super) fn clients_on_other_devices_are_served(lab: &Lab) -> Result<()> {
                 expect_served(client, vip)
                     .with_context(|| format!("{} to {vip}", client.name()))?;
             }
+            expect_served_directly_too(containers[0].host(), master, vip)?;
         }
         Ok(())
     });
@@ -214,6 +216,20 @@ fn expect_served(host: &Host, vip: IpAddr) -> Result<()> {
         connection.download(100_000)?;
     }
     client.send(Burst::new((vip, 80), 40))?.expect_all(40)
+}
+
+/// The client uses the same ports through the VIP and at the master's own server, which cannot tell such flows apart.
+fn expect_served_directly_too(client: &Host, master: &Host, vip: IpAddr) -> Result<()> {
+    let balanced = SocketAddr::new(vip, 80);
+    let direct = SocketAddr::new(master.address_like(vip), BACKEND_PORT);
+
+    for port in 21_000..21_040 {
+        let order = if port % 2 == 0 { [balanced, direct] } else { [direct, balanced] };
+        for target in [order, order].concat() {
+            ask_by_datagram(client, target, port).with_context(|| format!("from port {port}"))?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) fn connections_outlive_their_port(lab: &Lab) -> Result<()> {
