@@ -31,6 +31,8 @@ pub(super) struct Attempt {
     not_before: Duration,
     /// Since when the holder's host has been silent.
     silent_since: Option<Duration>,
+    /// When the holder's host was last found alive after it had seemed silent.
+    last_false_alarm: Option<Duration>,
     /// The network was heard after a check had ended, which counts for the next one.
     has_heard: bool,
     /// Nothing was heard during or after the last check, so the probes of the next one may be lost too.
@@ -161,13 +163,35 @@ impl Succession {
         self.candidate.set_unopposed(step.now, is_unopposed);
     }
 
-    /// Records since when the holder's host has been silent. The time is backdated by how long
-    /// probes take to detect a failure.
+    /// Records since when the holder's host has been silent.
     fn note_silence(&mut self, step: &Step<'_>, rival: Option<&Rival>) {
-        if rival.is_some_and(|rival| rival.claim.kind.is_active() && rival.is_down(step.members)) {
-            self.attempt.silent_since.get_or_insert(step.now.boot.saturating_sub(DETECTION_TIME));
+        let now = step.now.boot;
+        let holder = rival.filter(|rival| rival.claim.kind.is_active());
+
+        if let Some(holder) = holder
+            && holder.is_down(step.members)
+        {
+            let start = self.start_of_silence(now, holder);
+            self.attempt.silent_since.get_or_insert(start);
+        } else if self.attempt.silent_since.take().is_some() && holder.is_some() {
+            self.attempt.last_false_alarm = Some(now);
+        }
+    }
+
+    /// When a holder whose probes have failed just `now` has fallen silent, at the latest.
+    ///
+    /// Normally that is when the first of those probes was lost. But a firewall that limits ping makes probes fail
+    /// every second. The holder may then have been alive until its next heartbeat was due, and its failover delay
+    /// must not begin before that.
+    fn start_of_silence(&self, now: Duration, holder: &Rival) -> Duration {
+        let first_lost_probe = now.saturating_sub(DETECTION_TIME);
+        let are_probes_unreliable =
+            self.attempt.last_false_alarm.is_some_and(|time| now < time + CLAIM_LIFETIME);
+
+        if are_probes_unreliable && !holder.failover_delay().is_zero() {
+            first_lost_probe.max(holder.heard + HEARTBEAT)
         } else {
-            self.attempt.silent_since = None;
+            first_lost_probe
         }
     }
 
@@ -323,7 +347,9 @@ impl Succession {
                 return Some(holder.heard);
             }
             if members.lacks_probes(&holder.node) {
-                return Some(holder.heard + CLAIM_LIFETIME.max(holder.failover_delay()));
+                // The holder may have been alive until its next heartbeat was due.
+                let delay = HEARTBEAT + holder.failover_delay();
+                return Some(holder.heard + CLAIM_LIFETIME.max(delay));
             }
         }
 

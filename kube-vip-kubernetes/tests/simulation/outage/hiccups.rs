@@ -2,7 +2,7 @@
 
 use super::faults::Fault::{ApiDown, Drain, Partition, PowerLoss};
 use super::faults::{ensure, set};
-use super::network::Network;
+use super::network::{Network, Ping};
 use super::world::World;
 use super::{Run, check, expect_overlap_within};
 use crate::clock::{MS, SECOND};
@@ -34,6 +34,25 @@ pub(super) fn short_silences(run: Run) -> Result<(), String> {
         let host = world.rng.between(0, world.hosts.len() as u64) as usize;
         silence(&mut world, host);
     }
+    expect_no_move(&world)
+}
+
+/// The failover delay of three seconds must hold even if probes cannot tell when the silence began.
+fn long_silences_of_owner(run: Run, ping: Ping) -> Result<(), String> {
+    let mut world = run.start(&run.agents(), proxied());
+    world.network.ping = ping;
+    let owner = world.clients.owner.ok_or("no owner")?;
+
+    for _ in 0..4 {
+        // The owner renews its Lease meanwhile, or it would be deposed for lacking the API server.
+        let pause = world.rng.between(15 * SECOND, 16 * SECOND);
+        world.run_for(pause);
+
+        set(&mut world, Partition, owner, true);
+        world.run_for(2700 * MS);
+        set(&mut world, Partition, owner, false);
+    }
+    world.run_for(5 * SECOND);
     expect_no_move(&world)
 }
 
@@ -104,6 +123,16 @@ fn restored_lease(run: Run) -> Result<(), String> {
 #[test]
 fn a_silence_of_two_seconds_moves_no_proxied_address() {
     check(short_silences);
+}
+
+#[test]
+fn the_failover_delay_holds_if_ping_is_limited() {
+    check(|run| long_silences_of_owner(run, Ping::OncePerSecond));
+}
+
+#[test]
+fn the_failover_delay_holds_if_ping_is_blocked() {
+    check(|run| long_silences_of_owner(run, Ping::Blocked));
 }
 
 #[test]

@@ -23,6 +23,16 @@ pub(super) struct Network {
     pub(super) is_proxied: bool,
     /// Otherwise there is one, on the first side.
     pub(super) lacks_gateway: bool,
+    pub(super) ping: Ping,
+}
+
+/// What the hosts' firewalls do with liveness probes.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum Ping {
+    #[default]
+    Allowed,
+    OncePerSecond,
+    Blocked,
 }
 
 impl Network {

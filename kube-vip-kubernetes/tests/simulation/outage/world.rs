@@ -9,7 +9,7 @@ use kube_vip_kubernetes::lease::{
 
 use super::clients::Clients;
 use super::host::{Host, Kind, LEASE, LINK};
-use super::network::Network;
+use super::network::{Network, Ping};
 use crate::clock::{MS, SECOND};
 use crate::rng::Rng;
 use crate::world::TIMING;
@@ -220,8 +220,14 @@ impl World {
             let Some(monitored) = self.hosts[index].group().map(|group| group.monitored()) else {
                 continue;
             };
+            let is_allowed = match self.network.ping {
+                Ping::Allowed => true,
+                Ping::OncePerSecond => self.time % SECOND < TICK,
+                Ping::Blocked => false,
+            };
             for other in 0..self.hosts.len() {
-                let is_answered = self.hosts[other].has_power
+                let is_answered = is_allowed
+                    && self.hosts[other].has_power
                     && self.network.passes_packets(index, other)
                     && self.network.passes_packets(other, index)
                     && !self.is_lost();
