@@ -70,6 +70,45 @@ pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {
     cluster.expect_event("web", "ConnectionsFail", &address)
 }
 
+/// The SYNs to a dead Pod must neither capture later connections from their ports, nor count against its successor.
+pub(super) fn dead_pod(cluster: &mut Services) -> Result<()> {
+    /// The kernel gives up on a neighbour after three seconds, and then sends an ICMP error for each waiting packet.
+    const ARP_TIMEOUT: Duration = Duration::from_secs(4);
+
+    // These ports are outside the ephemeral range, so no earlier burst has a flow from them.
+    let burst = || Burst::new((VIP4, 80), COUNT).ports(5100..=5099 + COUNT as u16).at_once(COUNT);
+
+    serve(cluster, &["n2"])?;
+    let old_pod = cluster.pods()[0].host().clone();
+    let new_pod = cluster.run_pod("n2", "spare")?;
+
+    old_pod.shell("ip link set eth0 down")?;
+    cluster.lab.host("n2").shell(&format!("ip neighbour flush to {}", old_pod.v4()))?;
+    let report = cluster.client.connect(burst().timeout(Duration::from_millis(100)))?;
+    ensure!(report.answers() == 0, "{report}");
+
+    // Adding or removing a Pod's device could change the bridge's address, which discards the waiting SYNs.
+    relabel(cluster, old_pod.name(), "gone")?;
+    cluster.agent("n2").wait_until("the Pod's removal", |status| {
+        !status["frontends"].to_string().contains(&format!("\"{}\"", old_pod.v4()))
+    })?;
+    relabel(cluster, &new_pod, "web")?;
+    std::thread::sleep(ARP_TIMEOUT);
+
+    let status = cluster.status_of("n2")?;
+    for frontend in status["frontends"].as_array().context("no frontends")? {
+        let refusals = &frontend["backends"][0]["connections"]["handshakes"]["refused"];
+        ensure!(refusals.as_u64().unwrap_or(0) == 0, "the new Pod is blamed: {frontend}");
+    }
+
+    cluster.client.connect(burst())?.expect_all(COUNT)
+}
+
+fn relabel(cluster: &Services, pod: &str, app: &str) -> Result<()> {
+    let change = json!({ "metadata": { "labels": { "app": app } } });
+    cluster.admin.merge(&format!("/api/v1/namespaces/default/pods/{pod}"), &change)
+}
+
 pub(super) fn sessions(cluster: &mut Services) -> Result<()> {
     /// Outside the ephemeral range, so that no earlier burst has a flow from it.
     const SOURCE_PORT: u16 = 5001;

@@ -129,6 +129,7 @@ fn check_delivery(settings: &[(&str, &str)]) -> Result<()> {
     cluster.cases(&[
         ("changes of the path", delivery::changes_of_path),
         ("a Pod that refuses", delivery::refusing_pod),
+        ("a dead Pod", delivery::dead_pod),
         ("sessions", delivery::sessions),
         ("a reloaded ruleset", delivery::reloaded_ruleset),
         ("the owner's death", delivery::death_of_the_owner),

@@ -1,6 +1,6 @@
 //! Allocates the ids of frontends, backends, nodes and leases.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use kube_vip_base::CowMap;
 
@@ -12,6 +12,9 @@ pub(crate) struct Ids<K> {
     next: u32,
     taken: CowMap<K, u32>,
     free: BTreeSet<u32>,
+    /// The most recently released ids, oldest first. They are reused only if no other id is left.
+    quarantined: VecDeque<u32>,
+    quarantine_size: u32,
     /// Reused ids whose counters have not been reset yet.
     reused: BTreeSet<u32>,
     /// A previous process may have used any id.
@@ -46,9 +49,17 @@ impl<K: Ord + Clone> Ids<K> {
             next: first,
             taken: CowMap::new(),
             free: BTreeSet::new(),
+            quarantined: VecDeque::new(),
+            quarantine_size: 0,
             reused: BTreeSet::new(),
             is_inherited: false,
         }
+    }
+
+    /// Delays the reuse of an id until `size` more have been released.
+    pub(crate) fn with_quarantine(mut self, size: u32) -> Self {
+        self.quarantine_size = size;
+        self
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<u32> {
@@ -70,16 +81,14 @@ impl<K: Ord + Clone> Ids<K> {
     /// Allocates an id for a key that has none, preferring the lowest released id. `what` names the resource in the
     /// error if all ids are in use.
     pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, CapacityError> {
-        let id = match self.free.pop_first() {
-            Some(id) => {
-                self.reused.insert(id);
-                id
-            }
-            None if self.next < self.limit => {
-                self.next += 1;
-                self.next - 1
-            }
-            None => return Err(CapacityError { limit: self.limit, what }),
+        let id = if self.free.is_empty() && self.next < self.limit {
+            self.next += 1;
+            self.next - 1
+        } else {
+            let released = self.free.pop_first().or_else(|| self.quarantined.pop_front());
+            let id = released.ok_or(CapacityError { limit: self.limit, what })?;
+            self.reused.insert(id);
+            id
         };
         self.taken.insert(key, id);
         Ok(id)
@@ -98,7 +107,7 @@ impl<K: Ord + Clone> Ids<K> {
 
     /// Restores a key's id after a restart, unless either is already in use.
     pub(crate) fn adopt(&mut self, key: K, id: u32) {
-        // Every id below `next` is either in `free` or taken.
+        // During a restart, every id below `next` is either in `free` or taken.
         let is_taken = id < self.next && !self.free.contains(&id);
         let is_in_range = (self.first..self.limit).contains(&id);
         if !is_in_range || is_taken || self.taken.contains_key(&key) {
@@ -112,10 +121,29 @@ impl<K: Ord + Clone> Ids<K> {
         self.taken.insert(key, id);
     }
 
+    /// Quarantines the lowest unused ids, which a previous process has most likely released last. Call this after
+    /// adopting its ids.
+    pub(crate) fn quarantine_inherited(&mut self) {
+        while self.quarantined.len() < self.quarantine_size as usize {
+            if let Some(id) = self.free.pop_first() {
+                self.quarantined.push_back(id);
+            } else if self.next < self.limit {
+                self.quarantined.push_back(self.next);
+                self.next += 1;
+            } else {
+                break;
+            }
+        }
+    }
+
     pub(crate) fn release(&mut self, key: &K) -> Option<u32> {
         let id = self.get(key)?;
         self.taken.remove(key);
-        self.free.insert(id);
+
+        self.quarantined.push_back(id);
+        if self.quarantined.len() > self.quarantine_size as usize {
+            self.free.extend(self.quarantined.pop_front());
+        }
         Some(id)
     }
 
@@ -151,6 +179,28 @@ mod tests {
             ids.get_or_take(&"e", "backends"),
             Err(CapacityError { limit: 4, what: "backends" })
         );
+    }
+
+    #[test]
+    fn a_quarantined_id_is_reused_last() {
+        let mut ids = Ids::new(1, 5).with_quarantine(2);
+        for key in ["a", "b", "c"] {
+            ids.get_or_take(&key, "backends").unwrap();
+        }
+        for key in ["c", "b", "a"] {
+            ids.release(&key);
+        }
+
+        let taken = ["d", "e", "f", "g"].map(|key| ids.get_or_take(&key, "backends"));
+        assert_eq!(taken, [Ok(3), Ok(4), Ok(2), Ok(1)]);
+    }
+
+    #[test]
+    fn the_lowest_unused_ids_are_quarantined_after_a_restart() {
+        let mut ids = Ids::new(1, 10).with_quarantine(2);
+        ids.adopt("a", 2);
+        ids.quarantine_inherited();
+        assert_eq!(ids.get_or_take(&"b", "backends"), Ok(4));
     }
 
     #[test]

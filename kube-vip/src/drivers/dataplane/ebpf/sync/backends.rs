@@ -16,6 +16,10 @@ use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
 use crate::drivers::dataplane::ebpf::{counters, sys};
 use crate::plan::{self, DataPlane, Frontend};
 
+/// This many released ids wait before they are reused. Flow records still name the id of a removed backend, and the
+/// "host unreachable" errors for a deleted Pod come seconds later. They must not count against a new backend.
+pub(super) const QUARANTINED_IDS: u32 = 256;
+
 /// A backend that has an id, but no entry in `BACKENDS` yet.
 struct NewBackend {
     server: TransportAddr,

@@ -73,7 +73,41 @@ impl Deliveries {
         outdated
     }
 
-    pub(super) fn write(&mut self, changes: Changes) {
+    /// Writes the `final_targets` of some frontends, and deletes the conntrack entries of the SYNs that their removed
+    /// backends have not answered.
+    ///
+    /// Such an entry lasts two minutes. Until then, it would send every connection from the same client port to the
+    /// removed backend.
+    pub(super) fn remove_old_rules(&mut self, final_targets: Changes) {
+        let removed = self.removed_tcp_backends(&final_targets);
+        self.write(final_targets);
+
+        if !removed.is_empty() {
+            delete_connections(|Connection { target, server, protocol, is_replied, .. }| {
+                let is_unanswered_syn = *protocol == Protocol::Tcp as u8 && !is_replied;
+                is_unanswered_syn && removed.contains(&(*target, *server))
+            });
+        }
+    }
+
+    /// The pairs of a TCP frontend and a backend that have a rule now, but none in `final_targets`.
+    fn removed_tcp_backends(&self, final_targets: &Changes) -> BTreeSet<(SocketAddr, SocketAddr)> {
+        let mut removed = BTreeSet::new();
+        for (port, wanted) in final_targets {
+            let (vip, number, Protocol::Tcp) = *port else { continue };
+            let Some(present) = self.targets(port) else { continue };
+
+            for backend in &present.backends {
+                let stays = wanted.as_ref().is_some_and(|wanted| wanted.backends.contains(backend));
+                if !stays {
+                    removed.insert((SocketAddr::new(vip, number), *backend));
+                }
+            }
+        }
+        removed
+    }
+
+    fn write(&mut self, changes: Changes) {
         if let Some(tables) = &mut self.tables {
             tables.update(changes);
         }

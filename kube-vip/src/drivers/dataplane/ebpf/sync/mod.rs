@@ -246,7 +246,7 @@ impl MapSync {
             peers: BTreeMap::new(),
             peer_ips: BTreeMap::new(),
             // Id 0 means no backend.
-            backend_ids: Ids::new(1, limits.backends),
+            backend_ids: Ids::new(1, limits.backends).with_quarantine(backends::QUARANTINED_IDS),
             ref_counts: Vec::new(),
             counted_tables: BTreeMap::new(),
             down: BTreeSet::new(),
@@ -467,7 +467,7 @@ impl MapSync {
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
-        self.deliveries.write(dnat_rule_removals);
+        self.deliveries.remove_old_rules(dnat_rule_removals);
         self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
         for (vip, _) in self.lost_leases(changed_vips, desired) {

@@ -94,6 +94,7 @@ impl MapSync {
                 self.known_local_backends.insert(server);
             }
         }
+        self.backend_ids.quarantine_inherited();
     }
 
     /// Remembers the entries of `NODES` that a previous agent has used for other hosts and next hops.
