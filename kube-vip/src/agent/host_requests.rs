@@ -23,6 +23,9 @@ use crate::text::quote;
 /// A new file may have to wait for DNS.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(15);
 
+/// The kernel needs a few seconds of CPU time to verify the eBPF programs.
+const IPV6_LOAD_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// Carries out a control socket command that concerns only this host, and sends the result to `responder`.
 pub(super) async fn reply(
     reader: Reader,
@@ -94,6 +97,10 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
     drop(state);
     planned.changed().await?;
 
+    timeout(IPV6_LOAD_TIMEOUT, wait_for_ipv6_programs(reader)).await.context(
+        "the file is active, but its eBPF programs for IPv6 are still loading; check kube-vip status later",
+    )??;
+
     let state = reader.state.lock().await;
     if let Some(reason) = &state.refused {
         bail!("the previous configuration stays active: {reason}");
@@ -102,6 +109,20 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
         bail!("the file is active, but not all of it works: {}", failure.message);
     }
     Ok(HostResponse::Done)
+}
+
+/// Waits until the eBPF programs that the first IPv6 VIP needs are attached, or something has failed.
+async fn wait_for_ipv6_programs(reader: &Reader) -> Result<()> {
+    loop {
+        let state = reader.state.lock().await;
+        if !state.lacks_ipv6() || !state.failures.is_empty() {
+            return Ok(());
+        }
+
+        let mut planned = state.planned.subscribe();
+        drop(state);
+        planned.changed().await?;
+    }
 }
 
 /// Carries out `kube-vip move` or `kube-vip drain` under VRRP. VRRP cannot carry commands, so only this host can be

@@ -1,11 +1,12 @@
 //! Changes of the configuration file while traffic flows.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use lab::{
-    BACKEND_PORT, Balancer, Burst, Cluster, Connection, Lab, Transport, VIPS, backends, eventually,
-    web,
+    Agent, BACKEND_PORT, Balancer, Burst, Cluster, Config, Connection, Lab, Server, Transport,
+    VIPS, backends, eventually, web,
 };
 
 /// The balancer of [`web`], served by some of the nodes.
@@ -53,9 +54,32 @@ fn an_added_frontend_works_and_a_removed_one_is_refused() -> Result<()> {
 }
 
 #[test]
+fn a_reload_returns_once_the_first_ipv6_vip_is_served() -> Result<()> {
+    let lab = Lab::bridge(1, 1)?;
+    let node = lab.host("n1");
+    let _server = Server::on_port(node, BACKEND_PORT)?;
+
+    let dual_stack = Config::of(&lab, node, &web(&lab));
+    let mut ipv4_only = dual_stack.clone();
+    ipv4_only.local.addresses.retain(IpAddr::is_ipv4);
+    ipv4_only.vips.retain(IpAddr::is_ipv4);
+    ipv4_only.balancers[0].backends.retain(SocketAddr::is_ipv4);
+
+    let mut agent = Agent::start_with(node, &ipv4_only.to_string())?;
+    agent.wait_ready()?;
+    agent.rewrite(&dual_stack)?;
+    agent.cli(&["reload"])?;
+
+    let log = agent.log();
+    ensure!(log.contains("reloaded the eBPF programs with IPv6"), "{log}");
+    Connection::open(lab.host("c1"), (VIPS[1], 80).into())?.who()?;
+    Ok(())
+}
+
+#[test]
 fn a_broken_file_is_refused_whole_and_the_old_one_stays() -> Result<()> {
     Cluster::run(2, web, |cluster| {
-        let whole = lab::Config::of(&cluster.lab, cluster.host("n1"), &web(&cluster.lab));
+        let whole = Config::of(&cluster.lab, cluster.host("n1"), &web(&cluster.lab));
         let text = whole.to_string();
         let broken = [
             ("backnds", text.replace("backends:", "backnds:")),
@@ -111,7 +135,7 @@ fn a_refused_file_is_applied_once_its_interface_has_an_address() -> Result<()> {
         let link =
             "ip link add late type veth peer name far; ip link set late up; ip link set far up";
         node.shell(link)?;
-        let mut config = lab::Config::of(&cluster.lab, &node, &web(&cluster.lab));
+        let mut config = Config::of(&cluster.lab, &node, &web(&cluster.lab));
         config.interface = "late";
         let agent = cluster.agents.on("n1");
         agent.rewrite(&config)?;
