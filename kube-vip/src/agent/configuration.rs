@@ -147,6 +147,7 @@ impl Agent {
             return false;
         }
         state.connections.set_inputs(self.planner.probe_inputs());
+        state.drivers.conntrack.update_endpoints(&state.view.ports);
 
         let is_loading_ipv6_programs = self.awaits_ipv6(state);
         let result = state.drivers.apply_endpoint_changes(

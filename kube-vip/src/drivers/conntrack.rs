@@ -1,7 +1,8 @@
 //! Deletes the conntrack entries that would keep clients from the service proxy, and applies `flush-conntrack`.
 //!
 //! NAT is decided on a flow's first packet. If that arrives before the proxy's rules, the flow stays untranslated for
-//! as long as its client keeps sending.
+//! as long as its client keeps sending. Likewise, a UDP flow from an earlier time with the same address stays with a
+//! Pod that may be long gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -30,9 +31,12 @@ const RETURN_TIME: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub(crate) struct Conntrack {
-    ports: ServicePorts,
+    /// The current Service ports; `None` before the first plan.
+    ports: Option<ServicePorts>,
     /// The ports that have recently come to this host's proxy, each with its age in seconds.
     newly_proxied_ports: BTreeMap<SocketAddr, u32>,
+    /// Those of them that are new UDP ports of a Service, until their entries are compared with its endpoints.
+    unchecked_udp_ports: BTreeSet<SocketAddr>,
     /// When each TCP port has left the proxy.
     formerly_proxied_ports: BTreeMap<SocketAddr, Instant>,
     sweep: Option<JoinHandle<()>>,
@@ -89,7 +93,11 @@ impl Driver for Conntrack {
         }
         if self.newly_proxied_ports.values().any(|age| SWEEP_AGES.contains(age)) {
             let ports = self.newly_proxied_ports.keys().copied().collect();
-            self.sweep = Some(spawn_blocking(move || delete_untranslated(&ports)));
+            let endpoints = self.take_endpoints_of_unchecked_ports();
+            self.sweep = Some(spawn_blocking(move || {
+                delete_flows_to_former_pods(&endpoints);
+                delete_untranslated(&ports);
+            }));
         } else {
             let due = self
                 .formerly_proxied_ports
@@ -103,11 +111,41 @@ impl Driver for Conntrack {
         // Forget the ports that have had their last sweep.
         self.newly_proxied_ports
             .retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
+        self.unchecked_udp_ports.retain(|port| self.newly_proxied_ports.contains_key(port));
         done()
     }
 }
 
 impl Conntrack {
+    /// Takes note of a change of endpoints that was applied without a new plan.
+    pub(crate) fn update_endpoints(&mut self, ports: &ServicePorts) {
+        self.ports = Some(ports.clone());
+    }
+
+    /// Returns the endpoints of each new UDP port that has any, and counts those ports as checked. The others wait,
+    /// because their EndpointSlices may not have been read yet.
+    fn take_endpoints_of_unchecked_ports(&mut self) -> BTreeMap<SocketAddr, BTreeSet<SocketAddr>> {
+        let mut by_port = BTreeMap::new();
+        let Some(ports) = &self.ports else { return by_port };
+
+        for port in &self.unchecked_udp_ports {
+            let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
+                continue;
+            };
+            let endpoints: BTreeSet<SocketAddr> = balancer
+                .serving_endpoints()
+                .filter(|backend| backend.address.is_ipv4() == port.is_ipv4())
+                .map(|backend| SocketAddr::new(backend.address, backend.port))
+                .collect();
+            if !endpoints.is_empty() {
+                by_port.insert(*port, endpoints);
+            }
+        }
+
+        self.unchecked_udp_ports.retain(|port| !by_port.contains_key(port));
+        by_port
+    }
+
     /// Applies the option `flush-conntrack`: deletes the conntrack entries of the VIPs that are new to this host.
     fn flush_new_addresses(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let mut addresses_to_flush = Vec::new();
@@ -167,10 +205,20 @@ impl Conntrack {
     /// would otherwise leave its flow untranslated for as long as the client keeps sending.
     fn record_new_udp_ports(&mut self, transition: &Transition<'_>) {
         let ports = &transition.view.ports;
-        let before = std::mem::replace(&mut self.ports, ports.clone());
+        let is_first_plan = self.ports.is_none();
+        let before = self.ports.replace(ports.clone()).unwrap_or_default();
 
         let created = before.changes(ports).filter(|change| change.old.is_none());
         let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
+
+        // The ports of the first plan are new only to this process, and its endpoints may come from an outdated file.
+        if !is_first_plan {
+            for &(address, number, protocol) in &candidates {
+                if protocol == Protocol::Udp {
+                    self.unchecked_udp_ports.insert(SocketAddr::new(address, number));
+                }
+            }
+        }
 
         // Add all ports of the addresses that this host has just taken over.
         for held in transition.to.addresses.difference(&transition.from.addresses) {
@@ -226,6 +274,29 @@ fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
+    }
+}
+
+/// Deletes the UDP entries that lead from one of these ports to a Pod that is not among its endpoints.
+///
+/// kube-proxy does the same, but only when endpoints change (`ConntrackCleanupRequired`). It thus misses an address
+/// that enters the Service's status afterwards.
+fn delete_flows_to_former_pods(endpoints_by_port: &BTreeMap<SocketAddr, BTreeSet<SocketAddr>>) {
+    if endpoints_by_port.is_empty() {
+        return;
+    }
+
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            let Some(endpoints) = endpoints_by_port.get(&flow.target) else { return false };
+            let is_translated = flow.server != flow.target;
+            flow.protocol == Protocol::Udp as u8
+                && is_translated
+                && !endpoints.contains(&flow.server)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete the conntrack entries of former Pods; a UDP client that keeps its source port may get no answer");
     }
 }
 

@@ -161,6 +161,7 @@ fn an_address_moves_only_if_it_must_without_bpf() -> Result<()> {
                 ("a new Lease", moves::new_lease),
                 ("an older Service joins", moves::older_service_joins),
                 ("a terminating Pod", withdrawal::terminating_local_pod),
+                ("an address that returns", removals::returning_address),
             ],
         )
     })

@@ -1,16 +1,20 @@
 //! A port that is gone for a moment keeps its connections.
 
+use std::net::SocketAddr;
 use std::thread::sleep;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use lab::clients::Clients;
-use lab::{Attempt, Services, eventually};
+use lab::{Attempt, Services, ask_by_datagram, eventually};
 use serde_json::json;
 
 use super::{SETTLE_TIME, TIMEOUT, WEB, expect_served, patch, serve_on_all_nodes, web};
 
 const PATH: &str = "/api/v1/namespaces/default/services/web";
+
+/// Outside the ephemeral range, so that no earlier burst has a flow from it.
+const SESSION_PORT: u16 = 5002;
 
 pub(super) fn mistyped_port(cluster: &mut Services) -> Result<()> {
     serve_on_all_nodes(cluster)?;
@@ -26,6 +30,40 @@ pub(super) fn mistyped_port(cluster: &mut Services) -> Result<()> {
 
     sleep(SETTLE_TIME);
     clients.expect_unbroken()
+}
+
+/// The Pod is replaced while the Service lacks its address, so kube-proxy keeps that address's conntrack entries.
+pub(super) fn returning_address(cluster: &mut Services) -> Result<()> {
+    let target = SocketAddr::new(web()[0], 80);
+
+    let old_pod = cluster.run_pod("n2", "web")?;
+    let metadata = format!("annotations: {{kube-vip.io/loadbalancerIPs: {}}}", WEB[0]);
+    cluster.serve_with("web", "web", &metadata, "ipFamilies: [IPv4]")?;
+    expect_session_at(cluster, target, &old_pod)?;
+
+    // The owner deletes the entry at once. Until kube-proxy drops the address too, the next datagram restores it.
+    patch(cluster, &json!({ "spec": { "type": "ClusterIP" } }))?;
+    let start = Instant::now();
+    while start.elapsed() < SETTLE_TIME {
+        let _ = ask_by_datagram(cluster.client.host(), target, SESSION_PORT);
+    }
+
+    cluster.end_pod(&old_pod)?;
+    let new_pod = cluster.run_pod("n2", "web")?;
+    // kube-proxy cleans up after this change of endpoints, and then no more.
+    sleep(SETTLE_TIME);
+
+    patch(cluster, &json!({ "spec": { "type": "LoadBalancer" } }))?;
+    expect_session_at(cluster, target, &new_pod)
+}
+
+/// Sends from one port until `pod` answers. Each attempt refreshes the conntrack entry, so a stale one does not expire.
+fn expect_session_at(cluster: &Services, target: SocketAddr, pod: &str) -> Result<()> {
+    eventually(TIMEOUT, "the session's Pod", || {
+        let answer = ask_by_datagram(cluster.client.host(), target, SESSION_PORT)?;
+        ensure!(answer.host == pod, "{} has answered", answer.host);
+        Ok(())
+    })
 }
 
 pub(super) fn replaced_service(cluster: &mut Services) -> Result<()> {
