@@ -5,13 +5,15 @@ use std::fs::File;
 use std::io::{BufRead as _, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
-/// `TCP_LISTEN` in `include/net/tcp_states.h`.
+/// `TCP_ESTABLISHED` and `TCP_LISTEN` in `include/net/tcp_states.h`.
+const ESTABLISHED: &str = "01";
 const LISTEN: &str = "0A";
 
 struct Socket {
     local: SocketAddr,
     remote: SocketAddr,
     is_listening: bool,
+    is_established: bool,
 }
 
 /// Returns the local addresses of all listening TCP sockets.
@@ -25,6 +27,15 @@ pub(crate) fn tcp_listeners() -> BTreeSet<SocketAddr> {
         listeners.extend(sockets.map(|socket| socket.local));
     }
     listeners
+}
+
+/// Whether this host has an established TCP connection with `peer` that has `port` at either end.
+pub(crate) fn is_connected(peer: IpAddr, port: u16) -> bool {
+    let mut sockets = read("/proc/net/tcp").chain(read("/proc/net/tcp6"));
+    sockets.any(|socket| {
+        let has_port = socket.remote.port() == port || socket.local.port() == port;
+        socket.is_established && socket.remote.ip() == peer && has_port
+    })
 }
 
 /// Returns the host's own addresses to which a local UDP socket is connected.
@@ -44,10 +55,14 @@ fn read(path: &str) -> impl Iterator<Item = Socket> {
 
 fn parse_socket(line: &str) -> Option<Socket> {
     let mut columns = line.split_whitespace().skip(1);
+    let local = parse_address(columns.next()?)?;
+    let remote = parse_address(columns.next()?)?;
+    let state = columns.next()?;
     Some(Socket {
-        local: parse_address(columns.next()?)?,
-        remote: parse_address(columns.next()?)?,
-        is_listening: columns.next()? == LISTEN,
+        local,
+        remote,
+        is_listening: state == LISTEN,
+        is_established: state == ESTABLISHED,
     })
 }
 

@@ -132,6 +132,37 @@ fn the_holder_announces_without_bpf() -> Result<()> {
     lab::without_bpf(with_an_election_only_the_holder_of_the_lease_announces)
 }
 
+/// The router learns nothing of the crash: its BFD has not come up yet, and with a password the rebooted kernel cannot
+/// reset the old connection.
+#[test]
+fn a_session_from_before_a_crash_does_not_keep_the_node_out() -> Result<()> {
+    let lab = Routed::lab(1)?;
+    let router = frr_for_nodes(&lab, "")?;
+    let n1 = lab.host("n1");
+
+    let drop_sent = |packets: &str| {
+        let chain =
+            format!("chain output {{ type filter hook output priority 0; {packets} drop; }}");
+        n1.feed(&["nft", "-f", "-"], &format!("flush ruleset\ntable inet crash {{ {chain}; }}\n"))
+    };
+    drop_sent("udp dport 3784")?;
+
+    explain([Node::start(n1, &[("bgp_hold_time", "90")])?], |[node]| {
+        router.expect_paths(VIPS[0], [n1])?;
+        let socket = n1.shell("ss -Htn state established dport = 179 | awk '{print $3}'")?;
+        let (_, port) = socket.trim().rsplit_once(':').context("no BGP connection")?;
+
+        n1.shell(&format!("nft add rule inet crash output tcp sport {port} drop"))?;
+        node.agent.process().kill()?;
+        drop_sent(&format!("tcp sport {port}"))?;
+        node.agent.restart()?;
+
+        node.router(0, |session| session["state"] == "established")?;
+        ensure!(node.agent.log().contains("connection collision"), "the old session was gone");
+        router.expect_paths(VIPS[0], [n1])
+    })
+}
+
 #[test]
 fn shutdown_is_announced_gracefully_and_bfd_detects_a_cut_cable() -> Result<()> {
     let lab = Routed::lab(2)?;

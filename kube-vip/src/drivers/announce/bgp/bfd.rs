@@ -124,6 +124,12 @@ impl Monitor {
         }
     }
 
+    /// Ends the session without `AdminDown`, so that the router takes the path for dead.
+    pub(super) async fn fall_silent(self) {
+        self.task.abort();
+        let _ = self.task.await;
+    }
+
     /// Waits until `AdminDown` has been sent.
     pub(super) async fn stop(self) {
         drop(self.health);

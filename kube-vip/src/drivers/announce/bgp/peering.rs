@@ -14,7 +14,7 @@ use kube_vip_bgp::{
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
@@ -23,6 +23,7 @@ use super::listener::{AcceptResult, Passive};
 use super::next_hops::Tracker;
 use super::{socket, unnumbered};
 use crate::config::{AddressRule, Peering, Reaches, Router, RouterAddress};
+use crate::linux::socket_table;
 use crate::plan::{aggregates_for, routes_for};
 
 /// Time for routers to move to other paths before a drained host withdraws its own (RFC 8326 §4.2).
@@ -51,6 +52,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 const READ_BUFFER_SIZE: usize = 16 << 10;
 /// The error code of a Cease NOTIFICATION (RFC 4271 §4.5).
 const CEASE: u8 = 6;
+/// The Cease of a router that already has a session with this host (RFC 4486 §4).
+const COLLISION: Notification = Notification(CEASE, 7);
 
 /// State shared by all router tasks.
 pub(super) struct Shared {
@@ -329,6 +332,10 @@ impl Task {
                 Err(error) => Outcome::Broken(error),
             };
 
+            if matches!(outcome, Outcome::Ended(End::Received(COLLISION))) {
+                self.end_orphaned_session().await;
+            }
+
             let SessionReport { state, since, .. } = *self.report_sender.borrow();
             let Some(error) = self.record_outcome(outcome, state) else { break };
             let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
@@ -342,6 +349,27 @@ impl Task {
 
         if let Some(monitor) = self.bfd_monitor {
             monitor.stop().await;
+        }
+    }
+
+    /// Makes the router drop a session from before a crash of this host, by letting BFD fail.
+    ///
+    /// The router refuses new sessions until that one's hold time ends, and our BFD packets make it look alive. A
+    /// rebooted kernel cannot reset the connection if it has a password (RFC 2385 §4.1). The session of another BGP
+    /// speaker on this host is left alone.
+    async fn end_orphaned_session(&mut self) {
+        let (Some(router), port) = self.report_sender.borrow().address else { return };
+        let is_bfd_up = self.bfd_monitor.is_some() && !self.lacks_bfd();
+        if !is_bfd_up {
+            return;
+        }
+
+        let has_other_speaker = spawn_blocking(move || socket_table::is_connected(router, port));
+        if has_other_speaker.await.unwrap_or(true) {
+            return;
+        }
+        if let Some(monitor) = self.bfd_monitor.take() {
+            monitor.fall_silent().await;
         }
     }
 
