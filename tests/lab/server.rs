@@ -78,7 +78,8 @@ impl Server {
             eventually(TIMEOUT, "a free address", || {
                 let shared = Arc::clone(&shared);
                 runtime.run(async move { listen(address, &shared) })
-            })?;
+            })
+            .with_context(|| sockets_on_port(host, address.port()))?;
         }
         Ok(Self { shared, _runtime: runtime })
     }
@@ -92,6 +93,13 @@ impl Server {
     pub fn udp_clients(&self) -> Vec<SocketAddr> {
         copy(&self.shared.udp)
     }
+}
+
+/// Describes the sockets that keep a server from listening.
+fn sockets_on_port(host: Option<&Host>, port: u16) -> String {
+    let command = format!("ss -tuanpH sport = :{port}");
+    let sockets = host.and_then(|host| host.shell(&command).ok());
+    format!("sockets on port {port}: {}", sockets.as_deref().unwrap_or("unknown").trim())
 }
 
 fn copy(list: &Mutex<Vec<SocketAddr>>) -> Vec<SocketAddr> {

@@ -26,7 +26,10 @@ fn reserved(host: &Host) -> Result<String> {
 
 pub(super) fn a_wide_ephemeral_range_is_shared_with_the_host(lab: &Lab) -> Result<()> {
     let host = lab.host("n1");
-    host.sysctl(&[(EPHEMERAL, "1024 65535"), (RESERVED, "9000,60000")])?;
+
+    // A connection from the backend port would keep a later case's server from listening, until its TIME-WAIT ends.
+    host.sysctl(&[(EPHEMERAL, "1024 65535"), (RESERVED, &format!("{BACKEND_PORT},60000"))])?;
+
     let result = share_ports(lab);
     host.sysctl(&[(EPHEMERAL, USUAL_RANGE)])?;
     result
@@ -48,7 +51,8 @@ fn share_ports(lab: &Lab) -> Result<()> {
     let text = file(host, &format!("singleNode: true, natPorts: auto, loadBalancers: [{port}]"));
     with_agents(vec![Agent::start_with(host, &text)?], |agents| {
         wait_for_vips(&mut agents[0])?;
-        ensure!(reserved(host)? == "9000,49152-65535", "{}", reserved(host)?);
+        let ports = reserved(host)?;
+        ensure!(ports == format!("{BACKEND_PORT},49152-65535"), "{ports}");
 
         for vip in VIPS {
             let translated =
@@ -71,7 +75,8 @@ fn share_ports(lab: &Lab) -> Result<()> {
         Ok(())
     })?;
 
-    ensure!(reserved(host)? == "9000,60000", "left reserved: {}", reserved(host)?);
+    let ports = reserved(host)?;
+    ensure!(ports == format!("{BACKEND_PORT},60000"), "left reserved: {ports}");
     Ok(())
 }
 
