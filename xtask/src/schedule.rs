@@ -24,8 +24,9 @@ const CLUSTER: &str = "cluster";
 const CONCURRENT: [&str; 3] = [LAB, "compare", KERNELS];
 
 /// Concurrency limits for timing-sensitive or heavy tests, by name prefix.
-const CONCURRENCY_LIMITS: [(&str, usize); 7] = [
+const CONCURRENCY_LIMITS: [(&str, usize); 8] = [
     ("kube_proxy::", 1),
+    ("hosts::clients_", 1),
     ("regressions::", 2),
     ("surroundings::", 1),
     ("kernels::", 2),
