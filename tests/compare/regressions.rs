@@ -136,6 +136,9 @@ fn with_bgp() -> Result<()> {
             // A node that returns while the API server is down resets no connection to the Pods that it has missed.
             "link/v4 routed/v4; 0 start n3/a blue; 2 scale 3; 18 set label=changed; \
              1.5+8 silence n3; 4+13 kill-api",
+            // Nor does it if those Pods' node has lost its agent meanwhile.
+            "routed/v4 routed/v6; 0 start n2/b blue; 0 set ipFamilyPolicy=RequireDualStack; \
+             0 set protocol=TCP; 7.8 start n3/c blue; 5.4+6.4 unplug n2; 9.4+9 stop-agent n3",
         ],
     )
 }

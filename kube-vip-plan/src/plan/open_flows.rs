@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{DataPlane, ForwardingPath, Frontend, nat};
-use crate::config::{Peer, TransportAddr};
+use crate::config::{Forwarding, Peer, Protocol, TransportAddr};
 use crate::view::{LastOwned, Lead, Probe, View};
 
 /// Hosts are named by all their paths in [`DataPlane::nodes`] and [`DataPlane::detours`].
@@ -14,6 +14,9 @@ pub struct OpenFlows {
     pub unattended: BTreeSet<String>,
     /// The hosts that may have connections to Pods which this host has missed.
     pub ahead: BTreeMap<String, Lead>,
+    /// The same for the TCP ports that are left to the service proxy, because such a host seems to have missed them.
+    #[doc(hidden)]
+    pub ahead_at_delegated_ports: BTreeMap<TransportAddr, BTreeSet<String>>,
     /// The hosts that have stopped answering. An unknown connection is looked for on all others first.
     pub silent: BTreeSet<String>,
     /// The hosts that a frontend has given up, while other frontends still wait for them.
@@ -36,21 +39,51 @@ impl OpenFlows {
             last_owned,
             silent: view.silent_hosts().keys().cloned().collect(),
             lost: paths_to_lost_hosts(view, dataplane),
+            ahead_at_delegated_ports: ahead_at_delegated_ports(view, dataplane),
             dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
             ..Self::default()
         };
 
         for peer in view.config.probed_peers() {
-            if answers_without_agent(view, peer) {
+            let lacks_agent = answers_without_agent(view, peer);
+            if lacks_agent {
                 flows.unattended.extend(path_names(dataplane, &peer.id));
-            } else if let Some(lead) = view.peers_ahead().get(&peer.id)
-                && is_answering(view, peer)
-            {
-                flows.ahead.insert(peer.id.clone(), *lead);
+            }
+
+            let Some(&lead) = view.peers_ahead().get(&peer.id) else { continue };
+            if lead == Lead::Unknown || (!lacks_agent && is_answering(view, peer)) {
+                flows.ahead.insert(peer.id.clone(), lead);
             }
         }
         flows
     }
+}
+
+/// For each TCP port that is left to the service proxy, the peers that may have its connections all the same.
+///
+/// A host that was cut off sees changes late. It therefore takes them for missed by each peer whose agent stopped
+/// meanwhile, although that peer may have applied them, and got connections from the other hosts.
+fn ahead_at_delegated_ports(
+    view: &View,
+    dataplane: &DataPlane,
+) -> BTreeMap<TransportAddr, BTreeSet<String>> {
+    let mut peers_by_port = BTreeMap::<_, BTreeSet<_>>::new();
+    for (peer, outdated_ports) in view.outdated_ports() {
+        if view.peers_ahead().get(peer) != Some(&Lead::Unknown) {
+            continue;
+        }
+
+        for port in outdated_ports {
+            let (_, _, Protocol::Tcp) = port else { continue };
+            let Some(balancer) = view.ports.get(port) else { continue };
+            let Some(frontend) = dataplane.frontends.get(port) else { continue };
+
+            if frontend.delegated.is_some() && balancer.forwarding != Forwarding::Bypass {
+                peers_by_port.entry(*port).or_default().insert(peer.clone());
+            }
+        }
+    }
+    peers_by_port
 }
 
 /// For each port, the hosts that can no longer serve its open flows, because their API server or the flows' Pods are

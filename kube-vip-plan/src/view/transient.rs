@@ -64,6 +64,8 @@ pub enum Lead {
     Current,
     /// This host has caught up, but may soon fall behind again.
     Recent,
+    /// The peer's agent stopped while this host was cut off, so it cannot say what it has applied.
+    Unknown,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

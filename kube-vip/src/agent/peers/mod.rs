@@ -2,16 +2,18 @@
 //!
 //! One state machine, [`liveness`], decides from each peer's [`evidence`] whether it lives. [`hosts`] runs it for all
 //! peers. [`outdated_ports`] finds the ports that must avoid a live peer whose agent has missed a change, and
-//! [`ahead`] the peers whose changes this host has missed.
+//! [`ahead`] the peers whose changes this host has missed. [`isolation`] adds those that can no longer say so.
 
 mod ahead;
 mod evidence;
 mod heartbeats;
 mod hosts;
+mod isolation;
 mod listening;
 mod liveness;
 mod outage;
 mod outdated_ports;
+mod probe_answer;
 #[cfg(test)]
 mod tests;
 
@@ -26,13 +28,14 @@ use self::ahead::PeersAhead;
 use self::evidence::Observations;
 pub(super) use self::heartbeats::monitor;
 use self::hosts::Hosts;
+use self::isolation::Isolation;
 use self::listening::Listening;
 use self::outdated_ports::StalePeers;
 use super::sources::Sources;
 use super::state::State;
 use crate::linux::{StateFile, run_dir};
 use crate::sources::neighbours::Hops;
-use crate::view::View;
+use crate::view::{Lead, View};
 
 /// How often a returning agent's confirmation is looked for.
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(100);
@@ -46,6 +49,7 @@ pub(super) struct PeerVerdicts {
     peers_behind: StalePeers,
     /// The peers that know of Pods which this host has missed.
     peers_ahead: PeersAhead,
+    isolation: Isolation,
     listening: Listening,
 }
 
@@ -60,6 +64,7 @@ impl PeerVerdicts {
             saved,
             peers_behind: StalePeers::default(),
             peers_ahead: PeersAhead::default(),
+            isolation: Isolation::default(),
             listening: Listening::default(),
         }
     }
@@ -69,8 +74,14 @@ impl PeerVerdicts {
     pub(super) fn tick(&mut self, state: &State, sources: &Sources) -> bool {
         let hops = sources.hops.borrow().clone();
         let has_changed = self.find_silent_hosts(state, sources, &hops);
+        let have_endpoints_changed = self.compare_endpoints(&state.view, sources);
+        let has_isolation_changed = self.update_isolation(&state.view, sources);
 
-        self.compare_endpoints(&state.view, sources) || has_changed
+        has_changed || have_endpoints_changed || has_isolation_changed
+    }
+
+    fn update_isolation(&mut self, view: &View, sources: &Sources) -> bool {
+        self.isolation.update(view, &sources.probes.borrow(), Instant::now().into_std())
     }
 
     /// Compares the peers' endpoint digests with this host's. Returns whether the peers that are behind or ahead of
@@ -172,7 +183,13 @@ impl PeerVerdicts {
             self.compare_endpoints(view, sources);
         }
         self.peers_behind.add_to(view);
-        view.set_peers_ahead(self.peers_ahead.peers());
+
+        self.update_isolation(view, sources);
+        let mut peers_ahead = self.peers_ahead.peers();
+        for peer in self.isolation.stopped_peers() {
+            peers_ahead.insert(peer.clone(), Lead::Unknown);
+        }
+        view.set_peers_ahead(peers_ahead);
     }
 
     /// See [`StalePeers::needs_full_plan_for_each_change`].

@@ -17,17 +17,9 @@ use kube_vip_base::{Change, Symbol};
 use kube_vip_common::hash;
 
 use super::ahead::Mismatch;
+use super::probe_answer::{has_agent, has_lost_agent, last_answer};
 use crate::config::{Affinity, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
-use crate::view::{LostSessions, OutdatedPorts, Probe, Probes, View};
-
-/// An agent sets the clock of its data plane every second.
-const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// An exiting agent stops following Pods this long before it stops its clock.
-const MARGIN: Duration = Duration::from_secs(2);
-
-/// An agent may run for this long after it has last set the clock.
-const LAST_TICK: Duration = Duration::from_secs(1);
+use crate::view::{LostSessions, OutdatedPorts, Probes, View};
 
 /// Peers are given up after 30 s. By then the plan must know even of those that have missed nothing.
 const LONG_ABSENCE: Duration = Duration::from_secs(25);
@@ -407,68 +399,6 @@ impl StalePeers {
     }
 }
 
-/// An answer of a peer's eBPF programs to a probe. They answer even without an agent.
-///
-/// A running agent writes the time into an eBPF map every second, and the answer says how old that value is. The agent
-/// thus last ran at `received_at - agent_absence`.
-struct ProbeAnswer {
-    received_at: Instant,
-    /// In whole seconds.
-    agent_absence: Duration,
-}
-
-impl ProbeAnswer {
-    fn is_agent_running(&self) -> bool {
-        self.agent_absence < AGENT_TIMEOUT
-    }
-
-    /// Whether the peer's agent last ran at `time` or later.
-    fn has_agent_run_since(&self, time: Instant) -> bool {
-        time + self.agent_absence <= self.received_at
-    }
-
-    /// Whether the peer's agent may have missed an event at `time`, because it last ran before that or at most
-    /// [`MARGIN`] later.
-    fn agent_may_have_missed(&self, time: Instant) -> bool {
-        self.received_at <= time + self.agent_absence + MARGIN
-    }
-
-    /// Whether the peer's agent has surely missed an event at `time`, because it last ran more than [`LAST_TICK`]
-    /// before that.
-    fn agent_has_surely_missed(&self, time: Instant) -> bool {
-        self.received_at + LAST_TICK < time + self.agent_absence
-    }
-}
-
-/// The last answer of the peer's data plane to a probe. `None` if it does not answer at any address.
-fn last_answer(peer: &Peer, probes: &Probes) -> Option<ProbeAnswer> {
-    peer.addresses.iter().find_map(|address| match probes.get(address)? {
-        Probe::Answered(reply) => Some(ProbeAnswer {
-            received_at: reply.at.into_std(),
-            agent_absence: Duration::from_secs(reply.age.into()),
-        }),
-        _ => None,
-    })
-}
-
-fn has_agent(peer: &Peer, probes: &Probes) -> bool {
-    last_answer(peer, probes).is_some_and(|answer| answer.is_agent_running())
-}
-
-/// Whether the peer's eBPF programs answer that their agent has stopped, but so recently that the plan still uses the
-/// peer.
-fn has_lost_agent(peer: &Peer, probes: &Probes) -> bool {
-    peer.addresses.iter().any(|address| match probes.get(address) {
-        Some(Probe::Answered(reply)) => {
-            // `has_agent` stays true for a grace period, which is much longer than `AGENT_TIMEOUT`.
-            let is_within_grace_period = reply.has_agent();
-            let agent_absence = Duration::from_secs(reply.age.into());
-            is_within_grace_period && agent_absence >= AGENT_TIMEOUT
-        }
-        _ => false,
-    })
-}
-
 fn reported_digest(peer: &Peer, reported: &ReportedDigests) -> Option<u64> {
     peer.addresses.iter().find_map(|address| reported.get(address).copied())
 }
@@ -539,7 +469,7 @@ mod tests {
 
     use super::*;
     use crate::config::Config;
-    use crate::view::{Paths, ProbeReply};
+    use crate::view::{Paths, Probe, ProbeReply};
 
     #[test]
     fn a_deleted_node_without_endpoints_is_forgotten() {

@@ -359,7 +359,10 @@ impl MapSync {
     /// slots' lists of previous hosts (their histories). Whether a host must be removed from those is not checked here.
     fn is_table_unchanged(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
         let hosts_ahead = inputs.hosts_ahead.get(&request.port);
-        let has_new_host_ahead = !hosts_ahead.is_subset(self.hosts_ahead.get(&request.port));
+        let is_new_for_delegated_port = inputs.hosts_ahead.includes_delegated(&request.port)
+            && !self.hosts_ahead.includes_delegated(&request.port);
+        let has_new_host_ahead = is_new_for_delegated_port
+            || !hosts_ahead.is_subset(self.hosts_ahead.get(&request.port));
         let lacks_host_in_histories =
             has_new_host_ahead && self.must_try_hosts_with_unknown_pods(request, inputs);
         !lacks_host_in_histories
@@ -386,16 +389,20 @@ impl MapSync {
     /// Whether this host must look for a frontend's unknown flows on the peers that know Pods which it has not heard
     /// of.
     ///
-    /// That is necessary only for a Service that this host balances to a backend of its own. It would otherwise give
-    /// those Pods' flows to that backend, whereas it forwards the packets for remote backends anyway.
+    /// That is necessary for a Service that this host balances to a backend of its own, or that it has left to the
+    /// service proxy because of such a peer. It would otherwise keep those Pods' flows, whereas it forwards the packets
+    /// for remote backends anyway.
     fn must_try_hosts_with_unknown_pods(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> bool {
         let TableRequest { port, spec, .. } = *request;
-        let frontend = inputs.desired.frontends.get(&port);
+        if inputs.hosts_ahead.includes_delegated(&port) {
+            return true;
+        }
 
+        let frontend = inputs.desired.frontends.get(&port);
         let is_service = self.service_ports.contains_key(&port);
         // A delegated frontend is left to the service proxy.
         let is_balanced_here = frontend.is_some_and(|frontend| frontend.delegated.is_none());

@@ -1,6 +1,6 @@
 //! The peers on which to look for flows to Pods that this host has not heard of; see [`OpenFlows::ahead`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::ebpf::ids::Ids;
@@ -11,7 +11,9 @@ use crate::view::Lead;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct HostsAhead {
     current: BTreeSet<u32>,
-    current_or_recent: BTreeSet<u32>,
+    all: BTreeSet<u32>,
+    /// Replaces the others for some ports that are left to the service proxy.
+    at_delegated_ports: BTreeMap<TransportAddr, BTreeSet<u32>>,
 }
 
 impl HostsAhead {
@@ -19,19 +21,34 @@ impl HostsAhead {
         let mut hosts = Self::default();
         for (name, lead) in &flows.ahead {
             let Some(id) = node_ids.get(name) else { continue };
-            hosts.current_or_recent.insert(id);
+            hosts.all.insert(id);
             if *lead == Lead::Current {
                 hosts.current.insert(id);
             }
         }
+
+        for (port, names) in &flows.ahead_at_delegated_ports {
+            let ids = names.iter().filter_map(|name| node_ids.get(name)).collect();
+            hosts.at_delegated_ports.insert(*port, ids);
+        }
         hosts
+    }
+
+    /// Whether a port has hosts ahead although it is left to the service proxy.
+    pub(super) fn includes_delegated(&self, port: &TransportAddr) -> bool {
+        self.at_delegated_ports.contains_key(port)
     }
 
     /// The hosts that the histories of a frontend's table must name.
     ///
     /// A needless host costs a new TCP connection nothing. But the first datagram of each new UDP flow would visit it,
     /// and be lost if it has just failed.
-    pub(super) fn get(&self, (_, _, protocol): &TransportAddr) -> &BTreeSet<u32> {
-        if *protocol == Protocol::Udp { &self.current } else { &self.current_or_recent }
+    pub(super) fn get(&self, port: &TransportAddr) -> &BTreeSet<u32> {
+        if let Some(hosts) = self.at_delegated_ports.get(port) {
+            return hosts;
+        }
+
+        let (_, _, protocol) = *port;
+        if protocol == Protocol::Udp { &self.current } else { &self.all }
     }
 }
