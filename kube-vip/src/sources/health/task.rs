@@ -72,7 +72,7 @@ pub(super) async fn run(
         if !is_conclusive {
             continue;
         }
-        state.update_health(how, started, is_refused);
+        state.update_health(how, &before, started, is_refused);
         state.reschedule(&check, started);
         log_change(&check, &before, &state.health, is_refused);
 
@@ -178,12 +178,21 @@ impl State {
 
     /// Marks the backend up or down after the probe that began at `started`. Also sets `health.sure` once there are
     /// enough results to rely on.
-    fn update_health(&mut self, how: &HealthCheck, started: Instant, is_refused: bool) {
+    fn update_health(
+        &mut self,
+        how: &HealthCheck,
+        before: &Health,
+        started: Instant,
+        is_refused: bool,
+    ) {
         let passed = self.health.error.is_none();
+
+        // In HAProxy, even a new backend needs `rise` successes once it has failed. Checks with its timing do the same.
+        let needs_rise = passed && before.error.is_some() && is_period_from_end(how);
 
         // The thresholds do not apply to a new backend, which may still be starting. That ends with its first success,
         // or when it still fails after `PROBATION`.
-        if is_on_probation(how, &self.health) {
+        if is_on_probation(how, &self.health) && !needs_rise {
             self.threshold = Threshold::new(passed, how.fall, how.rise);
             self.health.up = passed;
             self.health.sure = passed || started > self.first_probe + PROBATION;
@@ -212,10 +221,13 @@ impl State {
             return;
         }
 
-        let is_from_end = how.options.as_ref().is_some_and(|options| options.is_period_from_end);
-        let from = if is_from_end { Instant::now() } else { started };
+        let from = if is_period_from_end(how) { Instant::now() } else { started };
         self.schedule = Schedule::new(how.period, from + period(check, &self.health));
     }
+}
+
+fn is_period_from_end(how: &HealthCheck) -> bool {
+    how.options.as_ref().is_some_and(|options| options.is_period_from_end)
 }
 
 /// Whether a backend is so new that each probe result applies at once, without the `rise` and `fall` thresholds.

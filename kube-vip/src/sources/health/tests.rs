@@ -95,6 +95,29 @@ async fn a_period_can_count_from_the_end_of_a_check_that_times_out() {
 }
 
 #[tokio::test]
+async fn with_haproxys_timing_a_backend_that_failed_its_first_check_needs_rise_successes() {
+    let (listener, address) = listener().await;
+    let (answer, answers) = watch::channel("HTTP/1.1 503 Unavailable\r\n\r\n");
+    let _server = serve(listener, answers);
+
+    let mut options = CheckOptions::default();
+    options.is_period_from_end = true;
+    let mut check = check(address, get());
+    check.how.period = Duration::from_hours(1);
+    check.how.rise = 2;
+    check.how.options = Some(options.into());
+
+    let mut checks = Checks::default();
+    let mut healths = checks.subscribe();
+    checks.set(&[check.clone()].into(), &Verdicts::new());
+    until(&mut healths, &check, false).await;
+
+    answer.send_replace("HTTP/1.1 200 OK\r\n\r\n");
+    let after_one_success = healths.wait_for(|all| all[&check].error.is_none()).await;
+    assert!(!after_one_success.expect("followed")[&check].up);
+}
+
+#[tokio::test]
 async fn a_stopped_server_is_down_and_a_restarted_one_is_up() {
     let (listener, address) = listener().await;
     let check = check(address, Probe::Tcp);
