@@ -42,11 +42,16 @@ fn a_rebooted_node_resets_no_connection_of_another() -> Result<()> {
 
 #[test]
 fn a_silent_node_swallows_no_connection_of_another() -> Result<()> {
-    // Without the API server, n2 does not learn that its slots have moved, and so reports no stray.
     replay_all(
         Mode::Tc,
-        &["routed/v4 link/v4; 0 start n2/b blue; 0 start n1/a blue; 0 start n3/b green; \
-           9.9 start n3/a green; 13 set selector=green; 7.5+15 silence n1; 9.7+10 cut-api n2"],
+        &[
+            // Without the API server, n2 does not learn that its slots have moved, and so reports no stray.
+            "routed/v4 link/v4; 0 start n2/b blue; 0 start n1/a blue; 0 start n3/b green; \
+             9.9 start n3/a green; 13 set selector=green; 7.5+15 silence n1; 9.7+10 cut-api n2",
+            // n2 has missed a Pod on n3, but sends no new UDP flow of another Service through that node.
+            "link/v4 routed/v4; 0 start n1/a blue; 0 start n2/a green; 0 set neighbour=green; \
+             3 start n3/b blue; 10 set label=changed; 1+8 cut-api n2; 6.9+0.8 silence n3",
+        ],
     )
 }
 

@@ -56,14 +56,15 @@ pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InheritedAddresses(BTreeSet<IpAddr>);
 
-/// When a peer has known of Pods that this host has missed.
+/// What this host knows of a peer that has, or recently had, Pods which this host has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[doc(hidden)]
 pub enum Lead {
-    Current,
-    /// This host has caught up, but may soon fall behind again.
-    Recent,
+    /// This host was cut off and has not caught up, so it may lack the peer's reports of UDP sessions.
+    Unreported,
+    /// The peer's reports lead to its UDP sessions. Only TCP connections must be looked for.
+    Reported,
     /// The peer's agent stopped while this host was cut off, so it cannot say what it has applied.
     Unknown,
 }

@@ -32,6 +32,8 @@ pub(super) struct PeersAhead {
     ahead_until: BTreeMap<String, Instant>,
     /// Those of `ahead_until` whose lasting mismatch has not ended.
     still_ahead: BTreeSet<String>,
+    /// The peers whose present mismatch dates from a time when this host lacked their reports of UDP sessions.
+    unreported: BTreeSet<String>,
 }
 
 impl PeersAhead {
@@ -50,6 +52,7 @@ impl PeersAhead {
         let before = self.peers();
         self.ahead_until.retain(|_, deadline| now < *deadline);
         self.still_ahead.retain(|peer| mismatches.contains_key(peer));
+        self.unreported.retain(|peer| mismatches.contains_key(peer));
 
         let previous = std::mem::take(&mut self.mismatches);
         for (peer, mismatch) in mismatches {
@@ -72,10 +75,19 @@ impl PeersAhead {
         self.peers() != before
     }
 
+    /// Notes that this host may lack the reports of all peers with a mismatch, because it has just been cut off.
+    /// Returns whether [`Self::peers`] has changed.
+    pub(super) fn mark_unreported(&mut self) -> bool {
+        let before = self.peers();
+        self.unreported.extend(self.mismatches.keys().cloned());
+        self.peers() != before
+    }
+
     pub(super) fn peers(&self) -> BTreeMap<String, Lead> {
         let mut peers = BTreeMap::new();
         for peer in self.ahead_until.keys() {
-            let lead = if self.still_ahead.contains(peer) { Lead::Current } else { Lead::Recent };
+            let hides_sessions = self.still_ahead.contains(peer) && self.unreported.contains(peer);
+            let lead = if hides_sessions { Lead::Unreported } else { Lead::Reported };
             peers.insert(peer.clone(), lead);
         }
         peers
@@ -86,8 +98,9 @@ impl PeersAhead {
 mod tests {
     use super::*;
 
-    /// Each step has a second, the digest that the peer reports, and its expected lead. This host's digest is 0.
-    fn check(steps: &[(u64, u64, Option<Lead>)]) {
+    /// Each step has a second, the digest that the peer reports, and its expected lead. This host's digest is 0, and it
+    /// was cut off until the second `cut_off_until`.
+    fn check(cut_off_until: u64, steps: &[(u64, u64, Option<Lead>)]) {
         let start = Instant::now();
         let mut ahead = PeersAhead::default();
         for &(second, reported, expected) in steps {
@@ -97,25 +110,36 @@ mod tests {
             }
 
             ahead.update(mismatches, LAG, start + Duration::from_secs(second));
+            if second < cut_off_until {
+                ahead.mark_unreported();
+            }
             assert_eq!(ahead.peers().get("b").copied(), expected, "at {second} s");
         }
     }
 
     #[test]
     fn changes_that_arrive_a_moment_later_put_no_peer_ahead() {
-        check(&[(0, 1, None), (1, 2, None), (2, 0, None), (3, 2, None)]);
+        check(9, &[(0, 1, None), (1, 2, None), (2, 0, None), (3, 2, None)]);
+    }
+
+    #[test]
+    fn a_host_that_only_lacks_the_api_server_has_its_peers_reports() {
+        check(0, &[(0, 1, None), (1, 1, Some(Lead::Reported)), (50, 1, Some(Lead::Reported))]);
     }
 
     #[test]
     fn a_lead_ends_with_the_mismatch_and_is_remembered_for_a_minute() {
-        check(&[
-            (0, 1, None),
-            (1, 1, Some(Lead::Current)),
-            (50, 2, Some(Lead::Current)),
-            (51, 0, Some(Lead::Recent)),
-            (60, 3, Some(Lead::Recent)),
-            (109, 0, Some(Lead::Recent)),
-            (110, 0, None),
-        ]);
+        check(
+            1,
+            &[
+                (0, 1, None),
+                (1, 1, Some(Lead::Unreported)),
+                (50, 2, Some(Lead::Unreported)),
+                (51, 0, Some(Lead::Reported)),
+                (60, 3, Some(Lead::Reported)),
+                (109, 0, Some(Lead::Reported)),
+                (110, 0, None),
+            ],
+        );
     }
 }

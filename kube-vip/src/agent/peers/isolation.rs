@@ -12,6 +12,9 @@ use crate::view::{Probes, View};
 /// A host may be cut off for this long before it notices.
 const DETECTION_TIME: Duration = Duration::from_secs(3);
 
+/// The time in which a host that is back hears from all peers.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
+
 #[derive(Default)]
 pub(super) struct Isolation {
     is_ongoing: bool,
@@ -59,6 +62,11 @@ impl Isolation {
             self.period = Some((start, now));
         }
         self.is_ongoing = is_cut_off;
+    }
+
+    /// Whether this host is cut off, or has only just returned.
+    pub(super) fn is_recent(&self, now: Instant) -> bool {
+        self.is_ongoing || self.period.is_some_and(|(_, end)| now < end + RECOVERY_TIME)
     }
 
     /// The peers whose agents stopped while this host was cut off, and have not returned.

@@ -99,7 +99,11 @@ impl PeerVerdicts {
         let tolerated_lag =
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
         let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
-        let has_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
+        let mut has_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
+        if view.cut_off || self.isolation.is_recent(now) {
+            has_ahead_changed |= self.peers_ahead.mark_unreported();
+        }
+
         has_ahead_changed || has_behind_changed
     }
 

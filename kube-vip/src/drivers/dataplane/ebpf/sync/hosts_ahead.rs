@@ -10,7 +10,7 @@ use crate::view::Lead;
 /// Hosts are named by their index into `NODES`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct HostsAhead {
-    current: BTreeSet<u32>,
+    unreported: BTreeSet<u32>,
     all: BTreeSet<u32>,
     /// Replaces the others for some ports that are left to the service proxy.
     at_delegated_ports: BTreeMap<TransportAddr, BTreeSet<u32>>,
@@ -22,8 +22,8 @@ impl HostsAhead {
         for (name, lead) in &flows.ahead {
             let Some(id) = node_ids.get(name) else { continue };
             hosts.all.insert(id);
-            if *lead == Lead::Current {
-                hosts.current.insert(id);
+            if *lead == Lead::Unreported {
+                hosts.unreported.insert(id);
             }
         }
 
@@ -49,6 +49,6 @@ impl HostsAhead {
         }
 
         let (_, _, protocol) = *port;
-        if protocol == Protocol::Udp { &self.current } else { &self.all }
+        if protocol == Protocol::Udp { &self.unreported } else { &self.all }
     }
 }
