@@ -183,11 +183,25 @@ impl Kubernetes {
             let status = status.unwrap_or_else(|error| format!("{error:#}"));
             format!("== {} ==\n{}\n{status}", agent.host().name(), agent.log())
         });
-        anyhow!("{error:#}\n{}", logs.collect::<Vec<_>>().join("\n"))
+        // The summaries come first, because a test run ends with only the first lines of each error.
+        let summaries = self.agents.iter().map(summary);
+        anyhow!("{error:#}\n{}", summaries.chain(logs).collect::<Vec<_>>().join("\n"))
     }
 
     pub fn status_of(&self, name: &str) -> Result<Value> {
         let agent = self.agents.iter().find(|agent| agent.host().name() == name);
         agent.with_context(|| format!("no agent on {name}"))?.status()
     }
+}
+
+/// One line with the addresses that an agent owns, and the first trouble of its Services.
+fn summary(agent: &Agent) -> String {
+    let host = agent.host().name();
+    let Ok(status) = agent.status() else { return format!("{host} has no status") };
+
+    let vips = || status["vips"].as_array().into_iter().flatten();
+    let owned = vips().filter(|vip| vip["owned"] == true).count();
+    let services = status["services"].as_array().into_iter().flatten();
+    let trouble = services.filter_map(|service| service["troubles"][0]["text"].as_str()).next();
+    format!("{host} owns {owned} of {}: {}", vips().count(), trouble.unwrap_or("no trouble"))
 }

@@ -14,8 +14,9 @@ const OBSERVATION: Duration = Duration::from_secs(4);
 fn expect_no_exclusion(cluster: &Services) -> Result<()> {
     for node in cluster.node_names() {
         let status = cluster.status_of(&node)?;
-        ensure!(status["ready"] == true, "{status}");
-        ensure!(!status["frontends"].to_string().contains("not ready"), "{status}");
+        ensure!(status["ready"] == true, "{node} is not ready: {}", status["warnings"]);
+        let frontends = status["frontends"].to_string();
+        ensure!(!frontends.contains("not ready"), "{node} excludes a backend: {frontends}");
     }
     Ok(())
 }
@@ -23,7 +24,8 @@ fn expect_no_exclusion(cluster: &Services) -> Result<()> {
 fn expect_no_condition(cluster: &Services) -> Result<()> {
     for node in cluster.node_names() {
         let status = cluster.status_of(&node)?;
-        ensure!(status["services"][0]["troubles"][0].is_null(), "{status}");
+        let trouble = &status["services"][0]["troubles"][0];
+        ensure!(trouble.is_null(), "{node} reports {trouble}");
     }
     Ok(())
 }

@@ -192,6 +192,28 @@ fn inner_maps_show_their_fields_by_name() -> Result<()> {
     })
 }
 
+/// Compares `yaml` with the JSON of just before and after. A number that differs between those two is a running timer
+/// or counter, and may have any value.
+fn expect_same(path: &str, yaml: &Value, [before, after]: [&Value; 2]) -> Result<()> {
+    match (yaml, before) {
+        (Value::Object(fields), Value::Object(expected)) => {
+            ensure!(fields.keys().eq(expected.keys()), "{path} has other fields: {yaml}");
+            for (name, field) in fields {
+                expect_same(&format!("{path}.{name}"), field, [&before[name], &after[name]])?;
+            }
+        }
+        (Value::Array(items), Value::Array(expected)) => {
+            ensure!(items.len() == expected.len(), "{path} has another length: {yaml}");
+            for (index, item) in items.iter().enumerate() {
+                expect_same(&format!("{path}[{index}]"), item, [&before[index], &after[index]])?;
+            }
+        }
+        (Value::Number(_), Value::Number(_)) if before != after => {}
+        _ => ensure!(yaml == before, "{path} is {yaml} in YAML, and {before} in JSON"),
+    }
+    Ok(())
+}
+
 #[test]
 fn status_can_be_read_in_every_form() -> Result<()> {
     Cluster::run(2, web, |cluster| {
@@ -199,20 +221,13 @@ fn status_can_be_read_in_every_form() -> Result<()> {
             cluster.client.connect(Burst::new((vip, 80), 50))?.expect_all(50)?;
         }
         let agent = cluster.agents.on("n1");
+        let json = || anyhow::Ok(serde_json::from_str(&agent.cli(&["status", "-o", "json"])?)?);
         // The last packets of the connections may still be on their way.
         eventually(lab::TIMEOUT, "JSON and YAML that say the same", || {
-            let json: Value = serde_json::from_str(&agent.cli(&["status", "-o", "json"])?)?;
+            let before: Value = json()?;
             let yaml = agent.cli(&["status", "-o", "yaml"])?;
-            let mut yaml: Value = serde_saphyr::from_str(&yaml).with_context(|| yaml.clone())?;
-            // Ignore the timers, which change between the two calls.
-            for (peer, same) in yaml["peers"].as_array_mut().into_iter().flatten().zip(0..) {
-                peer["answered_ms"] = json["peers"][same]["answered_ms"].clone();
-            }
-            for (vip, same) in yaml["vips"].as_array_mut().into_iter().flatten().zip(0..) {
-                vip["lease"]["remaining_ms"] = json["vips"][same]["lease"]["remaining_ms"].clone();
-            }
-            ensure!(yaml == json, "YAML and JSON differ:\n{yaml:#}\n{json:#}");
-            Ok(())
+            let yaml: Value = serde_saphyr::from_str(&yaml).with_context(|| yaml.clone())?;
+            expect_same("status", &yaml, [&before, &json()?])
         })?;
 
         let (table, wide) = (agent.cli(&["status"])?, agent.cli(&["status", "-o", "wide"])?);
