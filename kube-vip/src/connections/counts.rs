@@ -18,6 +18,9 @@ const TIMEOUT_INTERVALS: usize = 4;
 /// Failures are reported for this long after the last one.
 pub(super) const MEMORY: Duration = Duration::from_secs(30);
 
+/// More failed handshakes per second than this are taken for a flood.
+const FLOOD_PER_SECOND: u64 = 100;
+
 /// What the latest counts suggest about a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Behaviour {
@@ -37,6 +40,8 @@ struct FailureStreak {
     incomplete: u64,
     /// All SYNs that were sent again since the first failure, answered or not.
     repeated_syns: u64,
+    /// The SYNs of the last second that have neither an answer nor timed out.
+    waiting: u64,
     first: Instant,
     last: Instant,
 }
@@ -49,6 +54,7 @@ impl FailureStreak {
             retried: 0,
             incomplete: 0,
             repeated_syns: 0,
+            waiting: 0,
             first: now,
             last: now,
         }
@@ -58,8 +64,6 @@ impl FailureStreak {
     ///
     /// A real client retransmits its SYN (RFC 6298 §5). A forged source or a scanner does not.
     fn comes_from_real_clients(self, failures: u64, retries: u64) -> bool {
-        /// More failures per second than this are taken for a flood.
-        const FLOOD_PER_SECOND: u64 = 100;
         const MAX_FAILURES_PER_RETRY: u64 = 4;
 
         let seconds = 1 + (self.last - self.first).as_secs();
@@ -73,7 +77,9 @@ impl FailureStreak {
     /// Unanswered handshakes take precedence over refused ones, and those over incomplete ones.
     fn traffic(self) -> Option<Traffic> {
         if let Some(amount) = amount_of(self.unanswered) {
-            let has_real_clients = self.comes_from_real_clients(self.unanswered, self.retried);
+            // When the first few SYNs of a flood time out, only those that still wait show its rate.
+            let has_real_clients = self.waiting <= FLOOD_PER_SECOND
+                && self.comes_from_real_clients(self.unanswered, self.retried);
             return Some(Traffic::Unanswered { amount, has_real_clients });
         }
         if amount_of(self.refused).is_some() {
@@ -325,6 +331,8 @@ impl History {
         self.update_tcp_totals();
         self.record_failures(before, retried, now);
         if let Some(streak) = &mut self.streak {
+            let [Sums { opened, answered, refused, .. }, ..] = self.snapshots;
+            streak.waiting = opened.saturating_sub(answered + refused + self.totals.unanswered);
             streak.repeated_syns += delta(old.retried, new.retried);
         }
         if self.totals.accepted > before.accepted {

@@ -264,6 +264,36 @@ fn repeated_syns_tell_lost_replies_from_a_scan() {
     assert!(!loses_replies(1));
 }
 
+/// Whether real clients ever seem to go unanswered. Eight clients get answers that they do not acknowledge, and repeat
+/// their SYNs. Then 16 SYNs get no answer, and `per_interval` more in each later interval.
+fn seems_to_ignore_real_clients(per_interval: u32) -> bool {
+    let backend = port().backend_address(address(0));
+    let mut counts = Counts::default();
+    let mut reading = Handshakes::default();
+
+    for interval in 0..12 {
+        counts.update(vec![(1, reading)], |_| Some(backend), false, Instant::now());
+        if let Some(Traffic::Unanswered { has_real_clients: true, .. }) = counts.traffic(&backend) {
+            return true;
+        }
+
+        reading.answered = 8;
+        reading.retried = 8;
+        reading.opened += match interval {
+            0 => 8,
+            1 => 16,
+            _ => per_interval,
+        };
+    }
+    false
+}
+
+#[test]
+fn the_start_of_a_flood_is_not_taken_for_real_clients() {
+    assert!(seems_to_ignore_real_clients(2));
+    assert!(!seems_to_ignore_real_clients(750));
+}
+
 #[test]
 fn only_a_majority_of_failures_raises_a_suspicion() {
     assert_eq!(count(&[[9, 6, 2, 1]]), (vec![Some(Behaviour::Answers)], [2, 1, 2, 4]));
