@@ -100,6 +100,9 @@ fn with_a_lease_for_each_service() -> Result<()> {
             // A node that has caught up sends no new UDP flow through a peer without Pods.
             "link/v4 routed/v4; 0 start n1/a blue; 2 start n3/b blue; 6+0.5 terminate n3/b; \
              9 start n1/b blue; 16 set label=changed; 1+4 cut-api n1; 12.4+0.8 silence n3",
+            // With `flush-conntrack`, a new owner keeps the UDP sessions of its own processes.
+            "routed/v6 n3/v6; 0 start n1/a blue; 0 set externalTrafficPolicy=Local; \
+             0 set flush-conntrack=true; 2+12 terminate n1/a; 4.5 start n3/a blue",
             // An agent that restarts beside a dead node avoids it.
             "routed/v6; 0 start n1/a blue; 0 start n3/c blue; 2+13 silence n3; 2.8+0 stop-agent n1",
             // The segments of a silent node's connections visit no data plane that lacks their port.

@@ -167,6 +167,15 @@ impl DataPlane {
         self.nodes.iter().find(|(_, node)| node.local)
     }
 
+    /// Whether `client` is an address of this host, of one of its Pods, or a VIP. Packets from there pass no uplink, so
+    /// the balancer never sees them.
+    pub fn is_local_client(&self, client: IpAddr) -> bool {
+        let Some((_name, this_node)) = self.local() else { return false };
+        this_node.addresses.contains(&client)
+            || this_node.pods.iter().any(|range| range.contains(&client))
+            || self.vips.contains_key(&client)
+    }
+
     /// The VIPs, whose ownership is leased to one host at a time, each with the election's grant if this host is the
     /// owner. The hosts' own addresses are also in `vips`, but have no lease and are left out.
     pub fn leases(&self) -> impl Iterator<Item = (&IpAddr, Option<Grant>)> {

@@ -167,10 +167,20 @@ impl Conntrack {
             }
         }
 
-        // For a VIP with egress, its Service decides which entries are deleted.
         netfilter::delete_connections(&addresses_to_flush, |flow| {
             let [original_source, ..] = flow.addresses;
             let original_destination = flow.target;
+
+            // The service proxy translates its own node's clients wherever the address is, so these are not stale.
+            let is_translated = flow.server != original_destination;
+            if is_translated
+                && addresses_to_flush.contains(&original_destination.ip())
+                && transition.to.dataplane.is_local_client(original_source)
+            {
+                return false;
+            }
+
+            // For a VIP with egress, its Service decides which entries are deleted.
             for egress in transition.config.egress.services.values() {
                 if egress.vips.iter().any(|vip| flow.addresses.contains(vip)) {
                     return egress.flushes(flow.protocol, original_source, original_destination);

@@ -229,9 +229,7 @@ fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     }
 
     // A move explains nothing for a connection that we balance ourselves.
-    let is_flushed = !target.client.place.is_external()
-        && record.states(move_span).iter().any(|state| state.get("flush-conntrack").is_some());
-    if (is_proxied(record, interruption) || is_flushed)
+    if is_proxied(record, interruption)
         && let Some(class) = record.class_of_move(target, move_span)
     {
         if class == Class::FalseFailover && !delays_failover(record, interruption) {

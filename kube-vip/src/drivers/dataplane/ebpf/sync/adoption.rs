@@ -138,7 +138,7 @@ impl Adoption {
             // made from one would pull the session here, away from the Pod that serves it now.
             let may_be_stale =
                 flow.is_udp() && !self.receives_client_traffic(desired, flow.vip.ip());
-            if is_local_client(desired, flow.client.ip()) || may_be_stale {
+            if desired.is_local_client(flow.client.ip()) || may_be_stale {
                 continue;
             }
 
@@ -220,15 +220,6 @@ fn proxied_flow(connection: &Connection) -> Option<Flow> {
     let [client_ip, ..] = connection.addresses;
     let client = SocketAddr::new(client_ip, connection.client_port);
     Some(Flow { client, vip: connection.target, protocol: connection.protocol })
-}
-
-/// Whether `client` is an address of this host, of one of its Pods, or a VIP. Packets from there pass no uplink, so the
-/// balancer never sees them.
-fn is_local_client(desired: &DataPlane, client: IpAddr) -> bool {
-    let Some((_name, this_node)) = desired.local() else { return false };
-    this_node.addresses.contains(&client)
-        || this_node.pods.iter().any(|range| range.contains(&client))
-        || desired.vips.contains_key(&client)
 }
 
 /// Records a connection of the service proxy in the flow tables, unless it is known. The records for both directions
