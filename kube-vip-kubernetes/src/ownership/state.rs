@@ -87,6 +87,8 @@ struct LeaseState {
     /// The tenure under which `granted` is recorded. After a Lease is recreated, it runs out unless replaced.
     recorded: Option<Tenure>,
     holder: Holder,
+    /// The node that the Lease's record names.
+    holder_name: String,
     renewed: Option<i64>,
     /// This process has used the Lease, or seen a peer write it. Otherwise its entries may predate a rollback.
     is_active: bool,
@@ -116,6 +118,7 @@ pub struct Ownership<K> {
     /// Addresses that are still granted under a Lease that they are no longer assigned to.
     moving: BTreeMap<IpAddr, Arc<LeaseName>>,
     grants: CowMap<IpAddr, u64>,
+    silent_peers: BTreeSet<String>,
     last_tenure_id: u64,
     /// The registry may list addresses that this node no longer answers for.
     pub(super) has_surplus: bool,
@@ -142,6 +145,7 @@ impl<K> Shared<K> {
             companions: BTreeMap::new(),
             moving: BTreeMap::new(),
             grants: CowMap::new(),
+            silent_peers: BTreeSet::new(),
             last_tenure_id: 0,
             has_surplus: true,
         })))
@@ -205,7 +209,13 @@ impl<K: Kernel> Ownership<K> {
         };
         let has_changed = state.holder != other_holder;
         state.holder = other_holder;
+        state.holder_name.clone_from(holder);
         has_changed
+    }
+
+    /// Sets the nodes that have stopped answering. No address is given up for them.
+    pub fn set_silent_peers(&mut self, peers: &BTreeSet<String>) {
+        self.silent_peers.clone_from(peers);
     }
 
     /// Applies a `term` that this node has obtained by acquiring or renewing the Lease with this
@@ -376,7 +386,7 @@ impl<K: Kernel> Ownership<K> {
 
         // A moving address is given up once it has no Lease, or another agent holds the new one.
         let moved = self.moving.keys().filter(|address| {
-            self.assignments.get(address).is_none_or(|lease| self.holder(lease) != Holder::None)
+            self.assignments.get(address).is_none_or(|lease| self.has_other_live_holder(lease))
         });
         let contested = self.companions.keys().filter(|address| {
             self.grants.contains_key(address) && self.legacy_companion(address).is_some()
@@ -384,6 +394,15 @@ impl<K: Kernel> Ownership<K> {
         let revoked: Vec<_> = moved.chain(contested).copied().collect();
         for address in revoked {
             log_failure(self.revoke(&address));
+        }
+    }
+
+    fn has_other_live_holder(&self, lease: &LeaseName) -> bool {
+        let Some(state) = self.leases.get(lease) else { return false };
+        match state.holder {
+            Holder::None => false,
+            Holder::Peer => !self.silent_peers.contains(&state.holder_name),
+            Holder::Legacy => true,
         }
     }
 

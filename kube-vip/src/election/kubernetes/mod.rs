@@ -9,6 +9,7 @@ mod groups;
 mod incumbents;
 mod legacy;
 mod locality;
+mod postponed;
 mod preference;
 mod rebalance;
 mod registry;

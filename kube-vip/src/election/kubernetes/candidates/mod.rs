@@ -21,6 +21,7 @@ use super::candidate::{Candidate, Guard, RequiredCount};
 use super::group::{AgentGroup, GroupTasks};
 use super::groups::{Groups, RoleCache};
 use super::locality::own_leases;
+use super::postponed::PostponedMoves;
 use super::preference::{Preference, Situation};
 use super::rebalance::Rebalancer;
 use super::registry::Registry;
@@ -58,6 +59,7 @@ pub struct Candidates {
     /// The Leases that Service addresses are spread over.
     shared: BTreeSet<LeaseName>,
     assignment: Assignment,
+    postponed: PostponedMoves,
     /// The configuration has changed since the Leases were last placed.
     is_placement_due: bool,
     shared_watch: SharedWatch,
@@ -140,6 +142,7 @@ impl Candidates {
             verified: Verified::default(),
             shared,
             assignment: Assignment { rebalancer, ..Assignment::default() },
+            postponed: PostponedMoves::default(),
             is_placement_due: true,
             shared_watch,
             link_down_policy,
@@ -176,6 +179,62 @@ impl Candidates {
 
     fn key(&self, lease: &LeaseName) -> Key {
         self.candidacy.by.key(lease.clone())
+    }
+
+    /// Moves VIPs between Leases, and starts or stops candidates, without affecting other Leases.
+    fn apply_config(&mut self, config: &Config) {
+        let config = &*self.postponed.apply(config);
+        if let Some(group) = self.group() {
+            group.configure(config);
+        }
+        self.groups.configure(&config.vips, self.registry.is_some());
+
+        // A VIP ends under its old Lease before it starts under the new one.
+        for (lease, candidate) in &self.candidates {
+            candidate.keep_only(&self.groups.vips_of(lease));
+        }
+        if let Some(registry) = &mut self.registry {
+            registry.configure(config);
+        }
+        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
+            self.verified.configure(self.groups.vips_of(&None).iter());
+        }
+
+        self.assignment.own = own_leases(config, &self.shared);
+        self.assignment.incumbents.configure(
+            &config.vips,
+            |lease| self.candidates.get(&lease.cloned())?.holder(),
+            Instant::now(),
+        );
+        self.is_placement_due = true;
+
+        self.sync_candidates(config);
+        for (lease, candidate) in &self.candidates {
+            candidate.update_vips(self.groups.vips_of(lease));
+        }
+    }
+
+    /// Gives postponed addresses their new Leases, once their failover is complete.
+    fn resume_moves(&mut self, config: &Config) {
+        if self.postponed.is_empty() {
+            return;
+        }
+
+        let grants = self.registry.as_ref().map(Registry::grants);
+        let has_live_owner = |address: &IpAddr, lease: Option<&LeaseName>| {
+            let Some(candidate) = self.candidates.get(&lease.cloned()) else { return false };
+            if candidate.owns() {
+                return grants.as_ref().is_none_or(|grants| grants.contains_key(address));
+            }
+
+            // A host is named as the holder while it is still taking the Lease over.
+            candidate.holder().is_some_and(|holder| {
+                holder != self.candidacy.by.node() && !self.silent_peers.contains(&holder)
+            })
+        };
+        if self.postponed.resume(has_live_owner, Instant::now()) {
+            self.apply_config(config);
+        }
     }
 
     /// The Leases for which this host must campaign: those that have VIPs or DHCP clients, all shards, and those that
@@ -431,43 +490,23 @@ impl Candidates {
 }
 
 impl Election for Candidates {
-    /// Moves VIPs between Leases, and starts or stops candidates, without affecting other Leases.
-    fn configure(&mut self, _before: &Config, config: &Config) {
-        if let Some(group) = self.group() {
-            group.configure(config);
-        }
-        self.groups.configure(&config.vips, self.registry.is_some());
-
-        // A VIP ends under its old Lease before it starts under the new one.
-        for (lease, candidate) in &self.candidates {
-            candidate.keep_only(&self.groups.vips_of(lease));
-        }
-        if let Some(registry) = &mut self.registry {
-            registry.configure(config);
-        }
-        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
-            self.verified.configure(self.groups.vips_of(&None).iter());
-        }
-
-        self.assignment.own = own_leases(config, &self.shared);
-        self.assignment.incumbents.configure(
-            &config.vips,
-            |lease| self.candidates.get(&lease.cloned())?.holder(),
-            Instant::now(),
-        );
-        self.is_placement_due = true;
-
-        self.sync_candidates(config);
-        for (lease, candidate) in &self.candidates {
-            candidate.update_vips(self.groups.vips_of(lease));
-        }
+    fn configure(&mut self, before: &Config, config: &Config) {
+        let has_silent_holder = |lease: Option<&LeaseName>| {
+            let holder = self.candidates.get(&lease.cloned()).and_then(Candidate::holder);
+            holder.is_some_and(|holder| self.silent_peers.contains(&holder))
+        };
+        self.postponed.add(&before.vips, &config.vips, has_silent_holder, Instant::now());
+        self.apply_config(config);
     }
 
     /// Before each plan, brings the candidates in line with the registry of Service addresses. It may require
     /// "companion" Leases, which follow the owner of their address.
     fn settle(&mut self, config: &Config) {
+        self.resume_moves(config);
+
         let Some(registry) = &self.registry else { return };
         let mut ownership = registry.ownership.lock();
+        ownership.set_silent_peers(&self.silent_peers);
         ownership.refresh();
         let mut participations = ownership.companion_parts();
         drop(ownership);
@@ -490,7 +529,7 @@ impl Election for Candidates {
         for (lease, candidate) in &self.candidates {
             by_lease.insert(lease.clone(), candidate.role());
         }
-        cache.update(by_lease, &config.vips, grants)
+        cache.update(by_lease, &self.postponed.apply(config).vips, grants)
     }
 
     fn holds(&self, lease: Option<&LeaseName>) -> bool {
@@ -519,6 +558,8 @@ impl Election for Candidates {
         // the owner time to step down.
         let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
         self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
+
+        let config = &*self.postponed.apply(config);
         self.set_links(config, eligibility.links);
         self.follow_carriers(config, &eligibility);
     }
