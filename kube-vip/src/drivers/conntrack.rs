@@ -23,6 +23,9 @@ const SWEEP_AGES: [u32; 6] = [1, 2, 3, 4, 6, 10];
 /// The age of a port that has just come to the proxy.
 const INITIAL_AGE: u32 = 0;
 
+/// A new UDP port that has no endpoints within this time is left to the proxy, which cleans up when it gets some.
+const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// This long after a port has left the proxy, no handshake is under way through it.
 const HANDSHAKE_TIME: Duration = Duration::from_secs(2);
 
@@ -35,8 +38,8 @@ pub(crate) struct Conntrack {
     ports: Option<ServicePorts>,
     /// The ports that have recently come to this host's proxy, each with its age in seconds.
     newly_proxied_ports: BTreeMap<SocketAddr, u32>,
-    /// Those of them that are new UDP ports of a Service, until their entries are compared with its endpoints.
-    unchecked_udp_ports: BTreeSet<SocketAddr>,
+    /// When each new UDP port of a Service appeared, until its entries are compared with its endpoints.
+    unchecked_udp_ports: BTreeMap<SocketAddr, Instant>,
     /// When each TCP port has left the proxy.
     formerly_proxied_ports: BTreeMap<SocketAddr, Instant>,
     sweep: Option<JoinHandle<()>>,
@@ -79,8 +82,8 @@ impl Driver for Conntrack {
 
     /// Runs once a second, and starts at most one sweep of the conntrack table in the background.
     ///
-    /// Ports that have recently come to the service proxy are swept several times, at the ages in [`SWEEP_AGES`]. Ports
-    /// that have left the proxy are swept once, when no other sweep is due.
+    /// Ports that have recently come to the service proxy are swept several times, at the ages in [`SWEEP_AGES`]. New
+    /// UDP ports are swept once. So are the ports that have left the proxy, when no other sweep is due.
     fn tick(&mut self, _: &Desired) -> Step<'_> {
         // A host that regains an address after this time counts as a new owner.
         self.released_addresses.retain(|_, time| time.elapsed() < RETURN_TIME);
@@ -91,12 +94,16 @@ impl Driver for Conntrack {
         for age in self.newly_proxied_ports.values_mut() {
             *age += 1;
         }
+        let mut proxied_ports = BTreeSet::new();
         if self.newly_proxied_ports.values().any(|age| SWEEP_AGES.contains(age)) {
-            let ports = self.newly_proxied_ports.keys().copied().collect();
-            let endpoints = self.take_endpoints_of_unchecked_ports();
+            proxied_ports.extend(self.newly_proxied_ports.keys());
+        }
+
+        let endpoints = self.take_endpoints_of_unchecked_ports();
+        if !proxied_ports.is_empty() || !endpoints.is_empty() {
             self.sweep = Some(spawn_blocking(move || {
                 delete_flows_to_former_pods(&endpoints);
-                delete_untranslated(&ports);
+                delete_untranslated(&proxied_ports);
             }));
         } else {
             let due = self
@@ -111,7 +118,7 @@ impl Driver for Conntrack {
         // Forget the ports that have had their last sweep.
         self.newly_proxied_ports
             .retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
-        self.unchecked_udp_ports.retain(|port| self.newly_proxied_ports.contains_key(port));
+        self.unchecked_udp_ports.retain(|_, time| time.elapsed() < ENDPOINTS_TIMEOUT);
         done()
     }
 }
@@ -128,7 +135,7 @@ impl Conntrack {
         let mut by_port = BTreeMap::new();
         let Some(ports) = &self.ports else { return by_port };
 
-        for port in &self.unchecked_udp_ports {
+        for port in self.unchecked_udp_ports.keys() {
             let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
                 continue;
             };
@@ -142,7 +149,7 @@ impl Conntrack {
             }
         }
 
-        self.unchecked_udp_ports.retain(|port| !by_port.contains_key(port));
+        self.unchecked_udp_ports.retain(|port, _| !by_port.contains_key(port));
         by_port
     }
 
@@ -221,11 +228,13 @@ impl Conntrack {
         let created = before.changes(ports).filter(|change| change.old.is_none());
         let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
 
-        // The ports of the first plan are new only to this process, and its endpoints may come from an outdated file.
-        if !is_first_plan {
+        // Even at a balanced port, the proxy serves this node's own UDP clients. The ports of the first plan are new
+        // only to this process, and its endpoints may come from an outdated file.
+        let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
+        if may_have_proxy && !is_first_plan {
             for &(address, number, protocol) in &candidates {
                 if protocol == Protocol::Udp {
-                    self.unchecked_udp_ports.insert(SocketAddr::new(address, number));
+                    self.unchecked_udp_ports.insert((address, number).into(), Instant::now());
                 }
             }
         }
@@ -274,6 +283,10 @@ fn ports_handed_to_proxy(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
 
 /// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.
 fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
+    if ports.is_empty() {
+        return;
+    }
+
     let result = Filter::open().and_then(|filter| {
         filter.delete_connections(|flow| {
             // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
