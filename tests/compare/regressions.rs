@@ -100,6 +100,9 @@ fn with_a_lease_for_each_service() -> Result<()> {
             // An edit of the Lease's name does not delay a failover.
             "link/v6 n2/v6; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 0.5 start n1/a blue; \
              3+4.5 set leaseName=renamed; 18 set label=changed; 6+5.4 reboot n2",
+            // A Pod's UDP flow leaves a former target port, although the new Service's status is late.
+            "pod-n1/v6; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 1+2.5 set targetPort=closed; \
+             2.5+1.4 set deleted=true; 18 set label=changed; 3.8+5 freeze-agent n2",
             // A node that has caught up sends no new UDP flow through a peer without Pods.
             "link/v4 routed/v4; 0 start n1/a blue; 2 start n3/b blue; 6+0.5 terminate n3/b; \
              9 start n1/b blue; 16 set label=changed; 1+4 cut-api n1; 12.4+0.8 silence n3",

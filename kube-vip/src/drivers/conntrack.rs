@@ -216,7 +216,7 @@ impl Conntrack {
         }
     }
 
-    /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves them.
+    /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves any client.
     ///
     /// Their conntrack entries are deleted over the next seconds. A datagram that arrives before the proxy's rules
     /// would otherwise leave its flow untranslated for as long as the client keeps sending.
@@ -226,20 +226,20 @@ impl Conntrack {
         let before = self.ports.replace(ports.clone()).unwrap_or_default();
 
         let created = before.changes(ports).filter(|change| change.old.is_none());
-        let mut candidates: Vec<TransportAddr> = created.map(|change| *change.key).collect();
+        let created: Vec<TransportAddr> = created.map(|change| *change.key).collect();
 
         // Even at a balanced port, the proxy serves this node's own UDP clients. The ports of the first plan are new
         // only to this process, and its endpoints may come from an outdated file.
         let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
         if may_have_proxy && !is_first_plan {
-            for &(address, number, protocol) in &candidates {
+            for &(address, number, protocol) in &created {
                 if protocol == Protocol::Udp {
                     self.unchecked_udp_ports.insert((address, number).into(), Instant::now());
                 }
             }
         }
 
-        // Add all ports of the addresses that this host has just taken over.
+        let mut taken_over = Vec::new();
         for held in transition.to.addresses.difference(&transition.from.addresses) {
             // Ports are sorted by address first, and this is the lowest possible key with that address.
             let lowest_key = (held.address, 0, Protocol::Tcp);
@@ -248,11 +248,20 @@ impl Conntrack {
                 if address != held.address {
                     break;
                 }
-                candidates.push(*port);
+                taken_over.push(*port);
             }
         }
 
-        for port @ (address, number, protocol) in candidates {
+        // An untranslated flow of this node's Pods has worked through the former owner, and would now be refused.
+        if may_have_proxy && !is_first_plan {
+            for &(address, number, protocol) in &taken_over {
+                if protocol == Protocol::Udp {
+                    self.newly_proxied_ports.insert((address, number).into(), INITIAL_AGE);
+                }
+            }
+        }
+
+        for port @ (address, number, protocol) in created.into_iter().chain(taken_over) {
             let frontend = transition.to.dataplane.frontends.get(&port);
             // The service proxy serves the ports that are delegated to it, and all ports if eBPF is not in use.
             let is_delegated = frontend.is_some_and(|frontend| frontend.delegated.is_some());
