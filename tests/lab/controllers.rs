@@ -54,8 +54,17 @@ pub fn kube_proxy_with(server: &ApiServer, node: &Host, flags: &[&str]) -> Resul
     let proxy = node.spawn("kube-proxy", command)?;
     eventually(TIMEOUT, "the rules of kube-proxy", || {
         let tables = node.run(&["nft", "list", "tables"])?;
-        let table = if flags.contains(&"--proxy-mode=ipvs") { "ip6 nat" } else { "kube-proxy" };
-        ensure!(tables.contains(table), "{tables}\n{}", proxy.log());
+        let log = proxy.log();
+
+        // The two IP families are synchronised independently.
+        let expected: &[&str] = if flags.contains(&"--proxy-mode=ipvs") {
+            &["ip6 nat"]
+        } else if log.contains("running in dual-stack mode") {
+            &["ip kube-proxy", "ip6 kube-proxy"]
+        } else {
+            &["kube-proxy"]
+        };
+        ensure!(expected.iter().all(|table| tables.contains(table)), "{tables}\n{log}");
         Ok(())
     })?;
     Ok(proxy)
