@@ -119,6 +119,12 @@ impl MetalLb {
         Ok(metallb)
     }
 
+    /// Starts only a stand-in for a speaker on `host`, without a Pod. It stops when it is dropped.
+    pub fn lone_speaker(host: &Host, address: Ipv4Addr) -> Result<Self> {
+        let responder = answer_arp(host.clone(), vec![address])?;
+        Ok(Self { responder: Some(responder), ..Self::default() })
+    }
+
     /// Starts the program of a host's Pod.
     pub fn run(&mut self, cluster: &Services, host: &Host, speakers: &Speakers) -> Result<()> {
         match (speakers, component(cluster, host)) {

@@ -9,7 +9,7 @@ use kube_vip_base::CowMap;
 use tracing::{error, warn};
 
 use super::expiry::Expiry;
-use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry};
+use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry, written_name};
 use super::state::{Claim, Kernel, Shared};
 use crate::lease::{LeaseName, Snapshot, Timing};
 
@@ -121,7 +121,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             ownership,
             api,
             legacy,
-            claimant: claimant.trim().escape_default().to_string(),
+            claimant: written_name(claimant),
             timing,
             expiry: Expiry::default(),
             cleared: BTreeMap::new(),

@@ -74,6 +74,28 @@ pub fn claims(annotations: &BTreeMap<String, String>) -> Vec<Claim> {
     claims
 }
 
+/// The addresses that agents other than `claimant` may answer for, according to the annotations of a registry.
+pub fn claimed_by_others(
+    annotations: &BTreeMap<String, String>,
+    claimant: &str,
+) -> BTreeSet<IpAddr> {
+    let Some(text) = annotations.get(ANNOTATION) else { return BTreeSet::new() };
+    let own_name = written_name(claimant);
+
+    let mut addresses = BTreeSet::new();
+    for entry in Registry::parse(text).entries {
+        if entry.claimant.is_some_and(|name| name != own_name) {
+            addresses.extend(entry.addresses);
+        }
+    }
+    addresses
+}
+
+/// A claimant's name as it stands in the registry, where it must fit on one line.
+pub(super) fn written_name(claimant: &str) -> String {
+    claimant.trim().escape_default().to_string()
+}
+
 impl Entry {
     /// Parses a line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`. `budget` limits the number of
     /// addresses, and is reduced by it.

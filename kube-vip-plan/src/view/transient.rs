@@ -56,6 +56,9 @@ pub struct LastOwned(pub Arc<BTreeSet<IpAddr>>);
 #[derive(Debug, Default, PartialEq, Eq)]
 struct InheritedAddresses(BTreeSet<IpAddr>);
 
+#[derive(Debug, Default, PartialEq, Eq)]
+struct DepartedVips(BTreeSet<IpAddr>);
+
 /// What this host knows of a peer that has, or recently had, Pods which this host has missed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -183,6 +186,21 @@ impl View {
     pub fn set_inherited_addresses(&mut self, addresses: BTreeSet<IpAddr>) {
         if addresses != *self.inherited_addresses() {
             self.set_observation(InheritedAddresses(addresses));
+        }
+    }
+
+    /// The addresses that have left the configuration, but that another agent still answers for.
+    #[doc(hidden)]
+    pub fn departed_vips(&self) -> &BTreeSet<IpAddr> {
+        static NONE: DepartedVips = DepartedVips(BTreeSet::new());
+        let DepartedVips(addresses) = self.config.features.data.get().unwrap_or(&NONE);
+        addresses
+    }
+
+    #[doc(hidden)]
+    pub fn set_departed_vips(&mut self, addresses: BTreeSet<IpAddr>) {
+        if addresses != *self.departed_vips() {
+            self.set_observation(DepartedVips(addresses));
         }
     }
 

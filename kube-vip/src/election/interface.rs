@@ -26,6 +26,12 @@ pub trait Election: Send + Sync {
     /// This host's election state for each VIP.
     fn standings(&self, config: &Config) -> VipRoles;
 
+    /// The addresses that have left the configuration, but that another agent still answers for.
+    #[doc(hidden)]
+    fn departed_vips(&self) -> BTreeSet<IpAddr> {
+        BTreeSet::new()
+    }
+
     /// The election state that is common to all VIPs.
     fn summary(&self) -> Summary;
 

@@ -14,8 +14,8 @@ use lab::{
 use serde_json::json;
 
 use super::{
-    NODES, expect_finding, expect_served, install, metallb, on_one_link, real_metallb, serve,
-    without_agents,
+    NODES, expect_finding, expect_owner, expect_served, install, metallb, on_one_link,
+    real_metallb, serve, without_agents,
 };
 
 /// The `initialDelaySeconds` of MetalLB's readiness probes.
@@ -53,8 +53,38 @@ fn on_a_link(real: Option<PathBuf>) -> Result<()> {
         let command = &commands("docs/guides/from-metallb.md", "## Install")?[0];
         let command = &command.replace(" --servicesAnnounceOnly", "");
         there_and_back(cluster, &speakers, &addresses, command)?;
+        a_speaker_waits_for_a_slow_owner(cluster)?;
         metallb::on_a_link(cluster)
     })
+}
+
+/// The standbys learn that an address is no longer kube-vip's before its owner does.
+fn a_speaker_waits_for_a_slow_owner(cluster: &mut Services) -> Result<()> {
+    const SERVICE: &str = "/api/v1/namespaces/default/services/handed-over";
+    let address = Ipv4Addr::new(10, 77, 0, 129);
+    let client = cluster.lab.host("c1").clone();
+
+    serve(cluster, "handed-over", &format!("metallb.universe.tf/loadBalancerIPs: {address}"))?;
+    expect_served(cluster, "handed-over", &address.to_string())?;
+    let owner_mac = lab::owner(&client, address.into())?;
+    let is_owner = |node: &&str| cluster.lab.host(node).mac() == owner_mac;
+    let owner = NODES.into_iter().find(is_owner).context("no node owns the address")?;
+    let standby = NODES.into_iter().find(|node| *node != owner).context("there is no standby")?;
+
+    let speaker = MetalLb::lone_speaker(cluster.lab.host(standby), address)?;
+    let poller = OwnerPoller::start(&client, address.into())?;
+
+    cluster.agent(owner).process().freeze()?;
+    let ignore = json!({ "metadata": { "annotations": { "kube-vip.io/ignore": "true" } } });
+    cluster.admin.merge(SERVICE, &ignore)?;
+    sleep(Duration::from_secs(1));
+    cluster.agent(owner).process().thaw()?;
+
+    expect_owner(cluster, address.into(), Some(standby))?;
+    // The poller fails if it has seen two owners.
+    poller.finish()?;
+    drop(speaker);
+    cluster.admin.delete(SERVICE)
 }
 
 fn behind_a_router(real: Option<PathBuf>) -> Result<()> {

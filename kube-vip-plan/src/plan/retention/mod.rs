@@ -5,9 +5,11 @@
 //! | [`removed_ports`] | a Service's port | it has been gone for 30 s |
 //! | [`retired_ports`] | a plain host's port | `drainTimeout` |
 //! | [`replaced_pods`] | a UDP port's local Pods | all hosts have the new table |
+//! | [`departed_vips`] | a removed VIP's fence | its owner has stopped answering |
 //!
 //! This is the last step before the eBPF maps are written. It performs no I/O and reads no clock.
 
+mod departed_vips;
 mod removed_ports;
 mod replaced_pods;
 mod retired_ports;
@@ -16,12 +18,13 @@ mod tests;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
 use kube_vip_base::CowMap;
 
+use self::departed_vips::DepartedVips;
 use self::removed_ports::RemovedPorts;
 use self::replaced_pods::ReplacedPods;
 use self::retired_ports::RetiredPorts;
@@ -39,6 +42,7 @@ pub struct Retention {
     removed_service_ports: RemovedPorts,
     retired_file_ports: RetiredPorts,
     replaced_pods: ReplacedPods,
+    departed_vips: DepartedVips,
 }
 
 /// Decides whether the maps have room for what is only kept.
@@ -79,6 +83,12 @@ impl Retention {
         self.is_plain_host = is_plain_host;
     }
 
+    /// Sets the addresses that have left the configuration, but that another agent still answers for.
+    #[doc(hidden)]
+    pub fn set_departed_vips(&mut self, addresses: &BTreeSet<IpAddr>) {
+        self.departed_vips.set_claimed(addresses);
+    }
+
     /// Returns `desired` with the ports added back that have left the plan but are still kept at `now`, for the sake of
     /// their open connections.
     pub fn extend<'a>(
@@ -107,6 +117,9 @@ impl Retention {
             self.retired_file_ports.clear();
         }
         self.retired_file_ports.add_to(&mut plan);
+
+        // This comes after the ports, which must not take such an address for a VIP that still serves.
+        self.departed_vips.add_to(&mut plan);
 
         let expired = self.replaced_pods.expire(now);
         self.replaced_pods.track_changes(&self.previous, &plan, &self.service_ports, now);

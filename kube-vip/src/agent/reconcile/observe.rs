@@ -100,6 +100,7 @@ impl Agent {
         view.unready = elected.unready;
         view.secret = elected.seed;
         view.leads = elected.leads;
+        view.set_departed_vips(self.election.departed_vips());
         self.peers.mark_dead_hosts(&mut view);
 
         let is_serving = self.phase == Phase::Serving;

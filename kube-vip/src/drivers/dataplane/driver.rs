@@ -430,6 +430,7 @@ impl Driver {
 
         if let Some(kernel) = &mut self.kernel {
             kernel.retention.observe(&view.ports, is_plain_host, Instant::now());
+            kernel.retention.set_departed_vips(view.departed_vips());
             kernel.map_sync.set_open_flows(flows, view);
             kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
             kernel.map_sync.set_unrouted_networks(view.unrouted_networks());

@@ -4,6 +4,7 @@ mod assignment;
 mod candidacy;
 mod candidate;
 mod candidates;
+mod departures;
 pub(crate) mod group;
 mod groups;
 mod incumbents;

@@ -1,5 +1,6 @@
 //! Connects [`kube_vip_kubernetes::ownership`] to the configuration, the electors and the fence, and runs its claimer.
 
+use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use std::time::Duration;
 use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
 use kube_vip_kubernetes::ownership::{
-    ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared,
+    ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared, claimed_by_others,
 };
 use kube_vip_kubernetes::services::Services;
 use kube_vip_kubernetes::store::{Entries, Store};
@@ -18,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
+use super::departures::Departures;
 use super::group::AgentGroup;
 use super::legacy::LegacyOwners;
 use crate::config::{Config, Owner, Vips};
@@ -64,17 +66,20 @@ impl RegistrySettings {
     }
 }
 
-/// The registry as last seen, from which a successor inherits without the API server.
+/// The registry as last seen. A successor inherits from it without the API server.
 type Recorded = watch::Receiver<Option<Option<Entries>>>;
 
 pub(super) struct Registry {
     pub(super) ownership: Shared<Fence>,
+    pub(super) departures: Departures,
     node: Arc<str>,
+    claimant: String,
+    lease_duration: Duration,
     main_lease: LeaseName,
     vips: Vips,
     config: watch::Sender<Config>,
     wake: Arc<Notify>,
-    recorded: Option<Recorded>,
+    recorded: Recorded,
     /// The current warning. The channel also signals changes of the grants.
     notice: watch::Receiver<Option<String>>,
     _task: JoinSet<()>,
@@ -92,9 +97,7 @@ impl Registry {
         group: Option<AgentGroup>,
     ) -> Self {
         settings.name.name = main.server.installation().store(REGISTRY);
-        let store = Store::new(main.server.clone(), settings.name.clone());
-        // A group of agents may take over during an API outage, and then needs the last version of the registry.
-        let recorded = if group.is_some() { Some(store.follow()) } else { None };
+        let recorded = Store::new(main.server.clone(), settings.name.clone()).follow();
 
         let ownership = Shared::new(fence, main.timing);
         let api =
@@ -111,7 +114,10 @@ impl Registry {
 
         Self {
             ownership,
+            departures: Departures::default(),
             node: main.name.as_str().into(),
+            claimant,
+            lease_duration: main.timing.lease,
             main_lease: main.lease.clone(),
             vips: Vips::default(),
             config,
@@ -140,8 +146,27 @@ impl Registry {
             };
             ownership.assign(*address, leases);
             self.wake.notify_one();
+
+            if config.vips.contains(address) {
+                self.departures.remove(address);
+            } else {
+                self.departures.add(*address, Instant::now() + self.lease_duration);
+            }
         }
         ownership.refresh();
+    }
+
+    /// Ends the wait for the removed addresses whose owner has withdrawn its claim.
+    pub(super) fn update_departures(&mut self) {
+        if self.departures.is_empty() {
+            return;
+        }
+
+        let claimed = match &*self.recorded.borrow_and_update() {
+            Some(Some(Entries(annotations))) => claimed_by_others(annotations, &self.claimant),
+            Some(None) | None => BTreeSet::new(),
+        };
+        self.departures.update(&claimed, Instant::now());
     }
 
     /// Creates the handle through which the election of `lease` reports its ownership to the address registry. `None`
@@ -165,10 +190,12 @@ impl Registry {
         self.notice.borrow().clone()
     }
 
-    /// Waits until the grants or the notice have changed. Cancel safe.
+    /// Waits until the grants, the notice or the departures may have changed. Cancel safe.
     pub(super) async fn changed(&mut self) {
-        if self.notice.changed().await.is_err() {
-            std::future::pending::<()>().await;
+        tokio::select! {
+            Ok(()) = self.notice.changed() => {}
+            Ok(()) = self.recorded.changed(), if !self.departures.is_empty() => {}
+            else => std::future::pending().await,
         }
     }
 }
@@ -250,16 +277,15 @@ pub(super) struct LeaseHandle {
     node: Arc<str>,
     ownership: Shared<Fence>,
     wake: Arc<Notify>,
-    recorded: Option<Recorded>,
+    recorded: Recorded,
 }
 
 impl LeaseHandle {
     /// Accepts an ownership `term` that the agents have agreed on without the API server. The Lease's addresses are
     /// then taken from the last version of the registry that was seen.
     pub(super) fn keep(&self, uid: &str, term: lease::Term) {
-        let recorded = self.recorded.as_ref().map(watch::Receiver::borrow);
-        let last_seen = recorded.as_deref().and_then(Option::as_ref);
-        let text = match last_seen {
+        let last_seen = self.recorded.borrow();
+        let text = match &*last_seen {
             Some(Some(Entries(all))) => Some(all.get(ANNOTATION).map_or("", String::as_str)),
             // The registry does not exist.
             Some(None) => None,

@@ -504,7 +504,9 @@ impl Election for Candidates {
     fn settle(&mut self, config: &Config) {
         self.resume_moves(config);
 
-        let Some(registry) = &self.registry else { return };
+        let Some(registry) = &mut self.registry else { return };
+        registry.update_departures();
+
         let mut ownership = registry.ownership.lock();
         ownership.set_silent_peers(&self.silent_peers);
         ownership.refresh();
@@ -536,10 +538,17 @@ impl Election for Candidates {
         self.candidates.get(&lease.cloned()).is_some_and(Candidate::owns)
     }
 
+    fn departed_vips(&self) -> BTreeSet<IpAddr> {
+        let Some(registry) = &self.registry else { return BTreeSet::new() };
+        registry.departures.addresses()
+    }
+
     fn summary(&self) -> Summary {
         let now = Instant::now();
         let timeouts =
             self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
+        let departure =
+            self.registry.as_ref().and_then(|registry| registry.departures.changes_in(now));
 
         Summary {
             can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
@@ -548,7 +557,7 @@ impl Election for Candidates {
             first_epoch: 0,
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
             notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
-            changes_in: timeouts.min(),
+            changes_in: timeouts.chain(departure).min(),
         }
     }
 

@@ -1,0 +1,34 @@
+//! Keeps a removed VIP fenced while its owner still answers for it, so that no other program on this host does.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use crate::plan::vips::Vips;
+use crate::plan::{DataPlane, Vip};
+
+#[derive(Default)]
+pub(super) struct DepartedVips {
+    /// The removed addresses that another agent still claims.
+    claimed: BTreeSet<IpAddr>,
+    /// The VIPs of the last result.
+    previous: Vips,
+}
+
+impl DepartedVips {
+    pub(super) fn set_claimed(&mut self, addresses: &BTreeSet<IpAddr>) {
+        self.claimed.clone_from(addresses);
+    }
+
+    /// Puts the claimed addresses back into `plan`, as VIPs that this host does not own.
+    pub(super) fn add_to(&mut self, plan: &mut Cow<'_, DataPlane>) {
+        for address in &self.claimed {
+            let was_fenced = self.previous.get(address).is_some_and(|vip| !vip.routed);
+            if was_fenced && !plan.vips.contains_key(address) {
+                plan.to_mut().vips.insert(*address, Vip::default());
+            }
+        }
+
+        self.previous = plan.vips.clone();
+    }
+}
