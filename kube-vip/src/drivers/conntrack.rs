@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Driver, Outcome, Step, Transition, done};
-use crate::config::{Protocol, ServicePorts, TransportAddr};
+use crate::config::{Protocol, ServicePorts};
 use crate::linux::netfilter::{self, Filter};
 use crate::plan::Desired;
 
@@ -225,52 +225,59 @@ impl Conntrack {
         let is_first_plan = self.ports.is_none();
         let before = self.ports.replace(ports.clone()).unwrap_or_default();
 
-        let created = before.changes(ports).filter(|change| change.old.is_none());
-        let created: Vec<TransportAddr> = created.map(|change| *change.key).collect();
-
         // Even at a balanced port, the proxy serves this node's own UDP clients. The ports of the first plan are new
         // only to this process, and its endpoints may come from an outdated file.
         let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
-        if may_have_proxy && !is_first_plan {
-            for &(address, number, protocol) in &created {
-                if protocol == Protocol::Udp {
-                    self.unchecked_udp_ports.insert((address, number).into(), Instant::now());
-                }
-            }
-        }
+        let may_have_local_flows = may_have_proxy && !is_first_plan;
 
-        let mut taken_over = Vec::new();
-        for held in transition.to.addresses.difference(&transition.from.addresses) {
-            // Ports are sorted by address first, and this is the lowest possible key with that address.
-            let lowest_key = (held.address, 0, Protocol::Tcp);
-            for (port, _) in ports.starting_at(&lowest_key) {
-                let (address, ..) = *port;
-                if address != held.address {
-                    break;
-                }
-                taken_over.push(*port);
+        for change in before.changes(ports) {
+            let (address, number, protocol) = *change.key;
+            if change.old.is_some() || protocol != Protocol::Udp {
+                continue;
+            }
+
+            let port = SocketAddr::new(address, number);
+            if may_have_local_flows {
+                self.unchecked_udp_ports.insert(port, Instant::now());
+            }
+            if is_proxied(transition, port) {
+                self.newly_proxied_ports.insert(port, INITIAL_AGE);
             }
         }
 
         // An untranslated flow of this node's Pods has worked through the former owner, and would now be refused.
-        if may_have_proxy && !is_first_plan {
-            for &(address, number, protocol) in &taken_over {
-                if protocol == Protocol::Udp {
-                    self.newly_proxied_ports.insert((address, number).into(), INITIAL_AGE);
-                }
-            }
-        }
-
-        for port @ (address, number, protocol) in created.into_iter().chain(taken_over) {
-            let frontend = transition.to.dataplane.frontends.get(&port);
-            // The service proxy serves the ports that are delegated to it, and all ports if eBPF is not in use.
-            let is_delegated = frontend.is_some_and(|frontend| frontend.delegated.is_some());
-            let is_proxied = is_delegated || !transition.has_programs;
-            if protocol == Protocol::Udp && is_proxied {
-                self.newly_proxied_ports.insert(SocketAddr::new(address, number), INITIAL_AGE);
+        for port in udp_ports_taken_over(transition) {
+            if may_have_local_flows || is_proxied(transition, port) {
+                self.newly_proxied_ports.insert(port, INITIAL_AGE);
             }
         }
     }
+}
+
+/// Whether the service proxy serves all clients of a UDP port: it is delegated, or eBPF is not in use.
+fn is_proxied(transition: &Transition<'_>, port: SocketAddr) -> bool {
+    let key = (port.ip(), port.port(), Protocol::Udp);
+    let frontend = transition.to.dataplane.frontends.get(&key);
+    let is_delegated = frontend.is_some_and(|frontend| frontend.delegated.is_some());
+    is_delegated || !transition.has_programs
+}
+
+/// Returns the UDP ports at the addresses that are newly assigned to this host.
+fn udp_ports_taken_over(transition: &Transition<'_>) -> Vec<SocketAddr> {
+    let mut taken_over = Vec::new();
+    for held in transition.to.addresses.difference(&transition.from.addresses) {
+        // Ports are sorted by address first, and this is the lowest possible key with that address.
+        let lowest_key = (held.address, 0, Protocol::Tcp);
+        for (&(address, number, protocol), _) in transition.view.ports.starting_at(&lowest_key) {
+            if address != held.address {
+                break;
+            }
+            if protocol == Protocol::Udp {
+                taken_over.push(SocketAddr::new(address, number));
+            }
+        }
+    }
+    taken_over
 }
 
 /// Returns the ports that kube-vip has balanced so far and now leaves to the service proxy (kube-proxy). Only VIPs that
