@@ -1,0 +1,220 @@
+//! Answers the agent's calls to its election backend.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::PoisonError;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, OptionFuture, join_all, select_all};
+use kube_vip_kubernetes::lease::LeaseName;
+use tokio::time::{Instant, sleep_until};
+
+use super::Candidates;
+use crate::config::{Config, ServicePorts, Vip};
+use crate::election::kubernetes::ElectionStore;
+use crate::election::kubernetes::candidacy::Key;
+use crate::election::kubernetes::candidate::Candidate;
+use crate::election::kubernetes::registry::Registry;
+use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
+use crate::plan::{self, MoveCost, MoveCosts};
+use crate::view::{Check, VipRoles};
+
+/// Batches bursts of Lease changes: after a main loop iteration, the next change waits this multiple of its duration,
+/// up to a limit.
+const DEBOUNCE_FACTOR: u32 = 3;
+const MAX_DEBOUNCE: Duration = Duration::from_millis(50);
+
+impl Election for Candidates {
+    fn configure(&mut self, before: &Config, config: &Config) {
+        let has_silent_holder = |lease: Option<&LeaseName>| {
+            let holder = self.candidates.get(&lease.cloned()).and_then(Candidate::holder);
+            holder.is_some_and(|holder| self.silent_peers.contains(&holder))
+        };
+        self.postponed.add(&before.vips, &config.vips, has_silent_holder, Instant::now());
+        self.apply_config(config);
+    }
+
+    /// Before each plan, brings the candidates in line with the registry of Service addresses. It may require
+    /// "companion" Leases, which follow the owner of their address.
+    fn settle(&mut self, config: &Config) {
+        self.resume_moves(config);
+
+        let Some(registry) = &mut self.registry else { return };
+        registry.update_departures();
+
+        let mut ownership = registry.ownership.lock();
+        ownership.set_silent_peers(&self.silent_peers);
+        ownership.refresh();
+        let mut participations = ownership.companion_parts();
+        drop(ownership);
+
+        // A Service's `leaseName` must not affect who holds a Lease that others depend on.
+        participations.retain(|lease, _| {
+            let is_shard_or_main = self.shared.contains(lease) || self.key(lease).is_none();
+            !is_shard_or_main
+        });
+
+        self.set_participations(participations);
+        self.sync_candidates(config);
+    }
+
+    fn standings(&self, config: &Config) -> VipRoles {
+        let mut cache = self.roles.lock().unwrap_or_else(PoisonError::into_inner);
+        let grants = self.registry.as_ref().map(Registry::grants);
+
+        let mut by_lease = BTreeMap::new();
+        for (lease, candidate) in &self.candidates {
+            by_lease.insert(lease.clone(), candidate.role());
+        }
+        cache.update(by_lease, &self.postponed.apply(config).vips, grants)
+    }
+
+    fn holds(&self, lease: Option<&LeaseName>) -> bool {
+        self.candidates.get(&lease.cloned()).is_some_and(Candidate::owns)
+    }
+
+    fn departed_vips(&self) -> BTreeSet<IpAddr> {
+        let Some(registry) = &self.registry else { return BTreeSet::new() };
+        registry.departures.addresses()
+    }
+
+    fn summary(&self) -> Summary {
+        let now = Instant::now();
+        let timeouts =
+            self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
+        let departure =
+            self.registry.as_ref().and_then(|registry| registry.departures.changes_in(now));
+
+        Summary {
+            can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
+            leads: self.candidates.get(&None).map(Candidate::owns),
+            // An epoch is the number of a Lease's transitions.
+            first_epoch: 0,
+            seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
+            notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
+            changes_in: timeouts.chain(departure).min(),
+        }
+    }
+
+    /// This host campaigns for a Lease only while it can serve at least one of the Lease's VIPs.
+    fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
+        // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
+        // the owner time to step down.
+        let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
+        self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
+
+        let config = &*self.postponed.apply(config);
+        self.set_links(config, eligibility.links);
+        self.follow_carriers(config, &eligibility);
+    }
+
+    fn set_unreachable(&mut self, checks: BTreeSet<Check>) {
+        self.unreachable = checks;
+    }
+
+    fn set_silent_peers(&mut self, peers: BTreeSet<String>) {
+        self.silent_peers = peers;
+    }
+
+    /// Gives other hosts a head start while this one still lacks the owner's flows. Also applies the local API server's
+    /// health and the preferred node to the main Lease.
+    fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
+        // Ignore `degraded`: if all candidates were degraded, all would wait for each other.
+        self.reserve = priority.catching_up;
+        for candidate in self.candidates.values() {
+            candidate.set_reserve(self.reserve);
+        }
+
+        self.apply_server_health(config, priority);
+        self.apply_preference(config);
+    }
+
+    /// Stores the inputs for placing Service Leases on nodes. After a configuration change, the Leases are placed at
+    /// once instead of at the next tick.
+    fn set_placement(&mut self, placement: Placement) {
+        self.assignment.placement = placement;
+        if std::mem::take(&mut self.is_placement_due) {
+            self.assign_leases();
+        }
+    }
+
+    fn set_move_costs(&mut self, costs: MoveCosts, failover_delay: Duration) {
+        if let Some(group) = self.group() {
+            group.set_move_costs(&costs, failover_delay);
+        }
+        self.assignment.costs = Some(costs);
+        self.failover_delay = failover_delay;
+    }
+
+    /// At shutdown, marks the Leases that this host keeps for the failover delay instead of releasing them, because the
+    /// agent may soon be back. These are the ones whose move would end connections through the service proxy.
+    fn expect_restart(&mut self, config: &Config) {
+        let Some(costs) = &self.assignment.costs else { return };
+        // A kept Lease is one that this host owns without a record in the API server to back it.
+        let are_all_recorded = self.group().is_some_and(|group| group.report().kept == 0);
+        if self.failover_delay.is_zero() || !are_all_recorded || !self.fence.can_shorten() {
+            return;
+        }
+
+        // A route ends with the agent that announces it.
+        let routed = config.vips.records().filter(|vip| vip.is_routed());
+        let routed: BTreeSet<_> = routed.map(Vip::lease).collect();
+
+        for (lease, candidate) in &mut self.candidates {
+            let is_proxied = matches!(costs.get(lease), Some(MoveCost::ProxiedPort(_)));
+            if is_proxied && candidate.owns() && !routed.contains(&lease.as_ref()) {
+                candidate.restart_time = Some(self.failover_delay);
+            }
+        }
+    }
+
+    fn is_verified(&self, vip: &IpAddr) -> Option<bool> {
+        self.verified.get(vip)
+    }
+
+    fn set_unverified(&mut self, vips: &BTreeSet<IpAddr>) {
+        self.verified.mark(|vip| !vips.contains(vip));
+    }
+
+    fn tick<'a>(&'a mut self, config: &'a Config, _ports: &'a ServicePorts) -> BoxFuture<'a, ()> {
+        Box::pin(async {
+            self.assign_leases();
+            self.apply_preference(config);
+        })
+    }
+
+    /// Waits until the state of a Lease or of the address registry has changed. It first pauses in proportion to the
+    /// last main loop iteration, so that a burst of changes is handled at once.
+    fn changed(&mut self, LoopIteration { began, ended }: LoopIteration) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let debounce = MAX_DEBOUNCE.min((ended - began) * DEBOUNCE_FACTOR);
+            sleep_until(ended + debounce).await;
+
+            let registry_changed =
+                OptionFuture::from(self.registry.as_mut().map(Registry::changed));
+            tokio::select! {
+                () = any_changed(&mut self.candidates) => {}
+                Some(()) = registry_changed => {}
+            }
+        })
+    }
+
+    fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            join_all(self.candidates.into_values().map(Candidate::stop)).await;
+            if let Some(group) = self.group {
+                group.stop().await;
+            }
+        })
+    }
+}
+
+/// Waits until the state of any candidate has changed. Cancel safe.
+async fn any_changed(candidates: &mut BTreeMap<Key, Candidate>) {
+    if candidates.is_empty() {
+        return std::future::pending().await;
+    }
+
+    let changes = candidates.values_mut().map(|candidate| Box::pin(candidate.changed()));
+    select_all(changes).await;
+}

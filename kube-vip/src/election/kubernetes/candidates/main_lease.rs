@@ -1,0 +1,74 @@
+//! Decides whether this host competes for the main Lease, from its API server's health and the preferred node.
+
+use kube_vip_kubernetes::Participation;
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::Candidates;
+use crate::config::Config;
+use crate::election::kubernetes::group::AgentGroup;
+use crate::election::kubernetes::preference::Situation;
+use crate::election::{Priority, local_server};
+use crate::plan;
+
+impl Candidates {
+    /// Decides from the health of this node's API server whether it competes for the main Lease, which has the control
+    /// plane's VIP. An owner whose server fails releases it.
+    pub(super) fn apply_server_health(&mut self, config: &Config, priority: Priority<'_>) {
+        let Some(check) = plan::local_server(config) else { return };
+        let Some(main) = self.candidates.get(&None) else { return };
+
+        // If all nodes announce the VIP, the health check controls each node's route instead.
+        if config.routing.is_some() && config.vips.records().any(|vip| vip.needs_local_server) {
+            return;
+        }
+
+        if let Some(group) = self.group() {
+            group.announce_reserves();
+        }
+
+        let situation = local_server::Situation {
+            health: priority.health.get(&check),
+            is_unreachable: self.unreachable.contains(&check),
+            owns: main.owns(),
+            reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
+            has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
+            check_time: check.how.period + check.how.timeout,
+        };
+        let participation = self.server.participation(situation, Instant::now());
+        // With a preferred node, `apply_preference` passes the decision on.
+        if config.features.preferred_node.is_none() {
+            main.set_participation(participation);
+        }
+
+        if participation == Participation::Leaves && self.server_participation != participation {
+            warn!(
+                "the local API server failed its health check; releasing the VIP to another node"
+            );
+        }
+        self.server_participation = participation;
+    }
+
+    /// Steers the main Lease towards the node that `cp_preferred_node` names. If this node's own API server is
+    /// unhealthy, the decision that follows from that takes precedence.
+    pub(super) fn apply_preference(&mut self, config: &Config) {
+        let Some(preferred) = &config.features.preferred_node else { return };
+        let Some(main) = self.candidates.get(&None) else { return };
+
+        let holder = main.holder();
+        let placement = &self.assignment.placement;
+        let situation = Situation {
+            host: self.candidacy.by.node(),
+            holder: holder.as_deref(),
+            is_absent: self.group().is_some_and(|group| group.misses(&preferred.name)),
+            can_succeed: placement.forwards && placement.peers.contains(&preferred.name),
+        };
+        let participation = self.preference.participation(preferred, situation, Instant::now());
+
+        if self.server_participation == Participation::Takes {
+            main.set_participation(participation);
+        } else {
+            main.set_participation(self.server_participation);
+        }
+    }
+}
