@@ -153,6 +153,9 @@ fn with_bgp() -> Result<()> {
             // Nor does it if those Pods' node has lost its agent meanwhile.
             "routed/v4 routed/v6; 0 start n2/b blue; 0 set ipFamilyPolicy=RequireDualStack; \
              0 set protocol=TCP; 7.8 start n3/c blue; 5.4+6.4 unplug n2; 9.4+9 stop-agent n3",
+            // A node that was cut off does not count that time as another node's silence.
+            "link/v4 routed/v4; 0 start n2/b blue; 0 start n1/a blue; 24 set label=changed; \
+             2+16.5 silence n1; 18.5+5 silence n2",
         ],
     )
 }

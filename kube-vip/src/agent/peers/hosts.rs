@@ -13,7 +13,7 @@ use super::liveness::Liveness;
 use super::outage::Outage;
 use crate::config::{Config, Peer};
 use crate::sources::probes::Returned;
-use crate::view::{Hop, Probe, Probes, SilentHosts, View};
+use crate::view::{Hop, Probe, Probes, Silence, SilentHosts, View};
 
 #[derive(Default)]
 pub(super) struct Hosts {
@@ -68,10 +68,39 @@ impl Hosts {
             }
         }
 
+        self.discount_own_isolation(&mut states, seen.config, now);
+
         let has_changed = states != self.states || down != self.down;
         self.states = states;
         self.down = down;
         has_changed
+    }
+
+    /// Restarts the timers of the peers that are still silent in `next` when this host is back from being cut off. It
+    /// cannot know when they fell silent, and the other hosts may still keep their connections.
+    fn discount_own_isolation(
+        &self,
+        next: &mut BTreeMap<String, Liveness>,
+        config: &Config,
+        now: Instant,
+    ) {
+        // A peer that has rebooted explains its own silence.
+        let returned = self.outages().find(|(name, outage)| {
+            let has_ended = next.get(*name).and_then(Liveness::outage).is_none();
+            has_ended && outage.host.silence != Silence::Rebooted
+        });
+        let Some((_, ended_outage)) = returned else { return };
+        if !self.has_only_silent_peers(config) {
+            return;
+        }
+
+        for state in next.values_mut() {
+            if let Liveness::Silent(outage) = state
+                && outage.began_with(ended_outage)
+            {
+                outage.start_over(now);
+            }
+        }
     }
 
     /// Whether the previous agent on this host knew `peer` to be down, and no answer to a probe has disproved that
@@ -155,10 +184,14 @@ impl Hosts {
     /// It may then be this host that is cut off. Once it is back, it may get segments of connections that began
     /// elsewhere meanwhile, and must not reset them.
     pub(super) fn are_all_peers_silent(&self, config: &Config) -> bool {
+        self.has_only_silent_peers(config)
+            && self.outages().any(|(_, outage)| outage.host.keeps_connections())
+    }
+
+    fn has_only_silent_peers(&self, config: &Config) -> bool {
         let is_silent =
             |peer: &Peer| self.states.get(&peer.id).and_then(Liveness::outage).is_some();
         config.probed_peers().all(is_silent)
-            && self.outages().any(|(_, outage)| outage.host.keeps_connections())
     }
 
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {

@@ -19,6 +19,9 @@ const LAST_BACKEND_TIME: Duration = rounds(2.0);
 /// The least time that the kernel needs to give up on a neighbour.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Peers that fall silent within this time of each other probably have a common cause.
+const COINCIDENCE_TIME: Duration = Duration::from_secs(1);
+
 #[derive(Clone, PartialEq)]
 pub(super) struct Outage {
     /// What the plan is told.
@@ -55,6 +58,19 @@ impl Outage {
             self.silent_since = now;
         }
         self
+    }
+
+    pub(super) fn began_with(&self, other: &Self) -> bool {
+        let earlier = self.silent_since.min(other.silent_since);
+        let later = self.silent_since.max(other.silent_since);
+        later - earlier <= COINCIDENCE_TIME
+    }
+
+    /// Treats the host as if it had only just fallen silent, even if it counted as dead.
+    pub(super) fn start_over(&mut self, now: Instant) {
+        self.silent_since = now;
+        self.host.silence = Silence::Brief;
+        self.host.has_lost_api_server = false;
     }
 
     pub(super) fn answers_again(&self, evidence: &Evidence<'_>) -> bool {
