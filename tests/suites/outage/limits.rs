@@ -170,7 +170,7 @@ fn one_node_answers_after_an_owner_returns_without_its_agent() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs an earlier release's agent in KUBE_VIP_RELEASED"]
+#[ignore = "needs the agent of f63a97b in KUBE_VIP_RELEASED"]
 fn upgrade_and_downgrade_keep_connections() -> Result<()> {
     let released =
         PathBuf::from(std::env::var_os("KUBE_VIP_RELEASED").context("set KUBE_VIP_RELEASED")?);

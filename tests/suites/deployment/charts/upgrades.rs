@@ -88,10 +88,18 @@ fn chart_from(variable: &str) -> Result<String> {
     std::env::var(variable).with_context(|| format!("set {variable} to the chart's absolute path"))
 }
 
-/// Whether `new` has every field and list item of `old`.
+/// Whether a field is a label with the chart's version, rather than with a value that the user has set.
+fn is_version_label(key: &str, value: &Value) -> bool {
+    let is_number = value.as_str().is_some_and(|text| text.starts_with(char::is_numeric));
+    key == "helm.sh/chart" || (key == "app.kubernetes.io/version" && is_number)
+}
+
+/// Whether `new` has every field and list item of `old`, apart from the chart's version.
 fn includes(new: &Value, old: &Value) -> bool {
     match (new, old) {
-        (_, Value::Object(old)) => old.iter().all(|(key, old)| includes(&new[key], old)),
+        (_, Value::Object(old)) => {
+            old.iter().all(|(key, old)| is_version_label(key, old) || includes(&new[key], old))
+        }
         (Value::Array(new), Value::Array(old)) => {
             old.iter().all(|old| new.iter().any(|new| includes(new, old)))
         }
