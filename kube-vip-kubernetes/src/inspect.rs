@@ -1,8 +1,8 @@
 //! Read-only queries for `kube-vip doctor`. They use untyped JSON, which keeps the binary small.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::IpAddr;
+use std::{fmt, iter};
 
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{GetParams, ListParams, PostParams};
@@ -24,6 +24,28 @@ pub enum Query<'a> {
     All,
     Labels(&'a str),
     Name(&'a str),
+}
+
+/// Describes an error and its causes on one line. An answer of the API server is reduced to its message, because
+/// `kube` would print all its fields.
+pub fn describe(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut parts = Vec::new();
+    for cause in iter::successors(Some(error), |error| error.source()) {
+        if let Some(Error::Api(status)) = cause.downcast_ref() {
+            let detail = if status.message.is_empty() { &status.reason } else { &status.message };
+            parts.push(format!("{detail} ({})", status.code));
+            break;
+        }
+        parts.push(cause.to_string());
+    }
+    parts.join(": ")
+}
+
+/// Whether the API server refused a request for lack of a permission.
+pub fn is_forbidden(error: &(dyn std::error::Error + 'static)) -> bool {
+    iter::successors(Some(error), |error| error.source())
+        .filter_map(|cause| cause.downcast_ref())
+        .any(crate::error::is_forbidden)
 }
 
 /// An action that RBAC may allow.

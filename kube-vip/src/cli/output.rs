@@ -3,6 +3,7 @@
 use std::io::{self, BufWriter, IsTerminal as _, Write};
 
 use anyhow::Context;
+use kube_vip_kubernetes::inspect;
 
 use crate::settings::Problem;
 use crate::status::Style;
@@ -99,6 +100,6 @@ pub(super) fn warning(text: &str) {
 
 /// Prints an error and what caused it, as one line.
 pub(super) fn error(error: &anyhow::Error) {
-    let line = format!("{error:#}").split_whitespace().collect::<Vec<_>>().join(" ");
+    let line = inspect::describe(error.as_ref()).split_whitespace().collect::<Vec<_>>().join(" ");
     let _ = writeln!(io::stderr(), "error: {line}");
 }

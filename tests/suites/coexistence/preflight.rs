@@ -15,6 +15,11 @@ kubectl --kubeconfig reader.conf config set-credentials reader --token=$(kubectl
 kubectl --kubeconfig reader.conf config set-context --current --user=reader
 ln -s $(command -v kube-vip) kubectl-vip";
 
+const NOBODY: &str = "\
+kubectl create serviceaccount nobody
+cp reader.conf nobody.conf
+kubectl --kubeconfig nobody.conf config set-credentials reader --token=$(kubectl create token nobody)";
+
 const PROVIDER: &str = "kubectl -n kube-system create configmap kubevip \
     --from-literal range-global=10.77.0.110-10.77.0.119 --dry-run=client -o yaml | kubectl apply -f -";
 
@@ -37,10 +42,22 @@ fn harm_is_found_before_installing() -> Result<()> {
         let with_server = format!("--installation main --pool {server}");
         expect(site, &with_server, 0, &["belongs to a node or the control plane"])?;
 
+        without_permissions(site)?;
         beside_go(site, named)?;
         beside_own_objects(site, named)?;
         on_unsuitable_nodes(site, named)
     })
+}
+
+/// The API server's refusal is shown as its message, not as a dump of its fields.
+fn without_permissions(site: &Site) -> Result<()> {
+    site.types(NOBODY)?;
+
+    let output = site.types("./kubectl-vip status --kubeconfig nobody.conf 2>&1 || true")?;
+
+    ensure!(output.contains("is forbidden: User"), "{output}");
+    ensure!(!output.contains("Status {"), "{output}");
+    Ok(())
 }
 
 fn beside_go(site: &Site, named: &str) -> Result<()> {

@@ -7,7 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use kube_vip_kubernetes::inspect::items;
+use kube_vip_kubernetes::inspect::{self, items};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::de::DeserializeOwned;
@@ -165,7 +165,7 @@ impl Cluster {
     fn unanswered(&self, agent: &Agent, error: &anyhow::Error) -> Condition {
         Code::AgentUnavailable.condition(
             &agent.label,
-            format!("{} did not answer: {error:#}", agent.label),
+            format!("{} did not answer: {}", agent.label, inspect::describe(error.as_ref())),
             format!("kubectl -n {} describe pod {}", self.namespace(), agent.pod),
         )
     }

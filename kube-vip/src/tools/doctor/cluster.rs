@@ -93,9 +93,8 @@ fn api_unreachable(
 
     // On the first node of a cluster, kube-vip is installed before the API server.
     let is_needed = is_running || manager.control_plane.is_none();
-    Code::ApiUnreachable
-        .condition(HOST, format!("failed to reach the API server: {error:#}"), fix)
-        .error_if(is_needed)
+    let message = format!("failed to reach the API server: {}", inspect::describe(error.as_ref()));
+    Code::ApiUnreachable.condition(HOST, message, fix).error_if(is_needed)
 }
 
 /// One finding for all permissions that the agent needs and these credentials lack.

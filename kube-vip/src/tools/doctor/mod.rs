@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, join_all};
 use kube_vip_kubernetes::client::Access;
+use kube_vip_kubernetes::inspect;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -133,6 +134,11 @@ async fn run_with_timeout(topic: Topic, check: Check<'_>) -> Vec<Condition> {
         Err(_) => anyhow::anyhow!("timed out"),
     };
 
-    let remedy = "fix the problems above, and run this again; it needs root";
-    vec![Code::NotChecked.condition(HOST, format!("not checked: {error:#}"), remedy).under(topic)]
+    let remedy = if inspect::is_forbidden(error.as_ref()) {
+        "run this on a node, with an administrator's KUBECONFIG"
+    } else {
+        "fix the problems above, and run this again; it needs root"
+    };
+    let message = format!("not checked: {}", inspect::describe(error.as_ref()));
+    vec![Code::NotChecked.condition(HOST, message, remedy).under(topic)]
 }
