@@ -29,7 +29,7 @@ jobs:
           - "--test install -- --ignored"
           - "cluster::install -- --ignored"
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The lab creates namespaces and loads eBPF programs.
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]
@@ -60,7 +60,7 @@ jobs:
           - "--sabotage fence"
           - "--sabotage slow-failover"
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
@@ -87,7 +87,7 @@ jobs:
           - release: f63a97b
             tests: an_upgrade_may_change_the_mode host::hooks:: outage::limits
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
@@ -116,7 +116,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]
     steps:
@@ -128,7 +128,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
     env:
       RUSTC_BOOTSTRAP: 1
     steps:

@@ -11,7 +11,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       # The lab creates namespaces and loads eBPF programs.
       options: --privileged --init
       volumes: ["/lib/modules:/lib/modules:ro"]

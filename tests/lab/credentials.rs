@@ -118,7 +118,9 @@ users:
     pub(crate) fn https(&self, as_admin: bool) -> Result<Https> {
         let mut roots = RootCertStore::empty();
         roots.add(self.authority.der())?;
-        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        #[expect(deprecated, reason = "the agent's provider")]
+        let provider = Arc::new(ring::default_provider());
+        let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);
         let config = if as_admin {

@@ -20,6 +20,9 @@ const RUSTC_VARIABLE: &str = "KUBE_VIP_BPF_RUSTC";
 /// The distribution's rustc, which rustup may shadow in `PATH`.
 const DISTRIBUTION_RUSTC: &str = "/usr/bin/rustc";
 
+/// The `rust-version` of the eBPF programs. Distributions lag behind the Rust that the agent needs.
+const OLDEST_BPF_RUSTC: &str = "1.96";
+
 /// Where `core` for the BPF target comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
@@ -148,7 +151,7 @@ fn probe_prebuilt() -> Result<Option<Toolchain>> {
         );
     }
     // Treat an outdated rustc as missing, so that its packages get upgraded.
-    Ok(found.filter(|found| new_enough(&found.version, env!("CARGO_PKG_RUST_VERSION"))))
+    Ok(found.filter(|found| new_enough(&found.version, OLDEST_BPF_RUSTC)))
 }
 
 fn probe_nightly() -> Option<Toolchain> {
@@ -217,7 +220,7 @@ fn new_enough(version: &str, minimum: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Choice, Kind, choose, field, install_instructions, new_enough};
+    use super::{Choice, Kind, OLDEST_BPF_RUSTC, choose, field, install_instructions, new_enough};
 
     fn chosen(wanted: Option<Kind>, there: &[Kind], can_install: bool) -> String {
         let probe = |kind| Ok(there.contains(&kind).then_some(kind));
@@ -254,6 +257,13 @@ mod tests {
     fn the_error_names_both_options() {
         let message = install_instructions(None);
         assert!(message.contains("libstd-rust-web-dev-bpf") && message.contains("rust-src"));
+    }
+
+    #[test]
+    fn the_oldest_accepted_compiler_is_that_of_the_programs() {
+        let manifest = include_str!("../../kube-vip-ebpf/Cargo.toml");
+
+        assert!(manifest.contains(&format!("rust-version = \"{OLDEST_BPF_RUSTC}\"")));
     }
 
     #[test]

@@ -61,7 +61,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, SyntaxError> {
         },
         // Keeps ids like 007 as strings. Readers parse YAML 1.1 booleans where they expect one.
         leading_zero_numbers_as_strings: true,
-        underscored_numbers_as_strings: true,
+        allow_numeric_underscores: false,
         strict_booleans: true,
         with_snippet: false,
     };

@@ -45,6 +45,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio_rustls::TlsAcceptor;
     use tokio_rustls::rustls::ServerConfig;
+    use tokio_rustls::rustls::crypto::ring;
 
     use super::*;
     use crate::client::{Access, Config};
@@ -61,7 +62,11 @@ mod tests {
         let mut config = Config::new(url.parse().unwrap());
         config.root_cert = Some(vec![certificate.to_vec()]);
 
-        let server = ServerConfig::builder()
+        #[expect(deprecated, reason = "the agent's provider")]
+        let provider = Arc::new(ring::default_provider());
+        let server = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key.serialize_der().try_into().unwrap())
             .unwrap();

@@ -38,8 +38,9 @@ impl Served {
     /// Encodes the set for a message to the peers: each slot's hash as four big-endian bytes.
     pub fn bytes(&self) -> [u8; LENGTH] {
         let mut bytes = [0; LENGTH];
-        for (chunk, hash) in bytes.chunks_exact_mut(4).zip(self.0) {
-            chunk.copy_from_slice(&hash.to_be_bytes());
+        let (slots, _) = bytes.as_chunks_mut();
+        for (slot, hash) in slots.iter_mut().zip(self.0) {
+            *slot = hash.to_be_bytes();
         }
         bytes
     }

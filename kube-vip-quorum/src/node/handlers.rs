@@ -114,6 +114,7 @@ impl Inner {
 
     /// Handles a vote request. The voter stays locked until the vote is persisted, so that no heartbeat is
     /// acknowledged meanwhile.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn vote(
         &self,
         request: VoteRequest<NodeId>,

@@ -172,6 +172,7 @@ type Failure<E> = RPCError<NodeId, Member, E>;
 
 impl RaftClient {
     /// Sends a Raft RPC to this client's peer, and converts a failure to openraft's error type.
+    #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn call<E: std::error::Error>(
         &self,
         lane: Lane,

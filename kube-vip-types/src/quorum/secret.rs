@@ -101,9 +101,10 @@ impl FromStr for Secret {
 
 fn hexadecimal(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    for pair in text.as_bytes().chunks_exact(2) {
-        let high = char::from(pair[0]).to_digit(16)?;
-        let low = char::from(pair[1]).to_digit(16)?;
+    let (pairs, _) = text.as_bytes().as_chunks();
+    for &[high, low] in pairs {
+        let high = char::from(high).to_digit(16)?;
+        let low = char::from(low).to_digit(16)?;
         bytes.push((high * 16 + low) as u8);
     }
     Some(bytes)

@@ -11,17 +11,16 @@ use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::packet_core::{
     DefaultNla, Emitable as _, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_MULTIPART,
-    NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, NetlinkBuffer, NetlinkHeader, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_REQUEST, NetlinkBuffer, NetlinkHeader, NetlinkMessage, NetlinkPayload, Nla as _,
 };
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{AfSpecUnspec, LinkAttribute, LinkMessage, LinkXdp};
 use rtnetlink::packet_route::tc::{TcHandle, TcMessage};
-use rtnetlink::sys::protocols::NETLINK_ROUTE;
+use rtnetlink::proto::NetlinkProtoError;
 use rtnetlink::sys::{AsyncSocket as _, Socket, SocketAddr};
 use rtnetlink::{MulticastGroup, proto};
-use tokio::task::JoinHandle;
+use tokio::task::AbortHandle;
 use tracing::debug;
 
 use super::netlink_message::Compact;
@@ -69,21 +68,28 @@ impl NetlinkError {
     }
 }
 
+fn connect() -> io::Result<proto::ConnectionParts<Compact>> {
+    proto::new_connection(libc::NETLINK_ROUTE).map_err(|error| match error {
+        NetlinkProtoError::SocketIo(cause) => cause,
+        other => io::Error::other(other),
+    })
+}
+
 /// A connection for requests. It belongs to the network namespace of the thread that opens it.
 pub(crate) struct Requests {
     handle: proto::ConnectionHandle<Compact>,
-    task: JoinHandle<()>,
+    task: AbortHandle,
 }
 
 impl Requests {
     /// Opens an rtnetlink connection for requests, and spawns the task that drives it.
     pub(crate) fn open() -> Result<Self, NetlinkError> {
-        let (mut connection, handle, _) = proto::new_connection(NETLINK_ROUTE)
-            .map_err(|cause| NetlinkError::Open { purpose: "requests", cause })?;
+        let (mut connection, handle, _) =
+            connect().map_err(|cause| NetlinkError::Open { purpose: "requests", cause })?;
         // Receive the final `NLMSG_DONE` or acknowledgement too. Without it, a truncated reply would look complete.
         connection.set_forward_done(true);
         connection.set_forward_ack(true);
-        Ok(Self { handle, task: tokio::spawn(connection) })
+        Ok(Self { handle, task: tokio::spawn(connection).abort_handle() })
     }
 
     /// Lists all objects of a kind, retrying if a concurrent change interrupts the dump.
@@ -151,14 +157,14 @@ impl Requests {
 pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
     for minor in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-        let parent = TcHandle { major: TcHandle::CLSACT.major, minor };
-        let query = RouteNetlinkMessage::GetTrafficFilter(tc_message(ifindex, parent));
+        let parent = TcHandle::new(TcHandle::CLSACT.major, minor);
+        let query = RouteNetlinkMessage::GetFilter(tc_message(ifindex, parent));
         if !requests.dump("list the filters at clsact", query).await?.is_empty() {
             return Ok(());
         }
     }
 
-    let message = RouteNetlinkMessage::DelQueueDiscipline(tc_message(ifindex, TcHandle::CLSACT));
+    let message = RouteNetlinkMessage::DelQdisc(tc_message(ifindex, TcHandle::CLSACT));
     requests.change("remove the clsact qdisc", message, 0).await
 }
 
@@ -195,8 +201,8 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
     /// `IFLA_INET_CONF`.
     const CONF: u16 = 1;
 
-    let parameter = encode_attribute(number, value.to_ne_bytes().to_vec());
-    let conf = encode_attribute(CONF, parameter);
+    let parameter = encode_attribute(number, value.to_ne_bytes().to_vec())?;
+    let conf = encode_attribute(CONF, parameter)?;
     let of_ipv4 = AfSpecUnspec::Other(DefaultNla::new(libc::AF_INET as u16, conf));
 
     let mut link = LinkMessage::default();
@@ -205,11 +211,10 @@ pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io:
     request_blocking(RouteNetlinkMessage::SetLink(link))
 }
 
-fn encode_attribute(kind: u16, content: Vec<u8>) -> Vec<u8> {
-    let attribute = DefaultNla::new(kind, content);
-    let mut bytes = vec![0; attribute.buffer_len()];
-    attribute.emit(&mut bytes);
-    bytes
+fn encode_attribute(kind: u16, content: Vec<u8>) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    DefaultNla::new(kind, content).emit(&mut bytes).map_err(io::Error::other)?;
+    Ok(bytes)
 }
 
 /// Opens an rtnetlink socket, sends one request on it, and returns the socket for reading the reply.
@@ -218,12 +223,11 @@ fn encode_attribute(kind: u16, content: Vec<u8>) -> Vec<u8> {
 pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<Socket> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
-    request.finalize();
 
-    let mut bytes = vec![0; request.buffer_len()];
-    request.serialize(&mut bytes);
+    let mut bytes = Vec::new();
+    request.emit(&mut bytes).map_err(io::Error::other)?;
 
-    let socket = Socket::new(NETLINK_ROUTE)?;
+    let socket = Socket::new(libc::NETLINK_ROUTE)?;
     socket.connect(&SocketAddr::new(0, 0))?;
     socket.send(&bytes, 0)?;
     Ok(socket)
@@ -241,9 +245,10 @@ pub(crate) fn dump_now<T>(
         let (datagram, _) = socket.recv_from_full()?;
         let mut rest = &datagram[..];
         while !rest.is_empty() {
-            let message = NetlinkBuffer::new_checked(rest).map_err(io::Error::other)?;
+            let message = NetlinkBuffer::new(rest).map_err(io::Error::other)?;
             // A kernel without such objects answers with an error.
-            if matches!(message.message_type(), NLMSG_DONE | NLMSG_ERROR) || found.len() == limit {
+            let kind = i32::from(message.message_type());
+            if matches!(kind, libc::NLMSG_DONE | libc::NLMSG_ERROR) || found.len() == limit {
                 return Ok(found);
             }
 
@@ -258,14 +263,16 @@ fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
     let (answer, _) = send_now(message, NLM_F_ACK)?.recv_from_full()?;
     let answer = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&answer);
     match answer.map_err(io::Error::other)?.payload {
-        NetlinkPayload::Error(error) => match error.code {
-            Some(code) => Err(io::Error::from_raw_os_error(code.get().saturating_abs())),
-            // An error message without a code is an acknowledgement.
-            None => Ok(()),
-        },
+        NetlinkPayload::Error(error) if error.is_ack() => Ok(()),
+        NetlinkPayload::Error(error) => Err(os_error(error.code)),
         NetlinkPayload::InnerMessage(_) => Ok(()),
         _ => Err(io::Error::other("no netlink reply from the kernel")),
     }
+}
+
+/// Netlink reports an error as a negative error number.
+fn os_error(code: i32) -> io::Error {
+    io::Error::from_raw_os_error(code.saturating_abs())
 }
 
 /// Collects the replies to one request. Returns them with whether they are consistent, which they are not if a
@@ -275,7 +282,7 @@ fn request_blocking(message: RouteNetlinkMessage) -> io::Result<()> {
 /// error.
 async fn collect(
     action: &str,
-    replies: impl Stream<Item = NetlinkMessage<Compact>>,
+    replies: impl Stream<Item = Result<NetlinkMessage<Compact>, NetlinkProtoError>>,
 ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
     let mut replies = std::pin::pin!(replies);
     let mut answers = Vec::new();
@@ -283,15 +290,22 @@ async fn collect(
     let mut has_ended = false;
 
     while let Some(reply) = replies.next().await {
+        // One object that cannot be parsed must not hide the others. After any other error, the stream ends.
+        let reply = match reply {
+            Ok(reply) => reply,
+            Err(error) => {
+                debug!(action, %error, "skipping a netlink reply");
+                continue;
+            }
+        };
+
         is_consistent &= reply.header.flags & NLM_F_DUMP_INTR == 0;
         has_ended = reply.header.flags & NLM_F_MULTIPART == 0;
         match reply.payload {
             NetlinkPayload::InnerMessage(Compact(message)) => answers.push(message),
-            NetlinkPayload::Error(error) => {
-                if let Some(code) = error.code {
-                    let cause = io::Error::from_raw_os_error(code.get().saturating_abs());
-                    return Err(NetlinkError::Refused { action: action.to_owned(), cause });
-                }
+            NetlinkPayload::Error(error) if !error.is_ack() => {
+                let cause = os_error(error.code);
+                return Err(NetlinkError::Refused { action: action.to_owned(), cause });
             }
             NetlinkPayload::Done(_) => has_ended = true,
             NetlinkPayload::Overrun(_) => is_consistent = false,
@@ -318,8 +332,8 @@ pub(crate) enum Event {
 
 /// A subscription to netlink multicast groups.
 pub(crate) struct Events {
-    messages: futures_util::stream::BoxStream<'static, NetlinkMessage<Compact>>,
-    task: JoinHandle<()>,
+    messages: proto::NetlinkUnsolicitedStream<Compact>,
+    task: AbortHandle,
 }
 
 impl Events {
@@ -330,8 +344,8 @@ impl Events {
     }
 
     fn subscribe(groups: &[MulticastGroup], buffer: usize) -> io::Result<Self> {
-        let (mut connection, _, messages) = proto::new_connection(NETLINK_ROUTE)?;
-        let socket = connection.socket_mut().socket_mut();
+        let (connection, _, messages) = connect()?;
+        let socket = connection.socket_ref().socket_ref();
         socket.bind_auto()?;
         for group in groups {
             socket.add_membership(*group as u32)?;
@@ -341,14 +355,14 @@ impl Events {
         let _ = setsockopt(socket, sockopt::RcvBuf, &buffer);
         let _ = setsockopt(socket, sockopt::RcvBufForce, &buffer);
 
-        let messages = messages.map(|(message, _): (_, SocketAddr)| message).boxed();
-        Ok(Self { messages, task: tokio::spawn(connection) })
+        Ok(Self { messages, task: tokio::spawn(connection).abort_handle() })
     }
 
     /// The next event; `None` when the connection has ended.
     pub(crate) async fn next(&mut self) -> Option<Event> {
         loop {
-            match self.messages.next().await?.payload {
+            let (message, _sender) = self.messages.next().await?.ok()?;
+            match message.payload {
                 NetlinkPayload::InnerMessage(Compact(message)) => {
                     return Some(Event::Message(message));
                 }

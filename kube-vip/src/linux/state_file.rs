@@ -321,7 +321,7 @@ mod tests {
         let other = StateFile::new(dir.path(), "a", "numbers", "other");
         assert_eq!(error(&other), "it was written with other settings");
         let text = "{\"format\":1,\"boot\":\"other\",\"scope\":\"scope\",\"written\":1}\n[1]\n";
-        fs::write(file.path(), format!("{text}{:x}\n", Sha256::digest(text))).unwrap();
+        fs::write(file.path(), format!("{text}{}\n", hex::encode(Sha256::digest(text)))).unwrap();
         assert_eq!(error(&file), "it was written before the last reboot");
         fs::write(file.path(), "{\"format\":2}\n").unwrap();
         assert_eq!(error(&file), "it has format 2, not 1");

@@ -23,14 +23,14 @@ pub(crate) struct Filter {
 pub(crate) fn list(ifindex: u32, ingress: bool) -> io::Result<Vec<Filter>> {
     let mut query = TcMessage::with_index(ifindex.cast_signed());
     let minor = if ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-    query.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
-    dump_now(RouteNetlinkMessage::GetTrafficFilter(query), usize::MAX, parse)
+    query.header.parent = TcHandle::new(TcHandle::CLSACT.major, minor);
+    dump_now(RouteNetlinkMessage::GetFilter(query), usize::MAX, parse)
 }
 
 /// Whether the interface has an `ingress` qdisc instead of `clsact`. That would run the filters of both directions at
 /// ingress (`net/sched/sch_ingress.c`, `ingress_tcf_block`).
 pub(crate) fn has_ingress_qdisc(ifindex: u32) -> bool {
-    let query = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
+    let query = RouteNetlinkMessage::GetQdisc(TcMessage::default());
     let found = dump_now(query, 1, |payload| is_ingress_qdisc(payload, ifindex).then_some(()));
     found.is_ok_and(|found| !found.is_empty())
 }

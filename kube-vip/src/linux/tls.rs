@@ -60,6 +60,7 @@ impl Settings {
 /// Builds a TLS client configuration that verifies servers against a CA file, or not at all, as `trust` says. Without
 /// `verifies_name`, a certificate from the CA is accepted for any host name.
 fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, String> {
+    #[expect(deprecated, reason = "the post-quantum provider needs aws-lc, a large C library")]
     let provider = Arc::new(ring::default_provider());
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Trust::Anybody => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),

@@ -95,7 +95,7 @@ impl Content {
         archive.finish()?;
         drop(archive);
         hashed.inner.flush()?;
-        Ok(Layer { tar: tar.to_owned(), digest: format!("{:x}", hashed.sum.finalize()) })
+        Ok(Layer { tar: tar.to_owned(), digest: hex::encode(hashed.sum.finalize()) })
     }
 }
 
@@ -116,7 +116,7 @@ pub(super) fn save(images: &[Image], to: &Path) -> Result<()> {
             "rootfs": { "type": "layers", "diff_ids": digests.collect::<Vec<_>>() },
         });
         let config = config.to_string();
-        let name = format!("{:x}.json", Sha256::digest(config.as_bytes()));
+        let name = format!("{}.json", hex::encode(Sha256::digest(config.as_bytes())));
         archive.append_data(&mut header(config.len() as u64, 0o644), &name, config.as_bytes())?;
         let paths = image.layers.iter().map(|layer| format!("{}.tar", layer.digest));
         let paths = paths.collect::<Vec<_>>();

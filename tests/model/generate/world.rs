@@ -113,7 +113,7 @@ impl World {
             let v4 = address.is_ipv4();
             let bits = if v4 { [32, 31, 24, 0] } else { [128, 127, 64, 0] };
             let only = (frames::client(v4, random), random.one_of(&bits));
-            let only = Some(only).filter(|_| random.percent(15));
+            let only = random.percent(15).then_some(only);
             let awaits_backend = random.percent(10);
             let frontend = Frontend {
                 id,

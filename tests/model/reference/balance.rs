@@ -451,7 +451,7 @@ fn half_open(host: &mut Host, ip: &Ip, transport: &Transport, elsewhere: bool) -
     confirm(host, flow, endpoint, answers);
     // The client rejects the local backend's response to a SYN.
     let declines = transport.has(RST) && !transport.has(ACK);
-    Some(endpoint).filter(|_| !elsewhere || declines || host.has.flows.contains_key(&flow))
+    (!elsewhere || declines || host.has.flows.contains_key(&flow)).then_some(endpoint)
 }
 
 /// An IPv4 handshake with the slot's backend can be completed from the record of its replies alone.

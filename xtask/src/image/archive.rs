@@ -159,7 +159,7 @@ impl Blob {
 }
 
 fn digest(content: &[u8]) -> String {
-    format!("sha256:{:x}", Sha256::digest(content))
+    format!("sha256:{}", hex::encode(Sha256::digest(content)))
 }
 
 /// A file, directory or symbolic link in an archive.

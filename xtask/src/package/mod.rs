@@ -158,7 +158,7 @@ fn sums(directory: &Path) -> Result<String> {
     let mut sums = String::new();
     for name in names {
         let content = fs::read(directory.join(&name))?;
-        let _ = writeln!(sums, "{:x}  {}", Sha256::digest(content), name.display());
+        let _ = writeln!(sums, "{}  {}", hex::encode(Sha256::digest(content)), name.display());
     }
     Ok(sums)
 }

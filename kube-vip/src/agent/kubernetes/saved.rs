@@ -83,7 +83,7 @@ async fn scope_digest(manager: &Manager) -> String {
     ]);
 
     let metallb = services.and_then(|services| services.metallb.as_deref()).unwrap_or_default();
-    format!("{:x}", Sha256::digest(format!("{settings}{metallb}")))
+    hex::encode(Sha256::digest(format!("{settings}{metallb}")))
 }
 
 struct Files {

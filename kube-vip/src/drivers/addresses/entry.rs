@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressMessage, AddressProtocol, AddressScope, CacheInfo,
+    AddressAttribute, AddressCacheInfo, AddressFlags, AddressMessage, AddressProtocol, AddressScope,
 };
 
 use crate::linux::netlink::{LOOPBACK, local_address};
@@ -20,7 +20,7 @@ const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
 pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
-    let mut flags = AddressFlags::Noprefixroute;
+    let mut flags = AddressFlags::NoPrefixRoute;
     if address.is_ipv4() {
         message.header.family = AddressFamily::Inet;
         message.header.prefix_len = 32;
@@ -28,13 +28,13 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
         message.header.family = AddressFamily::Inet6;
         message.header.prefix_len = 128;
         // The election ensures uniqueness; duplicate address detection would only add seconds of delay.
-        flags |= AddressFlags::Nodad;
+        flags |= AddressFlags::NoDad;
     }
 
     // A deprecated address accepts traffic but is not chosen as the source of new connections (RFC 6724 §5, rule 3).
     // Linux has no such rule for IPv4, but skips a /32 because it shares no subnet with any next hop
     // (`inet_select_addr` in net/ipv4/devinet.c).
-    let mut lifetime = CacheInfo::default();
+    let mut lifetime = AddressCacheInfo::default();
     lifetime.ifa_preferred = 0;
     lifetime.ifa_valid = valid;
 
@@ -129,7 +129,7 @@ impl Entry {
     /// A VIP is added as deprecated on purpose, so that the kernel accepts traffic for it but does not pick it as a
     /// source address. It must also not be blocked by duplicate address detection.
     pub(super) fn has_intended_flags(&self) -> bool {
-        let bad = AddressFlags::Tentative | AddressFlags::Dadfailed;
+        let bad = AddressFlags::Tentative | AddressFlags::DadFailed;
         self.flags.contains(AddressFlags::Deprecated) && !self.flags.intersects(bad)
     }
 }

@@ -8,13 +8,11 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result, ensure};
 use kube_vip_common::device::Mirror;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use rtnetlink::packet_route::RouteNetlinkMessage::{
-    DelTrafficFilter, NewQueueDiscipline, NewTrafficFilter,
-};
+use rtnetlink::packet_route::RouteNetlinkMessage::{DelFilter, NewFilter, NewQdisc};
 use rtnetlink::packet_route::tc::{
-    TcAction, TcActionAttribute, TcActionMirrorOption, TcActionOption, TcActionType, TcAttribute,
-    TcFilterU32Option, TcHandle, TcMessage, TcMirror, TcMirrorActionType, TcOption, TcU32Key,
-    TcU32Selector, TcU32SelectorFlags,
+    TcAction, TcActionAttribute, TcActionGeneric, TcActionMirrorOption, TcActionOption,
+    TcActionType, TcAttribute, TcFilterU32Option, TcHandle, TcMessage, TcMirror,
+    TcMirrorActionType, TcOption, TcU32Key, TcU32Selector, TcU32SelectorFlags,
 };
 
 use super::interface::{Registration, register};
@@ -105,7 +103,7 @@ impl MirrorFilters {
         for index in interfaces {
             for direction in DIRECTIONS {
                 let Some(filter_id) = self.find(index, direction) else { continue };
-                let message = DelTrafficFilter(self.message(index, direction));
+                let message = DelFilter(self.message(index, direction));
                 Requests::open()?.change("delete a mirror filter", message, 0).await?;
                 let is_qdisc_ours = filter_id == FILTER_ID_WITH_OWN_QDISC;
                 if is_qdisc_ours {
@@ -143,7 +141,7 @@ impl MirrorFilters {
             filter.attributes =
                 vec![TcAttribute::Kind("u32".to_owned()), TcAttribute::Options(copy_all(target))];
             requests
-                .change("add a mirror filter", NewTrafficFilter(filter), NLM_F_CREATE)
+                .change("add a mirror filter", NewFilter(filter), NLM_F_CREATE)
                 .await
                 .context("the kernel needs cls_u32 and act_mirred")?;
         }
@@ -169,10 +167,9 @@ impl MirrorFilters {
             Direction::Ingress => TcHandle::MIN_INGRESS,
             Direction::Egress => TcHandle::MIN_EGRESS,
         };
-        message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor };
+        message.header.parent = TcHandle::new(TcHandle::CLSACT.major, minor);
         // `info` packs the filter's priority and its protocol, the latter in network byte order.
-        message.header.info =
-            TcHandle { major: self.priority, minor: (libc::ETH_P_ALL as u16).to_be() }.into();
+        message.header.info = TcHandle::new(self.priority, (libc::ETH_P_ALL as u16).to_be()).into();
         message
     }
 }
@@ -181,10 +178,10 @@ impl MirrorFilters {
 async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
     let mut qdisc = TcMessage::with_index(index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
-    qdisc.header.handle = TcHandle { major: 0xffff, minor: 0 };
+    qdisc.header.handle = TcHandle::new(0xffff, 0);
     qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
 
-    let message = NewQueueDiscipline(qdisc);
+    let message = NewQdisc(qdisc);
     match requests.change("add a clsact qdisc", message, NLM_F_CREATE | NLM_F_EXCL).await {
         Ok(()) => Ok(true),
         Err(error) if error.errno() == Some(libc::EEXIST) => Ok(false),
@@ -198,15 +195,13 @@ async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
 fn copy_all(target: u32) -> Vec<TcOption> {
     let mut selector = TcU32Selector::default();
     selector.flags = TcU32SelectorFlags::Terminal;
-    selector.nkeys = 1;
     selector.keys = vec![TcU32Key::default()];
 
-    let mut mirror = TcMirror::default();
-    mirror.generic.action = TcActionType::Unspec;
-    mirror.eaction = TcMirrorActionType::EgressMirror;
-    mirror.ifindex = target;
+    let mut generic = TcActionGeneric::default();
+    generic.action = TcActionType::Unspec;
+    let mirror = TcMirror::new(generic, TcMirrorActionType::EgressMirror, target);
 
-    let options = vec![TcActionOption::Mirror(TcActionMirrorOption::Parms(mirror))];
+    let options = vec![TcActionOption::Mirror(TcActionMirrorOption::Params(mirror))];
     let mut action = TcAction::default();
     action.attributes =
         vec![TcActionAttribute::Kind("mirred".to_owned()), TcActionAttribute::Options(options)];

@@ -98,7 +98,7 @@ pub(super) async fn configure(
     }
     set_ipv4_parameter(index, RP_FILTER, rp_filter.into()).context("failed to set rp_filter")?;
 
-    let message = LinkUnspec::new_with_index(index).up().build();
+    let message = LinkUnspec::new_with_ifindex(index).up().build();
     requests.change("bring it up", SetLink(message), 0).await?;
 
     match kind {
@@ -114,7 +114,7 @@ pub(super) async fn configure(
 async fn disable_link_local_address(requests: &Requests, index: u32) {
     let mode = AfSpecUnspec::Inet6(vec![AfSpecInet6::AddrGenMode(In6AddrGenMode::None)]);
     let attribute = LinkAttribute::AfSpecUnspec(vec![mode]);
-    let message = LinkUnspec::new_with_index(index).append_extra_attribute(attribute).build();
+    let message = LinkUnspec::new_with_ifindex(index).append_attribute(attribute).build();
 
     // This fails where IPv6 is disabled.
     let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
@@ -130,8 +130,8 @@ pub(super) async fn add_routes(
 ) -> anyhow::Result<Vec<RouteMessage>> {
     let mut routes = Vec::new();
     for subnet in subnets {
-        let route = RouteMessageBuilder::<IpAddr>::new()
-            .destination_prefix(subnet.addr(), subnet.prefix_len())?
+        let route = RouteMessageBuilder::<IpAddr>::new_static()
+            .destination_prefix(subnet.addr(), subnet.prefix_len())
             .output_interface(index)
             .scope(RouteScope::Link)
             .priority(metric(id))
@@ -189,7 +189,7 @@ pub(super) async fn delete(
     groups: LinkGroups,
 ) -> Result<(), NetlinkError> {
     for index in indices {
-        let message = LinkUnspec::new_with_index(*index).link_group(groups.deleted).build();
+        let message = LinkUnspec::new_with_ifindex(*index).link_group(groups.deleted).build();
         existed(requests.change("mark a link for deletion", SetLink(message), 0).await)?;
     }
     delete_group(requests, groups.deleted).await.map(drop)
@@ -197,7 +197,7 @@ pub(super) async fn delete(
 
 /// Returns whether the group had any link.
 pub(super) async fn delete_group(requests: &Requests, group: u32) -> Result<bool, NetlinkError> {
-    let message = LinkUnspec::new_with_index(0).link_group(group).build();
+    let message = LinkUnspec::new_with_ifindex(0).link_group(group).build();
     existed(requests.change("delete macvlan and VLAN links", DelLink(message), 0).await)
 }
 

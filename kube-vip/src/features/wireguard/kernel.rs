@@ -5,6 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use ipnet::IpNet;
+use netlink_packet_core::{
+    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
+    ParseableParametrized,
+};
 use netlink_packet_generic::ctrl::nlas::GenlCtrlAttrs;
 use netlink_packet_generic::ctrl::{GenlCtrl, GenlCtrlCmd};
 use netlink_packet_generic::{GenlFamily, GenlHeader, GenlMessage};
@@ -13,11 +17,6 @@ use netlink_packet_wireguard::{
     WireguardAttribute as Device, WireguardCmd, WireguardDeviceFlags, WireguardMessage,
     WireguardPeer, WireguardPeerAttribute as Peer,
 };
-use rtnetlink::packet_core::{
-    Emitable, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
-    ParseableParametrized,
-};
-use rtnetlink::sys::protocols::NETLINK_GENERIC;
 use rtnetlink::sys::{Socket, SocketAddr};
 
 use super::device::PeerStats;
@@ -97,7 +96,7 @@ pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
 
 /// Sends a WireGuard command to the kernel over generic netlink, and returns the attributes of the reply, if any.
 fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result<Vec<Device>> {
-    let socket = Socket::new(NETLINK_GENERIC)?;
+    let socket = Socket::new(libc::NETLINK_GENERIC)?;
     socket.connect(&SocketAddr::new(0, 0))?;
 
     let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });

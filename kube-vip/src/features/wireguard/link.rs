@@ -42,7 +42,8 @@ pub(super) async fn set_up(name: &str, group: u32, mtu: u16) -> anyhow::Result<(
     let rp_filter = if is_filtered { 2 } else { 0 };
     set_ipv4_parameter(index, RP_FILTER, rp_filter).context("cannot set rp_filter")?;
 
-    let message = LinkUnspec::new_with_index(index).link_group(group).mtu(mtu.into()).up().build();
+    let message =
+        LinkUnspec::new_with_ifindex(index).link_group(group).mtu(mtu.into()).up().build();
     Ok(requests.change("bring it up", SetLink(message), 0).await?)
 }
 
@@ -58,7 +59,7 @@ async fn create(requests: &Requests, name: &str, group: u32) -> anyhow::Result<(
 }
 
 async fn is_in_group(requests: &Requests, index: u32, group: u32) -> anyhow::Result<bool> {
-    let message = GetLink(LinkUnspec::new_with_index(index).build());
+    let message = GetLink(LinkUnspec::new_with_ifindex(index).build());
     let Some(NewLink(link)) = requests.get("read it", message).await? else { return Ok(false) };
     Ok(link.attributes.contains(&LinkAttribute::Group(group)))
 }
@@ -66,7 +67,7 @@ async fn is_in_group(requests: &Requests, index: u32, group: u32) -> anyhow::Res
 /// Deletes a WireGuard device, and with it its routes. A userspace device is only set down and taken out of the agent's
 /// link group, because deleting it would end its process.
 pub(super) async fn remove(name: &str, device: TunnelDevice) -> Result<(), NetlinkError> {
-    let link = LinkUnspec::new_with_index(device.index);
+    let link = LinkUnspec::new_with_ifindex(device.index);
     let message = if device.is_userspace {
         SetLink(link.link_group(0).down().build())
     } else {

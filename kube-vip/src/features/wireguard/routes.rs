@@ -78,13 +78,13 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
     let table = u32::from(tunnel.listen_port);
 
     for network in &tunnel.allowed_ips {
-        let route = link_route(network, index)?.table_id(table);
+        let route = link_route(network, index).table_id(table);
         create(&requests, &format!("route {network}"), NewRoute(route.build())).await?;
     }
 
     let vip = tunnel.vip.addr();
     if is_network(&tunnel.vip) {
-        let route = link_route(&tunnel.vip, index)?.pref_source(vip)?.priority(METRIC + table);
+        let route = link_route(&tunnel.vip, index).pref_source(vip).priority(METRIC + table);
         create(&requests, "route the VIP's network", NewRoute(route.build())).await?;
     }
 
@@ -102,10 +102,11 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
 }
 
 /// Starts to build an on-link route to the network `to` through the interface `index`.
-fn link_route(to: &IpNet, index: u32) -> anyhow::Result<RouteMessageBuilder<IpAddr>> {
-    let route =
-        RouteMessageBuilder::<IpAddr>::new().destination_prefix(to.network(), to.prefix_len())?;
-    Ok(route.output_interface(index).scope(RouteScope::Link))
+fn link_route(to: &IpNet, index: u32) -> RouteMessageBuilder<IpAddr> {
+    RouteMessageBuilder::<IpAddr>::new_static()
+        .destination_prefix(to.network(), to.prefix_len())
+        .output_interface(index)
+        .scope(RouteScope::Link)
 }
 
 /// Sends a request that creates a route or a routing rule. It is no error if that exists already.

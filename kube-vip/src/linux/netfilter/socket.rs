@@ -10,8 +10,6 @@ use rtnetlink::sys::Socket;
 
 use super::{Batch, Table};
 
-/// `NETLINK_NETFILTER`.
-const NETFILTER: isize = 12;
 /// The bytes read of each acknowledgement. The rest only echoes the request.
 const ACK_LENGTH: usize = 64;
 /// The send buffer size, which limits a batch. A thousand load balancers need 2 MB.
@@ -42,7 +40,7 @@ impl NetfilterError {
 impl Filter {
     /// Opens the socket. Requests need `CAP_NET_ADMIN`.
     pub(crate) fn open() -> Result<Self, NetfilterError> {
-        let mut socket = Socket::new(NETFILTER).map_err(NetfilterError::Reach)?;
+        let socket = Socket::new(libc::NETLINK_NETFILTER).map_err(NetfilterError::Reach)?;
         socket.bind_auto().map_err(NetfilterError::Reach)?;
 
         // A batch is one datagram, so it needs a large send buffer. Forcing that fails in a user namespace, where the

@@ -13,7 +13,7 @@ use rtnetlink::MulticastGroup;
 use rtnetlink::packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use rtnetlink::packet_route::link::{
-    InfoData, InfoVlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType,
+    InfoData, InfoVlan, LinkAttribute, LinkExtMask, LinkFlags, LinkInfo, LinkLayerType,
     LinkMessage, Prop,
 };
 use tokio::sync::watch;
@@ -56,7 +56,7 @@ pub async fn snapshot() -> Result<Links, NetlinkError> {
 
     let mut query = LinkMessage::default();
     // Statistics make up most of a link message and are not needed.
-    query.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
+    query.attributes.push(LinkAttribute::ExtMask(LinkExtMask::SkipStats));
     let links = requests.dump("list the interfaces", RouteNetlinkMessage::GetLink(query)).await?;
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let addresses = requests.dump("list the addresses", query).await?;

@@ -158,7 +158,7 @@ impl Query {
         let mut entries = Vec::new();
         for message in messages {
             if let RouteNetlinkMessage::NewNeighbour(entry) = message
-                && entry.header.state != NeighbourState::Noarp
+                && entry.header.state != NeighbourState::NoArp
                 && let Some(address) = neighbour_address(&entry)
             {
                 let is_resolved = matches!(Neighbour::read(&entry), Neighbour::Known(_));

@@ -131,7 +131,9 @@ fn summarize(packet: &LaxSlicedPacket<'_>) -> Option<Summary> {
             ports = inner.ports;
             format!("tunnel {from} > {to}, {}", inner.text)
         }
-        None => format!("protocol {} {from} > {to}", payload.ip_number.0),
+        Some(TransportSlice::Igmp(_)) | None => {
+            format!("protocol {} {from} > {to}", payload.ip_number.0)
+        }
     };
     Some(Summary { text, addresses, ports })
 }

@@ -320,11 +320,13 @@ impl Examination {
         let mut label = self.label(port, backend);
         let stopped_at = first_step_not_passed(port, backend, verdict);
         let first_step = if backend.route == Route::Proxy { FIREWALL } else { FORWARDING };
-        for step in first_step..stopped_at {
+        for (step, passed) in
+            results.passed.iter_mut().enumerate().take(stopped_at).skip(first_step)
+        {
             if step == REPLY && matches!(verdict, Verdict::OnLinkOnly(_)) {
                 label += " (to the link only)";
             }
-            results.passed[step].push(label.clone());
+            passed.push(label.clone());
         }
 
         let traceable_steps = if port.is_udp() { REPLY } else { HOST_STEPS.len() };

@@ -72,7 +72,7 @@ impl Route {
         if let Some(destination) = realm
             && self.key.address.is_ipv4()
         {
-            message.attributes.push(RouteAttribute::Realm(RouteRealm { source: 0, destination }));
+            message.attributes.push(RouteAttribute::Realm(RouteRealm::new(0, destination)));
         }
 
         let action = format!("add a route to {} to table {}", self.key.address, self.key.table);
@@ -83,8 +83,8 @@ impl Route {
 
     pub(super) async fn remove(&self, requests: &Requests) -> Result<(), NetlinkError> {
         let mut message = self.message();
-        // `NoWhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
-        message.header.scope = RouteScope::NoWhere;
+        // `Nowhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
+        message.header.scope = RouteScope::Nowhere;
 
         let action =
             format!("remove the route to {} from table {}", self.key.address, self.key.table);

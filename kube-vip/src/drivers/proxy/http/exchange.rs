@@ -433,6 +433,7 @@ impl Exchange {
 
     /// Sends the request and waits for the head of the response. The error comes with the request if none of it was
     /// sent.
+    #[expect(clippy::result_large_err, reason = "it returns the request, for a retry")]
     async fn send(
         &self,
         connection: &mut Connection,

@@ -132,7 +132,8 @@ impl<'a> Envelope<'a> {
         UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
 
         let mut claims = Vec::new();
-        for mut entry in self.signed[HEADER..].chunks_exact(ENTRY) {
+        for entry in self.entries() {
+            let mut entry = entry.as_slice();
             let lease = LeaseId(entry.get_u64());
             let epoch = entry.get_u32();
             if let Some(kind) = ClaimKind::of(entry.get_u8()) {
@@ -150,12 +151,16 @@ impl<'a> Envelope<'a> {
         }
 
         let mut macs = Vec::new();
-        for entry in self.signed[HEADER..].chunks_exact(ENTRY) {
+        for entry in self.entries() {
             if entry.last() == Some(&MAC_KIND) {
                 macs.push(Mac(*entry.first_chunk()?));
             }
         }
         Some(macs)
+    }
+
+    fn entries(&self) -> &[[u8; ENTRY]] {
+        self.signed[HEADER..].as_chunks().0
     }
 }
 

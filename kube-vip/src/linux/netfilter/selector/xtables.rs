@@ -137,13 +137,10 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     const FIRST_PORT: usize = 4;
     const LAST_PORT: usize = 6;
 
+    let range = || Some(short(info, FIRST_PORT)?..=short(info, LAST_PORT)?);
     let ranges = match name {
-        "tcp" if info.get(TCP_INVERSION)? & INVERTED == 0 => {
-            vec![short(info, FIRST_PORT)?..=short(info, LAST_PORT)?]
-        }
-        "udp" if info.get(UDP_INVERSION)? & INVERTED == 0 => {
-            vec![short(info, FIRST_PORT)?..=short(info, LAST_PORT)?]
-        }
+        "tcp" if info.get(TCP_INVERSION)? & INVERTED == 0 => vec![range()?],
+        "udp" if info.get(UDP_INVERSION)? & INVERTED == 0 => vec![range()?],
         "multiport" if *info.first()? == SOURCE_PORTS => return Some(()),
         "multiport" if *info.get(MULTIPORT_INVERSION)? == 0 => listed_ports(info)?,
         _ => return None,

@@ -61,7 +61,7 @@ impl Neighbour {
             (NeighbourState::Incomplete, _) => Self::Incomplete,
             (NeighbourState::Failed, _) => Self::Failed,
             (NeighbourState::None, _) => Self::Missing,
-            (NeighbourState::Permanent | NeighbourState::Noarp, Some(mac)) => Self::Fixed(mac),
+            (NeighbourState::Permanent | NeighbourState::NoArp, Some(mac)) => Self::Fixed(mac),
             (_, Some(mac)) => Self::Known(mac),
             (_, None) => Self::Unusable,
         }
@@ -75,6 +75,11 @@ impl Neighbour {
 
 /// The IP address that a neighbour entry is for.
 pub(super) fn neighbour_address(message: &NeighbourMessage) -> Option<IpAddr> {
+    // A forwarding entry has an IP address too: that of the VXLAN endpoint behind which its MAC address is.
+    if message.header.family == AddressFamily::Bridge {
+        return None;
+    }
+
     message.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(address)) => Some((*address).into()),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(address)) => {

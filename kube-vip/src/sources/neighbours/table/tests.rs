@@ -36,9 +36,9 @@ fn only_neighbour_states_with_a_mac_are_resolved() {
         (State::Delay, Some(MAC), &neighbour),
         (State::Probe, Some(MAC), &neighbour),
         (State::Permanent, Some(MAC), &neighbour),
-        (State::Noarp, Some(MAC), &neighbour),
-        (State::Noarp, None, &unresolved),
-        (State::Noarp, Some(Mac::default()), &unresolved),
+        (State::NoArp, Some(MAC), &neighbour),
+        (State::NoArp, None, &unresolved),
+        (State::NoArp, Some(Mac::default()), &unresolved),
         (State::Failed, Some(MAC), &unresolved),
         (State::Incomplete, None, &unresolved),
         (State::None, None, &unresolved),
@@ -65,6 +65,17 @@ fn a_garbage_collected_entry_is_used_until_it_is_resolved_again() {
 fn entries_are_separate_for_each_link() {
     let mut table = known();
     table.apply(&RouteNetlinkMessage::NewNeighbour(entry(4, NeighbourState::Failed, None)));
+    assert_eq!(table.hops(), known().hops());
+}
+
+#[test]
+fn a_vxlan_forwarding_entry_is_not_taken_for_a_neighbour() {
+    let mut table = known();
+    let mut forwarding = entry(3, NeighbourState::Permanent, Some(Mac([2, 0, 0, 0, 0, 7])));
+    forwarding.header.family = AddressFamily::Bridge;
+
+    table.apply(&RouteNetlinkMessage::NewNeighbour(forwarding));
+
     assert_eq!(table.hops(), known().hops());
 }
 

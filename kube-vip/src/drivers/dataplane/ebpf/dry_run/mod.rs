@@ -247,8 +247,7 @@ const MAX_GROWTH: usize = 256;
 /// `data_meta`, `ingress_ifindex`, `rx_queue_index` and `egress_ifindex`.
 fn context(length: u32, interface: u32) -> [u8; 24] {
     let mut bytes = [0; 24];
-    for (to, number) in bytes.chunks_exact_mut(4).zip([0, length, 0, interface, 0, 0]) {
-        to.copy_from_slice(&number.to_ne_bytes());
-    }
+    let fields = [0, length, 0, interface, 0, 0].map(u32::to_ne_bytes);
+    bytes.copy_from_slice(fields.as_flattened());
     bytes
 }
