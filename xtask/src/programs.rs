@@ -18,6 +18,9 @@ use crate::paths;
 /// Environment variable for the directory of recorded invocations.
 const NOTES: &str = "KUBE_VIP_TEST_PROGRAMS";
 
+/// The name that rustdoc gives to the binary of a doctest.
+const DOCTEST: &str = "rust_out";
+
 /// Prefix of the line that cargo prints before each test binary.
 const HEADING: &str = "Running ";
 
@@ -43,10 +46,10 @@ pub(crate) fn note(args: NoteArgs) -> Result<bool> {
     let mut line = args.line.into_iter();
     let path = PathBuf::from(line.next().context("missing test binary argument")?);
     let arguments: Vec<OsString> = line.collect();
-    let is_cargos = path.parent().and_then(Path::file_name) == Some(OsStr::new("deps"));
-    let notes = env::var_os(NOTES).filter(|_| is_cargos);
+    let is_doctest = path.file_name() == Some(OsStr::new(DOCTEST));
+    let notes = env::var_os(NOTES).filter(|_| !is_doctest);
     let Some(notes) = notes else {
-        // A doctest: run it now, because rustdoc deletes the binary.
+        // Run it now, because rustdoc deletes the binary.
         return Err(Command::new(&path).args(arguments).exec())
             .with_context(|| format!("running {}", path.display()));
     };

@@ -3,6 +3,7 @@
 //! Cargo would compile every dependency again for that flag. It matters only to the last step, so this repeats that
 //! step: `main.rs` with the library that the tests have built.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,7 +22,7 @@ pub(crate) fn build() -> Result<PathBuf> {
     fs::create_dir_all(&directory)?;
     let agent = directory.join("kube-vip");
     let stamp = directory.join("stamp");
-    let inputs = format!("{} {:?}", library.display(), library.metadata()?.modified()?);
+    let inputs = format!("{} {:?}", library.path.display(), library.path.metadata()?.modified()?);
 
     if !agent.is_file() || fs::read_to_string(&stamp).ok().as_ref() != Some(&inputs) {
         link(&library, &agent)?;
@@ -30,23 +31,40 @@ pub(crate) fn build() -> Result<PathBuf> {
     Ok(agent)
 }
 
-fn library() -> Result<PathBuf> {
+/// The agent's compiled library.
+struct Library {
+    path: PathBuf,
+    /// Cargo gives each dependency a directory of its own.
+    dependency_directories: BTreeSet<PathBuf>,
+}
+
+fn library() -> Result<Library> {
     let mut cargo = build::cargo("build");
     cargo.args(AS_TESTS).args(["--bin", "kube-vip", "--message-format=json"]);
 
-    let output = child::output(&mut cargo)?;
-    let mut messages = output.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let path = messages.find_map(|message| {
-        let is_library = message["target"]["name"] == "kube_vip";
-        message["filenames"][0].as_str().filter(|_| is_library).map(PathBuf::from)
-    });
-    path.context("cargo has not named the library kube_vip")
+    let mut path = None;
+    let mut dependency_directories = BTreeSet::new();
+    for line in child::output(&mut cargo)?.lines() {
+        let Ok(message) = serde_json::from_str::<Value>(line) else { continue };
+        let Some(file) = message["filenames"][0].as_str().map(Path::new) else { continue };
+
+        if message["target"]["name"] == "kube_vip" {
+            path = Some(file.to_owned());
+        } else if let Some(directory) = file.parent() {
+            dependency_directories.insert(directory.to_owned());
+        }
+    }
+
+    let path = path.context("cargo has not named the library kube_vip")?;
+    Ok(Library { path, dependency_directories })
 }
 
-fn link(library: &Path, agent: &Path) -> Result<()> {
+fn link(library: &Library, agent: &Path) -> Result<()> {
     let mut rustc = Command::new("rustc");
     rustc.current_dir(paths::root()).args(["kube-vip/src/main.rs", "--edition=2024", STATIC]);
-    rustc.arg(format!("--extern=kube_vip={}", library.display()));
-    rustc.arg(format!("-Ldependency={}", paths::target().join("debug/deps").display()));
+    rustc.arg(format!("--extern=kube_vip={}", library.path.display()));
+    for directory in &library.dependency_directories {
+        rustc.arg(format!("-Ldependency={}", directory.display()));
+    }
     child::stream(rustc.arg("-o").arg(agent), "linking the agent statically")
 }
