@@ -99,33 +99,45 @@ impl<'a> Backlog<'a> {
         let mut backlog = Self::default();
         for (name, service) in services {
             let is_own_service = is_ours(service);
-            let is_managed = is_own_service && service.is_active_load_balancer;
-            let with_new_request =
-                if is_managed { service.assignment.with_changed_request() } else { None };
-            let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
-
-            let specifies_none = assignment.addresses.is_none() && assignment.request().is_none();
-            if is_managed && specifies_none {
-                backlog.waiting.push((name, service));
+            if is_own_service && service.is_active_load_balancer {
+                backlog.add_managed(name, service, addresses, allocation);
                 continue;
             }
 
-            addresses.take_held(&name.namespace, service, assignment, is_own_service);
-            if is_managed {
-                let wanted = assignment.adopted();
-                if wanted.allocated_addresses().is_some() {
-                    backlog.allocated.push((name, service, wanted.clone()));
-                }
-                if wanted != service.assignment {
-                    allocation.wanted.insert(name.clone(), wanted);
-                }
-            } else if !service.is_active_load_balancer
-                && let Some(released) = assignment.without_finalizer()
+            addresses.take_held(&name.namespace, service, &service.assignment, is_own_service);
+            if !service.is_active_load_balancer
+                && let Some(released) = service.assignment.without_finalizer()
             {
                 allocation.wanted.insert(name.clone(), released);
             }
         }
         backlog
+    }
+
+    /// The part of [`Self::collect`] for a Service whose addresses this allocator manages.
+    fn add_managed(
+        &mut self,
+        name: &'a Name,
+        service: &'a Service,
+        addresses: &mut Addresses<'_>,
+        allocation: &mut Allocation,
+    ) {
+        let with_new_request = service.assignment.with_changed_request();
+        let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
+        if assignment.addresses.is_none() && assignment.request().is_none() {
+            self.waiting.push((name, service));
+            return;
+        }
+
+        addresses.take_held(&name.namespace, service, assignment, true);
+
+        let wanted = assignment.adopted();
+        if wanted.allocated_addresses().is_some() {
+            self.allocated.push((name, service, wanted.clone()));
+        }
+        if wanted != service.assignment {
+            allocation.wanted.insert(name.clone(), wanted);
+        }
     }
 
     /// Allocates new addresses: first to Services that must follow a change of pool or IP families,
@@ -341,27 +353,39 @@ impl<'a> Addresses<'a> {
 
         let requests_other_pool = service.pool.is_some() && service.pool.as_deref() != current_pool;
         if self.uses_named_pools(service) && requests_other_pool {
-            if assignment.request().is_some() {
-                let why = "its address is not in the requested pool; remove spec.loadBalancerIP, or the annotation loadBalancerIPs";
-                return Err(Problem::Refused(why.to_owned()));
-            }
-            let new = self.allocate_addresses(namespace, service)?;
-            return Ok(Some(self.updated_fields(service, assignment, &new, None)));
+            return self.move_to_requested_pool(namespace, service, assignment).map(Some);
         }
 
         let missing_families = missing_families(service, &current);
         let lacks_a_family = !current.is_empty() && !missing_families.is_empty();
         let has_metallb_request = assignment.requested.is_some();
         if lacks_a_family && !has_metallb_request {
+            // Ask only for the missing families, and from the pool of the current addresses.
             let pool = current_pool.map(str::to_owned);
-            let service = Service { families: missing_families, pool, ..service.clone() };
-            return self.add_families(namespace, &service, assignment, current);
+            let request = Service { families: missing_families, pool, ..service.clone() };
+            return self.add_families(namespace, &request, assignment, current);
         }
 
         if current_pool.is_none() {
             self.check_in_namespace_pool(namespace, assignment, &current)?;
         }
         Ok(None)
+    }
+
+    /// Replaces a Service's addresses with some of the pool that it requests. Fails if it also requests the old ones.
+    fn move_to_requested_pool(
+        &mut self,
+        namespace: &str,
+        service: &Service,
+        assignment: &AddressFields,
+    ) -> Result<AddressFields, Problem> {
+        if assignment.request().is_some() {
+            let why = "its address is not in the requested pool; remove spec.loadBalancerIP, or the annotation loadBalancerIPs";
+            return Err(Problem::Refused(why.to_owned()));
+        }
+
+        let new = self.allocate_addresses(namespace, service)?;
+        Ok(self.updated_fields(service, assignment, &new, None))
     }
 
     /// Adds an address of each of the `service`'s families to the `current` ones. Returns the

@@ -458,16 +458,16 @@ fn has_result(names: &Names, name: &str) -> bool {
     names.get(name).is_some_and(|resolution| *resolution != Resolution::default())
 }
 
-/// Returns which addresses of a DNS name to use. That is the configured mode, except that both IP versions are needed
-/// if the control plane leases IPv6 addresses for its name (`vip_ddns`): a node that has no record of a lease must find
-/// each leased address in DNS.
+/// Returns which addresses of a DNS name to use.
 fn dns_mode(manager: &Manager) -> DnsMode {
-    let has_ddns = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
-    if has_ddns && manager.services.is_none() && manager.dhcp.families.ipv6 {
-        DnsMode::Dual
-    } else {
-        manager.dns_mode
+    let serves_only_control_plane = manager.services.is_none();
+    let gets_address_by_dhcp = manager.control_plane.as_ref().is_some_and(|plane| plane.ddns);
+
+    // A node that has no record of the DHCP leases must find the addresses of both IP versions in DNS.
+    if serves_only_control_plane && gets_address_by_dhcp && manager.dhcp.families.ipv6 {
+        return DnsMode::Dual;
     }
+    manager.dns_mode
 }
 
 /// Waits until the watch changes, and leaves it marked as changed. Never returns if there is no watch, or it has

@@ -111,19 +111,20 @@ impl Input {
 
     /// In WireGuard mode, adds the tunnels and their errors to `config`, which has no Services yet.
     pub(super) fn apply(&self, config: &mut Config) {
-        let Some(mut wireguard) = self.wireguard.clone() else { return };
+        let Some(wireguard) = &self.wireguard else { return };
+        let mut wireguard = WireGuard::clone(wireguard);
 
         // Report a control-plane VIP that has no tunnel, unless there is already an error.
         if wireguard.errors.is_empty()
             && let Err(missing) = check(&wireguard, config.vips.addresses())
         {
             config.notices.push(missing.text.clone());
-            Arc::make_mut(&mut wireguard).errors.push(missing.text);
+            wireguard.errors.push(missing.text);
         }
-        Arc::make_mut(&mut wireguard).errors.extend_from_slice(&self.warnings);
+        wireguard.errors.extend_from_slice(&self.warnings);
 
-        Arc::make_mut(&mut config.features).tunnels.clone_from(&self.options);
-        config.wireguard = Some(wireguard);
+        config.wireguard = Some(Arc::new(wireguard));
+        Arc::make_mut(&mut config.features).tunnels = self.options.clone();
 
         // Tunnels need the TC hook instead of XDP. Using it from the start spares a failover the switch.
         if config.xdp_mode != XdpMode::None {

@@ -268,25 +268,35 @@ impl PeerState {
     /// There is always a small probe. With `tests_mtu`, one of the full MTU is added, whose repeated loss reveals a
     /// path MTU black hole.
     fn create_probes(&mut self, tests_mtu: bool) -> Vec<(u64, bool)> {
-        let mut probes = vec![(self.next_random(), false)];
+        let mut probes = vec![self.start_probe(false)];
         if !tests_mtu {
             self.full_size_losses = 0;
         } else if self.state == State::Answered {
             // Full-size probes are only informative once the peer answers small ones.
-            let was_previous_lost = self.outstanding.iter().any(|probe| probe.is_full_size);
-            self.full_size_losses =
-                if was_previous_lost { self.full_size_losses.saturating_add(1) } else { 0 };
-            self.outstanding.retain(|probe| !probe.is_full_size);
-            probes.push((self.next_random(), true));
+            self.count_lost_full_size_probe();
+            probes.push(self.start_probe(true));
         }
 
-        for &(nonce, is_full_size) in &probes {
-            self.outstanding.push_back(PendingProbe { nonce, is_full_size });
-        }
         while self.outstanding.len() > MAX_OUTSTANDING {
             self.outstanding.pop_front();
         }
         probes
+    }
+
+    fn start_probe(&mut self, is_full_size: bool) -> (u64, bool) {
+        let nonce = self.next_random();
+        self.outstanding.push_back(PendingProbe { nonce, is_full_size });
+        (nonce, is_full_size)
+    }
+
+    /// Gives up on the previous full-size probe if it is still unanswered, and counts such losses in a row.
+    fn count_lost_full_size_probe(&mut self) {
+        if self.outstanding.iter().any(|probe| probe.is_full_size) {
+            self.outstanding.retain(|probe| !probe.is_full_size);
+            self.full_size_losses = self.full_size_losses.saturating_add(1);
+        } else {
+            self.full_size_losses = 0;
+        }
     }
 
     /// Rounds the times of the next probes to the tick that all periodic work of this process shares, so that an idle

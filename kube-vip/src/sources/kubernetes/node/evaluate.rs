@@ -151,13 +151,12 @@ impl Node {
             bindings: bindings(published),
         };
 
-        let cluster = self.claims.cluster_state();
-        let control_planes: Vec<_> =
-            cluster.borrow().control_planes.keys().chain(control_plane).copied().collect();
-        let api_server =
-            env::var("KUBERNETES_SERVICE_HOST").ok().and_then(|host| host.parse().ok());
-        let feature_inputs =
-            Inputs { settings: rules, published, control_planes: &control_planes, api_server };
+        let feature_inputs = Inputs {
+            settings: rules,
+            published,
+            control_planes: &self.all_control_plane_vips(control_plane),
+            api_server: api_server_cluster_ip(),
+        };
 
         // Rewrite the Services. Their DHCP clients have already checked the leased addresses for conflicts.
         let resolved = self.feature_steps().resolve(
@@ -172,6 +171,12 @@ impl Node {
         let (mut config, ports) = evaluate(&resolved.services)?;
         self.feature_steps().apply(&mut config, resolved, context, feature_inputs);
         Some((config, ports))
+    }
+
+    /// The control-plane VIPs that are claimed in the cluster, followed by this agent's `own`.
+    fn all_control_plane_vips(&self, own: &[IpAddr]) -> Vec<IpAddr> {
+        let cluster = self.claims.cluster_state();
+        cluster.borrow().control_planes.keys().chain(own).copied().collect()
     }
 
     fn feature_steps(&self) -> MutexGuard<'_, FeatureSteps> {
@@ -426,4 +431,9 @@ impl Node {
 
         Some(Mirror { source: source.clone(), target: services.mirror.clone()? })
     }
+}
+
+/// The address at which Pods reach the API server, as the kubelet tells them.
+fn api_server_cluster_ip() -> Option<IpAddr> {
+    env::var("KUBERNETES_SERVICE_HOST").ok()?.parse().ok()
 }
