@@ -97,11 +97,12 @@ impl Filter {
         const HEADERS: usize = 20;
 
         self.0.send(query, 0).map_err(NetfilterError::Reach)?;
-        loop {
-            let mut part = Vec::with_capacity(longest);
-            self.0.recv(&mut part, 0).map_err(NetfilterError::Reach)?;
 
-            let mut rest = &part[..];
+        let mut buffer = vec![0; longest];
+        loop {
+            let received = self.0.recv(&mut buffer, 0).map_err(NetfilterError::Reach)?;
+
+            let mut rest = &buffer[..received];
             while let Some(length_bytes) = rest.first_chunk() {
                 // The minimum keeps a malformed length of 0 from stalling the loop.
                 let length = (u32::from_ne_bytes(*length_bytes) as usize).max(4);
@@ -128,14 +129,14 @@ impl Filter {
         let mut is_acknowledged = false;
         let mut first_error = None;
         loop {
-            let mut answer = Vec::with_capacity(ACK_LENGTH);
-            match self.0.recv(&mut answer, libc::MSG_DONTWAIT) {
-                Ok(_) => {}
+            let mut answer = [0; ACK_LENGTH];
+            let received = match self.0.recv(&mut answer, libc::MSG_DONTWAIT) {
+                Ok(received) => received,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) => return Err(NetfilterError::Reach(error)),
-            }
+            };
 
-            match error_code(&answer) {
+            match error_code(&answer[..received]) {
                 Some(0) => is_acknowledged = true,
                 // Later errors may result from the first.
                 Some(code) => first_error = first_error.or(Some(code)),

@@ -71,8 +71,9 @@ impl TraceEvents {
 
     /// Reads one event; `None` if its family does not filter IP packets.
     pub(crate) fn receive(&self) -> io::Result<Option<TraceEvent>> {
-        let mut message = Vec::with_capacity(2048);
-        self.0.0.recv(&mut message, libc::MSG_DONTWAIT)?;
+        let mut message = vec![0; 2048];
+        let received = self.0.0.recv(&mut message, libc::MSG_DONTWAIT)?;
+        message.truncate(received);
         Ok(parse(&message))
     }
 }
