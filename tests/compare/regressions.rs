@@ -85,6 +85,9 @@ fn clients_follow_edits_of_a_service() -> Result<()> {
              5+5.6 set ipFamilyPolicy=RequireDualStack; 5.6+6 set ignore=true; \
              8.2 start n1/host blue; 9.1 set loadBalancerSourceRanges=all; 12.2 start n3/c blue; \
              12.8 scale 2; 18 set label=changed",
+            // So do its UDP sessions.
+            "link/v4; 0 start n1/a blue; 0 start n2/a blue; 0 start n3/a blue; 0 set announce-only=true; \
+             3+6 set deleted=true; 14 set label=changed",
         ],
     )
 }
@@ -126,6 +129,9 @@ fn with_a_lease_for_each_service_without_bpf() -> Result<()> {
         &[
             // A UDP client that keeps sending reaches a recreated Service.
             "routed/v4 n2/v4; 0 start n1/a blue; 1.5+4 set deleted=true; 12 set label=changed",
+            // With `announce-only`, it also keeps its Pod.
+            "link/v4; 0 start n1/a blue; 0 start n2/a blue; 0 start n3/a blue; 0 set announce-only=true; \
+             3+6 set deleted=true; 14 set label=changed",
             // A shared address does not follow the Pods of policy Cluster.
             "routed/v4; 0 start n2/a blue; 0 start n1/a green; 0 set externalTrafficPolicy=Local; \
              0 set neighbour=green; 0 set neighbourAddress=shared; 3+2 unready n2/a",

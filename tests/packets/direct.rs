@@ -1,5 +1,8 @@
 //! Tests that direct connections to a local backend are not rewritten, unless a balanced one has their ports.
 
+use std::time::Duration;
+
+use kube_vip::plan::{Backend, ForwardingPath};
 use kube_vip_common::stats::Reason;
 
 use super::cluster::*;
@@ -70,6 +73,42 @@ fn a_direct_datagram_from_the_same_port_replaces_an_idle_flow() {
             kernel.egress(&reply(&again).frame()).untouched(&reply(&again).frame());
             // Once is enough.
             kernel.xdp(&again.frame()).untouched(&again.frame());
+        }
+    }
+}
+
+/// The service proxy counts as a backend at the VIP itself. With another client port, conntrack would lose the session.
+#[test]
+fn a_session_of_the_service_proxy_keeps_its_port_while_its_service_is_deleted() {
+    let mut frontends = everywhere(&[]);
+    for (&(vip, port, _), frontend) in &mut frontends {
+        let proxy = Backend::new(Some("host".into()), 1, ForwardingPath::Here);
+        frontend.backends.insert((vip, port).into(), proxy);
+        frontend.delegated = Some("announce-only".into());
+    }
+    let with_service = held(frontends);
+    let mut without_service = with_service.clone();
+    without_service.frontends = Default::default();
+    without_service.vips = Default::default();
+
+    let mut kernel = Kernel::owning(&with_service);
+    for (seconds, plan) in [
+        (1000, &with_service),
+        (1001, &without_service),
+        (2000, &without_service),
+        (2001, &with_service),
+    ] {
+        kernel.apply(plan);
+        kernel.own_for(Duration::from_secs(60));
+        kernel.set_clock(seconds);
+
+        for v6 in FAMILIES {
+            let datagram = Packet::udp(v6, (SOURCE, PORT), b"hello");
+            let outcome = kernel.run_xdp(&datagram.frame());
+            assert_eq!(outcome, (Verdict::Pass, datagram.frame()), "at {seconds} s");
+
+            let answer = reply(&datagram).frame();
+            assert_eq!(kernel.run_egress(&answer).1, answer, "at {seconds} s");
         }
     }
 }

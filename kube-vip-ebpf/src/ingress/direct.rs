@@ -43,7 +43,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         let reply = F::tuple(F::destination(ip), F::source(ip), transport.ports.reversed());
         match take_reply_tuple::<F>(&reply) {
             Tuple::Free => {}
-            Tuple::Closing => return None,
+            Tuple::Closing | Tuple::SameFlow => return None,
             Tuple::InUse => return Some(Verdict::DIRECT_PORT),
         }
     }
@@ -119,6 +119,8 @@ enum Tuple {
     /// The backend's SYN-ACK will tell when the balanced connection is gone.
     Closing,
     InUse,
+    /// The records are this flow's own. It was left to the service proxy, at a VIP that has been removed since.
+    SameFlow,
 }
 
 /// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of a balanced
@@ -129,7 +131,12 @@ fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
     let origin = maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
     let Some(origin) = origin else { return Tuple::Free };
 
-    let (_, client, ports) = F::tuple_parts(reply);
+    let (backend, client, ports) = F::tuple_parts(reply);
+    let (vip, vip_port, _) = F::parts(origin);
+    if vip == backend && vip_port == ports.source && origin.substitute_port() == 0 {
+        return Tuple::SameFlow;
+    }
+
     let balanced_flow = record::flow_tuple::<F>(client, ports, origin);
     let state = balanced_state::<F>(&balanced_flow, reply, origin);
     if state == State::Open {

@@ -115,7 +115,12 @@ fn backend_has_left(record: &Record, interruption: &Interruption<'_>, span: Span
     let mut had_endpoint = false;
     let mut target_ports = Vec::new();
     for state in record.states(record.with_agent_lag(span)) {
-        let Some(service) = state.service_at(flow.target, Protocol::Udp) else { return true };
+        let Some(service) = state.service_at(flow.target, Protocol::Udp) else {
+            if must_outlast_deletion(record, interruption) {
+                continue;
+            }
+            return true;
+        };
         if state.pod(reply.pod.serial).is_none() {
             // The session may have come by the endpoint of an earlier Pod at this address, which was then removed.
             let has_endpoint = service.usable_endpoints().any(|pod| Some(pod.slot) == slot);
@@ -188,7 +193,7 @@ fn are_alike(state: &State, one: PodId, other: PodId) -> bool {
 fn classify(record: &Record, interruption: &Interruption<'_>) -> Class {
     let Interruption { flow, reply, span, symptom, .. } = *interruption;
     let target = flow.target;
-    if port_was_deleted(record, flow, span) {
+    if port_was_deleted(record, flow, span) && !must_outlast_deletion(record, interruption) {
         return Class::Listed(Difference::DeletedPort);
     }
 
@@ -393,6 +398,16 @@ fn port_was_deleted(record: &Record, flow: &Flow, span: Span) -> bool {
     let from = record.with_agent_lag(span).from.max(start.from);
     let states = record.states(Span::new(from, span.to));
     states.iter().any(|state| state.service_at(flow.target, flow.traffic.protocol()).is_none())
+}
+
+/// Whether an outside client's UDP session has changed its Pod under `announce-only`, where conntrack alone decides.
+fn must_outlast_deletion(record: &Record, interruption: &Interruption<'_>) -> bool {
+    let Interruption { flow, span, symptom, .. } = *interruption;
+    let lifetime = record.with_lag(Span::new(flow.exchanges[0].span.from, span.to));
+    let is_announce_only =
+        record.states(lifetime).iter().all(|state| state.has(settings::ANNOUNCE_ONLY));
+
+    is_announce_only && symptom == Symptom::UdpMoved && flow.target.client.place.is_external()
 }
 
 /// Whether the session goes through kube-proxy on the node that has the address.

@@ -148,6 +148,16 @@ fn requests_recover_within_the_margin() {
     assert_eq!(verdict("2 scale 2", Traffic::UdpRequests, "00x0000000", STEADY), late);
 }
 
+#[test]
+fn only_with_announce_only_must_a_udp_session_outlast_its_service() {
+    let steps = "0 start n2/a blue; 2+3 set deleted=true";
+    let announced = format!("0 set announce-only=true; {steps}");
+    let moved = (Symptom::UdpMoved, Class::Failure);
+
+    assert!(!verdict(steps, Traffic::BusyUdp, "000---1111", STEADY).contains(&moved));
+    assert!(verdict(&announced, Traffic::BusyUdp, "000---1111", STEADY).contains(&moved));
+}
+
 fn strict_verdict(steps: &str, ours: &str, reference: &str) -> Vec<(Symptom, Class)> {
     let mut record = record(steps, Traffic::TcpRequests, ours, reference);
     record.is_strict = true;

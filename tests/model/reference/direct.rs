@@ -24,6 +24,10 @@ pub(super) fn handle(host: &mut Host, frame: &Frame, ip: &Ip, transport: &Transp
     let mut action = Action::Untouched;
     if let Some(vip) = known.filter(|_| !transport.goes_on()) {
         let balanced = Tuple::flow_of(&reply, &vip);
+        // The service proxy's flow to a removed VIP does not collide with itself.
+        if balanced == flow {
+            return Action::Untouched;
+        }
         if is_open(host, &balanced, &backend) {
             return match renumber(host, flow, backend) {
                 Some(port) => from_port(frame, ip, port).and(Reason::PortChanged),

@@ -1,8 +1,7 @@
 //! Deletes the conntrack entries of draining and failed backends.
 //!
 //! TCP connections close on their own, or are ended after `drainTimeout` or with their host. UDP flows never close, so
-//! a client with a fixed source port would stay on a failed backend. That includes the flows that kube-proxy leaves
-//! behind when a Service is deleted, because the next Service may get the same address.
+//! a client with a fixed source port would stay on a failed backend.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -26,6 +25,7 @@ pub(crate) struct DrainingBackends {
     previously_planned: BTreeSet<FrontendBackend>,
     /// The backends that are routed to only for their open connections, as those of a silent host are.
     on_silent_hosts: BTreeSet<FrontendBackend>,
+    /// The VIPs at which this agent's own rules have balanced. The service proxy's sessions outlast their Service.
     vips: BTreeSet<IpAddr>,
     /// When each backend began to drain; `None` once its connections have been ended.
     draining_since: BTreeMap<FrontendBackend, Option<Instant>>,
@@ -41,7 +41,7 @@ impl DrainingBackends {
         let mut ended = self.track_drains(desired);
         ended.extend(self.track_silent_hosts(desired));
 
-        self.vips.extend(desired.vips.keys());
+        self.vips.extend(desired.frontends.keys().map(|(vip, ..)| vip));
         let removed_vips: BTreeSet<IpAddr> =
             self.vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect();
 
