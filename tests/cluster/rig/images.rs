@@ -60,8 +60,13 @@ impl Content {
         for path in listed.split_whitespace().filter(|word| word.starts_with('/')) {
             // Skip the header line, which names the program itself.
             let path = Path::new(path.trim_end_matches(':'));
-            if path != program {
-                self.files.insert(path.strip_prefix("/")?.to_owned(), path.canonicalize()?);
+            if path == program {
+                continue;
+            }
+
+            self.files.insert(path.strip_prefix("/")?.to_owned(), path.canonicalize()?);
+            if let Some(copy) = lab::machine::path_without_loader_cache(path) {
+                self.files.insert(copy.strip_prefix("/")?.to_owned(), path.canonicalize()?);
             }
         }
         Ok(self)

@@ -144,6 +144,9 @@ impl Machine {
             if !self.files.has(&library) {
                 let content = fs::read(&library).with_context(|| library.display().to_string())?;
                 self.files.file(&library, &content);
+                if let Some(copy) = path_without_loader_cache(&library) {
+                    self.files.file(&copy, &content);
+                }
             }
         }
         Ok(())
@@ -296,6 +299,16 @@ fn libraries(program: &Path) -> Result<Vec<PathBuf>> {
         line.split_whitespace().find(|word| word.starts_with('/')).map(PathBuf::from)
     });
     Ok(paths.collect())
+}
+
+/// Where the loader finds a library without the host's `/etc/ld.so.cache`, which guests and containers lack. `None` for
+/// a library of the distribution. A separately installed GCC has its own `libgcc_s`, for example.
+pub fn path_without_loader_cache(library: &Path) -> Option<PathBuf> {
+    let is_packaged = ["/lib", "/lib64", "/usr/lib"].iter().any(|root| library.starts_with(root));
+    if is_packaged {
+        return None;
+    }
+    Some(Path::new("/usr/lib").join(library.file_name()?))
 }
 
 /// Between fork and exec: a test that is killed leaves no machine behind.
