@@ -110,6 +110,8 @@ pub(crate) struct Seat {
     /// The newest epoch under which any host is known to have answered.
     pub(crate) highest_epoch: Option<u32>,
     own_claim: Option<Claim>,
+    /// When the first message with this host's current `Kept` claim was sent.
+    pub(crate) kept_announced: Option<Duration>,
     /// The silence that this host asks its successors to tolerate.
     pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
@@ -174,6 +176,9 @@ impl Seat {
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         let has_changed = self.own_claim != claim;
         self.own_claim = claim;
+        if !self.claims(ClaimKind::Kept) {
+            self.kept_announced = None;
+        }
         if has_changed && claim.is_some() {
             self.repeats = REPEATS;
             self.contest.restart();
@@ -197,6 +202,7 @@ impl Seat {
     /// the kernel has stopped answering.
     pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
         self.own_claim = None;
+        self.kept_announced = None;
         self.ended = Some((claim, now));
         self.announces_end = false;
     }
@@ -445,6 +451,9 @@ impl Seat {
     /// release, this host's current claim, its failover delay and a pending veto.
     pub(super) fn statements(&mut self, now: Duration) -> impl Iterator<Item = Claim> + use<> {
         self.repeats = self.repeats.saturating_sub(1);
+        if self.claims(ClaimKind::Kept) {
+            self.kept_announced.get_or_insert(now);
+        }
 
         let release = match self.ended {
             Some((claim, ended_at)) if self.announces_end && now < ended_at + CLAIM_LIFETIME => {

@@ -509,9 +509,11 @@ impl Succession {
         self.release_if_outdated(step, tenure)?;
 
         let interval = retry.min(term / 5);
-        // Only agents that were heard after the announcement can be expected to know that the Lease is kept.
-        if let Some(keep_from) = step.members.keep_from(now, &step.seat.links)
-            && keep_from >= kept_since
+        // Only agents that were heard after the announcement can be expected to know that the Lease is kept. Messages
+        // are paced, so that can be later than the decision.
+        if let Some(announced) = step.seat.kept_announced
+            && let Some(keep_from) = step.members.keep_from(now, &step.seat.links)
+            && keep_from >= announced.max(kept_since)
         {
             let new_until = keep_from + term;
             let is_worth_extending = tenure.answers_until <= Some(new_until - interval / 2);

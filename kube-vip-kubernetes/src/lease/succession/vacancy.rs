@@ -273,7 +273,16 @@ impl Succession {
     /// server, and so serves outdated endpoints or a dead server. This host must have had the API
     /// server for a whole lease duration, and the holder must have gone without renewals for half
     /// of one.
+    ///
+    /// If a move would end the connections of Services, the holder gets longer, and hands over by
+    /// itself (`release_if_outdated`).
     fn may_depose(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
+        // Only the control plane's Lease has reserves. Its owner's server may be dead.
+        let is_control_plane = step.seat.announces_reserve;
+        if !is_control_plane && !holder.failover_delay().is_zero() {
+            return false;
+        }
+
         let lease = self.candidate.timing.lease;
         holder.claim.kind == ClaimKind::Kept
             && self.api_since.is_some_and(|since| step.reached_or_wake_at(since + lease))
@@ -596,9 +605,10 @@ impl Succession {
         if let Some(rival) = self.rival(step)
             && rival.claim.kind.is_active()
         {
-            // An agent that was still renewing stops when the Lease expires.
+            // An agent that was still renewing stops when the Lease expires. If a node answers all the same, the
+            // agent has begun to keep the Lease, and that message was lost. A heartbeat may have been lost with it.
             if rival.claim.kind == ClaimKind::Held {
-                return None;
+                return is_answered.then(|| rival.expiry(lease) + HEARTBEAT);
             }
             let may_answer = is_answered
                 || rival.has_lost_agent(step.members)

@@ -6,6 +6,7 @@ mod clients;
 mod faults;
 mod hiccups;
 mod host;
+mod keeping;
 mod large_group;
 mod network;
 mod world;

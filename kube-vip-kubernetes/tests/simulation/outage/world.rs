@@ -84,7 +84,7 @@ pub(super) struct World {
     /// The number of broadcasts, and of checks of the link.
     pub(super) messages: usize,
     pub(super) checks: usize,
-    roster: Vec<(String, Kind)>,
+    pub(super) roster: Vec<(String, Kind)>,
     queue: BTreeMap<(u64, u64), SimEvent>,
     number: u64,
 }
