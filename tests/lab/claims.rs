@@ -15,7 +15,7 @@ use crate::host::Host;
 use crate::observer::listen_until;
 use crate::sys;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An answer or an announcement.
 #[derive(Clone, Copy, Debug)]
