@@ -274,19 +274,19 @@ impl Succession {
     /// server for a whole lease duration, and the holder must have gone without renewals for half
     /// of one.
     ///
-    /// If a move would end the connections of Services, the holder gets longer, and hands over by
-    /// itself (`release_if_outdated`).
+    /// If a move would end connections, the holder gets two durations instead of half of one. It
+    /// normally hands over by itself before that (`release_if_outdated`).
     fn may_depose(&self, step: &mut Step<'_>, holder: &Rival) -> bool {
-        // Only the control plane's Lease has reserves. Its owner's server may be dead.
-        let is_control_plane = step.seat.announces_reserve;
-        if !is_control_plane && !holder.failover_delay().is_zero() {
-            return false;
-        }
-
         let lease = self.candidate.timing.lease;
+
+        // Reserves are announced for a VIP that leads to its owner's own API server, which may be dead.
+        let may_serve_dead_server = step.seat.announces_reserve;
+        let is_costly = !holder.failover_delay().is_zero() && !may_serve_dead_server;
+        let patience = if is_costly { 2 * lease } else { lease / 2 };
+
         holder.claim.kind == ClaimKind::Kept
             && self.api_since.is_some_and(|since| step.reached_or_wake_at(since + lease))
-            && step.reached_or_wake_at(holder.since + lease / 2)
+            && step.reached_or_wake_at(holder.since + patience)
     }
 
     /// Whether this host may attempt a takeover based on the agents' messages alone. They must
@@ -606,7 +606,7 @@ impl Succession {
             && rival.claim.kind.is_active()
         {
             // An agent that was still renewing stops when the Lease expires. If a node answers all the same, the
-            // agent has begun to keep the Lease, and that message was lost. A heartbeat may have been lost with it.
+            // agent may have begun to keep the Lease. Its announcement and one heartbeat may have been lost.
             if rival.claim.kind == ClaimKind::Held {
                 return is_answered.then(|| rival.expiry(lease) + HEARTBEAT);
             }

@@ -2,6 +2,7 @@
 
 use super::faults::Fault::{ApiCut, ApiDown};
 use super::faults::{ensure, set};
+use super::host::Kind;
 use super::network::Network;
 use super::world::World;
 use super::{Run, check, expect_overlap_within};
@@ -86,6 +87,21 @@ fn costly_owner_without_api(run: Run) -> Result<(), String> {
     expect_overlap_within(&world, 0)
 }
 
+/// The owner does not hear that the other agent has the API server, so it never hands over by itself.
+fn costly_owner_that_never_releases(run: Run) -> Result<(), String> {
+    let network = Network { is_proxied: true, ..Network::default() };
+    let mut world = run.start(&[Kind::Current; 2], network);
+    let owner = world.clients.owner.ok_or("no owner")?;
+    let other = 1 - owner;
+
+    set(&mut world, ApiCut, owner, true);
+    world.network.cuts.insert((other, owner));
+    world.run_for(40 * SECOND);
+
+    let holder = world.lease.as_ref().map(|(_, record)| &record.holder);
+    ensure(holder == Some(&world.hosts[other].name), || format!("the Lease names {holder:?}"))
+}
+
 #[test]
 fn an_owner_extends_its_term_only_after_it_has_said_so() {
     check(freeze_before_announcing);
@@ -99,4 +115,9 @@ fn a_successor_waits_for_a_frozen_owner_that_still_answers() {
 #[test]
 fn an_owner_whose_move_ends_connections_hands_over_by_itself() {
     check(costly_owner_without_api);
+}
+
+#[test]
+fn an_owner_that_does_not_hand_over_loses_its_lease_all_the_same() {
+    check(costly_owner_that_never_releases);
 }
