@@ -48,7 +48,7 @@ fn freeze_before_announcing(run: Run) -> Result<(), String> {
     expect_one_successor(&mut world, owner)
 }
 
-/// The announcement and its repetitions are lost within 200 ms, and the agent freezes before its next heartbeat.
+/// All of the owner's messages are lost from its announcement on, and its agent freezes once it has extended its term.
 fn freeze_after_lost_announcement(run: Run) -> Result<(), String> {
     let mut world = run.start(&run.agents(), Network { is_proxied: true, ..Network::default() });
     let owner = world.clients.owner.ok_or("no owner")?;
@@ -57,10 +57,8 @@ fn freeze_after_lost_announcement(run: Run) -> Result<(), String> {
     run_until_kept(&mut world, owner, |world| {
         let host = &world.hosts[owner];
         let left = host.fence.saturating_sub(host.clock.now(world.time).boot);
-        if (10_550..10_750).contains(&left.as_millis()) {
+        if left.as_millis() < 10_750 {
             world.network.cuts.extend((0..world.hosts.len()).map(|other| (owner, other)));
-        } else {
-            world.network.cuts.clear();
         }
     });
     expect_one_successor(&mut world, owner)
