@@ -10,6 +10,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval, sleep_until};
 
 use super::conflict_detection::ConflictDetector;
+use super::kubernetes::Cluster;
 use super::shutdown::ShutdownMode;
 use super::signals::Signals;
 use super::state::Agent;
@@ -207,6 +208,10 @@ impl Agent {
 
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
+        // The next tick acts on these, when the plan has caught up with them.
+        if let Some(services) = state.cluster.as_ref().and_then(Cluster::services) {
+            state.drivers.conntrack.update_services(services);
+        }
 
         let connections = state.connections.for_report();
         let events = self

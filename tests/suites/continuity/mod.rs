@@ -103,6 +103,7 @@ fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
         &[("vip_maxflows", "500000")],
         &[
             ("a larger flow table", records::configured_capacity),
+            ("datagrams before the status", removals::datagrams_before_the_status),
             ("abandoned connections", records::abandoned_connections),
             ("one socket for many VIPs", records::one_socket_for_many_vips),
             ("a Pod with sessions reloads", affinity::refusing_pod),

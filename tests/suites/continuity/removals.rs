@@ -9,7 +9,7 @@ use lab::clients::Clients;
 use lab::{Attempt, Services, ask_by_datagram, eventually};
 use serde_json::json;
 
-use super::{SETTLE_TIME, TIMEOUT, WEB, expect_served, patch, serve_on_all_nodes, web};
+use super::{SETTLE_TIME, TIMEOUT, WEB, expect_served, other_node, patch, serve_on_all_nodes, web};
 
 const PATH: &str = "/api/v1/namespaces/default/services/web";
 
@@ -55,6 +55,35 @@ pub(super) fn returning_address(cluster: &mut Services) -> Result<()> {
 
     patch(cluster, &json!({ "spec": { "type": "LoadBalancer" } }))?;
     expect_session_at(cluster, target, &new_pod)
+}
+
+/// A Pod sends before its Service has an address, from a node that neither owns the address nor has an endpoint.
+pub(super) fn datagrams_before_the_status(cluster: &mut Services) -> Result<()> {
+    let owner = serve_on_all_nodes(cluster)?;
+    let other = other_node(&owner);
+    cluster.end_pods(other)?;
+    cluster.run_pod(other, "client")?;
+    let client = cluster.pods().last().context("no Pod")?.host();
+    let targets = web().map(|address| SocketAddr::new(address, 80));
+
+    // kube-proxy cleans up after the change of endpoints, and then no more.
+    patch(cluster, &json!({ "spec": { "type": "ClusterIP" } }))?;
+    sleep(SETTLE_TIME);
+    for target in targets {
+        ensure!(ask_by_datagram(client, target, SESSION_PORT).is_err(), "{target} still answers");
+    }
+
+    // A reply before kube-proxy has its rules would exempt the flow from them.
+    let spec = json!({ "type": "LoadBalancer", "externalTrafficPolicy": "Local" });
+    patch(cluster, &json!({ "spec": spec }))?;
+    cluster.expect_ingress("web", &WEB)?;
+    sleep(SETTLE_TIME);
+
+    for target in targets {
+        // Each attempt refreshes the conntrack entry, so a stale one does not expire.
+        eventually(TIMEOUT, "an answer", || ask_by_datagram(client, target, SESSION_PORT))?;
+    }
+    Ok(())
 }
 
 /// Sends from one port until `pod` answers. Each attempt refreshes the conntrack entry, so a stale one does not expire.

@@ -8,6 +8,7 @@ use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::lease;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::Allocator;
+use kube_vip_kubernetes::services::Services;
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
@@ -40,6 +41,7 @@ pub(crate) struct Cluster {
     /// The agents that share Leases with this one, once the election has started.
     pub(crate) group: Option<AgentGroup>,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
+    services: Option<watch::Receiver<Option<Services>>>,
     pub(crate) allocator: Option<Allocator>,
     pools: Option<PoolInputs>,
 }
@@ -95,7 +97,7 @@ pub(crate) async fn join(
         watches: pool_watches,
     };
     let allocator = pools::allocator(&manager, &server, inputs).await?;
-    let reporter = Reporter::start(&manager, &server, confirmed_services);
+    let reporter = Reporter::start(&manager, &server, confirmed_services.clone());
 
     let keep_on_exit = manager.keeps_data_plane;
     let cluster = Cluster {
@@ -107,6 +109,7 @@ pub(crate) async fn join(
         publisher,
         group: None,
         nodes: watches.nodes,
+        services: confirmed_services,
         allocator,
         pools,
     };
@@ -201,6 +204,11 @@ impl Cluster {
             publisher: &self.publisher,
             pools: self.pools.as_ref(),
         }
+    }
+
+    /// The Services that the API server has confirmed; `None` before that, or if this agent serves none.
+    pub(in crate::agent) fn services(&self) -> Option<Services> {
+        self.services.as_ref()?.borrow().clone()
     }
 
     /// Starts exchanging messages with the other agents, so that VIPs keep an owner while the API server is down.

@@ -4,24 +4,24 @@
 //! as long as its client keeps sending. Likewise, a UDP flow from an earlier time with the same address stays with a
 //! Pod that may be long gone.
 
+mod published;
+mod schedule;
+mod sweeps;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use kube_vip_kubernetes::services::Services;
 use tokio::task::{JoinHandle, block_in_place, spawn_blocking};
 use tokio::time::Instant;
-use tracing::warn;
 
+use self::published::newly_published_udp_ports;
+use self::schedule::Schedule;
 use super::{Driver, Outcome, Step, Transition, done};
-use crate::config::{Protocol, ServicePorts};
-use crate::linux::netfilter::{self, Filter};
-use crate::plan::Desired;
-
-/// The proxy's rules follow the Service's status, so a new port's entries are deleted at these ages, in seconds.
-const SWEEP_AGES: [u32; 6] = [1, 2, 3, 4, 6, 10];
-
-/// The age of a port that has just come to the proxy.
-const INITIAL_AGE: u32 = 0;
+use crate::config::{NatSource, Protocol, ServicePorts};
+use crate::linux::netfilter;
+use crate::plan::{DataPlane, Desired};
 
 /// A new UDP port that has no endpoints within this time is left to the proxy, which cleans up when it gets some.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -36,8 +36,12 @@ const RETURN_TIME: Duration = Duration::from_secs(15);
 pub(crate) struct Conntrack {
     /// The current Service ports; `None` before the first plan.
     ports: Option<ServicePorts>,
-    /// The ports that have recently come to this host's proxy, each with its age in seconds.
-    newly_proxied_ports: BTreeMap<SocketAddr, u32>,
+    /// The Services as last seen, for their statuses; `None` until they are listed.
+    services: Option<Services>,
+    /// The ports that have recently come to this host's proxy.
+    newly_proxied_ports: Schedule,
+    /// The UDP ports that have recently entered a Service's status.
+    newly_published_ports: Schedule,
     /// When each new UDP port of a Service appeared, until its entries are compared with its endpoints.
     unchecked_udp_ports: BTreeMap<SocketAddr, Instant>,
     /// When each TCP port has left the proxy.
@@ -60,9 +64,10 @@ impl Driver for Conntrack {
         // An entry without NAT would keep its client from being translated by the proxy's rules.
         let handed_over = ports_handed_to_proxy(transition);
         if !handed_over.is_empty() {
-            block_in_place(|| delete_untranslated(&handed_over));
-            self.newly_proxied_ports
-                .extend(handed_over.into_iter().map(|port| (port, INITIAL_AGE)));
+            block_in_place(|| sweeps::delete_untranslated(&handed_over));
+        }
+        for port in handed_over {
+            self.newly_proxied_ports.add(port);
         }
 
         for held in transition.from.addresses.difference(&transition.to.addresses) {
@@ -82,28 +87,24 @@ impl Driver for Conntrack {
 
     /// Runs once a second, and starts at most one sweep of the conntrack table in the background.
     ///
-    /// Ports that have recently come to the service proxy are swept several times, at the ages in [`SWEEP_AGES`]. New
-    /// UDP ports are swept once. So are the ports that have left the proxy, when no other sweep is due.
-    fn tick(&mut self, _: &Desired) -> Step<'_> {
+    /// Ports that have recently come to the service proxy are swept several times. New UDP ports are compared with their
+    /// endpoints once. The ports that have left the proxy are swept once, when no other sweep is due.
+    fn tick(&mut self, desired: &Desired) -> Step<'_> {
         // A host that regains an address after this time counts as a new owner.
         self.released_addresses.retain(|_, time| time.elapsed() < RETURN_TIME);
         if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
             return done();
         }
 
-        for age in self.newly_proxied_ports.values_mut() {
-            *age += 1;
-        }
-        let mut proxied_ports = BTreeSet::new();
-        if self.newly_proxied_ports.values().any(|age| SWEEP_AGES.contains(age)) {
-            proxied_ports.extend(self.newly_proxied_ports.keys());
-        }
-
+        let proxied_ports = self.newly_proxied_ports.advance();
+        let mut published_ports = self.newly_published_ports.advance();
+        published_ports.retain(|port| self.loses_untranslated_flows(*port, &desired.dataplane));
         let endpoints = self.take_endpoints_of_unchecked_ports();
-        if !proxied_ports.is_empty() || !endpoints.is_empty() {
+        if !proxied_ports.is_empty() || !published_ports.is_empty() || !endpoints.is_empty() {
             self.sweep = Some(spawn_blocking(move || {
-                delete_flows_to_former_pods(&endpoints);
-                delete_untranslated(&proxied_ports);
+                sweeps::delete_flows_to_former_pods(&endpoints);
+                sweeps::delete_untranslated(&proxied_ports);
+                sweeps::delete_unanswered_datagrams(&published_ports);
             }));
         } else {
             let due = self
@@ -111,13 +112,10 @@ impl Driver for Conntrack {
                 .extract_if(.., |_, time| time.elapsed() >= HANDSHAKE_TIME);
             let ports: BTreeSet<_> = due.map(|(port, _)| port).collect();
             if !ports.is_empty() {
-                self.sweep = Some(spawn_blocking(move || delete_unanswered(&ports)));
+                self.sweep = Some(spawn_blocking(move || sweeps::delete_unanswered_syns(&ports)));
             }
         }
 
-        // Forget the ports that have had their last sweep.
-        self.newly_proxied_ports
-            .retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
         self.unchecked_udp_ports.retain(|_, time| time.elapsed() < ENDPOINTS_TIMEOUT);
         done()
     }
@@ -127,6 +125,41 @@ impl Conntrack {
     /// Takes note of a change of endpoints that was applied without a new plan.
     pub(crate) fn update_endpoints(&mut self, ports: &ServicePorts) {
         self.ports = Some(ports.clone());
+    }
+
+    /// Takes note of the Services' statuses. The service proxy starts to serve an address when it appears there, but
+    /// deletes no conntrack entries at that point.
+    pub(crate) fn update_services(&mut self, services: Services) {
+        let is_first_list = self.services.is_none();
+        let before = self.services.take().unwrap_or_default();
+
+        for port in newly_published_udp_ports(&before, &services) {
+            self.newly_published_ports.add(port);
+            // The ports of the first list are new only to this process.
+            if !is_first_list {
+                self.unchecked_udp_ports.insert(port, Instant::now());
+            }
+        }
+        self.services = Some(services);
+    }
+
+    /// Whether the datagrams to a UDP port end on this host unless the service proxy translates them. Other hosts pass
+    /// them on to the address's owner.
+    fn loses_untranslated_flows(&self, port: SocketAddr, dataplane: &DataPlane) -> bool {
+        let Some(ports) = &self.ports else { return false };
+        let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
+            return false;
+        };
+        if dataplane.vips.get(&port.ip()).is_some_and(|vip| vip.held) {
+            return true;
+        }
+
+        // With policy Local, kube-proxy drops them on a node without an endpoint.
+        let is_policy_local = balancer.nat_source == NatSource::Nobody;
+        let this_node = dataplane.local().map(|(name, _)| name.as_str());
+        let has_local_endpoint =
+            balancer.serving_endpoints().any(|backend| backend.node.as_deref() == this_node);
+        is_policy_local && !has_local_endpoint
     }
 
     /// Returns the endpoints of each new UDP port that has any, and counts those ports as checked. The others wait,
@@ -241,14 +274,14 @@ impl Conntrack {
                 self.unchecked_udp_ports.insert(port, Instant::now());
             }
             if is_proxied(transition, port) {
-                self.newly_proxied_ports.insert(port, INITIAL_AGE);
+                self.newly_proxied_ports.add(port);
             }
         }
 
         // An untranslated flow of this node's Pods has worked through the former owner, and would now be refused.
         for port in udp_ports_taken_over(transition) {
             if may_have_local_flows || is_proxied(transition, port) {
-                self.newly_proxied_ports.insert(port, INITIAL_AGE);
+                self.newly_proxied_ports.add(port);
             }
         }
     }
@@ -295,61 +328,4 @@ fn ports_handed_to_proxy(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
         }
     }
     ports
-}
-
-/// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.
-fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
-    if ports.is_empty() {
-        return;
-    }
-
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
-            let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
-            let is_untranslated = flow.server == flow.target;
-            !is_open && is_untranslated && ports.contains(&flow.target)
-        })
-    });
-    if let Err(error) = result {
-        warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
-    }
-}
-
-/// Deletes the UDP entries that lead from one of these ports to a Pod that is not among its endpoints.
-///
-/// kube-proxy does the same, but only when endpoints change (`ConntrackCleanupRequired`). It thus misses an address
-/// that enters the Service's status afterwards.
-fn delete_flows_to_former_pods(endpoints_by_port: &BTreeMap<SocketAddr, BTreeSet<SocketAddr>>) {
-    if endpoints_by_port.is_empty() {
-        return;
-    }
-
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            let Some(endpoints) = endpoints_by_port.get(&flow.target) else { return false };
-            let is_translated = flow.server != flow.target;
-            flow.protocol == Protocol::Udp as u8
-                && is_translated
-                && !endpoints.contains(&flow.server)
-        })
-    });
-    if let Err(error) = result {
-        warn!(%error, "failed to delete the conntrack entries of former Pods; a UDP client that keeps its source port may get no answer");
-    }
-}
-
-/// Deletes the entries of TCP connections to `ports` that have seen no reply.
-///
-/// The service proxy may have sent such a SYN to a Pod on a dead node. The entry would last two minutes, and send any
-/// new connection from the same client port to that Pod if the proxy handles the port again.
-fn delete_unanswered(ports: &BTreeSet<SocketAddr>) {
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            flow.protocol == Protocol::Tcp as u8 && !flow.is_replied && ports.contains(&flow.target)
-        })
-    });
-    if let Err(error) = result {
-        warn!(%error, "failed to delete the conntrack entries of unanswered connections");
-    }
 }

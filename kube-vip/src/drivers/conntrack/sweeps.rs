@@ -1,0 +1,90 @@
+//! Deletes one kind of stale conntrack entry per function. Each reads the whole table, and blocks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use tracing::warn;
+
+use crate::config::Protocol;
+use crate::linux::netfilter::Filter;
+
+/// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.
+pub(super) fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
+    if ports.is_empty() {
+        return;
+    }
+
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
+            let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
+            let is_untranslated = flow.server == flow.target;
+            !is_open && is_untranslated && ports.contains(&flow.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
+    }
+}
+
+/// Deletes the UDP entries to `ports` that have neither destination NAT nor a reply.
+///
+/// The service proxy's filter rules see such a flow as new for as long as its client keeps sending.
+pub(super) fn delete_unanswered_datagrams(ports: &BTreeSet<SocketAddr>) {
+    if ports.is_empty() {
+        return;
+    }
+
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            let is_untranslated = flow.server == flow.target;
+            flow.protocol == Protocol::Udp as u8
+                && is_untranslated
+                && !flow.is_replied
+                && ports.contains(&flow.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete the conntrack entries of unanswered datagrams; a UDP client that keeps its source port may get no answer");
+    }
+}
+
+/// Deletes the UDP entries that lead from one of these ports to a Pod that is not among its endpoints.
+///
+/// kube-proxy does the same, but only when endpoints change (`ConntrackCleanupRequired`). It thus misses an address
+/// that enters the Service's status afterwards.
+pub(super) fn delete_flows_to_former_pods(
+    endpoints_by_port: &BTreeMap<SocketAddr, BTreeSet<SocketAddr>>,
+) {
+    if endpoints_by_port.is_empty() {
+        return;
+    }
+
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            let Some(endpoints) = endpoints_by_port.get(&flow.target) else { return false };
+            let is_translated = flow.server != flow.target;
+            flow.protocol == Protocol::Udp as u8
+                && is_translated
+                && !endpoints.contains(&flow.server)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete the conntrack entries of former Pods; a UDP client that keeps its source port may get no answer");
+    }
+}
+
+/// Deletes the entries of TCP connections to `ports` that have seen no reply.
+///
+/// The service proxy may have sent such a SYN to a Pod on a dead node. The entry would last two minutes, and send any
+/// new connection from the same client port to that Pod if the proxy handles the port again.
+pub(super) fn delete_unanswered_syns(ports: &BTreeSet<SocketAddr>) {
+    let result = Filter::open().and_then(|filter| {
+        filter.delete_connections(|flow| {
+            flow.protocol == Protocol::Tcp as u8 && !flow.is_replied && ports.contains(&flow.target)
+        })
+    });
+    if let Err(error) = result {
+        warn!(%error, "failed to delete the conntrack entries of unanswered connections");
+    }
+}
