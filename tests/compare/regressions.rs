@@ -102,7 +102,10 @@ fn with_a_lease_for_each_service() -> Result<()> {
              7.9 set announce-only=true; 12 scale 2",
             // An edit of the Lease's name does not delay a failover.
             "link/v6 n2/v6; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 0.5 start n1/a blue; \
-             3+4.5 set leaseName=renamed; 18 set label=changed; 6+5.4 reboot n2",
+             3+4.5 set leaseName=renamed; 18 set label=changed; 5.2+2 cut-api n2; 6+5.4 reboot n2",
+            // Nor does one that the owner has not seen before it dies.
+            "link/v4; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 0.5 start n1/a blue; \
+             5.5 set leaseName=renamed; 18 set label=changed; 5.2+2 cut-api n2; 6+5.4 reboot n2",
             // A Pod's UDP flow leaves a former target port, although the new Service's status is late.
             "pod-n1/v6; 0 start n2/a blue; 0 set externalTrafficPolicy=Local; 1+2.5 set targetPort=closed; \
              2.5+1.4 set deleted=true; 18 set label=changed; 3.8+5 freeze-agent n2",

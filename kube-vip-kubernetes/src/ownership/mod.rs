@@ -16,5 +16,5 @@ pub use api::{ANNOTATION, RegistryApi};
 pub use claimer::{Api, ApiError, Claimer, Legacy, Outcome};
 pub use registry::REGISTRY;
 #[doc(hidden)]
-pub use registry::{claimed_by_others, claims};
+pub use registry::{claims, claims_of_others};
 pub use state::{Kernel, Ownership, Shared};

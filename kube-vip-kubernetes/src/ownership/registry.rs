@@ -74,21 +74,18 @@ pub fn claims(annotations: &BTreeMap<String, String>) -> Vec<Claim> {
     claims
 }
 
-/// The addresses that agents other than `claimant` may answer for, according to the annotations of a registry.
-pub fn claimed_by_others(
-    annotations: &BTreeMap<String, String>,
-    claimant: &str,
-) -> BTreeSet<IpAddr> {
-    let Some(text) = annotations.get(ANNOTATION) else { return BTreeSet::new() };
-    let own_name = written_name(claimant);
+/// The entries under which agents other than `own_claimant` may answer, in the annotations of a registry.
+pub fn claims_of_others(annotations: &BTreeMap<String, String>, own_claimant: &str) -> Vec<Claim> {
+    let Some(text) = annotations.get(ANNOTATION) else { return Vec::new() };
+    let own_name = written_name(own_claimant);
 
-    let mut addresses = BTreeSet::new();
-    for entry in Registry::parse(text).entries {
-        if entry.claimant.is_some_and(|name| name != own_name) {
-            addresses.extend(entry.addresses);
+    let mut claims = Vec::new();
+    for Entry { lease, addresses, uid, epoch, claimant, .. } in Registry::parse(text).entries {
+        if claimant.is_some_and(|name| name != own_name) {
+            claims.push(Claim { lease, addresses, uid, epoch });
         }
     }
-    addresses
+    claims
 }
 
 /// A claimant's name as it stands in the registry, where it must fit on one line.

@@ -1,6 +1,6 @@
 //! Connects [`kube_vip_kubernetes::ownership`] to the configuration, the electors and the fence, and runs its claimer.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -10,15 +10,17 @@ use std::time::Duration;
 use kube_vip_base::CowMap;
 use kube_vip_kubernetes::lease::{self, LeaseName, Settings, Snapshot};
 use kube_vip_kubernetes::ownership::{
-    ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared, claimed_by_others,
+    ANNOTATION, Claimer, Kernel, Outcome, REGISTRY, RegistryApi, Shared, claims_of_others,
 };
 use kube_vip_kubernetes::services::Services;
 use kube_vip_kubernetes::store::{Entries, Store};
+use kube_vip_kubernetes::survey::Claim;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
+use super::candidacy::Key;
 use super::departures::Departures;
 use super::group::AgentGroup;
 use super::legacy::LegacyOwners;
@@ -72,6 +74,8 @@ type Recorded = watch::Receiver<Option<Option<Entries>>>;
 pub(super) struct Registry {
     pub(super) ownership: Shared<Fence>,
     pub(super) departures: Departures,
+    /// The last call of [`Self::leases_awaiting_handover`] has found any.
+    awaits_handover: bool,
     node: Arc<str>,
     claimant: String,
     lease_duration: Duration,
@@ -115,6 +119,7 @@ impl Registry {
         Self {
             ownership,
             departures: Departures::default(),
+            awaits_handover: false,
             node: main.name.as_str().into(),
             claimant,
             lease_duration: main.timing.lease,
@@ -162,11 +167,43 @@ impl Registry {
             return;
         }
 
-        let claimed = match &*self.recorded.borrow_and_update() {
-            Some(Some(Entries(annotations))) => claimed_by_others(annotations, &self.claimant),
-            Some(None) | None => BTreeSet::new(),
-        };
+        let claimed = self.peer_claims().into_iter().flat_map(|claim| claim.addresses).collect();
         self.departures.update(&claimed, Instant::now());
+    }
+
+    /// Returns those of the `unused` Leases under which a peer still claims an address that has moved to another Lease.
+    ///
+    /// If that peer dies, the address is free only once its old Lease is taken over or has expired.
+    pub(super) fn leases_awaiting_handover<'a>(
+        &mut self,
+        unused: impl Iterator<Item = &'a Key>,
+    ) -> Vec<Key> {
+        let mut keys_by_name = BTreeMap::new();
+        for key in unused {
+            keys_by_name.insert(key.clone().unwrap_or_else(|| self.main_lease.clone()), key);
+        }
+
+        let mut awaited = Vec::new();
+        if !keys_by_name.is_empty() {
+            for Claim { lease, addresses, .. } in self.peer_claims() {
+                if let Some(&key) = keys_by_name.get(&lease)
+                    && addresses.iter().any(|address| self.vips.contains(address))
+                {
+                    awaited.push(key.clone());
+                }
+            }
+        }
+
+        self.awaits_handover = !awaited.is_empty();
+        awaited
+    }
+
+    /// The other agents' entries in the registry, as last seen.
+    fn peer_claims(&mut self) -> Vec<Claim> {
+        match &*self.recorded.borrow_and_update() {
+            Some(Some(Entries(annotations))) => claims_of_others(annotations, &self.claimant),
+            Some(None) | None => Vec::new(),
+        }
     }
 
     /// Creates the handle through which the election of `lease` reports its ownership to the address registry. `None`
@@ -190,11 +227,12 @@ impl Registry {
         self.notice.borrow().clone()
     }
 
-    /// Waits until the grants, the notice or the departures may have changed. Cancel safe.
+    /// Waits until the grants, the notice or an awaited claim of a peer may have changed. Cancel safe.
     pub(super) async fn changed(&mut self) {
+        let awaits_peer = self.awaits_handover || !self.departures.is_empty();
         tokio::select! {
             Ok(()) = self.notice.changed() => {}
-            Ok(()) = self.recorded.changed(), if !self.departures.is_empty() => {}
+            Ok(()) = self.recorded.changed(), if awaits_peer => {}
             else => std::future::pending().await,
         }
     }

@@ -233,7 +233,7 @@ impl Candidates {
 
     /// The Leases for which this host must campaign: those that have VIPs or DHCP clients, all shards, and those that
     /// the address registry needs. `None` is the main Lease.
-    fn wanted_leases(&self, config: &Config) -> BTreeSet<Key> {
+    fn wanted_leases(&mut self, config: &Config) -> BTreeSet<Key> {
         let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
         if self.candidacy.always {
             wanted.insert(None);
@@ -246,6 +246,12 @@ impl Candidates {
         }
         if let Some(registry) = &self.registry {
             wanted.extend(registry.ownership.lock().leases().map(|lease| self.key(lease)));
+        }
+
+        if let Some(registry) = &mut self.registry {
+            let unused = self.candidates.keys().filter(|lease| !wanted.contains(lease));
+            let awaited = registry.leases_awaiting_handover(unused);
+            wanted.extend(awaited);
         }
 
         // Another load balancer may need the Services' usual Leases for itself.
