@@ -30,12 +30,15 @@ fn sessions_outlive_silent_nodes_and_absent_agents() -> Result<()> {
 
 #[test]
 fn a_rebooted_node_resets_no_connection_of_another() -> Result<()> {
-    // Without its agent, n3 reports no stray, so its connections are looked for on n2 first.
     replay_all(
         Mode::Tc,
         &[
+            // Without its agent, n3 reports no stray, so its connections are looked for on n2 first.
             "routed/v4; 0 start n3/b blue; 2.6 start n2/host blue; 9.5+2.5 unready n3/b; 2.8+6 reboot n2; \
            5+9 freeze-agent n3",
+            // n2 succeeds a silent owner, and has never seen a Pod of the Service.
+            "link/v4 routed/v4; 0 start n1/a blue; 1.5 set selector=green; \
+             1+1 reboot n2; 1+17 drain n3; 13+4 silence n1",
         ],
     )
 }

@@ -34,7 +34,7 @@ const UDP_SCAN_DELAY_FACTOR: u32 = 50;
 /// Every host of a routed VIP has an owner's part. This many are told of each UDP session in advance.
 const MAX_ENTRY_HOSTS: usize = 16;
 
-/// Any peer can get a slot while this host is silent, so all are told of its UDP sessions within these limits. More
+/// Any peer can get a slot or a VIP while this host is silent, so all are told of its flows within these limits. More
 /// reports would fill the peers' tables, and more peers would keep too many connections open.
 const MAX_REPORTS_TO_ALL: usize = 131_072;
 const MAX_PEERS_TO_TELL: usize = 64;
@@ -251,16 +251,30 @@ impl<'a> HostLookup<'a> {
     /// Returns the peers that may receive the packets of a TCP connection that lives on this host, and so must be told
     /// to forward them here. `is_proxied` means that the service proxy (kube-proxy) handles the connection.
     fn peers_to_tell_of_connection(&mut self, flow: &Flow, is_proxied: bool) -> Vec<Symbol> {
+        if is_proxied {
+            return self.present_receivers(flow);
+        }
+
+        // Routers may send a routed VIP's packets to any host. Once the port is left to the service proxies, each host
+        // serves what it receives itself, so all must know the connections that kube-vip had balanced before.
         let entry = flow.port().and_then(|port| self.snapshot.frontends.get(&port));
         let is_served_by_every_proxy =
             entry.is_some_and(|entry| entry.frontend.delegated.is_some() && entry.frontend.routed);
 
-        // Routers may send a routed VIP's packets to any host. Once the port is left to the service proxies, each host
-        // serves what it receives itself, so all must know the connections that kube-vip had balanced before.
-        if is_served_by_every_proxy && !is_proxied {
+        // Any peer can become the owner while this host is silent. One that has rebooted has no slot history either.
+        let concerns_future_owners =
+            self.snapshot.nodes.len() <= MAX_PEERS_TO_TELL && self.stays_where_it_arrives(flow);
+
+        if is_served_by_every_proxy || concerns_future_owners {
             return self.snapshot.nodes.keys().map(Symbol::from).collect();
         }
         self.present_receivers(flow)
+    }
+
+    /// Whether the table selects no host with an agent for a flow, as when its port has no backends.
+    fn stays_where_it_arrives(&mut self, flow: &Flow) -> bool {
+        let Some((node, _)) = self.selected_node(flow) else { return false };
+        node != THIS_NODE && !self.names.contains_key(&node)
     }
 
     /// The peers that receive a flow's packets now, or would if this host failed.
