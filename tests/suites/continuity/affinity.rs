@@ -6,7 +6,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use lab::{Attempt, Burst, Services};
+use lab::{Attempt, Burst, Connection, Services};
 use serde_json::json;
 
 use super::silence::silence;
@@ -88,6 +88,26 @@ pub(super) fn refusing_pod(cluster: &mut Services) -> Result<()> {
 
     cluster.set_listening(&pod, true)?;
     expect_pod(cluster, &pod).context("after a reload")
+}
+
+pub(super) fn closed_connection_to_former_pod(cluster: &mut Services) -> Result<()> {
+    let SinglePod { owner, pod: first_pod, .. } = serve_single_pod(cluster)?;
+    patch(cluster, &json!({ "spec": { "sessionAffinity": "ClientIP" } }))?;
+    sleep(SETTLE_TIME);
+    let mut connection = Connection::open(cluster.client.host(), (web()[0], 80).into())?;
+    connection.who()?;
+
+    let second_pod = cluster.run_pod(&owner, "web")?;
+    cluster.set_ready(&first_pod, false)?;
+    sleep(SETTLE_TIME);
+    expect_pod(cluster, &second_pod)?;
+    sleep(SETTLE_TIME);
+
+    cluster.set_ready(&first_pod, true)?;
+    sleep(SETTLE_TIME);
+    drop(connection);
+    sleep(SETTLE_TIME);
+    expect_pod(cluster, &second_pod).context("after the older connection has closed")
 }
 
 pub(super) fn single_datagrams(cluster: &mut Services) -> Result<()> {

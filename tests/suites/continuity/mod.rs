@@ -107,6 +107,7 @@ fn sessions_and_records_last_as_under_kube_proxy() -> Result<()> {
             ("abandoned connections", records::abandoned_connections),
             ("one socket for many VIPs", records::one_socket_for_many_vips),
             ("a Pod with sessions reloads", affinity::refusing_pod),
+            ("a former Pod's connection closes", affinity::closed_connection_to_former_pod),
             ("session affinity for single datagrams", affinity::single_datagrams),
             ("the only Pod's node is dead", silence::diagnosis_of_only_pod),
             ("a restart after a reboot", silence::restart_after_reboot_without_api),

@@ -180,33 +180,22 @@ impl Sessions {
         let Some(flow_maps) = self.0.flow_maps.get() else { return Ok(()) };
         let ports = self.ports();
 
-        self.scan_local_flows(flow_maps, &ports)?;
-        self.scan_nat_flows(flow_maps, &ports)?;
+        for is_local in [true, false] {
+            self.scan_flows(flow_maps, &ports, is_local)?;
+        }
         self.scan_half_open_udp(flow_maps, ports)?;
         self.expire();
         Ok(())
     }
 
-    /// Records the sessions of the flows from clients of `ports` to backends on this host.
-    fn scan_local_flows(
+    /// Records the sessions of the flows from clients of `ports`: those to backends on this host if `is_local`, and
+    /// otherwise the NAT flows. Only the former are sent to peers, because the NAT flows themselves are replicated.
+    fn scan_flows(
         &self,
         flow_maps: &Records,
         ports: &BTreeSet<TransportAddr>,
+        is_local: bool,
     ) -> Result<(), SysError> {
-        let is_local = true;
-        let sessions = read_sessions(flow_maps, ports, is_local)?;
-        self.note(sessions, is_local);
-        Ok(())
-    }
-
-    /// Records the sessions of the NAT flows, which lead from clients of `ports` to backends on other hosts.
-    fn scan_nat_flows(
-        &self,
-        flow_maps: &Records,
-        ports: &BTreeSet<TransportAddr>,
-    ) -> Result<(), SysError> {
-        // Only local sessions are sent to peers. These need not be, because the NAT flows themselves are replicated.
-        let is_local = false;
         let mut sessions = read_sessions(flow_maps, ports, is_local)?;
         self.table_state().remove_superseded(&mut sessions);
         self.note(sessions, is_local);
@@ -345,15 +334,15 @@ impl SessionTable {
         ports.take_while(move |((address, ..), _)| *address == vip)
     }
 
-    /// Keeps only the NAT sessions that may replace what is known about their client. An unknown client's session is
+    /// Keeps only the `found` sessions that may replace what is known about their client. An unknown client's session is
     /// always kept. A known client must stay with its last backend while that serves, and may only move to a backend
     /// that serves.
     ///
-    /// The timestamps cannot decide this: a NAT flow has the time of its last packet instead of its start, so a busy
-    /// old connection would seem newer than the client's latest one.
-    fn remove_superseded(&self, nat_sessions: &mut Vec<Session>) {
+    /// The timestamps cannot decide this: a NAT or UDP flow has the time of its last packet, and a closed connection
+    /// that of its end. An old flow would thus seem newer than the client's latest one.
+    fn remove_superseded(&self, found: &mut Vec<Session>) {
         let mut serving_by_port = BTreeMap::new();
-        nat_sessions.retain(|session| {
+        found.retain(|session| {
             let Some(clients) = self.frontends.get(&session.port) else { return true };
             let Some(last) = clients.last_connections.get(&session.client) else { return true };
 
