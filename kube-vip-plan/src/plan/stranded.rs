@@ -8,8 +8,8 @@ use kube_vip_types::services::Name;
 use super::delivery::CALICO_EBPF_DEVICE;
 use super::vips::is_owned;
 use super::{DataPlane, nat, paths, stateful};
-use crate::config::{Forwarding, LoadBalancer, Peer, ServicePorts, TransportAddr};
-use crate::view::View;
+use crate::config::{Forwarding, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
+use crate::view::{Probe, View};
 
 /// The Services with `externalTrafficPolicy: Local` whose address this host owns, but to whose Pods it cannot forward.
 /// Temporary causes, such as an absent agent, do not count.
@@ -37,16 +37,56 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
 /// the service proxy. The election then prefers such a node as the owner.
 pub fn ports_for_election(view: &View) -> ServicePorts {
     let mut ports = view.ports.clone();
-    let Some(obstacles) = Obstacles::of(view) else { return ports };
+    let obstacles = Obstacles::of(view);
+    let has_unanswered_probe = view.uses_ebpf() && view.probes.values().any(is_unanswered);
+    if obstacles.is_none() && !has_unanswered_probe {
+        return ports;
+    }
 
     for (port, balancer) in view.ports.iter() {
-        if obstacles.needs_owner_with_pod(port, balancer) {
+        let is_obstructed = obstacles
+            .as_ref()
+            .is_some_and(|obstacles| obstacles.needs_owner_with_pod(port, balancer));
+        if is_obstructed || (has_unanswered_probe && would_lose_all_clients(view, port, balancer)) {
             let proxied =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };
             ports.insert(*port, Arc::new(proxied));
         }
     }
     ports
+}
+
+/// Whether this host would drop all clients of a port with policy Local, because no node with a Pod runs the eBPF
+/// programs. Without an owner, clients keep sending to the last one, whose service proxy still serves them.
+fn would_lose_all_clients(view: &View, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
+    if !nat::preserves_client_ip(balancer) {
+        return false;
+    }
+
+    // A Service with policy Cluster at the same address works on any owner.
+    let (vip, ..) = *port;
+    let lowest_key = (vip, 0, Protocol::Tcp);
+    let mut ports_at_vip =
+        view.ports.starting_at(&lowest_key).take_while(|((address, ..), _)| *address == vip);
+    if ports_at_vip.any(|(_, other)| !nat::preserves_client_ip(other)) {
+        return false;
+    }
+
+    balancer.serving_endpoints().all(|pod| {
+        let peer = pod.node.as_deref().and_then(|node| view.config.remote_peer(node));
+        peer.is_some_and(|peer| runs_without_programs(view, peer))
+    })
+}
+
+/// A silent peer does not count, because it may return with its connections.
+fn runs_without_programs(view: &View, peer: &Peer) -> bool {
+    let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
+    let is_probed = probes.clone().next().is_some();
+    is_probed && probes.all(is_unanswered) && !view.silent_hosts().contains_key(&peer.id)
+}
+
+fn is_unanswered(probe: &Probe) -> bool {
+    matches!(probe, Probe::Silent | Probe::Left)
 }
 
 pub(super) struct Obstacles<'a> {

@@ -128,6 +128,7 @@ fn connections_outlast_withdrawals_with_service_leases() -> Result<()> {
             ("an unready Pod", withdrawal::unready_pod),
             ("policy Local", withdrawal::local_pod),
             ("a terminating Pod", withdrawal::terminating_local_pod),
+            ("a Pod without programs", restarts::only_local_pod_on_node_without_programs),
             ("a refused Lease", withdrawal::refused_lease),
             ("a new Lease", moves::new_lease),
             ("an older Service joins", moves::older_service_joins),

@@ -231,6 +231,26 @@ pub(super) fn owner_beside_node_without_programs(cluster: &mut Services) -> Resu
     clients.expect_unbroken()
 }
 
+/// As in the step from Go's manifest to eBPF. Needs a Lease for each Service.
+pub(super) fn only_local_pod_on_node_without_programs(cluster: &mut Services) -> Result<()> {
+    let SinglePod { node, .. } = serve_single_pod(cluster)?;
+    patch(cluster, &json!({ "spec": { "externalTrafficPolicy": "Local" } }))?;
+    cluster.agent(&node).stop()?;
+    cluster.agent(&node).cli(&["cleanup", "--all"])?;
+    sleep(2 * SETTLE_TIME);
+
+    // Any other owner would drop all clients.
+    let result = eventually(TIMEOUT, "an address without an owner", || {
+        let responders = lab::responders(cluster.client.host(), web()[0])?;
+        ensure!(responders.is_empty(), "{responders:?} answer");
+        Ok(())
+    });
+
+    cluster.agent(&node).restart()?;
+    result?;
+    expect_served(cluster)
+}
+
 pub(super) fn changes_without_agent(cluster: &mut Services) -> Result<()> {
     let SinglePod { node, .. } = serve_single_pod(cluster)?;
     patch(cluster, &json!({ "spec": { "externalTrafficPolicy": "Local" } }))?;

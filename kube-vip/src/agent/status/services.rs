@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::services::IngressPort;
 
 use super::{Snapshot, routing};
@@ -154,9 +155,14 @@ fn no_local_pod(
         return None;
     }
 
-    let remedy = match service.addresses.first().and_then(|vip| config.tunnel(vip)) {
-        Some(_) => "run a Pod on a node with an agent",
-        None => "set svc_election=true",
+    let address = service.addresses.first();
+    let has_tunnel = address.is_some_and(|vip| config.tunnel(vip).is_some());
+    let own_lease = LeaseName::of_service(&configured.name);
+    let has_own_lease = address.is_some_and(|vip| config.vips.lease(vip) == Some(&own_lease));
+    let remedy = if has_tunnel || has_own_lease {
+        "run a Pod on a node with an agent"
+    } else {
+        "set svc_election=true"
     };
     let text = shared_address(config, &configured.name).unwrap_or_else(|| {
         format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
