@@ -64,25 +64,25 @@ pub(super) fn datagrams_before_the_status(cluster: &mut Services) -> Result<()> 
     cluster.end_pods(other)?;
     cluster.run_pod(other, "client")?;
     let client = cluster.pods().last().context("no Pod")?.host();
-    let targets = web().map(|address| SocketAddr::new(address, 80));
+
+    // These kube-proxies know only the IPv4 Pod range, so with policy Local they drop all IPv6 clients on that node.
+    let target = SocketAddr::new(web()[0], 80);
 
     // kube-proxy cleans up after the change of endpoints, and then no more.
     patch(cluster, &json!({ "spec": { "type": "ClusterIP" } }))?;
     sleep(SETTLE_TIME);
-    for target in targets {
-        ensure!(ask_by_datagram(client, target, SESSION_PORT).is_err(), "{target} still answers");
-    }
+    ensure!(ask_by_datagram(client, target, SESSION_PORT).is_err(), "{target} still answers");
 
-    // A reply before kube-proxy has its rules would exempt the flow from them.
+    // A reply before kube-proxy has its rules would exempt the flow from them. So wait until the datagram has left the
+    // neighbour queue, and send no other until the rules exist.
+    sleep(SETTLE_TIME);
     let spec = json!({ "type": "LoadBalancer", "externalTrafficPolicy": "Local" });
     patch(cluster, &json!({ "spec": spec }))?;
     cluster.expect_ingress("web", &WEB)?;
     sleep(SETTLE_TIME);
 
-    for target in targets {
-        // Each attempt refreshes the conntrack entry, so a stale one does not expire.
-        eventually(TIMEOUT, "an answer", || ask_by_datagram(client, target, SESSION_PORT))?;
-    }
+    // Each attempt refreshes the conntrack entry, so a stale one does not expire.
+    eventually(TIMEOUT, "an answer", || ask_by_datagram(client, target, SESSION_PORT))?;
     Ok(())
 }
 
