@@ -8,6 +8,8 @@ pub mod cadence;
 mod cow_map;
 mod cow_set;
 #[doc(hidden)]
+pub mod ipv6_stages;
+#[doc(hidden)]
 pub mod name_service;
 mod reuse;
 mod symbol;

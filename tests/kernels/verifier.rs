@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, anyhow, ensure};
+use aya::util::KernelVersion;
 use lab::machine::{self, Kernel};
-use lab::verifier::{Figures, first_process, look, look_elsewhere, programs};
+use lab::verifier::{
+    Figures, IPV4_ONLY, first_process, look, look_elsewhere, programs, reachable_without_ipv6,
+};
 
 /// Instructions walked; the kernels' limit is a million.
 const MAX_INSTRUCTIONS: u32 = 650_000;
+const MAX_IPV4_INSTRUCTIONS: u32 = 420_000;
 /// Bytes of stack; the kernels' limit is 512.
 const MAX_STACK: u32 = 480;
 /// Bytes of stack before a tail call; the kernels' limit is 256.
@@ -41,7 +45,8 @@ fn expect_room(object: &[u8], all: &[Figures]) -> Result<()> {
                 wrong.push(format!("{program}, {variant}: {is} {what}, {most} at most"));
             }
         };
-        over("instructions walked", *walked, MAX_INSTRUCTIONS);
+        let budget = if variant == IPV4_ONLY { MAX_IPV4_INSTRUCTIONS } else { MAX_INSTRUCTIONS };
+        over("instructions walked", *walked, budget);
         over("bytes of stack", *stack, MAX_STACK);
         over("bytes of stack before a tail call", *tail, MAX_TAIL_CALL_STACK);
         wrong.extend(refused.iter().map(|why| format!("{program}, {variant}: refused: {why}")));
@@ -89,6 +94,22 @@ fn the_host_kernel_verifies_every_program_with_headroom() -> Result<()> {
     let (object, mut all) = (object()?, Vec::new());
     look(&object, &mut |figures| all.push(figures))?;
     expect_room(&object, &all)
+}
+
+/// An agent without IPv6 links these calls to the IPv4 stages, which must never get an IPv6 packet.
+#[test]
+fn no_ipv6_stage_is_reachable_without_ipv6() -> Result<()> {
+    if KernelVersion::current().map_err(|error| anyhow!("{error}"))? < KernelVersion::new(6, 8, 0) {
+        println!("not checked: this kernel keeps unreachable functions; use Linux 6.8 or later");
+        return Ok(());
+    }
+
+    let reachable = reachable_without_ipv6(&object()?)?;
+    ensure!(reachable.contains("tc_nat4"), "the IPv4 stages were not seen in {reachable:?}");
+
+    let ipv6_stages: Vec<_> = reachable.iter().filter(|name| name.ends_with('6')).collect();
+    ensure!(ipv6_stages.is_empty(), "test `has_v6()` before calling {ipv6_stages:?}");
+    Ok(())
 }
 
 /// Not a test: the first process of a virtual machine.

@@ -107,7 +107,7 @@ fn tagged(ctx: &TcContext) -> Action {
     let network = core::hint::black_box((kind_and_offset >> 8) as usize);
     match kind_and_offset & 0xff {
         slow_path::IPV4 => V4::unusual(ctx, network),
-        slow_path::IPV6 => V6::unusual(ctx, network),
+        slow_path::IPV6 if family::has_v6() => V6::unusual(ctx, network),
         slow_path::DISCOVERY => fence::discovery(reborrow(ctx), network),
         slow_path::ARP => fence::arp(reborrow(ctx), network),
         _ => Action::Next,

@@ -29,7 +29,8 @@ static HAS_IPV6: Global<u8> = Global::new(1);
 
 /// Whether IPv6 is enabled. This is a load-time constant, so the verifier prunes the disabled code.
 ///
-/// That saves load time from Linux 6.8; older kernels also verify unreachable functions.
+/// Every path to a global function for IPv6 must test this. Without IPv6, the agent links such a call to the function's
+/// IPv4 twin (`kube-vip-base/src/ipv6_stages.rs`).
 #[inline(always)]
 pub(crate) fn has_v6() -> bool {
     HAS_IPV6.load() != 0

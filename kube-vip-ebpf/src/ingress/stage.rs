@@ -55,13 +55,7 @@ macro_rules! stage {
             word: u64,
         ) -> u64 {
             global!(fn v4[$xdp4, $tc4](packet, word) { stage!(@call $kind $function V4 packet word) });
-            global!(fn v6[$xdp6, $tc6](packet, word) {
-                // Before Linux 6.8, the verifier also walks the global functions that nothing calls.
-                if !$crate::family::has_v6() {
-                    return word;
-                }
-                stage!(@call $kind $function V6 packet word)
-            });
+            global!(fn v6[$xdp6, $tc6](packet, word) { stage!(@call $kind $function V6 packet word) });
             if F::IS_V4 { v4(packet, word) } else { v6(packet, word) }
         }
     };

@@ -14,6 +14,7 @@ use std::str::FromStr;
 use anyhow::{Context as _, Result, bail};
 use aya_obj::generated::{bpf_attach_type, bpf_map_type, bpf_prog_type};
 use aya_obj::{EbpfSectionKind, Object, ProgramSection};
+use kube_vip_base::ipv6_stages;
 use nix::sys::resource::{RLIM_INFINITY, Resource, setrlimit};
 
 use self::calls::Calls;
@@ -33,10 +34,13 @@ const READ_ONLY: u32 = 1 << 7;
 /// More elements than this make no difference to the verifier, and cost memory.
 const ELEMENTS: u32 = 1024;
 
+/// The variant that an agent without an IPv6 address loads.
+pub const IPV4_ONLY: &str = "IPv4";
+
 /// The agent's load-time configurations: a name and the values of the object's constants.
 const VARIANTS: [(&str, &[(&str, u8)]); 3] = [
     ("IPv4+IPv6", &[("HAS_IPV6", 1), ("HAS_TAIL_CALLS", 1)]),
-    ("IPv4", &[("HAS_IPV6", 0), ("HAS_TAIL_CALLS", 1)]),
+    (IPV4_ONLY, &[("HAS_IPV6", 0), ("HAS_TAIL_CALLS", 1)]),
     ("tracing", &[("HAS_IPV6", 1), ("HAS_TAIL_CALLS", 1), ("TRACES", 1)]),
 ];
 
@@ -92,7 +96,19 @@ impl FromStr for Figures {
 pub fn look(object: &[u8], report: &mut dyn FnMut(Figures)) -> Result<()> {
     // Before Linux 5.11 maps count as locked memory.
     let _ = setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY);
-    VARIANTS.iter().try_for_each(|(variant, constants)| look_as(object, variant, constants, report))
+
+    let for_ipv4 = ipv6_stages::unlink(object).context("the object cannot be read")?;
+    for (variant, constants) in VARIANTS {
+        let object = if variant == IPV4_ONLY { &for_ipv4 } else { object };
+        look_as(object, variant, constants, report)?;
+    }
+    Ok(())
+}
+
+/// The functions that the verifier keeps if IPv6 is off, although all are linked. Before Linux 6.8, it keeps every
+/// global function.
+pub fn reachable_without_ipv6(object: &[u8]) -> Result<BTreeSet<String>> {
+    look_as(object, IPV4_ONLY, &[("HAS_IPV6", 0)], &mut |_| {})
 }
 
 /// The names of an object's programs.
@@ -101,12 +117,13 @@ pub fn programs(object: &[u8]) -> Result<BTreeSet<String>> {
     Ok(object.programs.keys().cloned().collect())
 }
 
+/// Verifies each program of one variant, and returns the names of the functions that the verifier has kept.
 fn look_as(
     object: &[u8],
     variant: &str,
     constants: &[(&str, u8)],
     report: &mut dyn FnMut(Figures),
-) -> Result<()> {
+) -> Result<BTreeSet<String>> {
     let mut object = Object::parse(object).context("the object cannot be read")?;
     let constants =
         constants.iter().map(|(name, value)| (*name, (std::slice::from_ref(value), false)));
@@ -136,6 +153,7 @@ fn look_as(
 
     let granularity = granularity(&release()?)?;
     let programs: BTreeMap<_, _> = object.programs.iter().collect();
+    let mut kept = BTreeSet::new();
     for (name, program) in programs {
         let function = &object.functions[&program.function_key()];
         let (kind, attach_type, flags) = kind(&program.section).with_context(|| name.clone())?;
@@ -167,6 +185,8 @@ fn look_as(
                 (all.clone(), Some(format!("{error}: {}", conclusion(&log))))
             }
         };
+        // The first function is the program itself.
+        kept.extend(left.iter().skip(1).filter_map(|id| names.get(id)).cloned());
         let own: BTreeMap<u32, u32> =
             left.into_iter().zip(depths(&log).unwrap_or_default()).collect();
         let frame = |id: &u32| own.get(id).map_or(0, |depth| granularity.frame(*depth));
@@ -188,7 +208,7 @@ fn look_as(
             refused,
         });
     }
-    Ok(())
+    Ok(kept)
 }
 
 /// The release of the running kernel: `6.1.0-50-cloud-amd64`.

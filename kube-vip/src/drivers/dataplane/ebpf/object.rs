@@ -1,5 +1,6 @@
 //! Loads the embedded eBPF object.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hasher as _};
 use std::panic::resume_unwind;
@@ -11,6 +12,7 @@ use aya::maps::MapError;
 use aya::programs::{CgroupSockAddr, Program, ProgramError, ProgramType, SchedClassifier, Xdp};
 use aya::sys::{BpfHelper, SyscallError, is_helper_supported};
 use aya::{Ebpf, EbpfLoader};
+use kube_vip_base::ipv6_stages;
 use kube_vip_common::event::Event;
 use tracing::debug;
 
@@ -176,7 +178,7 @@ impl Object {
             }
         }
 
-        let mut programs = loader.load(object)?;
+        let mut programs = loader.load(&for_ip_versions(object, limits.ipv6))?;
 
         // If a previous agent of this build has pinned its programs, use those and skip the verifier. The unloaded
         // programs that they replace are kept, because only those can be loaded again.
@@ -360,12 +362,27 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
 }
 
 /// Loads only the XDP program, without multi-buffer support.
-pub(crate) fn load_xdp_alone(loader: &mut EbpfLoader<'_>) -> Result<Ebpf, LoadError> {
-    let mut programs = loader.load(&without_frags(&object()?))?;
+pub(crate) fn load_xdp_alone(
+    loader: &mut EbpfLoader<'_>,
+    has_ipv6: bool,
+) -> Result<Ebpf, LoadError> {
+    set_flag(loader, "HAS_IPV6", has_ipv6);
+    let object = without_frags(&object()?);
+    let mut programs = loader.load(&for_ip_versions(&object, has_ipv6))?;
+
     FlowTables::new(&programs, &Limits::default(), None)?.install()?;
     let program = xdp(&mut programs)?;
     with_signals_blocked(|| load_xdp(program))?;
     Ok(programs)
+}
+
+/// The object as it is for both IP versions, or else without its IPv6 stages.
+fn for_ip_versions(object: &[u8], has_ipv6: bool) -> Cow<'_, [u8]> {
+    if has_ipv6 {
+        return Cow::Borrowed(object);
+    }
+    // An invalid object is left to aya, whose error names the cause.
+    ipv6_stages::unlink(object).map_or(Cow::Borrowed(object), Cow::Owned)
 }
 
 /// Turns off multi-buffer support by renaming the `xdp.frags` section in place.
@@ -530,4 +547,30 @@ pub(crate) fn fingerprint() -> String {
 /// Parses a record of the `EVENTS` ring buffer.
 pub fn event(bytes: &[u8]) -> Option<Event> {
     sys::read(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    /// The instructions that the verifier gets for a program.
+    fn linked_instructions(name: &str, has_ipv6: bool) -> usize {
+        let mut object = aya_obj::Object::parse(&for_ip_versions(&embedded(), has_ipv6)).unwrap();
+        let sections: HashSet<usize> =
+            object.functions.keys().map(|(section, _)| *section).collect();
+        object.relocate_calls(&sections).unwrap();
+
+        object.functions[&object.programs[name].function_key()].instructions.len()
+    }
+
+    #[test]
+    fn a_balancer_without_ipv6_has_little_more_than_half_the_instructions() {
+        for name in [XDP, TC] {
+            let dual_stack = linked_instructions(name, true);
+            let ipv4 = linked_instructions(name, false);
+            assert!(ipv4 < dual_stack / 10 * 6, "{name}: {ipv4} of {dual_stack}");
+        }
+    }
 }

@@ -202,7 +202,6 @@ impl DryRun {
 /// Loads the XDP program with the [`SHARED`] maps in `directory`, and private ones for the rest.
 fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
     let mut loader = sys::loader();
-    object::set_flag(&mut loader, "HAS_IPV6", ipv6);
     // A tail call would pass unrelated packets to the next instance's live program.
     object::set_flag(&mut loader, "HAS_TAIL_CALLS", false);
 
@@ -223,7 +222,7 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
         loader.map_max_entries(name, flow_state::MAX_ENTRIES);
     }
 
-    Ok(object::load_xdp_alone(&mut loader)?)
+    Ok(object::load_xdp_alone(&mut loader, ipv6)?)
 }
 
 /// Fails if the agent whose maps are pinned in `directory` runs other eBPF programs than this binary contains.
