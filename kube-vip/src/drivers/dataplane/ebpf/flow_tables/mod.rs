@@ -108,7 +108,10 @@ impl Tables {
 struct Load {
     /// [`NewFlows::count`] at the last check.
     count_at_last_check: Option<u32>,
+    /// The stored flows at the last check.
+    stored: u32,
     recent: RecentFlows,
+    unconfirmed: RecentFlows,
     eviction_detector: EvictionDetector,
     /// The `CLOCK` second up to which the idle time of connections is counted.
     idle_until: Option<u32>,
@@ -309,10 +312,7 @@ impl FlowTables {
         let count_before_sweep = self.new_flows(group)?.count;
         let stored_flows = self.sweep_and_count(group, usable_entries, load)?;
 
-        let demand = Demand {
-            stored: stored_flows.saturating_add(incoming),
-            recent: self.update_recent_flows(group, load)?.saturating_add(incoming),
-        };
+        let demand = self.measure_demand(group, stored_flows, load)?.with(incoming);
         let growing = self.tables_to_grow(group, demand, &limits);
 
         // The budget is renewed as soon as the new maps take flows, before the slow copy.
@@ -486,22 +486,35 @@ impl FlowTables {
         evictions.last = Some((Instant::now(), limit));
     }
 
-    /// Adds the flows that have begun since the last check to `load`, and returns how many began recently. Returns
-    /// [`Demand::OVERRUN`] if they have exhausted the group's budget, the number of new flows that the programs may
-    /// accept between two checks.
-    fn update_recent_flows(&self, group: Group, load: &mut Load) -> Result<u32, SysError> {
+    /// Adds the flows that have begun since the last check to `load`, and returns the demand of a group that now has
+    /// `stored` flows. Its recent flows are [`Demand::OVERRUN`] if they have exhausted the group's budget, the number
+    /// of new flows that the programs may accept between two checks.
+    fn measure_demand(
+        &self,
+        group: Group,
+        stored: u32,
+        load: &mut Load,
+    ) -> Result<Demand, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
         let counter = self.new_flows(group)?;
 
         let count_at_last_check = load.count_at_last_check.replace(counter.count);
         let begun = count_at_last_check.map_or(0, |count| flows_since(&counter, count));
-        let recent = load.recent.add(begun, Instant::now());
+        let now = Instant::now();
+        let mut recent = load.recent.add(begun, now);
+
+        // The tables of established flows have gained only confirmed ones.
+        let confirmed = stored.saturating_sub(std::mem::replace(&mut load.stored, stored));
+        let unconfirmed = load.unconfirmed.add(begun.saturating_sub(confirmed), now);
 
         // The counter wraps, and `beyond` is `None` until it has reached the given value.
         let has_reached_limit = counter.beyond(budget.limit).is_some();
         let is_budget_enforced = budget.is_limited != COUNTS_NOTHING;
-        Ok(if is_budget_enforced && has_reached_limit { Demand::OVERRUN } else { recent })
+        if is_budget_enforced && has_reached_limit {
+            recent = Demand::OVERRUN;
+        }
+        Ok(Demand { stored, recent, unconfirmed })
     }
 
     fn new_flows(&self, group: Group) -> Result<NewFlows, SysError> {

@@ -16,6 +16,10 @@ const SMALL: u32 = 16384;
 /// Flows that are never confirmed enlarge the tables of established flows only as this many would.
 const MAX_UNCONFIRMED: u32 = SMALL / 4;
 
+/// A large half-open table has room for at least one in this many of all flows, which gives it half the capacity of the
+/// other tables. A smaller one would have the agent check all tables more often.
+const HALF_OPEN_SHARE: u32 = 3;
+
 /// Clients of rate-limited frontends.
 const RATES: u32 = 16384;
 
@@ -113,11 +117,22 @@ pub(super) struct Demand {
     pub(super) stored: u32,
     /// Those that began lately, or [`Self::OVERRUN`].
     pub(super) recent: u32,
+    /// At most this many of the recent ones are still half-open.
+    pub(super) unconfirmed: u32,
 }
 
 impl Demand {
     /// The value of `recent` if flows have begun faster than the agent could make room for them.
     pub(super) const OVERRUN: u32 = u32::MAX;
+
+    /// Adds flows that the agent itself is about to store.
+    pub(super) fn with(self, incoming: u32) -> Self {
+        Self {
+            stored: self.stored.saturating_add(incoming),
+            recent: self.recent.saturating_add(incoming),
+            unconfirmed: self.unconfirmed.saturating_add(incoming),
+        }
+    }
 
     pub(super) fn total(self) -> u32 {
         self.stored.max(self.recent)
@@ -126,16 +141,28 @@ impl Demand {
     /// The number of flows for which the table `spec` needs room, given its present `capacity`.
     ///
     /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood, which never
-    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`].
+    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`]. Likewise, real
+    /// connections have left the half-open table.
     pub(super) fn for_table(self, group: Group, spec: Spec, capacity: u32) -> u32 {
-        let is_established =
-            matches!(group, Group::Flows4 | Group::Flows6) && !is_half_open(group, spec);
+        if is_half_open(group, spec) {
+            return self.half_open();
+        }
+
+        let is_established = matches!(group, Group::Flows4 | Group::Flows6);
         // If flows begin faster than the agent can follow and this table is half full, they are real connections.
         let is_overrun = self.recent == Self::OVERRUN && self.stored > capacity / 2;
         if !is_established || is_overrun {
             return self.total();
         }
         self.stored.max(self.recent.min(MAX_UNCONFIRMED))
+    }
+
+    fn half_open(self) -> u32 {
+        let total = self.total();
+        if total <= MAX_UNCONFIRMED || self.recent == Self::OVERRUN {
+            return total;
+        }
+        self.unconfirmed.max(total / HALF_OPEN_SHARE).max(MAX_UNCONFIRMED)
     }
 }
 
@@ -230,13 +257,29 @@ mod tests {
     fn only_confirmed_flows_make_the_established_tables_large() {
         let [established, _, half_open] = tables(Group::Flows4) else { unreachable!() };
         let parts = |stored, recent| {
-            let demand = Demand { stored, recent };
+            let demand = Demand { stored, recent, unconfirmed: recent };
             [established, half_open].map(|spec| demand.for_table(Group::Flows4, *spec, SMALL))
         };
 
         assert_eq!(parts(100, u32::MAX), [MAX_UNCONFIRMED, u32::MAX]);
         assert_eq!(parts(5000, 50_000), [5000, 50_000]);
         assert_eq!(parts(12_000, u32::MAX), [u32::MAX, u32::MAX]);
+    }
+
+    #[test]
+    fn the_half_open_table_grows_less_for_connections_than_for_a_flood() {
+        let limits = Limits { grows: true, ..Limits::default() };
+        let spec = tables(Group::Flows4)[2];
+        let size = |flows| entries(Group::Flows4, spec, &limits, flows);
+        let size_for = |stored, recent, unconfirmed| {
+            size(Demand { stored, recent, unconfirmed }.for_table(Group::Flows4, spec, SMALL))
+        };
+
+        assert_eq!(size_for(10_000, 10_000, 50), size(MAX_UNCONFIRMED));
+        assert_eq!(size_for(0, 10_000, 10_000), size(10_000));
+        assert_eq!(size_for(10_000, Demand::OVERRUN, 50), size(u32::MAX));
+        // A small table needs its room for the flows that begin while it grows.
+        assert_eq!(size_for(2000, 2000, 0), size(2000));
     }
 
     #[test]
