@@ -1,4 +1,4 @@
-//! Takes an agent with small resource limits through a start, a SYN flood and a restart.
+//! Takes an agent with small resource limits through a start, a SYN flood, a restart and its first IPv6 Service.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,6 +24,9 @@ const SERVICES: usize = 100;
 const HELD_CONNECTIONS: usize = 100;
 const FLOOD_TIME: Duration = Duration::from_secs(20);
 const TIMEOUT: Duration = Duration::from_mins(2);
+
+const IPV6_LOADED: &str = "reloaded the eBPF programs with IPv6";
+const IPV6_FAILED: &str = "only IPv4 is served";
 
 pub(crate) fn measure() -> Result<Vec<Row>> {
     // A program's pages are charged to the first cgroup that reads them; on a node, that is the container runtime's.
@@ -88,10 +91,45 @@ fn run(
     rows.push(Row::single("restart: longest time without an ARP reply", "ms", gap));
     rows.extend(memory("restart", container)?);
 
+    progress("the first IPv6 Service");
+    rows.extend(first_ipv6_service(cluster, agent)?);
+
     for (_, connection) in &mut report.held {
         connection.echo("still open")?;
     }
     Ok(rows)
+}
+
+/// The programs with IPv6 may not fit into the limit. The IPv4 Services must then keep theirs, also in a restart.
+fn first_ipv6_service(cluster: &Services, agent: &mut Agent) -> Result<[Row; 2]> {
+    let gap = longest_gap(cluster, || {
+        cluster.serve("ipv6", "web", "annotations: {kube-vip.io/loadbalancerIPs: 'fd77::110'}")?;
+        await_ipv6_load(agent, 0).map(drop)
+    })?;
+
+    let earlier_log = agent.log().len();
+    agent.restart()?;
+    let mut has_ipv6 = agent.log().contains(IPV6_LOADED);
+    if !has_ipv6 {
+        has_ipv6 = await_ipv6_load(agent, earlier_log)?;
+    }
+
+    eventually(TIMEOUT, "the new agent", || agent.wait_ready())?;
+    ensure!(!agent.log().contains("eBPF is unavailable"), "the agent has fallen back to nftables");
+    Ok([
+        Row::single("IPv6: its programs fit (1 for yes)", "", f64::from(has_ipv6)),
+        Row::single("IPv6: longest time without an ARP reply for IPv4", "ms", gap),
+    ])
+}
+
+/// Returns whether the load has succeeded. The first `skipped` bytes of the log are ignored.
+fn await_ipv6_load(agent: &Agent, skipped: usize) -> Result<bool> {
+    eventually(TIMEOUT, "the end of the load", || {
+        let log = agent.log().split_off(skipped);
+        let is_loaded = log.contains(IPV6_LOADED);
+        ensure!(is_loaded || log.contains(IPV6_FAILED), "it goes on");
+        Ok(is_loaded)
+    })
 }
 
 /// Also fails if the agent was killed.

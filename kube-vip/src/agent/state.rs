@@ -103,6 +103,8 @@ pub(super) struct State {
     pub(super) api: Option<Access>,
     /// Errors of the last reconciliation.
     pub(super) failures: Vec<Condition>,
+    /// In Kubernetes, why the programs with IPv6 could not be loaded.
+    pub(super) ipv6_failure: Option<String>,
     /// Notices about VIPs that were on this host before the agent started.
     pub(super) foreign_addresses: Vec<String>,
     /// Raft state, with quorum election.
@@ -165,6 +167,7 @@ impl State {
             cluster,
             api,
             failures: Vec::new(),
+            ipv6_failure: None,
             foreign_addresses: Vec::new(),
             quorum: None,
             vrrp: Vec::new(),

@@ -24,6 +24,13 @@ pub(crate) fn total(root: &Path) -> Option<u64> {
     Some(kibibytes << 10)
 }
 
+/// This process's memory limit in bytes, if it is so low that the kernel's verifier may exceed it.
+pub(crate) fn tight_limit() -> Option<u64> {
+    const AMPLE: u64 = 128 << 20;
+
+    cgroup_limit(Path::new("/")).filter(|limit| *limit < AMPLE)
+}
+
 /// The lowest limit of this process's cgroup and its visible ancestors, in bytes. `root` contains /proc and /sys.
 pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
     let cgroups = read_to_string(root.join("proc/self/cgroup")).ok()?;

@@ -7,6 +7,7 @@ mod claims;
 pub(crate) mod compatibility;
 mod contest;
 mod datagrams;
+mod first_ipv6;
 mod http3;
 pub(crate) mod interfaces;
 mod large_cluster;

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use tracing::error;
 
 use super::elect::Elected;
 use crate::agent::handover::Handover;
@@ -17,7 +18,7 @@ pub(super) struct Observed {
     hops: Hops,
     /// `None` with eBPF, which does not need the kernel to forward.
     forwarding: Option<IpForwarding>,
-    /// The programs with IPv6 are not loaded yet.
+    /// The programs with IPv6 are loading, and have not failed before.
     pub(super) is_loading: bool,
 }
 
@@ -30,9 +31,7 @@ impl Agent {
         self.update_effective_config(state);
         state.connections.adopt_verdicts();
 
-        let needs_ipv6 = state.config.limits.ipv6;
-        let is_loading = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
-        outcome.fail_with(self.ipv6_upgrade.refused.clone());
+        let is_loading = self.load_ipv6_programs(state, outcome);
 
         // The sysctls are set before planning, because only the attempt shows whether IP forwarding can be enabled.
         self.set_arp_sysctls(state, outcome);
@@ -45,6 +44,26 @@ impl Agent {
         self.peers.find_silent_hosts(state, &self.sources, &hops);
 
         Observed { hops, forwarding, is_loading }
+    }
+
+    /// Starts loading the programs with IPv6 if they are needed, and reports a failure. Returns whether they are still
+    /// awaited.
+    fn load_ipv6_programs(&mut self, state: &mut State, outcome: &mut Outcome) -> bool {
+        let needs_ipv6 = state.config.limits.ipv6;
+        let is_pending = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
+        let failure = self.ipv6_upgrade.refused.clone();
+        let is_awaited = is_pending && failure.is_none();
+
+        // Any Service can ask for IPv6, and none may make the agent unready.
+        if state.cluster.is_none() {
+            outcome.fail_with(failure);
+        } else if failure != state.ipv6_failure {
+            if let Some(message) = &failure {
+                error!("{message}");
+            }
+            state.ipv6_failure = failure;
+        }
+        is_awaited
     }
 
     /// Sets the sysctls that keep the kernel from using or answering for a VIP in ARP on the wrong interface.

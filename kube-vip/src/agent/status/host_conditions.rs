@@ -10,11 +10,12 @@ use crate::plan;
 use crate::status::{AgentHealth, Code, Condition, HOST, Severity, diagnosis, links};
 
 /// The codes that `status` prints as warnings. It has the others in its tables, or as notices.
-const WARNINGS: [Code; 10] = [
+const WARNINGS: [Code; 11] = [
     Code::BridgePortUnprotected,
     Code::FirewallRuleBypassed,
     Code::DeliveryRulesFailed,
     Code::FlowsEvicted,
+    Code::Ipv6Unavailable,
     Code::LinkDown,
     Code::NodesDown,
     Code::NoServiceProxy,
@@ -141,6 +142,7 @@ impl HostConditions {
         }
 
         self.0.extend(driver.conditions());
+        self.add(Code::Ipv6Unavailable, &state.ipv6_failure);
         self.0.extend(no_service_proxy(state));
 
         let Balancer::Nobody(reason) = driver.balancer() else { return };

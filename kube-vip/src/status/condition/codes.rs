@@ -89,6 +89,9 @@ codes! {
         /// The kernel does not load the eBPF programs.
         EbpfUnavailable(Kernel, Warning, Degraded):
             "use Linux 5.10 or newer with CONFIG_BPF_SYSCALL, allow bpf(2) in the security profile, and check the memory limit",
+        /// The eBPF programs with IPv6 cannot be loaded, so only IPv4 addresses are served.
+        Ipv6Unavailable(Kernel, Error, Fail):
+            "raise the memory limit to 128 MiB",
         /// Neither eBPF nor nftables can balance a configured port.
         NothingBalances(Kernel, Error, Fail):
             "let the agent load its eBPF programs, or install the kernel's nftables modules",

@@ -13,14 +13,20 @@ use super::object::{Hook, LoadError, Object};
 use super::pins::Pins;
 use crate::config::Limits;
 use crate::drivers::dataplane::driver::Driver;
+use crate::linux::memory;
 
 /// The delay before a failed load is retried.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The delay under a tight memory limit that stays the same. Each attempt starves the agent of memory for seconds.
+const RETRY_INTERVAL_WITHOUT_MEMORY: Duration = Duration::from_hours(1);
 
 /// The progress of loading the programs with IPv6.
 #[derive(Default)]
 pub struct Ipv6Upgrade {
     retry_at: Option<Instant>,
+    /// The memory limit at the last failure, if it was tight.
+    tight_limit: Option<u64>,
     loading: Option<Loading>,
     /// Why the last attempt failed.
     pub refused: Option<String>,
@@ -35,7 +41,9 @@ impl Ipv6Upgrade {
     /// IPv6, unless that is in progress or has failed recently.
     pub fn is_pending(&mut self, driver: &Driver, ipv6: bool) -> bool {
         let is_pending = driver.lacks(ipv6);
-        if self.retry_at.is_some_and(|at| at <= Instant::now()) {
+        if let Some(retry_at) = self.retry_at
+            && (retry_at <= Instant::now() || memory::tight_limit() != self.tight_limit)
+        {
             self.retry_at = None;
         }
 
@@ -93,7 +101,11 @@ impl Ipv6Upgrade {
         };
         self.refused =
             Some(format!("failed to load the programs with IPv6; only IPv4 is served: {reason}"));
-        self.retry_at = Some(Instant::now() + RETRY_INTERVAL);
+
+        self.tight_limit = memory::tight_limit();
+        let delay =
+            if self.tight_limit.is_some() { RETRY_INTERVAL_WITHOUT_MEMORY } else { RETRY_INTERVAL };
+        self.retry_at = Some(Instant::now() + delay);
         None
     }
 }

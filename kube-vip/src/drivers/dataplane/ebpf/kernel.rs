@@ -18,7 +18,7 @@ use super::preload::PreloadedPrograms;
 use super::sync::{Changes, MapSync, SyncError};
 use super::table_pins::TablePins;
 use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
-use super::xdp_chain;
+use super::{verified, xdp_chain};
 use crate::config::Limits;
 use crate::instance::tag;
 use crate::linux::capabilities;
@@ -61,6 +61,14 @@ impl Kernel {
             Some(_) => Inheritance::Nothing,
             None => prepare_pins(&mut pins, &limits, hook, tag)?,
         };
+        // The previous agent had not yet replaced its programs with those for IPv6, perhaps for lack of memory. Continue
+        // like it, because a failure here would end all connections.
+        if matches!(inheritance, Inheritance::Maps)
+            && pins.as_ref().is_some_and(|pins| verified::has_ipv4_programs(pins.maps()))
+        {
+            limits.ipv6 = false;
+        }
+
         let started_empty = matches!(inheritance, Inheritance::Nothing);
         let mut object = match inheritance {
             Inheritance::Migrated(object) => *object,

@@ -521,7 +521,12 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
     }
 
     let conclusion = conclusion(&log).unwrap_or("no verifier log");
-    LoadError::Program { name, said: format!("{io_error}: {conclusion}") }
+    let mut said = format!("{io_error}: {conclusion}");
+    // A verifier that is short of memory can also reject a valid program.
+    if let Some(limit) = memory::tight_limit() {
+        said += &format!("; the memory limit of {} MiB may be the cause, so raise it", limit >> 20);
+    }
+    LoadError::Program { name, said }
 }
 
 /// The last line of a verifier log before its statistics.

@@ -423,12 +423,16 @@ pub(super) fn object_directory(maps: &Path, fingerprint: &str) -> PathBuf {
     maps.join(OBJECT).join(fingerprint)
 }
 
+/// The [`object_directory`] of each build that has one.
+pub(super) fn object_directories(maps: &Path) -> Vec<PathBuf> {
+    entries(&maps.join(OBJECT))
+}
+
 /// Whether the data plane that is pinned in `directory` runs the programs of another build than the one with this
 /// fingerprint. False if it has recorded no fingerprint.
 pub(crate) fn has_other_object(directory: &Path, fingerprint: &str) -> bool {
     // An agent records its programs' fingerprint as the name of a subdirectory.
-    let recorded_fingerprints = entries(&directory.join(OBJECT));
-    recorded_fingerprints.iter().any(|path| !path.ends_with(fingerprint))
+    object_directories(directory).iter().any(|path| !path.ends_with(fingerprint))
 }
 
 /// The name of an interface, unless it is gone.

@@ -16,8 +16,12 @@ use aya_obj::programs::XdpAttachType;
 use tracing::debug;
 
 use super::object::{EGRESS, Hook, TC, XDP, fingerprint};
-use super::pins::{object_directory, remove_tree};
+use super::pins::{entries, object_directories, object_directory, remove_tree};
 use super::{sys, trace};
+
+/// How the name of a variant's directory begins.
+const IPV4: &str = "ipv4";
+const DUAL_STACK: &str = "dual_stack";
 
 /// The global variables that differ between loads of one object on one kernel.
 #[derive(Clone, Copy)]
@@ -34,10 +38,17 @@ impl Variant {
             return None;
         }
 
-        let family = if self.has_ipv6 { "dual_stack" } else { "ipv4" };
+        let family = if self.has_ipv6 { DUAL_STACK } else { IPV4 };
         let suffix = if self.has_tail_calls { "" } else { "_without_tail_calls" };
         Some(object_directory(maps, &fingerprint()).join(format!("{family}{suffix}")))
     }
+}
+
+/// Whether a previous agent, of any build, has pinned programs without IPv6 beside the maps in `maps`.
+pub(super) fn has_ipv4_programs(maps: &Path) -> bool {
+    let variants = object_directories(maps).into_iter().flat_map(|build| entries(&build));
+    let mut names = variants.filter_map(|variant| variant.file_name()?.to_str().map(str::to_owned));
+    names.any(|name| name.starts_with(IPV4))
 }
 
 /// The unloaded programs for which pinned ones were substituted. Only they can be loaded again.

@@ -1,0 +1,62 @@
+//! The first IPv6 Service needs other eBPF programs. If they cannot be loaded, the IPv4 Services must not notice.
+
+use std::net::IpAddr;
+
+use anyhow::{Result, ensure};
+use lab::{Burst, Lab, Services, Topology};
+use serde_json::Value;
+
+const OLD: &str = "10.77.0.110";
+const NEW: &str = "10.77.0.111";
+const IPV6: &str = "fd77::112";
+
+/// A map that the agent opens only to load programs.
+const MAP: &str = "/sys/fs/bpf/kube-vip/default/v1/FRAG_KEY";
+
+const NODE: &str = "n1";
+const HELD: usize = 20;
+
+#[test]
+fn a_failed_load_disturbs_no_ipv4_service() -> Result<()> {
+    let lab = Lab::new(&Topology::bridge(1, 1)?.and("x1")?)?;
+    lab.pod_network()?;
+
+    Services::without_agents(lab)?.explain(|cluster| {
+        cluster.run_pod(NODE, "web")?;
+        cluster.start_agent(NODE, &[("cp_enable", "false"), ("address", "")])?;
+        serve(cluster, "old", OLD)?;
+        cluster.expect_all_pods(OLD.parse()?)?;
+        let target = (OLD.parse::<IpAddr>()?, 80);
+        let mut open = cluster.client.connect(Burst::new(target, HELD).hold())?;
+        open.expect_all(HELD)?;
+
+        // A lack of memory would be the usual cause, but the verifier's need depends on the kernel.
+        cluster.lab.host(NODE).shell(&format!("mv {MAP} {MAP}_AWAY && mkdir {MAP}"))?;
+        serve(cluster, "ipv6", IPV6)?;
+        let status = cluster.agent(NODE).wait_until("the warning", has_warning)?;
+        ensure!(status["ready"] == true, "one Service has made the agent unready: {status:#}");
+
+        serve(cluster, "new", NEW)?;
+        cluster.expect_all_pods(NEW.parse()?)?;
+
+        // The next agent begins with the pinned IPv4 programs, so it has them whatever becomes of the others.
+        cluster.agent(NODE).process().kill()?;
+        cluster.lab.host(NODE).shell(&format!("rmdir {MAP} && mv {MAP}_AWAY {MAP}"))?;
+        cluster.agent(NODE).restart()?;
+        cluster.expect_all_pods(IPV6.parse()?)?;
+        let log = cluster.agent(NODE).log();
+        ensure!(log.contains("reloaded the eBPF programs with IPv6"), "it began with IPv6");
+
+        ensure!(!has_warning(&cluster.status_of(NODE)?), "the warning remains");
+        open.held.iter_mut().try_for_each(|(_, connection)| connection.echo("still open"))
+    })
+}
+
+fn serve(cluster: &Services, name: &str, address: &str) -> Result<()> {
+    let annotations = format!("annotations: {{kube-vip.io/loadbalancerIPs: '{address}'}}");
+    cluster.serve(name, "web", &annotations)
+}
+
+fn has_warning(status: &Value) -> bool {
+    status["warnings"].to_string().contains("only IPv4 is served")
+}
