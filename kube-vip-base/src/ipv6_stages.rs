@@ -31,7 +31,8 @@ pub fn unlink(object: &[u8]) -> Option<Vec<u8>> {
 
         let (start, size) = section.file_range()?;
         let content = patched.get_mut(start as usize..)?.get_mut(..size as usize)?;
-        for relocation in content.chunks_exact_mut(RELOCATION_SIZE) {
+        let (relocations, _) = content.as_chunks_mut::<RELOCATION_SIZE>();
+        for relocation in relocations {
             let symbol = relocation[SYMBOL_OFFSET..].first_chunk_mut()?;
             if let Some(twin) = twins.get(&u32::from_le_bytes(*symbol)) {
                 *symbol = twin.to_le_bytes();
