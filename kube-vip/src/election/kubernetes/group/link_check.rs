@@ -55,6 +55,29 @@ struct Check {
 }
 
 impl Check {
+    /// A check that precedes a takeover.
+    fn new(now: Duration, lease: LeaseId, samples: Samples) -> Self {
+        let outcome = Outcome {
+            leases: vec![lease],
+            started: now,
+            answers: BTreeSet::new(),
+            unasked: samples.keys().copied().collect(),
+        };
+        Self { outcome, holder: None, samples, round: 0, is_periodic: false, due: now }
+    }
+
+    /// Whether this check's result also serves for `other`. Only an owner's periodic checks are shared. A frozen
+    /// owner's Leases end one by one, so before a takeover the silence of one proves nothing about another.
+    fn stands_for(&self, other: &Self) -> bool {
+        let are_periodic = self.is_periodic && other.is_periodic;
+        let have_same_holder = self.holder.is_some() && self.holder == other.holder;
+
+        are_periodic
+            && have_same_holder
+            && self.outcome.started == other.outcome.started
+            && interfaces(&self.samples) == interfaces(&other.samples)
+    }
+
     fn is_finished(&self, now: Duration) -> bool {
         self.round == ROUNDS && self.due <= now
     }
@@ -95,27 +118,17 @@ pub(super) struct LinkChecker {
 
 impl LinkChecker {
     /// Starts a check of whether any host answers for `samples`, the addresses that stand for a Lease.
-    ///
-    /// If another check starts at the same moment for the same holder and interfaces, the Lease shares its result
-    /// instead.
     pub(super) fn start(&mut self, now: Duration, request: CheckRequest, samples: Samples) {
         let CheckRequest { lease, holder, is_periodic, .. } = request;
-        for check in &mut self.checks {
-            let starts_now = check.outcome.started == now;
-            let has_same_holder = holder.is_some() && check.holder == holder;
-            if starts_now && has_same_holder && interfaces(&check.samples) == interfaces(&samples) {
-                check.outcome.leases.push(lease);
-                return;
-            }
-        }
+        self.add(Check { holder, is_periodic, ..Check::new(now, lease, samples) });
+    }
 
-        let outcome = Outcome {
-            leases: vec![lease],
-            started: now,
-            answers: BTreeSet::new(),
-            unasked: samples.keys().copied().collect(),
-        };
-        self.checks.push(Check { outcome, holder, samples, round: 0, is_periodic, due: now });
+    /// Runs `new`, unless a running check can stand for it.
+    fn add(&mut self, new: Check) {
+        match self.checks.iter_mut().find(|check| check.stands_for(&new)) {
+            Some(check) => check.outcome.leases.extend(new.outcome.leases),
+            None => self.checks.push(new),
+        }
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
@@ -319,15 +332,7 @@ mod tests {
     async fn a_probe_that_cannot_be_sent_leaves_its_address_unasked() {
         let missing = Link { index: i32::MAX as u32, up: true, carrier: true, ..Link::default() };
         let address = IpAddr::from([192, 0, 2, 1]);
-        let outcome = Outcome {
-            leases: Vec::new(),
-            started: now(),
-            answers: BTreeSet::new(),
-            unasked: [address].into(),
-        };
-        let samples = [(address, missing.index)].into();
-        let check =
-            Check { outcome, holder: None, samples, round: 0, is_periodic: false, due: now() };
+        let check = Check::new(now(), LeaseId(1), [(address, missing.index)].into());
         let mut checker = LinkChecker { checks: vec![check], ..LinkChecker::default() };
 
         let links = [missing];
@@ -337,5 +342,26 @@ mod tests {
             outcomes = checker.poll(&links, |_| false).await;
         }
         assert_eq!(outcomes[0].unasked, [address].into());
+    }
+
+    #[test]
+    fn each_lease_of_a_frozen_owner_is_asked_for_before_its_takeover() {
+        const LINK: u32 = 2;
+        let expired = IpAddr::from([192, 0, 2, 1]);
+        let still_held = IpAddr::from([192, 0, 2, 2]);
+
+        let mut checker = LinkChecker::default();
+        for (lease, address) in [(1, expired), (2, still_held)] {
+            let check = Check::new(Duration::ZERO, LeaseId(lease), [(address, LINK)].into());
+            checker.add(Check { holder: Some("n1".to_owned()), ..check });
+        }
+        checker.record_answer(still_held, Mac([2; 6]), Some(LINK));
+
+        let is_answered = |lease| {
+            let mut outcomes = checker.checks.iter().map(|check| &check.outcome);
+            outcomes.any(|outcome| outcome.leases.contains(&lease) && !outcome.answers.is_empty())
+        };
+        assert!(is_answered(LeaseId(2)), "its successor would become a second owner");
+        assert!(!is_answered(LeaseId(1)));
     }
 }
