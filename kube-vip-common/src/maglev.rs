@@ -12,7 +12,7 @@ const NO_MEMBER: u16 = MAX_MEMBERS as u16;
 
 /// With this few free slots, computing a candidate's next one is faster than walking its permutation, which would
 /// spend half of all steps on them.
-const DIRECT_SEARCH_SLOTS: usize = 24;
+const DIRECT_SEARCH_SLOTS: usize = 16;
 
 /// A backend and its state while a table is filled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -92,13 +92,6 @@ impl PooledTable {
     pub fn entry(&self, slot: usize) -> Option<&Entry> {
         self.entries.get(usize::from(*self.indices.get(slot)?) % MAX_ENTRIES)
     }
-
-    /// Converts the entry of each slot, padding included. `convert` runs only once for the slots that share an entry.
-    #[doc(hidden)]
-    pub fn map_slots<T: Copy>(&self, convert: impl Fn(Entry) -> T) -> impl Iterator<Item = T> {
-        let converted = self.entries.map(convert);
-        self.indices.iter().map(move |index| converted[usize::from(*index) % MAX_ENTRIES])
-    }
 }
 
 #[cfg(test)]

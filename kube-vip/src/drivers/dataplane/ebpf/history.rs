@@ -61,8 +61,12 @@ impl PreviousTable {
         slot_count: u32,
         node_of: impl Fn(Slot) -> u16,
     ) -> Self {
-        let slots = table.map_slots(|Entry { slot, past }| decode_slot(slot, past, &node_of));
-        Self(slots.take(slot_count as usize).collect())
+        let mut slots = Vec::with_capacity(slot_count as usize);
+        for index in 0..slot_count as usize {
+            let Some(&Entry { slot, past: packed_history }) = table.entry(index) else { break };
+            slots.push(decode_slot(slot, packed_history, &node_of));
+        }
+        Self(slots)
     }
 
     /// Converts this old table into a predecessor for a new table with another size or hash function.
@@ -99,7 +103,8 @@ impl PreviousTable {
     /// notice that, so it must always be able to look for connections there.
     pub(crate) fn add_standbys(&mut self, new_nodes: &[u16], standbys: &[u16]) {
         for ((slot, &new_node), &standby) in self.0.iter_mut().zip(new_nodes).zip(standbys) {
-            if new_node != THIS_NODE || slot.history.names(standby) {
+            let is_in_history = slot.history.names(standby);
+            if new_node != THIS_NODE || is_in_history {
                 continue;
             }
             if let Some(free) = slot.history.0.iter_mut().find(|host| **host == 0) {
