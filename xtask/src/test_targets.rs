@@ -49,7 +49,7 @@ pub(crate) fn select(arguments: &[String], excluded_packages: &[&str]) -> Result
 }
 
 /// The name filters. Empty if cargo has options too, since those may select targets.
-fn test_names(arguments: &[String]) -> Vec<&str> {
+pub(crate) fn test_names(arguments: &[String]) -> Vec<&str> {
     let mut names = Vec::new();
     let mut is_for_cargo = true;
     let mut words = arguments.iter();

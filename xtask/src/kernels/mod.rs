@@ -15,8 +15,8 @@ use anyhow::{Context, Result, bail};
 use self::debian::Debian;
 use crate::progress::Step;
 use crate::setup::{self, Need};
-use crate::store;
 use crate::toolchain::ToolchainArgs;
+use crate::{store, test_targets};
 
 /// Environment variable for a directory of unpacked kernels, laid out as `6.1/boot` and `6.1/lib/modules`.
 pub(crate) const VARIABLE: &str = "KUBE_VIP_KERNELS";
@@ -302,18 +302,27 @@ impl Store {
 
 /// Whether one of `tests`, name prefixes in a test program, is among those that these arguments choose.
 fn are_needed(arguments: &[String], program: &str, tests: &[&str]) -> bool {
+    let is_match =
+        |name: &str| tests.iter().any(|test| test.contains(name) || name.starts_with(test));
+
     let mut ours = arguments.iter().map(String::as_str).take_while(|word| *word != "--");
     while let Some(word) = ours.next() {
         let chosen = match word {
             "-p" | "--package" => ours.next() == Some(TESTS_PACKAGE),
             "--test" => ours.next() == Some(program),
             flag if flag.starts_with('-') => true,
-            name => tests.iter().any(|test| test.contains(name) || name.starts_with(test)),
+            name => is_match(name),
         };
         if !chosen {
             return false;
         }
     }
+
+    let names = test_targets::test_names(arguments);
+    if !names.is_empty() && !names.into_iter().any(is_match) {
+        return false;
+    }
+
     let skipped: Vec<&str> = arguments
         .windows(2)
         .filter(|words| words[0] == "--skip")

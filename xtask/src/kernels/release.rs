@@ -180,6 +180,7 @@ mod tests {
             ("", ""),
             ("cluster::", ""),
             ("kernels::host -- --ignored", ""),
+            ("-- --ignored outage::mixed coexistence::upgrade", ""),
         ] {
             let arguments: Vec<_> = words.split_whitespace().map(str::to_owned).collect();
             let prefixes: Vec<_> = selected(&arguments).map(|group| group.prefix).collect();
