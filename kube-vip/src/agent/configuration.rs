@@ -215,9 +215,10 @@ impl Agent {
             Err(error) => return refuse(state, &error),
         };
 
-        // The maps keep their sizes until the next start.
+        // The maps keep their sizes until the next start, and so do programs that have been loaded with IPv6.
         let limits = &state.config.limits;
-        new.limits = Limits { ipv6: limits.ipv6 || new.limits.ipv6, ..limits.clone() };
+        let has_ipv6 = limits.ipv6 && !state.lacks_ipv6();
+        new.limits = Limits { ipv6: has_ipv6 || new.limits.ipv6, ..limits.clone() };
 
         self.sources.update_checks(&new);
         if let Some(conflict_detector) = &self.conflict_detector {

@@ -39,6 +39,11 @@ fn a_failed_load_disturbs_no_ipv4_service() -> Result<()> {
         serve(cluster, "new", NEW)?;
         cluster.expect_all_pods(NEW.parse()?)?;
 
+        cluster.admin.delete("/api/v1/namespaces/default/services/ipv6")?;
+        cluster.agent(NODE).wait_until("the end of the warning", |status| !has_warning(status))?;
+        serve(cluster, "ipv6", IPV6)?;
+        cluster.agent(NODE).wait_until("the warning", has_warning)?;
+
         // The next agent begins with the pinned IPv4 programs, so it has them whatever becomes of the others.
         cluster.agent(NODE).process().kill()?;
         cluster.lab.host(NODE).shell(&format!("rmdir {MAP} && mv {MAP}_AWAY {MAP}"))?;

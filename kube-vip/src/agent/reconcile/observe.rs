@@ -51,7 +51,7 @@ impl Agent {
     fn load_ipv6_programs(&mut self, state: &mut State, outcome: &mut Outcome) -> bool {
         let needs_ipv6 = state.config.limits.ipv6;
         let is_pending = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
-        let failure = self.ipv6_upgrade.refused.clone();
+        let failure = if is_pending { self.ipv6_upgrade.refused.clone() } else { None };
         let is_awaited = is_pending && failure.is_none();
 
         // Any Service can ask for IPv6, and none may make the agent unready.
