@@ -34,7 +34,7 @@ pub enum Responder {
 #[non_exhaustive]
 pub struct CheckRequest {
     pub lease: LeaseId,
-    /// The last holder. In periodic checks, one of its addresses per link stands for all.
+    /// The last holder, in a check before a takeover.
     pub holder: Option<String>,
     /// This host owns the Lease, and the check is repeated, so one probe is enough.
     pub is_periodic: bool,

@@ -25,15 +25,25 @@ const WITNESSES: usize = 3;
 /// The socket stays open this long after a check, so that a quiet link's first frame is noticed.
 const LINGER: Duration = Duration::from_secs(3);
 
-/// The addresses that stand for a Lease, each with its interface's index.
-pub(super) type Samples = BTreeMap<IpAddr, u32>;
+/// A takeover asks for about this many addresses at most. More probes could overflow the socket's send buffer.
+const MAX_ADDRESSES: usize = 128;
+
+/// A Lease's addresses, each with its interface's index.
+pub(super) type Addresses = BTreeMap<IpAddr, u32>;
+
+/// A host's answer for an address.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Answer {
+    pub(super) mac: Mac,
+    pub(super) address: IpAddr,
+    pub(super) interface: u32,
+}
 
 /// A finished check.
 pub(super) struct Outcome {
-    pub(super) leases: Vec<LeaseId>,
+    pub(super) lease: LeaseId,
     pub(super) started: Duration,
-    /// Who has answered, for which address and on which interface.
-    pub(super) answers: BTreeSet<(Mac, IpAddr, u32)>,
+    pub(super) answers: BTreeSet<Answer>,
     /// The addresses for which no probe could be sent, so that silence proves nothing.
     pub(super) unasked: BTreeSet<IpAddr>,
 }
@@ -46,59 +56,59 @@ pub(super) enum Witness {
 
 struct Check {
     outcome: Outcome,
-    holder: Option<String>,
-    samples: Samples,
-    /// The rounds sent so far. Periodic checks only listen after the first.
+    /// The addresses that are asked for.
+    addresses: Addresses,
+    /// The rounds sent so far.
     round: u32,
     is_periodic: bool,
     due: Duration,
 }
 
 impl Check {
-    /// A check that precedes a takeover.
-    fn new(now: Duration, lease: LeaseId, samples: Samples) -> Self {
+    /// An owner's periodic check asks for one address per link. A check before a takeover asks for more, because a
+    /// frozen owner answers only for the addresses that the Lease had when it froze.
+    fn new(now: Duration, lease: LeaseId, all: &Addresses, is_periodic: bool) -> Self {
+        let mut addresses = lowest_per_link(all);
+        if !is_periodic {
+            let step = all.len().div_ceil(MAX_ADDRESSES).max(1);
+            addresses.extend(all.iter().step_by(step));
+        }
+
         let outcome = Outcome {
-            leases: vec![lease],
+            lease,
             started: now,
             answers: BTreeSet::new(),
-            unasked: samples.keys().copied().collect(),
+            unasked: addresses.keys().copied().collect(),
         };
-        Self { outcome, holder: None, samples, round: 0, is_periodic: false, due: now }
-    }
-
-    /// Whether this check's result also serves for `other`. Only an owner's periodic checks are shared. A frozen
-    /// owner's Leases end one by one, so before a takeover the silence of one proves nothing about another.
-    fn stands_for(&self, other: &Self) -> bool {
-        let are_periodic = self.is_periodic && other.is_periodic;
-        let have_same_holder = self.holder.is_some() && self.holder == other.holder;
-
-        are_periodic
-            && have_same_holder
-            && self.outcome.started == other.outcome.started
-            && interfaces(&self.samples) == interfaces(&other.samples)
+        Self { outcome, addresses, round: 0, is_periodic, due: now }
     }
 
     fn is_finished(&self, now: Duration) -> bool {
         self.round == ROUNDS && self.due <= now
     }
 
-    /// Sends one round of ARP or neighbour discovery probes for the check's addresses, unless a host has answered
-    /// already. A periodic check probes only in its first round.
-    fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
-        let only_listens = self.is_periodic && self.round > 0;
-        if only_listens || !self.outcome.answers.is_empty() {
-            return;
+    /// The addresses to ask for in this round. The first round has one per link, which is enough to find a live owner.
+    fn due_addresses(&self) -> Addresses {
+        if self.round == 0 {
+            lowest_per_link(&self.addresses)
+        } else if self.is_periodic {
+            Addresses::new()
+        } else {
+            self.addresses.clone()
         }
+    }
 
-        for (address, index) in &self.samples {
-            let link = links.iter().find(|link| link.index == *index && link.up && link.carrier);
+    /// Sends one round of ARP or neighbour discovery probes.
+    fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
+        for (address, index) in self.due_addresses() {
+            let link = links.iter().find(|link| link.index == index && link.up && link.carrier);
             let counts_as_asked = match link {
-                Some(link) => send_probe(socket, link, *address),
+                Some(link) => send_probe(socket, link, address),
                 // On a link that is down, this host cannot become a second owner.
                 None => true,
             };
             if counts_as_asked {
-                self.outcome.unasked.remove(address);
+                self.outcome.unasked.remove(&address);
             }
         }
     }
@@ -117,18 +127,9 @@ pub(super) struct LinkChecker {
 }
 
 impl LinkChecker {
-    /// Starts a check of whether any host answers for `samples`, the addresses that stand for a Lease.
-    pub(super) fn start(&mut self, now: Duration, request: CheckRequest, samples: Samples) {
-        let CheckRequest { lease, holder, is_periodic, .. } = request;
-        self.add(Check { holder, is_periodic, ..Check::new(now, lease, samples) });
-    }
-
-    /// Runs `new`, unless a running check can stand for it.
-    fn add(&mut self, new: Check) {
-        match self.checks.iter_mut().find(|check| check.stands_for(&new)) {
-            Some(check) => check.outcome.leases.extend(new.outcome.leases),
-            None => self.checks.push(new),
-        }
+    /// Starts a check of whether any host answers for a Lease's `addresses`.
+    pub(super) fn start(&mut self, now: Duration, request: &CheckRequest, addresses: &Addresses) {
+        self.checks.push(Check::new(now, request.lease, addresses, request.is_periodic));
     }
 
     pub(super) fn next_deadline(&self) -> Duration {
@@ -137,11 +138,12 @@ impl LinkChecker {
     }
 
     /// Advances the checks of who answers for a Lease's addresses: sends the probes that are due on `links`, and
-    /// returns the outcomes of the checks that have finished.
+    /// returns the outcomes of the checks that have finished. A check sends no more once a node has answered.
     pub(super) async fn poll(
         &mut self,
         links: &[Link],
         is_vip: impl Fn(&IpAddr) -> bool,
+        is_from_node: impl Fn(&Answer) -> bool,
     ) -> Vec<Outcome> {
         let now = now();
         if self.checks.is_empty() {
@@ -155,7 +157,10 @@ impl LinkChecker {
 
         let mut needs_neighbour_answer = false;
         for check in self.checks.iter_mut().filter(|check| check.due <= now) {
-            check.send_probes(self.socket.as_ref(), links);
+            if !check.outcome.answers.iter().any(&is_from_node) {
+                check.send_probes(self.socket.as_ref(), links);
+            }
+
             // Silence proves nothing unless this host receives at all, which a neighbour's answer would show.
             let is_link_silent = self.heard_at < check.outcome.started;
             needs_neighbour_answer |= check.round < WITNESS_ROUNDS && is_link_silent;
@@ -280,19 +285,28 @@ impl LinkChecker {
     /// Records, in each check that probes `address`, that the host `mac` has answered for it. `interface` is where the
     /// answer arrived, if that is known.
     pub(super) fn record_answer(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
-        const MAX_ANSWERS: usize = 64;
-        for Check { outcome, samples, .. } in &mut self.checks {
-            let Some(&probed) = samples.get(&address) else { continue };
+        const MAX_ANSWERS_PER_ADDRESS: usize = 64;
+
+        for Check { outcome, addresses, .. } in &mut self.checks {
+            let Some(&probed) = addresses.get(&address) else { continue };
             let is_same_link = interface.is_none_or(|index| index == probed);
-            if is_same_link && outcome.answers.len() < MAX_ANSWERS {
-                outcome.answers.insert((mac, address, probed));
+            let has_room = outcome.answers.len() < MAX_ANSWERS_PER_ADDRESS * addresses.len();
+            if is_same_link && has_room {
+                outcome.answers.insert(Answer { mac, address, interface: probed });
             }
         }
     }
 }
 
-fn interfaces(samples: &Samples) -> BTreeSet<u32> {
-    samples.values().copied().collect()
+fn lowest_per_link(addresses: &Addresses) -> Addresses {
+    let mut links = BTreeSet::new();
+    let mut lowest = Addresses::new();
+    for (&address, &link) in addresses {
+        if links.insert(link) {
+            lowest.insert(address, link);
+        }
+    }
+    lowest
 }
 
 fn find_link(links: &[Link], index: u32) -> Option<&Link> {
@@ -332,36 +346,33 @@ mod tests {
     async fn a_probe_that_cannot_be_sent_leaves_its_address_unasked() {
         let missing = Link { index: i32::MAX as u32, up: true, carrier: true, ..Link::default() };
         let address = IpAddr::from([192, 0, 2, 1]);
-        let check = Check::new(now(), LeaseId(1), [(address, missing.index)].into());
+        let check = Check::new(now(), LeaseId(1), &[(address, missing.index)].into(), false);
         let mut checker = LinkChecker { checks: vec![check], ..LinkChecker::default() };
 
         let links = [missing];
         let mut outcomes = Vec::new();
         while outcomes.is_empty() {
             tokio::time::sleep(ROUND_TIME).await;
-            outcomes = checker.poll(&links, |_| false).await;
+            outcomes = checker.poll(&links, |_| false, |_| true).await;
         }
         assert_eq!(outcomes[0].unasked, [address].into());
     }
 
     #[test]
-    fn each_lease_of_a_frozen_owner_is_asked_for_before_its_takeover() {
-        const LINK: u32 = 2;
-        let expired = IpAddr::from([192, 0, 2, 1]);
-        let still_held = IpAddr::from([192, 0, 2, 2]);
+    fn a_large_lease_is_sampled_evenly_and_on_every_link() {
+        let address = |number: u32| IpAddr::from(number.to_be_bytes());
+        let mut all: Addresses = (0..10_000).map(|number| (address(number), 1)).collect();
+        all.insert(address(5), 2);
 
-        let mut checker = LinkChecker::default();
-        for (lease, address) in [(1, expired), (2, still_held)] {
-            let check = Check::new(Duration::ZERO, LeaseId(lease), [(address, LINK)].into());
-            checker.add(Check { holder: Some("n1".to_owned()), ..check });
+        let mut check = Check::new(Duration::ZERO, LeaseId(1), &all, false);
+        assert_eq!(check.due_addresses(), [(address(0), 1), (address(5), 2)].into());
+
+        check.round += 1;
+        let asked = check.due_addresses();
+        assert!(asked.len() <= MAX_ADDRESSES + 2, "{} probes", asked.len());
+        assert!(asked.contains_key(&address(5)));
+        for start in (0..10_000).step_by(100) {
+            assert!(asked.range(address(start)..address(start + 100)).next().is_some());
         }
-        checker.record_answer(still_held, Mac([2; 6]), Some(LINK));
-
-        let is_answered = |lease| {
-            let mut outcomes = checker.checks.iter().map(|check| &check.outcome);
-            outcomes.any(|outcome| outcome.leases.contains(&lease) && !outcome.answers.is_empty())
-        };
-        assert!(is_answered(LeaseId(2)), "its successor would become a second owner");
-        assert!(!is_answered(LeaseId(1)));
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::directory::{Card, Rejection};
-use super::link_check::{LinkChecker, Outcome, Samples, Witness};
+use super::link_check::{Addresses, Answer, LinkChecker, Outcome, Witness};
 use super::link_watch::LinkWatch;
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, QUEUED_FRAMES, Shared, now};
@@ -306,44 +306,43 @@ impl Runner {
 
         self.read_answers(checker);
         let config = self.shared.config.borrow().clone();
-        let mut samples = self.samples(&config, &requests);
-        for request in requests {
-            let samples = samples.remove(&request.lease).unwrap_or_default();
-            checker.start(now, request, samples);
+        let addresses = self.addresses_by_lease(&config, &requests);
+        for request in &requests {
+            checker.start(now, request, &addresses[&request.lease]);
         }
 
-        let outcomes = checker.poll(&self.links(), |address| config.vips.contains(address)).await;
-        for outcome in outcomes {
+        let is_vip = |address: &IpAddr| config.vips.contains(address);
+        let is_from_node = |answer: &Answer| self.responder(&config, answer, now).is_some();
+        for outcome in checker.poll(&self.links(), is_vip, is_from_node).await {
             self.report_outcome(&config, &outcome, now);
         }
     }
 
-    /// Tells the group who has answered for a Lease's addresses in a finished check: a live agent, another node, or
-    /// possibly anyone, if a probe could not be sent. Of several, the last in that order counts. Hosts outside the
-    /// cluster are ignored.
+    /// Tells the group who has answered for a Lease's addresses in a finished check. Of several, the least known one
+    /// counts. If a probe could not be sent, anyone may have.
     fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
+        let answers = outcome.answers.iter();
+        let mut responder = answers.filter_map(|answer| self.responder(config, answer, now)).max();
+        if responder.is_none() && !outcome.unasked.is_empty() {
+            responder = Some(Responder::Unknown);
+        }
+
+        self.shared.group.with(|group| group.checked(outcome.lease, outcome.started, responder));
+    }
+
+    /// Whether a live agent or another node has sent `answer`. `None` for a host outside the cluster.
+    fn responder(&self, config: &Config, answer: &Answer, now: Duration) -> Option<Responder> {
         let directory = self.shared.directory();
-        self.shared.group.with(|group| {
-            let mut highest = None;
-            for (mac, address, link) in &outcome.answers {
-                let agent = directory.agents.iter().find(|(_, agent)| agent.macs.contains(mac));
-                let responder = match agent {
-                    Some((node, _)) if group.hears(now, node) => Responder::Agent,
-                    Some(_) => Responder::Node,
-                    None if self.may_be_node(config, *mac, address, *link) => Responder::Node,
-                    None => continue,
-                };
-                highest = highest.max(Some(responder));
-            }
+        let agent = directory.agents.iter().find(|(_, agent)| agent.macs.contains(&answer.mac));
 
-            if highest.is_none() && !outcome.unasked.is_empty() {
-                highest = Some(Responder::Unknown);
+        match agent {
+            Some((node, _)) if self.shared.group.with(|group| group.hears(now, node)) => {
+                Some(Responder::Agent)
             }
-
-            for lease in &outcome.leases {
-                group.checked(*lease, outcome.started, highest);
-            }
-        });
+            Some(_) => Some(Responder::Node),
+            None if self.may_be_node(config, answer) => Some(Responder::Node),
+            None => None,
+        }
     }
 
     /// The elected VIPs that are announced with ARP or neighbour discovery, each with the ID of its Lease.
@@ -365,32 +364,34 @@ impl Runner {
         })
     }
 
-    /// Chooses the addresses to probe for each requested Lease: the lowest one on each of its interfaces.
-    fn samples(&self, config: &Config, requests: &[CheckRequest]) -> BTreeMap<LeaseId, Samples> {
-        let mut samples: BTreeMap<_, _> =
-            requests.iter().map(|request| (request.lease, Samples::new())).collect();
-        if samples.is_empty() {
-            return samples;
+    /// The addresses that each requested Lease has on a link. Every request has an entry.
+    fn addresses_by_lease(
+        &self,
+        config: &Config,
+        requests: &[CheckRequest],
+    ) -> BTreeMap<LeaseId, Addresses> {
+        let mut by_lease: BTreeMap<_, _> =
+            requests.iter().map(|request| (request.lease, Addresses::new())).collect();
+        if by_lease.is_empty() {
+            return by_lease;
         }
 
         let links = self.connections.links.borrow();
         for (lease, address, vip) in self.on_link_vips(config) {
-            let Some(lease_samples) = samples.get_mut(&lease) else { continue };
-            let Some(link) = config.interface_for(vip).and_then(|name| links.get(name)) else {
-                continue;
-            };
-
-            let is_link_sampled = lease_samples.values().any(|index| *index == link.index);
-            if !is_link_sampled {
-                lease_samples.insert(*address, link.index);
+            if let Some(addresses) = by_lease.get_mut(&lease)
+                && let Some(link) = config.interface_for(vip).and_then(|name| links.get(name))
+            {
+                addresses.insert(*address, link.index);
             }
         }
-        samples
+        by_lease
     }
 
-    /// Whether `mac`, which has answered for `address` on `link`, may belong to a node of the cluster. False only where
-    /// the MAC addresses of all nodes are known.
-    fn may_be_node(&self, config: &Config, mac: Mac, address: &IpAddr, link: u32) -> bool {
+    /// Whether the sender of `answer` may be a node of the cluster. False only where the MAC addresses of all nodes are
+    /// known.
+    fn may_be_node(&self, config: &Config, answer: &Answer) -> bool {
+        let Answer { mac, address, interface: link } = *answer;
+
         let hops = self.connections.hops.borrow();
         let mut has_peer_on_link = false;
         for peer_address in config.remote_peers.iter().flat_map(|peer| &peer.addresses) {
@@ -416,7 +417,7 @@ impl Runner {
         }
 
         // Whichever node owns an address with a macvlan answers with the macvlan's MAC address.
-        config.vips.macvlan(address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
+        config.vips.macvlan(&address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
     }
 
     /// If another agent has answered for addresses of this host's Leases, asks the main loop to announce them again.
