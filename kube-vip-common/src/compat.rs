@@ -46,14 +46,22 @@ pub fn follow(
     kept: &Hosts,
     hops: &Hosts,
 ) -> bool {
-    let contains = |hosts: &Hosts, node: u16| hosts.get(usize::from(node)) == Some(&true);
     for ((slot, old), past) in slots.iter_mut().zip(old).zip(&mut *pasts) {
-        let (history, node) = (old.past.into(), old.node.into());
-        let old = PreviousSlot { history, node, was_here: old.was_here };
-        *past =
-            old.follow(slot, slot.node(), |node| contains(kept, node), |node| contains(hops, node));
+        let previous_slot = PreviousSlot {
+            history: old.past.into(),
+            node: old.node.into(),
+            was_here: old.was_here,
+        };
+        let is_kept = |node| contains(kept, node);
+        let is_hop = |node| contains(hops, node);
+        *past = previous_slot.follow(slot, slot.node(), is_kept, is_hop);
     }
+
     pasts.iter().any(|past| past.is_some())
+}
+
+fn contains(hosts: &Hosts, node: u16) -> bool {
+    hosts.get(usize::from(node)) == Some(&true)
 }
 
 #[deprecated = "limited to 251 hosts"]
@@ -74,7 +82,8 @@ pub fn next(
     past: Past,
     rank: impl Fn(u8) -> Option<u32>,
 ) -> Option<(u8, u8)> {
-    let next =
-        History::from(past).next(position, own_rank, current_host.into(), |node| rank(node as u8));
-    next.map(|(node, position)| (node as u8, position))
+    let history = History::from(past);
+    let (node, next_position) =
+        history.next(position, own_rank, current_host.into(), |node| rank(node as u8))?;
+    Some((node as u8, next_position))
 }

@@ -56,15 +56,9 @@ impl Bit {
         match ip {
             core::net::IpAddr::V4(v4) => Self::of_v4(u32::from_ne_bytes(v4.octets())),
             core::net::IpAddr::V6(v6) => {
-                let bytes = v6.octets();
-                // Split the address into two halves of eight bytes. A `const fn` cannot use iterators.
-                let mut halves = [[0; 8]; 2];
-                let mut i = 0;
-                while i < 16 {
-                    halves[i / 8][i % 8] = bytes[i];
-                    i += 1;
-                }
-                Self::of_v6(u64::from_ne_bytes(halves[0]), u64::from_ne_bytes(halves[1]))
+                let [a, b, c, d, e, f, g, h, low @ ..] = v6.octets();
+                let high = [a, b, c, d, e, f, g, h];
+                Self::of_v6(u64::from_ne_bytes(high), u64::from_ne_bytes(low))
             }
         }
     }

@@ -57,7 +57,7 @@ impl Entry {
 }
 
 impl Bucket {
-    /// The value for a fingerprint, or 0.
+    /// Returns the value that this bucket holds for a connection's `fingerprint`, or 0 if it has none.
     #[inline(always)]
     pub fn get(&self, fingerprint: u64) -> u64 {
         for entry in &self.entries {
@@ -70,12 +70,13 @@ impl Bucket {
         0
     }
 
-    /// Replaces the fingerprint's value. A full bucket loses its oldest entry.
+    /// Stores `value` for a connection's `fingerprint`, in place of any earlier value. A full bucket loses its oldest
+    /// entry.
     #[inline(always)]
     pub fn insert(&mut self, fingerprint: u64, value: u64) {
         self.remove(fingerprint);
 
-        // The new entry goes first, and the others move back as far as the first free place.
+        // The new entry goes first, and the others move back as far as the first free entry, whose value is 0.
         let mut displaced = Entry::new(fingerprint, value);
         for entry in &mut self.entries {
             displaced = core::mem::replace(entry, displaced);
@@ -85,7 +86,8 @@ impl Bucket {
         }
     }
 
-    /// Removes the fingerprint's entries, of which a race may have left two. Returns its value, or 0.
+    /// Removes the entry for a connection's `fingerprint`, and returns its value, or 0 if there is none. All entries
+    /// are checked, because a race between CPUs may have left two.
     #[inline(always)]
     pub fn remove(&mut self, fingerprint: u64) -> u64 {
         let mut value = 0;

@@ -96,15 +96,14 @@ impl FrontendKey {
     /// padding.
     pub fn words(&self) -> [u64; 3] {
         let [a0, a1, a2, a3, a4, a5, a6, a7, address_low @ ..] = self.address.octets;
-        let ([port0, port1], [proto0, proto1]) =
-            (self.port.to_ne_bytes(), self.protocol.to_ne_bytes());
+        let address_high = [a0, a1, a2, a3, a4, a5, a6, a7];
+
+        let [port0, port1] = self.port.to_ne_bytes();
+        let [protocol0, protocol1] = self.protocol.to_ne_bytes();
         let [pad0, pad1, pad2, pad3] = self.pad.to_ne_bytes();
-        [
-            [a0, a1, a2, a3, a4, a5, a6, a7],
-            address_low,
-            [port0, port1, proto0, proto1, pad0, pad1, pad2, pad3],
-        ]
-        .map(u64::from_ne_bytes)
+        let port_and_protocol = [port0, port1, protocol0, protocol1, pad0, pad1, pad2, pad3];
+
+        [address_high, address_low, port_and_protocol].map(u64::from_ne_bytes)
     }
 }
 

@@ -78,7 +78,8 @@ pub struct NewFlows {
 assert_size!(Budget: 12, NewFlows: 16);
 
 impl NewFlows {
-    /// How far the count is beyond `mark`, if it has reached it (RFC 1982 §3.2).
+    /// Returns how far the count is beyond `mark`, or `None` if it has not reached `mark`. The count wraps, so the two
+    /// are compared as serial numbers (RFC 1982 §3.2).
     #[inline(always)]
     #[must_use]
     pub fn beyond(&self, mark: u32) -> Option<u32> {

@@ -54,7 +54,7 @@ pub const fn addresses4(source: u32, destination: u32) -> u64 {
     (source as u64) << 32 | destination as u64
 }
 
-/// User-space equivalent of the eBPF programs' client address hash.
+/// Hashes a client's address for session affinity, with the same result as the eBPF programs.
 pub fn of_client(seed: u64, client: IpAddr) -> FlowHash {
     let hash = FlowHash::new(seed);
     match client {
@@ -66,13 +66,15 @@ pub fn of_client(seed: u64, client: IpAddr) -> FlowHash {
     }
 }
 
-/// User-space equivalent of the eBPF programs' 5-tuple hash. `None` if the address families differ.
+/// Hashes a connection's 5-tuple, with the same result as the eBPF programs. Returns `None` if `client` and `vip` have
+/// different IP versions.
 pub fn of_flow(seed: u64, client: SocketAddr, vip: SocketAddr, protocol: u8) -> Option<FlowHash> {
     let hash = match (client.ip(), vip.ip()) {
         (IpAddr::V4(client), IpAddr::V4(vip)) => {
             FlowHash::new(seed).mix(addresses4(client.into(), vip.into()))
         }
         (IpAddr::V6(client), IpAddr::V6(vip)) => {
+            // The VIP is folded into one word, which is mixed into the hash of the client's address.
             let (high, low) = halves(vip);
             of_client(seed, client.into()).mix(high ^ low.rotate_left(32))
         }

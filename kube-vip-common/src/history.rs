@@ -42,7 +42,7 @@ assert_size!(Past: 4);
 const WIDE_BITS: u32 = MAX_ENTRIES.ilog2();
 const WIDE_TAG: u32 = u32::MAX << (2 * WIDE_BITS);
 /// The last byte of a wide [`Past`] has at least this value.
-const FIRST_WIDE: u16 = (WIDE_TAG >> 24) as u16;
+const MIN_WIDE_BYTE: u16 = (WIDE_TAG >> 24) as u16;
 
 impl Past {
     /// An empty history.
@@ -64,11 +64,15 @@ impl From<Past> for History {
     /// wide format instead, in which they hold two indices of `WIDE_BITS` bits.
     #[inline(always)]
     fn from(Past { nodes: [a, b, c, d] }: Past) -> Self {
-        if u16::from(d) < FIRST_WIDE {
+        if u16::from(d) < MIN_WIDE_BYTE {
             return Self([a.into(), b.into(), c.into(), d.into()]);
         }
+
+        // `MAX_ENTRIES` is 2 to the power of `WIDE_BITS`, so the remainder keeps the bits of one index.
         let word = u32::from_le_bytes([a, b, c, d]);
-        Self([(word % MAX_ENTRIES) as u16, ((word >> WIDE_BITS) % MAX_ENTRIES) as u16, 0, 0])
+        let newest = (word % MAX_ENTRIES) as u16;
+        let second_newest = ((word >> WIDE_BITS) % MAX_ENTRIES) as u16;
+        Self([newest, second_newest, 0, 0])
     }
 }
 
@@ -76,28 +80,32 @@ impl From<History> for Past {
     /// Packs a slot's previous hosts into four bytes, one for each node index. If an index is too large for that, only
     /// the two most recent hosts are kept, in `WIDE_BITS` bits each, and `WIDE_TAG` marks this format.
     fn from(History(nodes): History) -> Self {
-        if nodes.iter().all(|node| *node < FIRST_WIDE) {
+        if nodes.iter().all(|node| *node < MIN_WIDE_BYTE) {
             return Self { nodes: nodes.map(|node| node as u8) };
         }
-        let word = WIDE_TAG | u32::from(nodes[1]) << WIDE_BITS | u32::from(nodes[0]);
+
+        let [newest, second_newest, ..] = nodes;
+        let word = WIDE_TAG | u32::from(second_newest) << WIDE_BITS | u32::from(newest);
         Self { nodes: word.to_le_bytes() }
     }
 }
 
 impl History {
+    /// Whether `node` is one of the previous hosts.
     pub fn names(self, node: u16) -> bool {
         node != 0 && self.0.contains(&node)
     }
 
     /// Returns a table slot's list of previous hosts after the slot moves from host `old` to host `new` (0 for no
-    /// host). `old` comes first. Duplicates, `new` and hosts that `kept` rejects are removed.
+    /// host). `old` comes first. Duplicates, `new` and hosts that `is_kept` rejects are removed, and so are those
+    /// beyond the first [`DEPTH`].
     #[must_use]
-    pub fn after(self, old: u16, new: u16, kept: impl Fn(u16) -> bool) -> Self {
+    pub fn after(self, old: u16, new: u16, is_kept: impl Fn(u16) -> bool) -> Self {
         let mut nodes = [0; DEPTH];
         let mut length = 0;
         for node in [old].into_iter().chain(self.0) {
-            let wanted = node != 0 && node != new && kept(node);
-            if wanted && length < DEPTH && !nodes[..length].contains(&node) {
+            let is_wanted = node != 0 && node != new && is_kept(node);
+            if is_wanted && length < DEPTH && !nodes[..length].contains(&node) {
                 nodes[length] = node;
                 length += 1;
             }
@@ -105,45 +113,48 @@ impl History {
         Self(nodes)
     }
 
-    /// Chooses the host to which a segment of an unknown connection is forwarded next, among the slot's `current` host
-    /// and its previous ones. Returns that host and the new `position`, which counts the attempts; `None` if no
-    /// attempts or candidates remain.
+    /// Chooses the host to which a segment of an unknown connection is forwarded next, among a table slot's
+    /// `current_host` and its previous hosts in `self`. Returns that host and the new `position`, which counts the
+    /// attempts, or `None` if no attempts or candidates remain.
     ///
-    /// All hosts try the candidates in the same cyclic order, in which this host has the place `own_rank`. `rank`
-    /// returns another host's place, or `None` if it is unreachable or sent the segment.
-    ///
-    /// A host with [`SILENT_RANK`] passes nothing on, so it is tried only if no other candidate or attempt is left. It
-    /// then gets the segment, because the last of the others would reset a connection that may still recover.
+    /// All hosts try the candidates in the same cyclic order of ranks, each starting after its `own_rank`. `rank_of`
+    /// returns another host's rank, or `None` if that host is unreachable or sent the segment.
     #[inline(always)]
     pub fn next(
         self,
         position: u8,
         own_rank: u32,
-        current: u16,
-        rank: impl Fn(u16) -> Option<u32>,
+        current_host: u16,
+        rank_of: impl Fn(u16) -> Option<u32>,
     ) -> Option<(u16, u8)> {
         if position >= LAST {
             return None;
         }
 
-        // This is `SILENT_RANK` for the last attempt and 0 before. A branch would double the verifier's work.
-        let preferred = (u32::from(position) + 1) / u32::from(LAST) * SILENT_RANK;
+        // A host that has stopped answering has the bit `SILENT_RANK` in its rank. It passes nothing on, so any other
+        // candidate is preferred, except in the last attempt, where another host would reset a connection that may
+        // still recover. The division yields 1 or 0 without a branch, which would double the verifier's work.
+        let is_last_attempt = (u32::from(position) + 1) / u32::from(LAST);
+        let preferred_silent_bit = is_last_attempt * SILENT_RANK;
 
+        // Find the candidate with the lowest cost. The cost and the node index are packed into one number, to reduce
+        // verifier states.
         let [a, b, c, d] = self.0;
-        // Packs the penalty, the rank distance and the node index into one number, to reduce verifier states.
-        // The minimum is then the nearest preferred host after this one in the cyclic order.
-        let mut nearest = u64::MAX;
-        for node in [current, a, b, c, d] {
+        let mut cheapest = u64::MAX;
+        for node in [current_host, a, b, c, d] {
             if node != 0
                 && node != THIS_NODE
-                && let Some(rank) = rank(node)
+                && let Some(rank) = rank_of(node)
             {
-                let penalty = (rank ^ preferred) & SILENT_RANK;
+                // The penalty for a host that is not preferred outweighs any distance.
+                let penalty = (rank ^ preferred_silent_bit) & SILENT_RANK;
                 let cost = penalty | distance(own_rank, rank);
-                nearest = nearest.min(u64::from(cost) << 16 | u64::from(node));
+                cheapest = cheapest.min(u64::from(cost) << 16 | u64::from(node));
             }
         }
-        (nearest != u64::MAX).then_some((nearest as u16, position + 1))
+
+        let next_host = cheapest as u16;
+        (cheapest != u64::MAX).then_some((next_host, position + 1))
     }
 }
 
@@ -175,33 +186,33 @@ pub struct PreviousSlot {
 }
 
 impl PreviousSlot {
-    /// Returns the previous hosts of a table slot when `self` is replaced by `slot`, whose host is `node`. Also sets
-    /// the flags in `slot` that say whether it has previous hosts, and whether this host may still have its
+    /// Returns the previous hosts of a table slot when `self` is replaced by `new_slot`, whose host is `new_node`. Also
+    /// sets the flags in `new_slot` that say whether it has previous hosts, and whether this host may still have its
     /// connections.
     ///
-    /// Hosts that `kept` rejects are removed. `is_hop` selects NAT next hops, whose flows are tracked on this host.
+    /// Hosts that `is_kept` rejects are removed. `is_nat_hop` selects NAT next hops, whose flows this host tracks.
     pub fn follow(
         self,
-        slot: &mut Slot,
-        node: u16,
-        kept: impl Fn(u16) -> bool,
-        is_hop: impl Fn(u16) -> bool,
+        new_slot: &mut Slot,
+        new_node: u16,
+        is_kept: impl Fn(u16) -> bool,
+        is_nat_hop: impl Fn(u16) -> bool,
     ) -> Past {
-        // Fast path: most slots are unchanged.
-        if self == (Self { node, ..Self::default() }) {
+        // Most slots keep their host and have no history.
+        if self == (Self { node: new_node, ..Self::default() }) {
             return Past::NONE;
         }
 
-        let history = self.history.after(self.node, node, kept);
+        let history = self.history.after(self.node, new_node, is_kept);
 
-        // Connections can outlive the history. If this host has reported one whose slot has moved, peers forward its
-        // packets here, and this host must not forward them again.
-        let had_local_flows = self.was_here || self.node != node && is_hop(self.node);
-        // The flag is cleared once the slot maps to this host again.
-        let was_here = history.names(THIS_NODE) || had_local_flows && node != THIS_NODE;
+        // This host's connections can outlive its entry in the history. Once it has reported such a connection, peers
+        // forward its packets here, and `was_here` keeps this host from forwarding them again. The flag ends when the
+        // slot maps to this host again.
+        let had_local_flows = self.was_here || (self.node != new_node && is_nat_hop(self.node));
+        let was_here = history.names(THIS_NODE) || (had_local_flows && new_node != THIS_NODE);
 
         if history != History::default() || was_here {
-            *slot = slot.with_history(was_here);
+            *new_slot = new_slot.with_history(was_here);
         }
         history.into()
     }

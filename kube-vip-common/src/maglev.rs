@@ -31,7 +31,7 @@ pub struct Candidate {
 
 impl Candidate {
     /// Prepares a backend for a Maglev table of that seed and size. Its address and port are hashed to a permutation of
-    /// the slots, which is the order in which it claims them.
+    /// the slots, which is the order in which it claims them. `tag` is only kept for the caller.
     pub const fn new(
         address: Address,
         port: u16,
@@ -40,22 +40,34 @@ impl Candidate {
         seed: u64,
         size: TableSize,
     ) -> Self {
-        let [b0, b1, b2, b3, b4, b5, b6, b7, c0, c1, c2, c3, c4, c5, c6, c7] = address.octets;
+        let address_bits = u128::from_be_bytes(address.octets);
         let hash = FlowHash::new(seed)
-            .mix(u64::from_be_bytes([b0, b1, b2, b3, b4, b5, b6, b7]))
-            .mix(u64::from_be_bytes([c0, c1, c2, c3, c4, c5, c6, c7]))
+            .mix((address_bits >> 64) as u64)
+            .mix(address_bits as u64)
             .mix(port as u64);
+
+        // The permutation begins at `offset` and advances by `skip`, which is never 0. Mixing in 1 and 2 derives two
+        // different hashes for them.
         let slots = size.slots();
-        Self {
-            address,
-            port,
-            weight,
-            tag,
-            // The candidate's permutation begins at `offset` and advances by `skip`, which is never 0.
-            offset: hash.mix(1).slot(slots),
-            skip: hash.mix(2).slot(slots - 1) + 1,
-            credit: 0,
+        let offset = hash.mix(1).slot(slots);
+        let skip = hash.mix(2).slot(slots - 1) + 1;
+
+        Self { address, port, weight, tag, offset, skip, credit: 0 }
+    }
+
+    /// Adds the candidate's weight to its credit, once per round of filling a table. If that pays for a slot, deducts
+    /// the price and returns true.
+    ///
+    /// A slot costs `max_weight`, so the heaviest candidate gets one in each round, and the others in proportion to
+    /// their weight.
+    #[inline]
+    const fn earn_turn(&mut self, max_weight: u32) -> bool {
+        self.credit += self.weight as u32;
+        if self.credit < max_weight {
+            return false;
         }
+        self.credit -= max_weight;
+        true
     }
 }
 
@@ -66,8 +78,9 @@ impl Candidate {
 pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     slots.fill(NO_MEMBER);
     candidates.sort_unstable_by_key(|candidate| (candidate.address, candidate.port));
-    let max_weight =
-        u32::from(candidates.iter().map(|candidate| candidate.weight).max().unwrap_or(0));
+
+    let weights = candidates.iter().map(|candidate| u32::from(candidate.weight));
+    let max_weight = weights.max().unwrap_or(0);
     if max_weight == 0 {
         return;
     }
@@ -81,26 +94,19 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
     let mut free_slots = [0; DIRECT_SEARCH_SLOTS];
     loop {
         for (index, candidate) in candidates.iter_mut().enumerate() {
-            // A slot costs `max_weight` credits, so the heaviest candidate takes one in each round, and the others in
-            // proportion to their weight.
-            candidate.credit += u32::from(candidate.weight);
-            if candidate.credit < max_weight {
+            if !candidate.earn_turn(max_weight) {
                 continue;
             }
-            candidate.credit -= max_weight;
 
-            // Take the first free slot in the permutation of this candidate.
-            let Candidate { mut offset, skip, .. } = *candidate;
-            if free_count > DIRECT_SEARCH_SLOTS {
-                // The permutation visits every slot, so this ends while one is free.
-                while slots[offset as usize] != NO_MEMBER {
-                    offset = step(offset, skip, size);
-                }
+            // Claim the first free slot in this candidate's permutation.
+            let Candidate { offset, skip, .. } = *candidate;
+            let slot = if free_count > DIRECT_SEARCH_SLOTS {
+                walk_to_free_slot(slots, offset, skip, size)
             } else {
-                offset = take_first(&mut free_slots[..free_count], offset, skip, size);
-            }
-            slots[offset as usize] = index as u16;
-            candidate.offset = step(offset, skip, size);
+                take_nearest_slot(&mut free_slots[..free_count], offset, skip, size)
+            };
+            slots[slot as usize] = index as u16;
+            candidate.offset = step(slot, skip, size);
 
             free_count -= 1;
             if free_count == 0 {
@@ -108,37 +114,70 @@ pub fn fill(slots: &mut [u16], candidates: &mut [Candidate]) {
             }
             if free_count == DIRECT_SEARCH_SLOTS {
                 // So few slots are left that choosing from a list of them is faster than walking a permutation.
-                let empty = (0..size).filter(|slot| slots[*slot as usize] == NO_MEMBER);
-                free_slots.iter_mut().zip(empty).for_each(|(entry, slot)| *entry = slot);
+                free_slots = list_free_slots(slots);
             }
         }
     }
 }
 
-/// Returns the first of the free `slots` that the sequence `offset`, `offset + skip`, ... reaches modulo `size`. Swaps
-/// that slot to the end, so that the caller can drop it from the list.
-fn take_first(slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
-    // Solving `offset + steps * skip = slot` modulo `size` gives the number of steps to each slot.
-    let inverse = inverse(skip, size);
-    let steps = |slot: u32| u64::from(slot + size - offset) * inverse % u64::from(size);
-    let nearest = (0..slots.len()).min_by_key(|place| steps(slots[*place])).unwrap_or(0);
-    let end = slots.len() - 1;
-    slots.swap(nearest, end);
-    slots[end]
-}
-
-/// The inverse of `number` modulo the prime `size`, by the extended Euclidean algorithm.
-fn inverse(number: u32, size: u32) -> u64 {
-    let (size, number) = (i64::from(size), i64::from(number));
-    // Each pair is a remainder, and the factor by which `number` yields it modulo `size`.
-    let (mut current, mut next) = ((size, 0), (number, 1));
-    while next.0 != 0 {
-        let quotient = current.0 / next.0;
-        (current, next) = (next, (current.0 - quotient * next.0, current.1 - quotient * next.1));
+/// Returns the first free slot in the sequence `offset`, `offset + skip`, ... modulo `size`. That sequence visits every
+/// slot, so the walk ends as long as one is free.
+#[inline]
+fn walk_to_free_slot(slots: &[u16], offset: u32, skip: u32, size: u32) -> u32 {
+    let mut slot = offset;
+    while slots[slot as usize] != NO_MEMBER {
+        slot = step(slot, skip, size);
     }
-    current.1.rem_euclid(size).unsigned_abs()
+    slot
 }
 
+/// Returns the numbers of the first [`DIRECT_SEARCH_SLOTS`] slots that no candidate has claimed.
+fn list_free_slots(slots: &[u16]) -> [u32; DIRECT_SEARCH_SLOTS] {
+    let unclaimed = (0..slots.len()).filter(|slot| slots[*slot] == NO_MEMBER);
+
+    let mut free_slots = [0; DIRECT_SEARCH_SLOTS];
+    for (entry, slot) in free_slots.iter_mut().zip(unclaimed) {
+        *entry = slot as u32;
+    }
+    free_slots
+}
+
+/// Returns the first of the `free_slots` that the sequence `offset`, `offset + skip`, ... reaches modulo `size`. Swaps
+/// that slot to the end, so that the caller can drop it from the list.
+fn take_nearest_slot(free_slots: &mut [u32], offset: u32, skip: u32, size: u32) -> u32 {
+    // Solving `offset + steps * skip = slot` modulo `size` gives the number of steps to each slot.
+    let skip_inverse = modular_inverse(skip, size);
+    let steps_to = |slot: u32| u64::from(slot + size - offset) * skip_inverse % u64::from(size);
+
+    let indices = 0..free_slots.len();
+    let nearest = indices.min_by_key(|index| steps_to(free_slots[*index])).unwrap_or(0);
+
+    let last = free_slots.len() - 1;
+    free_slots.swap(nearest, last);
+    free_slots[last]
+}
+
+/// Returns the multiplicative inverse of `number` modulo the prime `size`, by the extended Euclidean algorithm.
+fn modular_inverse(number: u32, size: u32) -> u64 {
+    // Modulo `size`, each remainder always equals its factor times `number`.
+    let mut remainder = i64::from(size);
+    let mut factor: i64 = 0;
+    let mut next_remainder = i64::from(number);
+    let mut next_factor: i64 = 1;
+
+    while next_remainder != 0 {
+        let quotient = remainder / next_remainder;
+        remainder -= quotient * next_remainder;
+        factor -= quotient * next_factor;
+        core::mem::swap(&mut remainder, &mut next_remainder);
+        core::mem::swap(&mut factor, &mut next_factor);
+    }
+
+    // The last remainder is 1, so its factor is the inverse.
+    factor.rem_euclid(i64::from(size)).unsigned_abs()
+}
+
+/// Returns `offset + skip` modulo `size`. Both must be less than `size`.
 const fn step(offset: u32, skip: u32, size: u32) -> u32 {
     let next = offset + skip;
     if next >= size { next - size } else { next }

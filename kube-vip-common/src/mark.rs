@@ -69,8 +69,9 @@ pub const fn position(ttl: u8) -> Option<u8> {
     }
 }
 
-/// Returns the position, an offset in the reserved TTL range, with which to mark a client's packet when it is first
-/// forwarded to a peer. It is normally 0, and counts further forwarding attempts.
+/// Returns the position with which to mark a client's packet when it is first forwarded to a peer, given the `ttl` with
+/// which it arrived. The mark is a TTL from a reserved range. The position is the offset in that range; it normally
+/// starts at 0 and counts further forwarding attempts.
 #[inline(always)]
 pub const fn entry(ttl: u8) -> u8 {
     match position(ttl) {

@@ -73,6 +73,9 @@ pub const BACKEND_DONE: u16 = 1 << 3;
 /// State: either end has reset the connection.
 pub const RESET: u16 = 1 << 4;
 
+/// State: both ends sent a FIN.
+const BOTH_DONE: u16 = CLIENT_DONE | BACKEND_DONE;
+
 /// Idle timeouts of NAT flows, in seconds.
 pub mod idle {
     /// A half-open TCP connection. RFC 5382 §5 requires four minutes, but a SYN flood would then exhaust the ports,
@@ -104,37 +107,38 @@ pub struct TcpFlags {
 /// Returns the state bits of a NAT connection after a packet with `tcp_flags`. `is_reply` is true if the packet comes
 /// from the backend.
 #[inline(always)]
-pub const fn next(state: u16, is_reply: bool, tcp_flags: TcpFlags) -> u16 {
-    let mut state = state;
+pub const fn next(mut state: u16, is_reply: bool, tcp_flags: TcpFlags) -> u16 {
     if tcp_flags.rst {
         return state | RESET;
     }
     if tcp_flags.ack {
-        // The earlier RST was stale or rejected by its receiver (RFC 5961 §3).
+        // The connection goes on, so any earlier RST was stale or rejected by its receiver (RFC 5961 §3).
         state &= !RESET;
     }
+
     if is_reply {
         state |= REPLIED;
     } else if state & REPLIED != 0 && !tcp_flags.syn {
         state |= ESTABLISHED;
     }
+
     if tcp_flags.fin {
         state |= if is_reply { BACKEND_DONE } else { CLIENT_DONE };
     }
     state
 }
 
-/// The idle timeout in seconds for a connection state.
+/// Returns the idle timeout in seconds for a NAT flow with these `state` bits. The `DONE` bits record the FINs of the
+/// client and the backend.
 #[inline(always)]
-pub const fn patience(state: u16, tcp: bool) -> u32 {
-    const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
-    if !tcp {
+pub const fn patience(state: u16, is_tcp: bool) -> u32 {
+    if !is_tcp {
         if state & REPLIED != 0 { idle::UDP } else { idle::UDP_UNANSWERED }
     } else if state & RESET != 0 {
         idle::RESET
-    } else if state & DONE == DONE {
+    } else if state & BOTH_DONE == BOTH_DONE {
         idle::CLOSED
-    } else if state & DONE != 0 {
+    } else if state & BOTH_DONE != 0 {
         idle::HALF_CLOSED
     } else if state & ESTABLISHED != 0 {
         idle::ESTABLISHED
@@ -146,14 +150,13 @@ pub const fn patience(state: u16, tcp: bool) -> u32 {
 /// Whether the connection is closed or reset, so that a SYN with its tuple starts a new one.
 #[inline(always)]
 pub const fn has_ended(state: u16) -> bool {
-    const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
-    state & RESET != 0 || state & DONE == DONE
+    state & RESET != 0 || state & BOTH_DONE == BOTH_DONE
 }
 
 /// Whether the idle timeout has passed.
 #[inline(always)]
-pub const fn is_idle(seen: u32, now: u32, state: u16, tcp: bool) -> bool {
-    now.wrapping_sub(seen) > patience(state, tcp)
+pub const fn is_idle(seen: u32, now: u32, state: u16, is_tcp: bool) -> bool {
+    now.wrapping_sub(seen) > patience(state, is_tcp)
 }
 
 /// Whether both ends have closed, and their last segments have had time to arrive. The backend may still have the
@@ -161,9 +164,8 @@ pub const fn is_idle(seen: u32, now: u32, state: u16, tcp: bool) -> bool {
 #[doc(hidden)]
 #[inline(always)]
 pub const fn is_finished(seen: u32, now: u32, state: u16) -> bool {
-    const DONE: u16 = CLIENT_DONE | BACKEND_DONE;
     const LINGER_SECONDS: u32 = 2;
-    state & DONE == DONE && now.wrapping_sub(seen) > LINGER_SECONDS
+    state & BOTH_DONE == BOTH_DONE && now.wrapping_sub(seen) > LINGER_SECONDS
 }
 
 /// Attempts to find a free SNAT port before the packet is dropped.

@@ -41,6 +41,27 @@ pub struct PooledTable {
 
 assert_size!(Entry: 8, PooledTable: 1536);
 
+impl Entry {
+    /// A cheap hash of the backend and the most recent previous host.
+    fn hint_hash(self) -> usize {
+        let [newest_host, ..] = self.past.nodes;
+        self.slot.backend() as usize + 37 * usize::from(newest_host)
+    }
+}
+
+/// Returns the position of `entry` among the first `count` of `entries`. A new entry is appended and increments
+/// `count`, or yields `None` if there is no room.
+fn find_or_append(entries: &mut [Entry], count: &mut usize, entry: Entry) -> Option<usize> {
+    if let Some(position) = entries[..*count].iter().position(|stored| *stored == entry) {
+        return Some(position);
+    }
+
+    let position = *count;
+    *entries.get_mut(position)? = entry;
+    *count += 1;
+    Some(position)
+}
+
 impl Default for PooledTable {
     fn default() -> Self {
         Self {
@@ -63,28 +84,23 @@ impl PooledTable {
         let mut table = Self { changed, local_count: locals.len() as u32, ..Self::default() };
         table.locals.get_mut(..locals.len())?.copy_from_slice(locals);
 
-        // `hints` is a small cache: for each hash, it has the position of the latest entry, which saves most searches.
-        let (mut entry_count, mut hints) = (0, [0_u8; 256]);
-        for (slot_number, index) in table.indices.get_mut(..slots.len())?.iter_mut().enumerate() {
-            let entry = Entry {
-                slot: slots[slot_number],
-                past: pasts.get(slot_number).copied().unwrap_or(Past::NONE),
-            };
+        let indices = table.indices.get_mut(..slots.len())?;
+        let mut entry_count = 0;
+        // For each hash of an entry, the position where such an entry was last found. This saves most searches.
+        let mut hints = [0_u8; 256];
 
-            let hash = entry.slot.backend() as usize + 37 * usize::from(entry.past.nodes[0]);
-            let hint = &mut hints[hash % 256];
-            if table.entries[..entry_count].get(usize::from(*hint)) != Some(&entry) {
-                // The hint is wrong, so search for the entry, and append it if it is new.
-                let position = table.entries[..entry_count]
-                    .iter()
-                    .position(|stored| *stored == entry)
-                    .unwrap_or(entry_count);
-                *table.entries.get_mut(position)? = entry;
-                entry_count = entry_count.max(position + 1);
-                *hint = position as u8;
+        for (slot_number, index) in indices.iter_mut().enumerate() {
+            let past = pasts.get(slot_number).copied().unwrap_or(Past::NONE);
+            let entry = Entry { slot: slots[slot_number], past };
+
+            let hint = &mut hints[entry.hint_hash() % 256];
+            let hinted_entry = table.entries[..entry_count].get(usize::from(*hint));
+            if hinted_entry != Some(&entry) {
+                *hint = find_or_append(&mut table.entries, &mut entry_count, entry)? as u8;
             }
             *index = *hint;
         }
+
         Some(table)
     }
 

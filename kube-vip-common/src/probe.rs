@@ -46,17 +46,19 @@ const PROTOCOL: u8 = 1;
 
 /// Version of this program: major, minor, patch.
 pub const VERSION: [u8; 3] = [
-    number(env!("CARGO_PKG_VERSION_MAJOR")),
-    number(env!("CARGO_PKG_VERSION_MINOR")),
-    number(env!("CARGO_PKG_VERSION_PATCH")),
+    parse_decimal(env!("CARGO_PKG_VERSION_MAJOR")),
+    parse_decimal(env!("CARGO_PKG_VERSION_MINOR")),
+    parse_decimal(env!("CARGO_PKG_VERSION_PATCH")),
 ];
 
 /// Parses a decimal number at compile time.
-const fn number(text: &str) -> u8 {
-    let (bytes, mut value, mut at) = (text.as_bytes(), 0, 0);
-    while at < bytes.len() {
-        value = value * 10 + (bytes[at] - b'0');
-        at += 1;
+const fn parse_decimal(text: &str) -> u8 {
+    let digits = text.as_bytes();
+    let mut value = 0;
+    let mut index = 0;
+    while index < digits.len() {
+        value = value * 10 + (digits[index] - b'0');
+        index += 1;
     }
     value
 }
@@ -80,6 +82,7 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Decodes the type byte of a message; `None` if it is unknown.
     #[inline(always)]
     const fn of(number: u8) -> Option<Self> {
         match number {
@@ -117,6 +120,7 @@ impl Message {
         let [n0, n1, n2, n3, n4, n5, n6, n7] = self.nonce.to_be_bytes();
         let [d0, d1, d2, d3, d4, d5, d6, d7] = self.digest.to_be_bytes();
         let [major, minor, patch] = self.version;
+
         [
             MAGIC,
             [PROTOCOL, self.kind as u8, h0, h1],
@@ -142,17 +146,19 @@ impl Message {
             age,
             [major, minor, patch, _],
         ] = words;
+
         if u32::from_ne_bytes(magic) != u32::from_ne_bytes(MAGIC) || protocol != PROTOCOL {
             return None;
         }
         let Some(kind) = Kind::of(kind) else {
             return None;
         };
+
         Some(Self {
             kind,
             hash: u16::from_be_bytes([h0, h1]),
-            nonce: long(nonce_high, nonce_low),
-            digest: long(digest_high, digest_low),
+            nonce: u64_from_be_words(nonce_high, nonce_low),
+            digest: u64_from_be_words(digest_high, digest_low),
             age: u32::from_be_bytes(age),
             version: [major, minor, patch],
         })
@@ -160,7 +166,7 @@ impl Message {
 }
 
 #[inline(always)]
-const fn long(high: [u8; 4], low: [u8; 4]) -> u64 {
+const fn u64_from_be_words(high: [u8; 4], low: [u8; 4]) -> u64 {
     (u32::from_be_bytes(high) as u64) << 32 | u32::from_be_bytes(low) as u64
 }
 

@@ -209,11 +209,11 @@ impl Slot {
         (self.packed >> Self::BACKEND_BITS & Self::NODE_MASK) as u16
     }
 
-    /// Marks the slot as having a history; `here` if it includes this host.
+    /// Marks the slot as having a history; `was_here` says that this host may still have its connections.
     #[inline(always)]
     #[must_use]
-    pub const fn with_history(self, here: bool) -> Self {
-        let bits = Self::HAS_HISTORY | if here { Self::WAS_HERE } else { 0 };
+    pub const fn with_history(self, was_here: bool) -> Self {
+        let bits = Self::HAS_HISTORY | if was_here { Self::WAS_HERE } else { 0 };
         Self { packed: self.packed | bits }
     }
 
@@ -296,24 +296,33 @@ impl Geometry {
         pasts: &[Past],
         changed: u32,
     ) {
-        let histories = if self.histories { self.histories_start() } else { 0 };
-        let Self { slots: slot_count, locals: local_count, .. } = self;
-        let header =
-            Header { slots: slot_count, locals: local_count, histories, changed, pad: [0; 12] };
+        let header = Header {
+            slots: self.slots,
+            locals: self.locals,
+            histories: if self.histories { self.histories_start() } else { 0 },
+            changed,
+            pad: [0; 12],
+        };
         lines[0] = Line { header };
 
         // The header is followed by the slots, the local backends and the histories.
-        let (slot_lines, rest) = lines[1..].split_at_mut(self.locals_start() as usize - 1);
-        let (local_lines, past_lines) =
-            rest.split_at_mut((self.histories_start() - self.locals_start()) as usize);
+        let slot_line_count = self.locals_start() as usize - 1;
+        let local_line_count = (self.histories_start() - self.locals_start()) as usize;
+        let (slot_lines, rest) = lines[1..].split_at_mut(slot_line_count);
+        let (local_lines, past_lines) = rest.split_at_mut(local_line_count);
+
         write_slots(slot_lines, slots);
         write_slots(local_lines, locals);
+        write_pasts(past_lines, pasts);
+    }
+}
 
-        for (line, chunk) in past_lines.iter_mut().zip(pasts.chunks(SLOTS_PER_LINE as usize)) {
-            let mut padded = [Past::NONE; SLOTS_PER_LINE as usize];
-            padded[..chunk.len()].copy_from_slice(chunk);
-            *line = Line { pasts: padded };
-        }
+/// Packs the slots' histories into `lines`, and pads the last line with empty ones.
+fn write_pasts(lines: &mut [Line], pasts: &[Past]) {
+    for (line, chunk) in lines.iter_mut().zip(pasts.chunks(SLOTS_PER_LINE as usize)) {
+        let mut pasts = [Past::NONE; SLOTS_PER_LINE as usize];
+        pasts[..chunk.len()].copy_from_slice(chunk);
+        *line = Line { pasts };
     }
 }
 

@@ -25,7 +25,7 @@ use crate::helpers::boot_time;
 use crate::maps::{self, SETTINGS, VIPS};
 use crate::ownership;
 
-const NANOSECONDS: u64 = 1_000_000_000;
+const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 /// An agent is running.
 const AGENT_RUNNING: u8 = 0;
@@ -42,7 +42,7 @@ const ABANDONED: u8 = 3;
 fn heartbeat_age() -> u32 {
     match maps::clock() {
         0 => 0,
-        last_heartbeat => ((boot_time() / NANOSECONDS) as u32).saturating_sub(last_heartbeat),
+        last_heartbeat => ((boot_time() / NANOS_PER_SECOND) as u32).saturating_sub(last_heartbeat),
     }
 }
 
@@ -55,15 +55,22 @@ pub(crate) fn may_be_restarting() -> bool {
 }
 
 #[inline(always)]
-fn flags() -> u32 {
+fn settings_flags() -> u32 {
     SETTINGS.get(0).map_or(0, |settings| settings.flags)
+}
+
+/// Returns the state of the user-space agent, such as [`AGENT_RUNNING`], and reacts to its absence as
+/// [`evaluate_heartbeat`] describes.
+#[inline(always)]
+pub(crate) fn update_agent_state() -> u8 {
+    abandoned() as u8
 }
 
 /// The state of the agent, as a global function that the verifier checks once.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn abandoned() -> u32 {
-    update_agent_state().into()
+    evaluate_heartbeat().into()
 }
 
 /// Derives the state of the user-space agent, such as [`AGENT_RUNNING`], from the age of its last heartbeat.
@@ -71,7 +78,7 @@ extern "C" fn abandoned() -> u32 {
 /// The programs outlive the agent. Once it has timed out, this sets the flag [`UNATTENDED`], and after
 /// `abandoned_after` seconds it stops balancing.
 #[inline(always)]
-fn update_agent_state() -> u8 {
+fn evaluate_heartbeat() -> u8 {
     let age = heartbeat_age();
     let Some(settings) = SETTINGS.get_ptr_mut(0) else {
         return AGENT_RUNNING;
@@ -95,7 +102,7 @@ fn update_agent_state() -> u8 {
     }
 
     // The addresses of a killed agent are gone too, once their lifetime has expired.
-    if is_vacated || settings.flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY {
+    if is_vacated || (settings.flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY) {
         return ADDRESSES_GONE;
     }
     AGENT_DEAD
@@ -104,7 +111,7 @@ fn update_agent_state() -> u8 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn stop_balancing() -> u32 {
-    maps::empty_filters();
+    maps::clear_filters();
     0
 }
 
@@ -113,15 +120,16 @@ extern "C" fn stop_balancing() -> u32 {
 /// of the host's own addresses (`is_host_address`) does not expire.
 #[inline(always)]
 pub(crate) fn redirects_sockets(is_host_address: bool) -> bool {
-    let (age, flags) = (heartbeat_age(), flags());
+    let age = heartbeat_age();
+    let flags = settings_flags();
     let has_expired = !is_host_address && flags & ADDRESSES_EXPIRE != 0 && age >= EXPIRY;
-    age < AGENT_TIMEOUT_SECONDS || flags & REDIRECT_WITHOUT_AGENT != 0 && !has_expired
+    age < AGENT_TIMEOUT_SECONDS || (flags & REDIRECT_WITHOUT_AGENT != 0 && !has_expired)
 }
 
 /// Whether a client's SYN or datagram must be checked by [`yield_routes`]. Datagrams are too many to read the time for.
 #[inline(always)]
 pub(crate) fn watches_routes(is_syn: bool) -> bool {
-    let flags = flags();
+    let flags = settings_flags();
     flags & ROUTED_VIPS != 0 && (is_syn || flags & (VACATED | UNATTENDED) != 0)
 }
 
@@ -130,17 +138,21 @@ pub(crate) fn watches_routes(is_syn: bool) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub(crate) extern "C" fn yield_routes() -> u32 {
-    let (age, flags) = (heartbeat_age(), flags());
-    // An agent that exits cleanly withdraws its routes. Those of a killed one expire after `ROUTE_EXPIRY` seconds.
+    let age = heartbeat_age();
+    let flags = settings_flags();
+
+    // An agent that exits cleanly withdraws its routes and sets `VACATED`. The routes of a killed agent expire after
+    // `ROUTE_EXPIRY` seconds.
     let are_withdrawn = flags & VACATED != 0 && age >= AGENT_TIMEOUT_SECONDS;
-    if are_withdrawn || flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY {
+    if are_withdrawn || (flags & ROUTES_EXPIRE != 0 && age >= ROUTE_EXPIRY) {
         stop_balancing();
         return 1;
     }
     0
 }
 
-/// Whether other hosts' claims to VIPs pass unchecked.
+/// Whether other hosts' claims to VIPs pass unchecked, because no agent is running. This also updates the agent's
+/// state, like [`update_agent_state`].
 #[inline(always)]
 pub(crate) fn accepts_all_claims() -> bool {
     abandoned() != AGENT_RUNNING.into()
@@ -152,15 +164,16 @@ pub(crate) fn accepts_all_claims() -> bool {
 /// `CEDED` says that such a program has announced it.
 #[inline(always)]
 pub(crate) fn defers_to_kernel(vip: &Vip) -> bool {
-    // Only the interface that has such an address may answer for it, which the kernel takes care of.
+    // A `CONFINED` VIP may only be answered for on the interface that has it, which the kernel takes care of.
     if vip.flags & CONFINED != 0 && ownership::owned(vip) {
         return true;
     }
 
-    match abandoned() as u8 {
+    match update_agent_state() {
         AGENT_RUNNING => false,
         AGENT_DEAD => vip.flags & CEDED != 0,
         ADDRESSES_GONE => vip.flags & CEDED != 0 || !ownership::owned(vip),
+        // The agent has been gone for so long that all traffic is left to the kernel.
         _ => true,
     }
 }
@@ -182,27 +195,29 @@ pub(crate) enum ClaimSource {
 /// that a different program has taken the VIP over, so this marks the VIP as `CEDED` and stops balancing.
 #[inline(always)]
 pub(crate) fn allows_claim(address: &Address, vip: &Vip, claim_source: ClaimSource) -> bool {
-    let owned = ownership::owned(vip);
-    // A frozen agent may resume at any time. After an exit, the sender is another instance.
-    if claim_source == ClaimSource::Agent && flags() & VACATED == 0 {
-        return owned;
+    let is_owner = ownership::owned(vip);
+    // A frozen agent may resume at any time, so its claims always need ownership. If it has exited cleanly (`VACATED`),
+    // such a claim comes from another instance, and is treated like that of any process.
+    if claim_source == ClaimSource::Agent && settings_flags() & VACATED == 0 {
+        return is_owner;
     }
 
-    match abandoned() as u8 {
-        AGENT_RUNNING => owned,
+    match update_agent_state() {
+        AGENT_RUNNING => is_owner,
         // Anyone may claim a VIP that is already ceded, and the kernel may claim one that this host still owns.
         AGENT_DEAD | ADDRESSES_GONE
-            if vip.flags & CEDED != 0 || claim_source == ClaimSource::Kernel && owned =>
+            if vip.flags & CEDED != 0 || (claim_source == ClaimSource::Kernel && is_owner) =>
         {
             true
         }
-        // The kernel may still have the address that the agent has left.
+        // The kernel may only be speaking for a stale address that the dead agent has left on the interface.
         AGENT_DEAD if claim_source == ClaimSource::Kernel => false,
         AGENT_DEAD | ADDRESSES_GONE => {
-            // A successor has taken over this VIP.
+            // Another program has taken over this VIP.
             cede(address);
             true
         }
+        // The agent has been gone for so long that nothing is blocked.
         _ => true,
     }
 }

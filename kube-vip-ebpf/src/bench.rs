@@ -58,6 +58,13 @@ static LIVE: PerCpuArray<Count, 2> = PerCpuArray::new();
 const MADE: u32 = 0;
 const ARRIVED: u32 = 1;
 
+/// Values of `Original::family`. Any other means IPv6.
+const FAMILY_ARP: u32 = 0;
+const FAMILY_IPV4: u32 = 4;
+
+/// The offset of the IP header in the benchmark's frames.
+const IP_OFFSET: u64 = size_of::<EthHdr>() as u64;
+
 /// Which address and port are the client's, and so vary between flows.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Client {
@@ -82,28 +89,24 @@ fn restore_headers<const TUNNEL: bool>(
     client: Client,
     frame_number: Option<u32>,
 ) -> Option<()> {
-    /// Any odd stride visits all flows. This one scatters them, so that flow records are not read in memory order.
-    const STRIDE: u32 = 0x9e37_79b1;
-
     let original = ORIGINAL.get(0)?;
     let mut cursor = Cursor::new(&mut frame);
     *cursor.take()? = original.ethernet;
-    // Family 0 is ARP.
-    if original.family == 0 {
+    if original.family == FAMILY_ARP {
         *cursor.take()? = original.arp;
         return Some(());
     }
 
     if TUNNEL && original.tunnelled != 0 {
-        if original.family == 4 {
+        if original.family == FAMILY_IPV4 {
             *cursor.take()? = original.outer4;
         } else {
             *cursor.take()? = original.outer6;
         }
     }
 
-    // Restore the IP header. Its last byte of the client's address takes the flow bits that do not fit into the port.
-    let client_byte = if original.family == 4 {
+    // Restore the IP header, and keep a reference to the last byte of the client's address.
+    let client_address_byte = if original.family == FAMILY_IPV4 {
         let ip = cursor.take::<Ipv4Hdr>()?;
         *ip = original.v4;
         match client {
@@ -119,24 +122,41 @@ fn restore_headers<const TUNNEL: bool>(
         }
     };
 
+    // Restore the TCP header.
     let tcp = cursor.take::<TcpHdr>()?;
     let count = frame_number.unwrap_or_else(|| u32::from_ne_bytes(tcp.seq).wrapping_add(1));
     *tcp = original.tcp;
-    // Numbered frames may be UDP, whose length and checksum lie where TCP has its sequence number.
+    // A frame with a `frame_number` may be UDP, whose length and checksum the sequence number would overwrite.
     if frame_number.is_none() {
         tcp.seq = count.to_ne_bytes();
         // Acknowledges the corresponding packet of the opposite direction.
         tcp.ack_seq = u32::from_be_bytes(tcp.seq).wrapping_add(1).to_be_bytes();
     }
 
-    let flow = count.wrapping_mul(STRIDE) & original.mask;
-    *client_byte ^= (flow >> 16) as u8;
+    vary_client(client_address_byte, tcp, client, scatter(count) & original.mask);
+    Some(())
+}
+
+/// Maps consecutive frame numbers to distant flows, so that flow records are not read in memory order.
+#[inline(always)]
+const fn scatter(frame_number: u32) -> u32 {
+    /// Any odd stride visits all flows.
+    const STRIDE: u32 = 0x9e37_79b1;
+
+    frame_number.wrapping_mul(STRIDE)
+}
+
+/// Gives a frame the client of flow number `flow`. The low 16 bits of that number change the client's port, and the
+/// next 8 bits change one byte of its address.
+#[inline(always)]
+fn vary_client(address_byte: &mut u8, tcp: &mut TcpHdr, client: Client, flow: u32) {
+    *address_byte ^= (flow >> 16) as u8;
+
     let port = match client {
         Client::Source => &mut tcp.source,
         Client::Destination => &mut tcp.dest,
     };
     *port = (u16::from_ne_bytes(*port) ^ flow as u16).to_ne_bytes();
-    Some(())
 }
 
 #[xdp]
@@ -155,12 +175,12 @@ pub fn null_xdp(mut ctx: XdpContext) -> u32 {
 pub fn run_xdp(mut ctx: XdpContext) -> u32 {
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
     restore(Packet::xdp(&mut ctx), Client::Source, None);
-    number(action)
+    xdp_return_code(action)
 }
 
 /// The XDP return code, without the tail call, which would skip the restore.
 #[inline(always)]
-fn number(action: ingress::Action) -> u32 {
+fn xdp_return_code(action: ingress::Action) -> u32 {
     if action == ingress::Action::Next { XDP_PASS } else { action as u32 }
 }
 
@@ -168,12 +188,15 @@ fn number(action: ingress::Action) -> u32 {
 /// headers for the next run.
 #[xdp]
 pub fn resized_xdp(mut ctx: XdpContext) -> u32 {
+    const WITH_TUNNEL: bool = true;
+
     let action = ingress::handle(&mut Packet::xdp(&mut ctx));
+
     if let Some(original) = ORIGINAL.get(0) {
         Packet::xdp(&mut ctx).adjust_head(Headroom::Bytes(original.missing));
     }
-    restore_headers::<true>(Packet::xdp(&mut ctx), Client::Source, None);
-    number(action)
+    restore_headers::<WITH_TUNNEL>(Packet::xdp(&mut ctx), Client::Source, None);
+    xdp_return_code(action)
 }
 
 /// The production XDP program.
@@ -339,22 +362,22 @@ pub fn only_clamp6(ctx: TcContext) -> i32 {
 
 #[classifier]
 pub fn only_error_leaving4(ctx: TcContext) -> i32 {
-    error::error_leaving4(ctx.skb.skb, 14)
+    error::error_leaving4(ctx.skb.skb, IP_OFFSET)
 }
 
 #[classifier]
 pub fn only_error_leaving6(ctx: TcContext) -> i32 {
-    error::error_leaving6(ctx.skb.skb, 14)
+    error::error_leaving6(ctx.skb.skb, IP_OFFSET)
 }
 
 #[classifier]
 pub fn only_unusual_reply4(ctx: TcContext) -> i32 {
-    slow_path::unusual_reply4(ctx.skb.skb, 14)
+    slow_path::unusual_reply4(ctx.skb.skb, IP_OFFSET)
 }
 
 #[classifier]
 pub fn only_unusual_reply6(ctx: TcContext) -> i32 {
-    slow_path::unusual_reply6(ctx.skb.skb, 14)
+    slow_path::unusual_reply6(ctx.skb.skb, IP_OFFSET)
 }
 
 #[unsafe(link_section = "license")]

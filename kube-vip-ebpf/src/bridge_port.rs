@@ -19,18 +19,26 @@ use crate::{ethertype, virtual_mac};
 
 /// Adds a priority-only VLAN tag to a frame at a bridge port, if it is for the bridge itself and may be for one of our
 /// addresses. `br_netfilter` skips tagged frames, so it cannot translate them before they reach the balancer.
+///
+/// The result only serves `?`; the frame passes in any case.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Option<()> {
-    const IP: usize = size_of::<EthHdr>();
+    const IP_OFFSET: usize = size_of::<EthHdr>();
+
     let tc = Tc(ctx.skb.skb);
-    match tc.protocol() {
-        _ if tc.has_tag() => None,
+    let ether_type = tc.protocol();
+    if tc.has_tag() {
+        return None;
+    }
+
+    match ether_type {
         ethertype::IPV4 => {
-            tag::<V4>(ctx, ctx.load::<u32>(IP + offset_of!(Ipv4Hdr, dst_addr)).ok()?.to_ne_bytes())
+            let destination = ctx.load::<u32>(IP_OFFSET + offset_of!(Ipv4Hdr, dst_addr)).ok()?;
+            tag_if_ours::<V4>(ctx, destination.to_ne_bytes())
         }
         ethertype::IPV6 => {
-            let octets = ctx.load::<u128>(IP + offset_of!(Ipv6Hdr, dst_addr)).ok()?.to_ne_bytes();
-            tag::<V6>(ctx, Halves::of(&octets))
+            let destination = ctx.load::<u128>(IP_OFFSET + offset_of!(Ipv6Hdr, dst_addr)).ok()?;
+            tag_if_ours::<V6>(ctx, Halves::of(&destination.to_ne_bytes()))
         }
         _ => None,
     }
@@ -39,10 +47,11 @@ pub fn handle(ctx: &TcContext) -> Option<()> {
 /// Adds a priority-only VLAN tag, which hides the frame from `br_netfilter`. It does so if `destination` is in the
 /// bitmap of our addresses, and the frame is for the MAC address of the bridge or the VIP.
 #[inline(always)]
-fn tag<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
+fn tag_if_ours<F: Family>(ctx: &TcContext, destination: F::Bytes) -> Option<()> {
     if !F::bit(destination).is_set(FILTER.get(ADDRESSES)?) {
         return None;
     }
+
     let bridge = maps::bond_or_self(Tc(ctx.skb.skb).ifindex());
     if virtual_mac::is_destination(ctx, maps::own_mac(bridge)?)
         || virtual_mac::is_destination(ctx, maps::vip_mac(&F::address(destination), bridge)?)

@@ -21,35 +21,47 @@ pub(crate) fn spend_confirmed(group: Group) -> bool {
 /// Counts a flow against the budget of a `group` of flow tables: the number of flows that fit before the agent must
 /// make room. Returns 1 if the flow is admitted, and 0 if the budget is used up.
 ///
-/// A budget counts either new or confirmed flows, and ignores the other kind of `event`. The agent is woken early, at
-/// the budget's threshold.
+/// `flow_kind` says whether the flow is new or confirmed. A budget counts only one kind, which its field `is_limited`
+/// names, and admits the other.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn spend_budget(group: u32, event: u32) -> u32 {
-    let Some(&budget) = BUDGETS.get(group).filter(|entry| entry.is_limited == event) else {
-        return 1;
+extern "C" fn spend_budget(group: u32, flow_kind: u32) -> u32 {
+    const ADMITTED: u32 = 1;
+
+    let Some(&budget) = BUDGETS.get(group).filter(|budget| budget.is_limited == flow_kind) else {
+        return ADMITTED;
     };
-    let Some(flows) = NEW_FLOWS.get_ptr_mut(group) else { return 1 };
+    let Some(flows) = NEW_FLOWS.get_ptr_mut(group) else { return ADMITTED };
     // SAFETY: the element stays allocated. A race between CPUs loses an increment or repeats a notification.
     let flows = unsafe { &mut *flows };
 
     if flows.beyond(budget.threshold).is_some() {
-        // The agent is woken once for each threshold.
+        // The threshold comes before the limit, so that the agent is woken early. It is woken once per threshold.
         if flows.notified_threshold != budget.threshold {
-            (flows.notified, flows.notified_threshold) = (boot_time(), budget.threshold);
-            if group == Group::Flows4 as u32 {
-                // Cached connections look idle to the LRU table, which would evict them if no agent makes room.
-                flow_cache::pause();
-            }
-            // The agent also checks periodically.
-            let _ = LOW_BUDGETS.output(group, 0);
+            flows.notified = boot_time();
+            flows.notified_threshold = budget.threshold;
+            report_low_budget(group);
         }
+
         if flows.beyond(budget.limit).is_some() {
             // If the agent does not make room in time, new flows are admitted and evict old ones.
-            return (boot_time().saturating_sub(flows.notified) > GROWTH_TIMEOUT).into();
+            let is_agent_overdue = boot_time().saturating_sub(flows.notified) > GROWTH_TIMEOUT;
+            return is_agent_overdue.into();
         }
     }
 
     flows.count = flows.count.wrapping_add(1);
-    1
+    ADMITTED
+}
+
+/// Wakes the agent because a `group` of flow tables is running out of room. For the local IPv4 flows, this also pauses
+/// the cache in front of their table.
+#[inline(always)]
+fn report_low_budget(group: u32) {
+    if group == Group::Flows4 as u32 {
+        // Cached connections look idle to the LRU table, which would evict them if no agent makes room.
+        flow_cache::pause();
+    }
+    // A failure is harmless, because the agent also checks the budgets periodically.
+    let _ = LOW_BUDGETS.output(group, 0);
 }

@@ -13,7 +13,8 @@ pub(crate) fn lacks_ethernet(ctx: &TcContext) -> bool {
     may_lack_ethernet(ctx) && maps::device_flags(Tc(ctx.skb.skb).ifindex()) & NO_ETHERNET != 0
 }
 
-/// Most MAC addresses do not begin like an IP header, which saves a lookup.
+/// Whether the frame may begin with its IP header: its first four bits are the IP version, or it is too short to tell.
+/// Most MAC addresses do not begin like that, so this test saves a map lookup.
 #[inline(always)]
 pub(crate) fn may_lack_ethernet(ctx: &TcContext) -> bool {
     let version = if Tc(ctx.skb.skb).protocol() == ethertype::IPV6 { 6 } else { 4 };

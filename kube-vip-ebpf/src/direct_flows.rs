@@ -81,29 +81,21 @@ extern "C" fn has_direct_flow(hash: u64) -> u32 {
 }
 
 /// Remembers a connection that goes directly to a local backend, so that no balanced flow takes its ports. `hash` is
-/// that of its 5-tuple, and the packet's [`Event`] determines how long the entry lasts. Returns 0 if there is no
-/// bucket.
+/// the hash of its 5-tuple, and the packet's [`Event`] determines how long the entry lasts. Returns 1, or 0 if the
+/// bucket cannot be looked up.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
     let Some(bucket) = DIRECT_FLOWS.get_ptr_mut(bucket_index(hash)) else { return 0 };
     // SAFETY: the element stays allocated. A race between CPUs loses an entry until its connection's next packet.
-    let [first, others @ ..] = unsafe { &mut (*bucket).entries };
-
-    // Take the connection's own entry, or else the one that expires first.
-    let mut entry = first;
-    for other in others {
-        if !entry.matches(hash) && (other.matches(hash) || other.expires < entry.expires) {
-            entry = other;
-        }
-    }
+    let entry = entry_to_replace(unsafe { &mut *bucket }, hash);
 
     // One bit of the fingerprint records a FIN, so that later segments do not restore the long lifetime.
     let was_closing = entry.matches(hash) && entry.fingerprint & IS_CLOSING != 0;
     let mut fingerprint = hash as u32 & !IS_CLOSING;
     let mut lifetime = ESTABLISHED_SECONDS;
     if event == Event::Opens as u32 {
-        // This is a SYN or a datagram.
+        // A SYN, like a datagram, is remembered only for as long as an idle UDP flow.
         lifetime = idle::UDP;
     } else if event == Event::Resets as u32 {
         lifetime = 0;
@@ -114,4 +106,18 @@ extern "C" fn note_direct_flow(hash: u64, event: u32) -> u32 {
 
     *entry = Entry { fingerprint, expires: maps::clock().wrapping_add(lifetime) };
     1
+}
+
+/// Returns the bucket's entry for the connection with this `hash`, or else the entry that expires first.
+#[inline(always)]
+fn entry_to_replace(bucket: &mut Bucket, hash: u64) -> &mut Entry {
+    let [first, others @ ..] = &mut bucket.entries;
+
+    let mut best = first;
+    for other in others {
+        if !best.matches(hash) && (other.matches(hash) || other.expires < best.expires) {
+            best = other;
+        }
+    }
+    best
 }

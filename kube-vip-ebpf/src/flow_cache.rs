@@ -12,7 +12,7 @@ use crate::frame::Key as _;
 use crate::maps::{self, CACHE_SEEDS};
 use crate::record;
 
-/// The first bucket of each half.
+/// The first bucket of each of the cache's two sections.
 const CONNECTIONS: u32 = 0;
 const HANDSHAKES: u32 = BUCKETS;
 
@@ -23,7 +23,7 @@ const IN_TABLE: u64 = u64::MAX;
 /// seed of 0 means that the cache is off or paused.
 #[inline(always)]
 pub(crate) fn connection<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
-    let [addresses, ports] = words::<F>(flow)?;
+    let [addresses, ports] = tuple_words::<F>(flow)?;
     if seed(CONNECTIONS) == 0 {
         return None;
     }
@@ -39,7 +39,7 @@ pub(crate) fn add_connection<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) 
     }
 }
 
-/// Must follow each change or removal of an open connection's record.
+/// Removes a connection from the flow cache. This must follow each change or removal of its record in the flow table.
 #[inline(always)]
 pub(crate) fn remove_connection<F: Family>(flow: &F::Tuple) {
     remove::<F>(flow, CONNECTIONS);
@@ -48,18 +48,18 @@ pub(crate) fn remove_connection<F: Family>(flow: &F::Tuple) {
 /// The backend of a handshake. The entry counts only while `HALF4` has the record for that backend's replies.
 #[inline(always)]
 pub(crate) fn handshake<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
-    let [addresses, ports] = words::<F>(flow)?;
+    let [addresses, ports] = tuple_words::<F>(flow)?;
     unpack::<F>(cached_handshake(addresses, ports))
 }
 
 /// Whether the cache takes handshakes, and knows of no earlier SYN of this one.
 #[inline(always)]
 pub(crate) fn is_new_handshake<F: Family>(flow: &F::Tuple) -> bool {
-    let Some([addresses, ports]) = words::<F>(flow) else { return false };
+    let Some([addresses, ports]) = tuple_words::<F>(flow) else { return false };
     takes_handshake(addresses, ports) != 0
 }
 
-/// Returns false if the record must go into `HALF4` instead.
+/// Stores a handshake's backend in the flow cache. Returns false if the record must go into `HALF4` instead.
 #[inline(always)]
 pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -> bool {
     add::<F>(flow, backend, HANDSHAKES)
@@ -69,12 +69,12 @@ pub(crate) fn add_handshake<F: Family>(flow: &F::Tuple, backend: &F::Endpoint) -
 /// in the cache itself.
 #[inline(always)]
 pub(crate) fn refer_to_table<F: Family>(flow: &F::Tuple) {
-    if let Some([addresses, ports]) = words::<F>(flow) {
+    if let Some([addresses, ports]) = tuple_words::<F>(flow) {
         cache_flow(addresses, ports, HANDSHAKES, IN_TABLE, 0);
     }
 }
 
-/// Returns false if the handshake may have a record in `HALF4`.
+/// Removes a handshake from the flow cache. Returns false if it may have a record in `HALF4`.
 #[inline(always)]
 pub(crate) fn remove_handshake<F: Family>(flow: &F::Tuple) -> bool {
     !matches!(remove::<F>(flow, HANDSHAKES), 0 | IN_TABLE)
@@ -90,32 +90,33 @@ pub(crate) fn pause() {
     }
 }
 
-/// Stores a flow's backend in the flow cache. `half` selects the part for connections or for handshakes. Returns false
+/// Stores a flow's backend in the flow cache. `section` is [`CONNECTIONS`] or [`HANDSHAKES`]. Returns false
 /// if nothing was stored.
 #[inline(always)]
-fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, half: u32) -> bool {
-    let Some([addresses, ports]) = words::<F>(flow) else { return false };
+fn add<F: Family>(flow: &F::Tuple, backend: &F::Endpoint, section: u32) -> bool {
+    let Some([addresses, ports]) = tuple_words::<F>(flow) else { return false };
     let (_, _, id) = F::parts(backend);
-    // An entry has no room for flags, a substitute port or an id of more than 16 bits.
+    // An entry has no room for flags (`marks`), a substitute port or an id of more than 16 bits.
     let unstorable_bits = u32::from(backend.marks() | backend.substitute_port()) | id >> 16;
-    cache_flow(addresses, ports, half, pack::<F>(backend), unstorable_bits) != 0
+    cache_flow(addresses, ports, section, pack::<F>(backend), unstorable_bits) != 0
 }
 
 #[inline(always)]
-fn remove<F: Family>(flow: &F::Tuple, half: u32) -> u64 {
-    let Some([addresses, ports]) = words::<F>(flow) else { return 0 };
-    uncache_flow(addresses, ports, half)
+fn remove<F: Family>(flow: &F::Tuple, section: u32) -> u64 {
+    let Some([addresses, ports]) = tuple_words::<F>(flow) else { return 0 };
+    uncache_flow(addresses, ports, section)
 }
 
+/// The two words of an IPv4 tuple: its addresses, and its ports with the protocol. `None` for IPv6.
 #[inline(always)]
-fn words<F: Family>(flow: &F::Tuple) -> Option<[u64; 2]> {
+fn tuple_words<F: Family>(flow: &F::Tuple) -> Option<[u64; 2]> {
     Some(F::as_ipv4(flow)?.to_words())
 }
 
 #[inline(always)]
-fn seed(half: u32) -> u64 {
+fn seed(section: u32) -> u64 {
     let Some(Seeds { connections, handshakes }) = CACHE_SEEDS.get(0) else { return 0 };
-    if half == CONNECTIONS { *connections } else { *handshakes }
+    if section == CONNECTIONS { *connections } else { *handshakes }
 }
 
 /// Packs a flow record into a value of the flow cache: the backend's address (bits 0–31), port (bits 32–47) and id
@@ -136,21 +137,23 @@ fn unpack<F: Family>(value: u64) -> Option<F::Endpoint> {
     }
 
     let address = Address::from_v4((value as u32).to_ne_bytes());
-    Some(F::endpoint(F::bytes(&address), (value >> 32) as u16, (value >> 48) as u32))
+    let port = (value >> 32) as u16;
+    let backend_id = (value >> 48) as u32;
+    Some(F::endpoint(F::bytes(&address), port, backend_id))
 }
 
-/// Hashes an IPv4 5-tuple, given as two words, to its bucket in the flow cache and its fingerprint. `half` is the first
-/// bucket of the part for connections or for handshakes. Returns `None` if that part is not in use, or the flow is not
-/// TCP.
+/// Hashes an IPv4 5-tuple, given as two words, to its bucket in the flow cache and its fingerprint. `section` is the
+/// first bucket of the section for connections or for handshakes. Returns `None` if that section is not in use (its
+/// seed is 0), or the flow is not TCP.
 #[inline(always)]
-fn locate(addresses: u64, ports: u64, half: u32) -> Option<(&'static mut Bucket, u64)> {
-    let seed = seed(half);
+fn locate(addresses: u64, ports: u64, section: u32) -> Option<(&'static mut Bucket, u64)> {
+    let seed = seed(section);
     if seed == 0 || Tuple4::from_words([addresses, ports]).protocol != u32::from(protocol::TCP) {
         return None;
     }
 
     let hash = FlowHash::new(seed).mix(addresses).mix(ports);
-    let bucket = maps::cache_bucket(half.wrapping_add(hash.slot(BUCKETS)))?;
+    let bucket = maps::cache_bucket(section.wrapping_add(hash.slot(BUCKETS)))?;
     Some((bucket, hash.value()))
 }
 
@@ -174,14 +177,14 @@ extern "C" fn cached_handshake(addresses: u64, ports: u64) -> u64 {
     if record::half_open_reply::<V4>(&flow, &backend).is_some() { value } else { 0 }
 }
 
-/// Stores `value` for an IPv4 5-tuple in one `half` of the flow cache, and returns 1 on success. `unstorable_bits` has
-/// the parts of the flow record that do not fit into `value`; unless it is 0, nothing is stored.
+/// Stores `value` for an IPv4 5-tuple in one `section` of the flow cache, and returns 1 on success. `unstorable_bits`
+/// has the parts of the flow record that do not fit into `value`; unless it is 0, nothing is stored.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn cache_flow(
     addresses: u64,
     ports: u64,
-    half: u32,
+    section: u32,
     value: u64,
     unstorable_bits: u32,
 ) -> u32 {
@@ -189,18 +192,19 @@ extern "C" fn cache_flow(
         return 0;
     }
 
-    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+    let Some((bucket, fingerprint)) = locate(addresses, ports, section) else { return 0 };
     bucket.insert(fingerprint, value);
     1
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn uncache_flow(addresses: u64, ports: u64, half: u32) -> u64 {
-    let Some((bucket, fingerprint)) = locate(addresses, ports, half) else { return 0 };
+extern "C" fn uncache_flow(addresses: u64, ports: u64, section: u32) -> u64 {
+    let Some((bucket, fingerprint)) = locate(addresses, ports, section) else { return 0 };
     bucket.remove(fingerprint)
 }
 
+/// Returns 1 if the flow cache is on, is not paused, and has no entry for the handshake with this IPv4 5-tuple.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn takes_handshake(addresses: u64, ports: u64) -> u32 {

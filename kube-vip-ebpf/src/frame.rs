@@ -104,12 +104,15 @@ pub fn is_same_mac(one: &[u8; 6], other: &[u8; 6]) -> bool {
 /// Splits the first twelve bytes of an Ethernet header, given as three native-endian words, into the 48-bit destination
 /// and source MAC addresses. The middle word holds two bytes of each.
 #[inline(always)]
-fn halves([a, b, c]: Addresses) -> (u64, u64) {
-    let (a, b, c) = (u64::from(a), u64::from(b), u64::from(c));
+fn split_macs([first, middle, last]: Addresses) -> (u64, u64) {
+    let first = u64::from(first);
+    let middle = u64::from(middle);
+    let last = u64::from(last);
+
     if cfg!(target_endian = "little") {
-        (a | (b & 0xffff) << 32, b >> 16 | c << 16)
+        (first | (middle & 0xffff) << 32, middle >> 16 | last << 16)
     } else {
-        (a << 16 | b >> 16, (b & 0xffff) << 32 | c)
+        (first << 16 | middle >> 16, (middle & 0xffff) << 32 | last)
     }
 }
 
@@ -117,18 +120,22 @@ fn halves([a, b, c]: Addresses) -> (u64, u64) {
 /// which holds two bytes of each.
 #[inline(always)]
 pub fn reversed(addresses: Addresses) -> Addresses {
-    let (to, from) = halves(addresses);
+    let (destination, source) = split_macs(addresses);
+
+    // Pack the two 48-bit numbers again, with the source first.
     if cfg!(target_endian = "little") {
-        [from as u32, (from >> 32 | to << 16) as u32, (to >> 16) as u32]
+        [source as u32, (source >> 32 | destination << 16) as u32, (destination >> 16) as u32]
     } else {
-        [(from >> 16) as u32, (from << 16 | to >> 32) as u32, to as u32]
+        [(source >> 16) as u32, (source << 16 | destination >> 32) as u32, destination as u32]
     }
 }
 
 /// Whether the destination in `addresses` equals the source in `own`.
 #[inline(always)]
 pub fn is_for(addresses: Addresses, own: Addresses) -> bool {
-    halves(addresses).0 == halves(own).1
+    let (destination, _) = split_macs(addresses);
+    let (_, own_source) = split_macs(own);
+    destination == own_source
 }
 
 /// Map keys and values that consist of 64-bit words. Handling them as words keeps stack access aligned and makes
@@ -145,18 +152,17 @@ pub unsafe trait Key<const WORDS: usize>: Copy {
         unsafe { *core::ptr::from_ref(self).cast() }
     }
 
-    /// Copies every word with a volatile read. LLVM would otherwise regroup the used fields into stack accesses that
-    /// the verifier rejects as misaligned.
+    /// Copies the value with a volatile read of each word. LLVM would otherwise regroup the used fields into stack
+    /// accesses that the verifier rejects as misaligned.
     #[inline(always)]
     #[must_use]
     fn whole(&self) -> Self {
         const { assert!(size_of::<Self>() == WORDS * 8) };
         let words = core::ptr::from_ref(self).cast::<u64>();
-        let word = |n| {
-            // SAFETY: within the value by the assertion; aligned, and any bytes a number, by the trait.
-            unsafe { words.add(n).read_volatile() }
-        };
-        Self::from_words(core::array::from_fn(word))
+        Self::from_words(core::array::from_fn(|index| {
+            // SAFETY: by the assertion, the word is within the value. By the trait, it is aligned and initialised.
+            unsafe { words.add(index).read_volatile() }
+        }))
     }
 
     #[inline(always)]

@@ -25,6 +25,7 @@ pub(crate) fn count(backend: u32, events: u32) {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
+    // A backend's entry is created by its first event.
     let counts = HANDSHAKES.get_ptr_mut(backend).or_else(|| {
         let _ = HANDSHAKES.insert(backend, Handshakes::default(), NO_EXIST);
         HANDSHAKES.get_ptr_mut(backend)
@@ -32,34 +33,46 @@ extern "C" fn count_handshake(backend: u32, events: u32) -> u32 {
     let Some(counts) = counts else { return 0 };
     // SAFETY: the value is per-CPU, and XDP and TC run with migration and bottom halves disabled.
     let counts = unsafe { &mut *counts };
-    // The quotient is 1 if `events` has that bit and 0 otherwise, which needs no branch.
-    let add = |count: &mut u32, event| *count = count.wrapping_add((events & event) / event);
-    add(&mut counts.opened, OPENED);
-    add(&mut counts.answered, ANSWERED);
-    add(&mut counts.completed, COMPLETED);
-    add(&mut counts.refused, REFUSED);
-    add(&mut counts.retried, RETRIED);
-    add(&mut counts.withheld, WITHHELD);
+
+    increment_if_set(&mut counts.opened, events, OPENED);
+    increment_if_set(&mut counts.answered, events, ANSWERED);
+    increment_if_set(&mut counts.completed, events, COMPLETED);
+    increment_if_set(&mut counts.refused, events, REFUSED);
+    increment_if_set(&mut counts.retried, events, RETRIED);
+    increment_if_set(&mut counts.withheld, events, WITHHELD);
     1
 }
 
-/// The events of a SYN whose half-open flow has these marks. If that was answered, only the next answer can tell
-/// whether the SYN opens another connection.
+/// Increments `count` if `events` has the bit `event`. The quotient is 1 or 0, which needs no branch.
 #[inline(always)]
-pub(crate) fn of_repeated_syn(marks: u16) -> u32 {
-    let is_unanswered = u32::from((!marks & flow::ANSWERED) / flow::ANSWERED);
+fn increment_if_set(count: &mut u32, events: u32, event: u32) {
+    *count = count.wrapping_add((events & event) / event);
+}
+
+/// Returns 1 if `flags` has the bit `flag`, and otherwise 0. Multiplying by it selects an event without a branch.
+#[inline(always)]
+fn one_if_set(flags: u16, flag: u16) -> u32 {
+    u32::from((flags & flag) / flag)
+}
+
+/// Returns the handshake events to count, as a bit mask, for a SYN that repeats a half-open flow with these flags. If
+/// the backend has answered that flow, only its next answer can tell whether the SYN opens another connection.
+#[inline(always)]
+pub(crate) fn of_repeated_syn(flow_flags: u16) -> u32 {
+    let is_unanswered = one_if_set(!flow_flags, flow::ANSWERED);
     RETRIED + is_unanswered * OPENED
 }
 
 /// Returns the handshake events to count, as a bit mask, when a NAT flow's state bits change from `old` to `new`. The
-/// backend's first reply is `ANSWERED`, and also `REFUSED` if it is a reset. The client's last ACK is `COMPLETED`.
+/// backend's first reply is `ANSWERED`, or `REFUSED` if it is a reset. The client's last ACK is `COMPLETED`.
 #[inline(always)]
 pub(crate) fn of_nat(old: u16, new: u16, is_reply: bool) -> u32 {
-    // `bit` yields 0 or 1, and a multiplication then selects the event without a branch.
-    let bit = |state: u16, flag: u16| u32::from((state & flag) / flag);
+    // Each condition is 0 or 1, so that a multiplication selects its event without a branch.
     let gained = new & !old;
-    let is_refused = bit(gained, RESET) & bit(!old, REPLIED) & u32::from(is_reply);
-    bit(gained, REPLIED) * ANSWERED + bit(gained, ESTABLISHED) * COMPLETED + is_refused * REFUSED
+    let is_refused = one_if_set(gained, RESET) & one_if_set(!old, REPLIED) & u32::from(is_reply);
+    let is_answered = one_if_set(gained, REPLIED);
+    let is_completed = one_if_set(gained, ESTABLISHED);
+    is_answered * ANSWERED + is_completed * COMPLETED + is_refused * REFUSED
 }
 
 /// Whether an ICMP error says that the port or its host is unreachable (RFC 792, RFC 4443 §3.1).

@@ -93,7 +93,8 @@ pub fn has_connection<const WORDS: usize>(
         Raw::Tc(ctx) => ctx.cast(),
     };
     let tuple = tuple.as_ptr().cast_mut().cast();
-    // SAFETY: the context is the program's own; the helpers read `length` bytes, which callers have.
+
+    // SAFETY: the context is the program's own. The helpers read `length` bytes, which `tuple` has for all callers.
     let socket = unsafe {
         if protocol == protocol::TCP {
             // LLVM would otherwise merge both calls into an indirect one.
@@ -141,37 +142,46 @@ const fn udp_flag(udp: bool) -> u64 {
     if udp { ZERO_MEANS_NONE } else { 0 }
 }
 
-/// Updates the TCP or UDP checksum at offset `check` for a changed IPv4 address in the pseudo-header.
+/// Updates the TCP or UDP checksum at `checksum_offset` for a changed IPv4 address in the pseudo-header.
 #[inline(always)]
 pub fn replace_v4(
     ctx: &TcContext,
-    check: usize,
+    checksum_offset: usize,
     old: [u8; 4],
     new: [u8; 4],
-    udp: bool,
+    is_udp: bool,
 ) -> Result<(), i64> {
     const ADDRESS_BYTES: u64 = 4;
 
-    let [old, new] = [old, new].map(|address| u32::from_ne_bytes(address).into());
-    ctx.l4_csum_replace(check, old, new, PSEUDO_HEADER | udp_flag(udp) | ADDRESS_BYTES)
+    let old = u64::from(u32::from_ne_bytes(old));
+    let new = u64::from(u32::from_ne_bytes(new));
+    ctx.l4_csum_replace(checksum_offset, old, new, PSEUDO_HEADER | udp_flag(is_udp) | ADDRESS_BYTES)
 }
 
-/// Updates an L4 checksum for a change of its pseudo-header.
+/// Updates the transport checksum at `checksum_offset` by `change`, the checksum delta of its pseudo-header.
 #[inline(always)]
-pub fn replace_by_sum(ctx: &TcContext, check: usize, change: Sum, udp: bool) -> Result<(), i64> {
-    ctx.l4_csum_replace(check, 0, (!change.checksum()).into(), PSEUDO_HEADER | udp_flag(udp))
+pub fn replace_by_sum(
+    ctx: &TcContext,
+    checksum_offset: usize,
+    change: Sum,
+    is_udp: bool,
+) -> Result<(), i64> {
+    // Without a field size in the flags, the helper takes 0 and a delta in place of the old and the new value.
+    let delta = !change.checksum();
+    ctx.l4_csum_replace(checksum_offset, 0, delta.into(), PSEUDO_HEADER | udp_flag(is_udp))
 }
 
-/// Updates the transport checksum at offset `check` for a changed port, given in host order.
+/// Updates the transport checksum at `checksum_offset` for a changed port, given in host order.
 #[inline(always)]
 pub fn replace_port(
     ctx: &TcContext,
-    check: usize,
+    checksum_offset: usize,
     old: u16,
     new: u16,
-    udp: bool,
+    is_udp: bool,
 ) -> Result<(), i64> {
     const PORT_BYTES: u64 = 2;
 
-    ctx.l4_csum_replace(check, old.to_be().into(), new.to_be().into(), udp_flag(udp) | PORT_BYTES)
+    let flags = udp_flag(is_udp) | PORT_BYTES;
+    ctx.l4_csum_replace(checksum_offset, old.to_be().into(), new.to_be().into(), flags)
 }

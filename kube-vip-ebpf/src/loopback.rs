@@ -17,12 +17,13 @@ use crate::hook::{Hook as _, Tc};
 pub(crate) const ETHERTYPE: u16 = LOOPBACK_ETHERTYPE.to_be();
 
 /// The `tc_index` of a returned packet. No other host can set it, and unlike the mark it survives the redirect.
-const INDEX: u32 = 0x6b00;
+const RETURNED_TC_INDEX: u32 = 0x6b00;
 
 /// Loops a frame that the agent has sent back to the ingress of the same device, so that this host receives it as if
-/// from a client. A copy is redirected, and the original is dropped. Frames of other senders pass unchanged.
+/// from a client. A copy is redirected, and the original is dropped. Frames without the agent's socket priority pass
+/// unchanged.
 #[inline(always)]
-pub(crate) fn turn(ctx: &TcContext) -> Action {
+pub(crate) fn redirect_to_ingress(ctx: &TcContext) -> Action {
     let skb = ctx.skb.skb;
     // SAFETY: the context is valid for the program's whole run.
     if unsafe { (&raw const (*skb).priority).read_volatile() } != AGENT_PRIORITY {
@@ -35,19 +36,22 @@ pub(crate) fn turn(ctx: &TcContext) -> Action {
     // A failure shows up as a packet that does not arrive.
     let _ = ctx.store(offset_of!(EthHdr, ether_type), &ether_type, 0);
 
+    // Mark the frame, so that the ingress program recognises it and does not balance it.
     // SAFETY: TC may write this field, and no reference into the frame is held.
     unsafe {
-        (&raw mut (*skb).tc_index).write_volatile(INDEX);
-        // Ingress looks for that index only in tagged frames, so that ordinary packets need no test.
+        (&raw mut (*skb).tc_index).write_volatile(RETURNED_TC_INDEX);
+        // Ingress looks for that index only in tagged frames, so that ordinary packets need no test. This tag
+        // belongs to no VLAN.
         bpf_skb_vlan_push(skb, ethertype::CUSTOMER_TAG, 0);
     }
+
     let _ = ctx.clone_redirect(Tc(skb).ifindex(), BPF_F_INGRESS.into());
     Action::Drop
 }
 
-/// Whether a tagged packet comes from [`turn`].
+/// Whether a tagged packet comes from [`redirect_to_ingress`].
 #[inline(always)]
 pub(crate) fn is_returned(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's whole run.
-    unsafe { (&raw const (*ctx.skb.skb).tc_index).read_volatile() == INDEX }
+    unsafe { (&raw const (*ctx.skb.skb).tc_index).read_volatile() == RETURNED_TC_INDEX }
 }

@@ -13,8 +13,8 @@ pub(crate) type Headers<F> = Both<EthHdr, Both<<F as Family>::Header, Transport>
 pub(crate) type Transport = [u8; size_of::<TcpHdr>()];
 
 /// Offsets of the checksum in TCP (RFC 9293 §3.1) and UDP (RFC 768) headers.
-pub(crate) const TCP_CHECK: usize = 16;
-pub(crate) const UDP_CHECK: usize = 6;
+pub(crate) const TCP_CHECKSUM: usize = 16;
+pub(crate) const UDP_CHECKSUM: usize = 6;
 
 /// TCP's control bits and their offset (RFC 9293 §3.1).
 pub(crate) const FLAGS: usize = 13;

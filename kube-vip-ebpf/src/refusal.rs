@@ -56,7 +56,8 @@ extern "C" fn withhold_refusal(
     // SAFETY: the element stays allocated. A race between CPUs repeats a notification, or loses a fingerprint.
     let withheld = unsafe { &mut *withheld };
 
-    // A retransmitted SYN has the same sequence number, which the reset acknowledges.
+    // A retransmitted SYN has the same sequence number, which the reset acknowledges. So a known fingerprint means that
+    // this SYN has had a reset dropped already.
     let fingerprint = acknowledgement.wrapping_add(backend);
     let last_fingerprint = &mut withheld.fingerprints[fingerprint as usize % FINGERPRINTS];
     if *last_fingerprint == fingerprint {
@@ -69,6 +70,8 @@ extern "C" fn withhold_refusal(
     1
 }
 
+/// Whether a repeated SYN to the frontend with this `key` could reach another backend: the frontend has one, and the
+/// agent has not failed to exclude a refusing one.
 #[inline(always)]
 fn can_retry(key: [u64; 3]) -> bool {
     maps::frontend(key).is_some_and(|frontend| frontend.flags & HAS_SPARE_BACKEND != 0)
@@ -95,7 +98,7 @@ fn notify(event: &mut Event) {
     if now.wrapping_sub(event.time) >= INTERVAL {
         event.time = now;
         event.kind = REFUSAL_WITHHELD;
-        // The agent also reads the counts periodically.
+        // A failure is harmless, because the agent also reads the counts periodically.
         #[expect(clippy::needless_borrows_for_generic_args, reason = "a copy would need stack")]
         let _ = EVENTS.output(&*event, 0);
     }

@@ -30,27 +30,29 @@ pub(crate) extern "C" fn record_relayed(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn record<F: Family>(ctx: &TcContext) -> Option<()> {
     let headers = Cursor::read(ctx).take::<Headers<F>>()?;
-    let key = key::<F>(Tc(ctx.skb.skb), headers);
-    let entry = RELAYED.get_ptr_mut(index(key))?;
+    let key = cache_key::<F>(Tc(ctx.skb.skb), headers);
+    let entry = RELAYED.get_ptr_mut(cache_index(key))?;
+    let Both(ethernet, _) = headers;
     // SAFETY: the value is per-CPU, and both programs run with bottom halves disabled.
-    unsafe { *entry = Relayed { key, link: frame::addresses(&headers.0), pad: 0 } };
+    unsafe { *entry = Relayed { key, link: frame::addresses(ethernet), pad: 0 } };
     Some(())
 }
 
 /// Readdresses a reply to a Pod's outgoing connection to the next hop that nftables has used for its flow within this
-/// second, so that it can bypass the IP stack. Returns `None` and leaves the packet unchanged if that is not possible.
+/// second, and lowers its TTL, so that it can bypass the IP stack. Returns `None` and leaves the packet unchanged if
+/// that is not possible.
 #[inline(always)]
 pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<()> {
-    let key = key::<F>(ctx, headers);
+    let key = cache_key::<F>(ctx, headers);
     // SAFETY: as in `record`.
-    let entry = unsafe { &*RELAYED.get_ptr(index(key))? };
+    let entry = unsafe { &*RELAYED.get_ptr(cache_index(key))? };
     let Both(ethernet, Both(ip, transport)) = headers;
 
     // The IP stack handles a cache miss, a frame for another MAC address, an expired TTL and a SYN.
     if entry.key != key
         || !frame::is_for(frame::addresses(ethernet), entry.link)
         || F::ttl(ip) <= 1
-        || transport[FLAGS] & SYN != 0 && !plain::is_udp::<F>(ip)
+        || (transport[FLAGS] & SYN != 0 && !plain::is_udp::<F>(ip))
     {
         return None;
     }
@@ -63,13 +65,13 @@ pub(crate) fn relay<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Opti
 /// Hashes the packet's 5-tuple with its interface and the current second. Cache entries thus expire each second, and
 /// nftables decides again.
 #[inline(always)]
-fn key<F: Family>(ctx: impl Hook, Both(_, Both(ip, transport)): &Headers<F>) -> u64 {
+fn cache_key<F: Family>(ctx: impl Hook, Both(_, Both(ip, transport)): &Headers<F>) -> u64 {
     let scope = u64::from(maps::clock()) << 32 | u64::from(ctx.ifindex());
     let flow = F::hash_flow(0, F::source(ip), F::destination(ip), plain::ports::<F>(ip, transport));
     flow.mix(scope).value()
 }
 
 #[inline(always)]
-fn index(key: u64) -> u32 {
+fn cache_index(key: u64) -> u32 {
     key as u32 % RELAYED_FLOWS as u32
 }

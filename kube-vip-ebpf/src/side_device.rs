@@ -15,7 +15,7 @@ use crate::family::{Family, Ports, V4, V6, protocol};
 use crate::hook::{Hook as _, Tc};
 use crate::maps::{self, FILTER, SETTINGS};
 
-/// Whether this host has any, which saves the others a lookup.
+/// Whether this host has any side device. This test saves the other hosts a map lookup.
 #[inline(always)]
 pub(crate) fn exists() -> bool {
     SETTINGS.get(0).is_some_and(|settings| settings.flags & HAS_SIDE_DEVICES != 0)
@@ -31,6 +31,7 @@ pub(crate) fn admit(ctx: &TcContext) -> bool {
     if flags & SIDE_DEVICE == 0 {
         return true;
     }
+    // A frame for another MAC address, or with a VLAN tag, is left to the kernel.
     if !tc.is_for_host() || tc.has_tag() {
         return false;
     }
@@ -51,24 +52,28 @@ fn is_ours<F: Family>(ctx: &TcContext, ip_offset: usize) -> bool {
     let destination = F::destination(&ip);
     let Some(vip) = maps::vip(&F::address(destination)) else { return false };
 
+    // A `VIRTUAL` address moves between hosts, and is `HELD` while it is assigned to this one.
     if vip.flags & VIRTUAL != 0 {
         return vip.flags & HELD != 0;
     }
+    // Any other address must be one on which local backends listen (`SERVED`), and not one that is restricted to
+    // its frontends (`GUARDED`).
     if vip.flags & (SERVED | GUARDED) != SERVED {
         return false;
     }
 
     let Some(protocol @ (protocol::TCP | protocol::UDP)) = F::bare(&ip) else { return false };
-    let Ok([_, port]) = ctx.load::<[u16; 2]>(ip_offset + size_of::<F::Header>()) else {
+    let Ok([_, destination_port]) = ctx.load::<[u16; 2]>(ip_offset + size_of::<F::Header>()) else {
         return false;
     };
-    is_backend::<F>(destination, Ports { source: 0, destination: u16::from_be(port), protocol })
+    let ports = Ports { source: 0, destination: u16::from_be(destination_port), protocol };
+    is_backend::<F>(destination, ports)
 }
 
 /// Whether a local backend has this address and destination port.
 ///
-/// The bitmap of backends has false positives. These must not open the host's frontends or its probe port to a side
-/// device.
+/// The bitmap of backends has false positives. So the port for peers' probes and the balanced ports are ruled out
+/// explicitly, because they must not be opened to devices other than uplinks.
 #[inline(always)]
 fn is_backend<F: Family>(address: F::Bytes, ports: Ports) -> bool {
     let bit = F::bit(address).with_port(ports.destination);

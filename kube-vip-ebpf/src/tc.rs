@@ -31,13 +31,14 @@ const READY: u32 = 1;
 /// Runs the balancer on one packet at TC ingress. The result means the same to TCX and to clsact with direct action.
 #[inline(always)]
 pub fn handle(ctx: &mut TcContext) -> i32 {
-    Tc(ctx.skb.skb).begin();
+    Tc(ctx.skb.skb).clear_control_block();
     if needs_preparation(ctx) {
         cold_path();
         if tc_prepare(ctx.skb.skb) == SKIP {
             return TC_ACT_UNSPEC;
         }
     }
+
     let action = ingress::handle(&mut Packet::tc(ctx));
     finish(ctx, action)
 }
@@ -48,7 +49,7 @@ pub fn handle(ctx: &mut TcContext) -> i32 {
 #[inline(always)]
 fn needs_preparation(ctx: &TcContext) -> bool {
     let tc = Tc(ctx.skb.skb);
-    tc.is_unusual()
+    tc.has_tag_or_other_mac()
         || tc.linear() < tc.received()
         || device::mirror_target(ctx).is_some()
         || device::may_lack_ethernet(ctx)
@@ -60,19 +61,25 @@ fn needs_preparation(ctx: &TcContext) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
-    let (mut ctx, tc) = (TcContext::new(skb), Tc(skb));
-    // The frame has a VLAN tag, or is for another MAC address.
-    if tc.is_unusual() {
-        // The agent's own test packet counts as balanced already.
+    let mut ctx = TcContext::new(skb);
+    let tc = Tc(skb);
+
+    if tc.has_tag_or_other_mac() {
+        // A test packet that the agent has sent to this host counts as balanced already.
         if loopback::is_returned(&ctx) {
             return SKIP;
         }
+
         bridge_port::untag(&mut ctx);
         device::mirror(&ctx);
-        // Skip a frame for the MAC address of a VIP that is not ours, or for an uplink above this device.
-        if tc.is_for_other_mac() && virtual_mac::accept(&mut ctx) == Some(false)
-            || device::is_for_upper_uplink(tc)
-        {
+
+        // A frame for a VIP's own MAC address is readdressed to this host. `Some(false)` means that this host does not
+        // own that VIP, or could not change the packet type.
+        if tc.is_for_other_mac() && virtual_mac::readdress(&mut ctx) == Some(false) {
+            return SKIP;
+        }
+        // A VLAN or macvlan device above this one runs the balancer itself.
+        if device::is_for_upper_uplink(tc) {
             return SKIP;
         }
     } else {
@@ -91,6 +98,7 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
         tc.note_added_ethernet();
     }
 
+    // The balancer can only access the linear part of the buffer directly.
     if tc.linear() < tc.received() && !has_linear_headers(&ctx) {
         Packet::tc(&mut ctx).pull(MAX_HEADERS);
     }
@@ -101,10 +109,11 @@ extern "C" fn tc_prepare(skb: *mut __sk_buff) -> u32 {
 #[inline(always)]
 fn finish(ctx: &mut TcContext, action: Action) -> i32 {
     let tc = Tc(ctx.skb.skb);
-    // If an Ethernet header was added for a device without one, later programs would misread it, so `TC_ACT_OK` ends
-    // the chain. The kernel itself skips that header.
+    // `TC_ACT_UNSPEC` continues with the next TC program, and `TC_ACT_OK` ends the chain. The latter is needed if an
+    // Ethernet header was added for a device without one: the kernel skips that header, but programs would misread it.
     let verdict = match action {
         Action::Drop => return TC_ACT_SHOT,
+        // `Next` is an unrelated packet, which has no pending changes.
         Action::Next if tc.has_added_ethernet() => return TC_ACT_OK,
         Action::Next => return TC_ACT_UNSPEC,
         Action::Pass if tc.has_added_ethernet() => {
@@ -131,8 +140,8 @@ fn finish(ctx: &mut TcContext, action: Action) -> i32 {
 fn has_linear_headers(ctx: &TcContext) -> bool {
     let mut cursor = Cursor::read(ctx);
     match cursor.take::<EthHdr>().map_or(0, |ethernet| ethernet.ether_type) {
-        ethertype::IPV4 => transport_header::<V4>(cursor).is_some(),
-        ethertype::IPV6 => transport_header::<V6>(cursor).is_some(),
+        ethertype::IPV4 => take_transport_header::<V4>(cursor).is_some(),
+        ethertype::IPV6 => take_transport_header::<V6>(cursor).is_some(),
         _ => false,
     }
 }
@@ -140,26 +149,31 @@ fn has_linear_headers(ctx: &TcContext) -> bool {
 /// Returns `Some` if the cursor can reach a complete TCP or UDP header, behind an IP header without options and at most
 /// one tunnel header.
 #[inline(always)]
-fn transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
-    let mut next = F::bare(cursor.take()?)?;
-    if next == F::ENCAPSULATED {
-        next = F::bare(cursor.take()?)?;
+fn take_transport_header<F: Family>(mut cursor: Cursor<'_, false>) -> Option<()> {
+    // `bare` returns the protocol of an IP header, unless that has IPv4 options or is an IPv4 fragment.
+    let mut next_protocol = F::bare(cursor.take()?)?;
+    if next_protocol == F::ENCAPSULATED {
+        next_protocol = F::bare(cursor.take()?)?;
     }
-    match next {
+
+    match next_protocol {
         protocol::TCP => cursor.take::<TcpHdr>().map(drop),
         protocol::UDP => cursor.take::<UdpHdr>().map(drop),
         _ => None,
     }
 }
 
-/// Puts an Ethernet header with zero addresses before a packet that may be ours. A redirect to a device without
-/// Ethernet removes it again (net/core/filter.c, `__bpf_redirect_no_mac`).
+/// Puts an Ethernet header with zero addresses before an IP packet, if its destination is in the bitmap of our
+/// addresses. Returns `None` for any other packet, or on failure.
+///
+/// A redirect to a device without Ethernet removes the header again (net/core/filter.c, `__bpf_redirect_no_mac`).
 #[inline(always)]
 fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
     let ether_type = Tc(ctx.skb.skb).protocol();
-    let bit = match ether_type {
+    let destination_bit = match ether_type {
         ethertype::IPV4 => {
-            V4::bit(ctx.load::<u32>(offset_of!(Ipv4Hdr, dst_addr)).ok()?.to_ne_bytes())
+            let destination = ctx.load::<u32>(offset_of!(Ipv4Hdr, dst_addr)).ok()?;
+            V4::bit(destination.to_ne_bytes())
         }
         ethertype::IPV6 => {
             let [high, low] = ctx.load(offset_of!(Ipv6Hdr, dst_addr)).ok()?;
@@ -167,7 +181,7 @@ fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
         }
         _ => return None,
     };
-    if !bit.is_set(FILTER.get(ADDRESSES)?) {
+    if !destination_bit.is_set(FILTER.get(ADDRESSES)?) {
         return None;
     }
 
@@ -175,6 +189,7 @@ fn add_ethernet(ctx: &mut TcContext) -> Option<()> {
     if unsafe { bpf_skb_change_head(ctx.skb.skb, size_of::<EthHdr>() as u32, 0) } != 0 {
         return None;
     }
+
     Cursor::new(&mut Packet::tc(ctx)).take::<EthHdr>()?.ether_type = ether_type;
     Some(())
 }

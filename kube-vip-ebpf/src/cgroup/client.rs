@@ -27,12 +27,13 @@ impl Client {
     pub(super) fn of(call: &Call) -> Option<Self> {
         let settings = SETTINGS.get(0)?;
         // Namespaces are identified by their cookies. Without a configured one, the host's is the initial namespace.
-        let host = match settings.namespace {
+        let host_cookie = match settings.namespace {
             0 => initial_namespace(),
             cookie => cookie,
         };
+
         match call.namespace() {
-            cookie if cookie == host => Some(Self::Host),
+            cookie if cookie == host_cookie => Some(Self::Host),
             cookie if settings.flags & ALL_CLIENTS != 0 => Some(Self::Namespace(cookie)),
             _ => None,
         }
@@ -41,10 +42,13 @@ impl Client {
     /// Whether this socket may connect to a frontend that allows only certain source ranges. Its source address is not
     /// known yet, so the ranges must cover the host's address or, for a Pod, the node's whole Pod CIDR.
     #[inline(always)]
-    pub(super) fn may_use(self, frontend: u32, vip: SocketAddress) -> bool {
+    pub(super) fn is_in_source_ranges(self, frontend_id: u32, vip: SocketAddress) -> bool {
         let Some(node) = NODES.get(THIS_NODE.into()) else {
             return false;
         };
+
+        // The prefix that must be covered. `numbers` converts an address to two words, and `count_ones` a netmask to
+        // its length.
         let is_v4 = vip.v4().is_some();
         let (first_address, prefix_length) = match (self, is_v4) {
             (Self::Host, true) => (numbers(&node.v4.octets), 32),
@@ -58,13 +62,14 @@ impl Client {
                 (numbers(&node.pods6.network.octets), high.count_ones() + low.count_ones())
             }
         };
-        maps::may_use(frontend, first_address, source::bits(is_v4, prefix_length))
+
+        maps::may_use(frontend_id, first_address, source::bits(is_v4, prefix_length))
     }
 
     /// Returns the source address that the socket is assumed to use towards `vip`: this host's address of the same
     /// family. Returns `None` for a Pod, whose address is not known.
     #[inline(always)]
-    pub(super) fn address(self, vip: SocketAddress) -> Option<Address> {
+    pub(super) fn assumed_address(self, vip: SocketAddress) -> Option<Address> {
         let node = NODES.get(THIS_NODE.into())?;
         match self {
             Self::Host if vip.v4().is_some() => Some(node.v4),

@@ -44,7 +44,7 @@ pub fn sendmsg<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
 /// Minimum kernel: 5.2.
 #[inline(always)]
 pub fn recvmsg<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
-    reverse::vip::<N>(&Call::new(ctx.sock_addr))
+    reverse::restore_vip::<N>(&Call::new(ctx.sock_addr))
 }
 
 /// Handles `getpeername`.
@@ -52,5 +52,5 @@ pub fn recvmsg<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
 /// Minimum kernel: 5.8.
 #[inline(always)]
 pub fn getpeername<N: AddressFamily>(ctx: SockAddrContext) -> Verdict {
-    reverse::vip::<N>(&Call::new(ctx.sock_addr))
+    reverse::restore_vip::<N>(&Call::new(ctx.sock_addr))
 }

@@ -15,7 +15,7 @@ use kube_vip_common::stats::Reason;
 
 use super::Verdict;
 use super::client::Client;
-use super::reverse::key;
+use super::reverse::client_key;
 use super::socket::{AddressFamily, Call, SocketAddress};
 use crate::family::{Ports, protocol};
 use crate::ingress::pick;
@@ -25,37 +25,38 @@ use crate::{abandoned, budget, count, helpers};
 /// The selected backend's socket address and id.
 #[derive(Clone, Copy)]
 struct Selected {
-    name: SocketAddress,
+    address: SocketAddress,
     id: u32,
 }
 
 /// Selects a new backend for every `connect`, including on UDP sockets.
 #[inline(always)]
 pub(super) fn connect<N: AddressFamily>(call: &Call) -> Verdict {
-    redirect::<N>(call, false)
+    const KEEPS_BACKEND: bool = false;
+
+    redirect::<N>(call, KEEPS_BACKEND)
 }
 
 /// Redirects a datagram. A socket keeps its backend for a frontend while that backend is in service.
 #[inline(always)]
 pub(super) fn send<N: AddressFamily>(call: &Call) -> Verdict {
-    redirect::<N>(call, true)
+    const KEEPS_BACKEND: bool = true;
+
+    redirect::<N>(call, KEEPS_BACKEND)
 }
 
 /// Load-balances a local `connect` or `sendmsg` call: if its destination is a frontend (a VIP and port) that this
 /// socket may use, replaces it with a backend's address. With `keeps_backend`, the backend of the socket's earlier
 /// datagrams is preferred.
+///
+/// The call may instead be refused, if the frontend excludes this client or has no backend.
 #[inline(always)]
 fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     const TCP: u32 = protocol::TCP as u32;
     const UDP: u32 = protocol::UDP as u32;
 
-    let vip = N::name(call);
-    // Fast path: one array access rules out most addresses.
-    let bit = match vip.v4() {
-        Some(v4) => Bit::of_v4(u32::from_ne_bytes(v4)),
-        None => Bit::of_v6(vip.address[0], vip.address[1]),
-    };
-    if !FILTER.get(TRANSPORT).is_some_and(|filter| bit.is_set(filter)) {
+    let vip = N::address(call);
+    if !may_be_frontend(&vip) {
         return Verdict::Proceed;
     }
 
@@ -70,18 +71,9 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     let Some(frontend) = maps::frontend([high, low, ports.frontend_word()]) else {
         return Verdict::Proceed;
     };
-    // A retired frontend only remains for its open connections.
-    if frontend.flags & RETIRED != 0 {
+    if is_exempt(call, frontend.flags) {
         return Verdict::Proceed;
     }
-    if frontend.flags & HOST_ADDRESS != 0 && call.priority() == PROBE_PRIORITY {
-        // The agent's health checks must reach the exact backend.
-        return Verdict::Proceed;
-    }
-    if !abandoned::redirects_sockets(frontend.flags & HOST_ADDRESS != 0) {
-        return Verdict::Proceed;
-    }
-
     let Some(client) = Client::of(call) else {
         return Verdict::Proceed;
     };
@@ -93,18 +85,15 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
     if earlier.is_none() && is_left_to_proxy(frontend, client, protocol) {
         return Verdict::Proceed;
     }
-    if frontend.flags & RESTRICTED != 0 && earlier.is_none() && !client.may_use(frontend.id, vip) {
-        return excluded(client);
+    if frontend.flags & RESTRICTED != 0
+        && earlier.is_none()
+        && !client.is_in_source_ranges(frontend.id, vip)
+    {
+        return handle_excluded(client);
     }
 
-    let Some(chosen) = earlier.or_else(|| choose(frontend, client, vip)) else {
-        if frontend.flags & HOST_ADDRESS != 0 {
-            // A local process may listen on this port.
-            return Verdict::Proceed;
-        }
-        count::call(Reason::ClientRefused);
-        helpers::connection_refused();
-        return Verdict::Refuse;
+    let Some(backend) = earlier.or_else(|| select_backend(frontend, client, vip)) else {
+        return handle_no_backend(frontend.flags);
     };
 
     if earlier.is_none() {
@@ -112,13 +101,56 @@ fn redirect<N: AddressFamily>(call: &Call, keeps_backend: bool) -> Verdict {
         // redirected even if its record evicts another.
         budget::spend(Group::Clients);
     }
-    if !remember(cookie, vip, chosen, protocol, earlier.is_some()) {
+    if !record_redirect(cookie, vip, backend, protocol, earlier.is_some()) {
         count::call(Reason::ClientUnrecorded);
     }
 
-    N::set(call, chosen.name);
+    N::set_address(call, backend.address);
     count::call(Reason::ClientBalanced);
     Verdict::Proceed
+}
+
+/// Whether the IP address of `destination` is in the bitmap of balanced addresses. This one array access rules out most
+/// calls, but has false positives.
+#[inline(always)]
+fn may_be_frontend(destination: &SocketAddress) -> bool {
+    let [high, low] = destination.address;
+    let bit = match destination.v4() {
+        Some(v4) => Bit::of_v4(u32::from_ne_bytes(v4)),
+        None => Bit::of_v6(high, low),
+    };
+    FILTER.get(TRANSPORT).is_some_and(|filter| bit.is_set(filter))
+}
+
+/// Whether a socket call keeps its destination although that is a frontend, a balanced address and port.
+#[inline(always)]
+fn is_exempt(call: &Call, frontend_flags: u32) -> bool {
+    // A retired frontend only remains for its open connections.
+    if frontend_flags & RETIRED != 0 {
+        return true;
+    }
+
+    // The agent marks its health checks with this priority. They must reach the exact backend that they address.
+    let is_host_address = frontend_flags & HOST_ADDRESS != 0;
+    if is_host_address && call.priority() == PROBE_PRIORITY {
+        return true;
+    }
+
+    // Redirecting may have ended because the user-space agent is gone.
+    !abandoned::redirects_sockets(is_host_address)
+}
+
+/// Refuses a call to a frontend that has no backend. On one of the host's own addresses the call proceeds instead,
+/// because a local process may listen on that port.
+#[inline(always)]
+fn handle_no_backend(frontend_flags: u32) -> Verdict {
+    if frontend_flags & HOST_ADDRESS != 0 {
+        return Verdict::Proceed;
+    }
+
+    count::call(Reason::ClientRefused);
+    helpers::connection_refused();
+    Verdict::Refuse
 }
 
 /// Whether the service proxy, if there is one, handles this socket: any UDP socket, and a Pod's if the frontend says
@@ -129,10 +161,10 @@ fn is_left_to_proxy(frontend: Frontend, client: Client, protocol: u8) -> bool {
     (is_pod || protocol == protocol::UDP) && maps::has_service_proxy()
 }
 
-/// Handles a caller that the source ranges do not cover. A Pod's address is not known yet, so its call proceeds
-/// unchanged and its packets are checked at ingress.
+/// Handles a socket that the frontend's allowed source ranges do not cover. A host process is refused. A Pod's address
+/// is not known yet, so its call proceeds unchanged and its packets are checked at ingress.
 #[inline(always)]
-fn excluded(client: Client) -> Verdict {
+fn handle_excluded(client: Client) -> Verdict {
     match client {
         Client::Namespace(_) => Verdict::Proceed,
         Client::Host => {
@@ -147,28 +179,29 @@ fn excluded(client: Client) -> Verdict {
 /// is still in service.
 #[inline(always)]
 fn earlier_backend(cookie: u64, vip: SocketAddress, protocol: u8) -> Option<Selected> {
-    let record = maps::endpoint(&CLIENTS_REF, &key(cookie, vip, protocol, TO_BACKEND))?;
+    let record = maps::endpoint(&CLIENTS_REF, &client_key(cookie, vip, protocol, TO_BACKEND))?;
     let Backend { address, port, flags, .. } = *BACKENDS.get(record.backend)?;
-    let name = SocketAddress::new(&address, port);
+    let address = SocketAddress::new(&address, port);
+
     // Backend ids are reused, so the address must still be the recorded one.
     let is_in_service = flags & (IN_USE | DOWN) == IN_USE
-        && name == SocketAddress::new(&record.address, record.port);
-    is_in_service.then_some(Selected { name, id: record.backend })
+        && address == SocketAddress::new(&record.address, record.port);
+    is_in_service.then_some(Selected { address, id: record.backend })
 }
 
 /// Selects a backend from the frontend's Maglev table: at random, or by the client's identity with session affinity.
 /// Returns `None` if the frontend has no backend.
 #[inline(always)]
-fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Selected> {
+fn select_backend(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Selected> {
     let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
-        // The source port is not known yet, so use a random hash.
+        // The source port is not known yet, so use a random hash. Only its upper half selects the slot.
         FlowHash::new(u64::from(helpers::random()) << 32)
     } else {
         client.hash(frontend.seed, vip)
     };
 
     // With affinity, a client whose slot has moved may have an override that keeps its backend.
-    let slot = match client.address(vip) {
+    let slot = match client.assumed_address(vip) {
         Some(address) if frontend.flags & CLIENT_AFFINITY != 0 => {
             maps::affinity(address, frontend.id, pick::slot(frontend, hash))
         }
@@ -179,38 +212,41 @@ fn choose(frontend: Frontend, client: Client, vip: SocketAddress) -> Option<Sele
     }
 
     let backend = BACKENDS.get(slot.backend())?;
-    Some(Selected { name: SocketAddress::new(&backend.address, backend.port), id: slot.backend() })
+    let address = SocketAddress::new(&backend.address, backend.port);
+    Some(Selected { address, id: slot.backend() })
 }
 
-/// Records in `CLIENTS` that the socket with this `cookie` was redirected from `vip` to the `chosen` backend. Returns
+/// Records in `CLIENTS` that the socket with this `cookie` was redirected from `vip` to `backend`. Returns
 /// false if an insert fails.
 ///
 /// The reverse entry lets `recvmsg` and `getpeername` report the VIP. For UDP, a forward entry keeps later datagrams on
-/// the same backend.
+/// the same backend; it is written unless `has_forward_entry` says that it exists.
 #[inline(always)]
-fn remember(
+fn record_redirect(
     cookie: u64,
     vip: SocketAddress,
-    chosen: Selected,
+    backend: Selected,
     protocol: u8,
     has_forward_entry: bool,
 ) -> bool {
-    let entry_for = |name: SocketAddress| ClientEnd {
-        address: name.to_address(),
-        port: name.port,
-        pad: 0,
-        backend: chosen.id,
-    };
-
-    let reverse_key = key(cookie, chosen.name, protocol, TO_VIP);
-    let points_to_vip = |old: ClientEnd| SocketAddress::new(&old.address, old.port) == vip;
+    let reverse_key = client_key(cookie, backend.address, protocol, TO_VIP);
     // The lookup refreshes the reverse entry, so that the LRU does not evict it before the forward entry.
-    let has_reverse = maps::endpoint(&CLIENTS_REF, &reverse_key).is_some_and(points_to_vip);
-    let has_reverse = has_reverse || CLIENTS_REF.insert(reverse_key, entry_for(vip), 0).is_ok();
+    let is_up_to_date = maps::endpoint(&CLIENTS_REF, &reverse_key)
+        .is_some_and(|entry| SocketAddress::new(&entry.address, entry.port) == vip);
+    let has_reverse_entry =
+        is_up_to_date || CLIENTS_REF.insert(reverse_key, client_entry(vip, backend.id), 0).is_ok();
+
     if has_forward_entry || protocol != protocol::UDP {
-        return has_reverse;
+        return has_reverse_entry;
     }
 
-    let forward_key = key(cookie, vip, protocol, TO_BACKEND);
-    CLIENTS_REF.insert(forward_key, entry_for(chosen.name), 0).is_ok() && has_reverse
+    let forward_key = client_key(cookie, vip, protocol, TO_BACKEND);
+    CLIENTS_REF.insert(forward_key, client_entry(backend.address, backend.id), 0).is_ok()
+        && has_reverse_entry
+}
+
+/// Builds a value of `CLIENTS` that leads to `target`.
+#[inline(always)]
+fn client_entry(target: SocketAddress, backend_id: u32) -> ClientEnd {
+    ClientEnd { address: target.to_address(), port: target.port, pad: 0, backend: backend_id }
 }

@@ -10,10 +10,10 @@ use crate::maps::{self, CLIENTS_REF};
 /// Replaces the backend address in the result of `recvmsg` or `getpeername` with the VIP that the application has used.
 /// Only redirected sockets have an entry, so no namespace check is needed.
 #[inline(always)]
-pub(super) fn vip<N: AddressFamily>(call: &Call) -> Verdict {
-    let key = key(call.cookie(), N::name(call), call.protocol() as u8, TO_VIP);
+pub(super) fn restore_vip<N: AddressFamily>(call: &Call) -> Verdict {
+    let key = client_key(call.cookie(), N::address(call), call.protocol() as u8, TO_VIP);
     if let Some(record) = maps::endpoint(&CLIENTS_REF, &key) {
-        N::set(call, SocketAddress::new(&record.address, record.port));
+        N::set_address(call, SocketAddress::new(&record.address, record.port));
     }
     Verdict::Proceed
 }
@@ -21,7 +21,12 @@ pub(super) fn vip<N: AddressFamily>(call: &Call) -> Verdict {
 /// Builds the `CLIENTS` key for a socket's `cookie` and a remote address. `direction` says whether the entry leads to
 /// the backend or back to the VIP.
 #[inline(always)]
-pub(super) fn key(cookie: u64, remote: SocketAddress, protocol: u8, direction: u8) -> ClientKey {
+pub(super) fn client_key(
+    cookie: u64,
+    remote: SocketAddress,
+    protocol: u8,
+    direction: u8,
+) -> ClientKey {
     let [high, low] = remote.address;
     let [port0, port1] = remote.port.to_ne_bytes();
     let last_word = u64::from_ne_bytes([port0, port1, protocol, direction, 0, 0, 0, 0]);

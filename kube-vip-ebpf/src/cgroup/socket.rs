@@ -116,8 +116,8 @@ pub(super) fn initial_namespace() -> u64 {
 
 /// Reads and writes the address argument of a system call, for one address family.
 pub trait AddressFamily {
-    fn name(call: &Call) -> SocketAddress;
-    fn set(call: &Call, name: SocketAddress);
+    fn address(call: &Call) -> SocketAddress;
+    fn set_address(call: &Call, new_address: SocketAddress);
 }
 
 /// `struct sockaddr_in`.
@@ -126,18 +126,19 @@ pub struct V4;
 impl AddressFamily for V4 {
     /// Reads the call's IPv4 socket address, in IPv4-mapped form.
     #[inline(always)]
-    fn name(call: &Call) -> SocketAddress {
+    fn address(call: &Call) -> SocketAddress {
         let [a, b, c, d] = read!(call, user_ip4).to_ne_bytes();
         let low = u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
         SocketAddress { address: [0, low], port: call.port() }
     }
 
-    /// Replaces the call's IPv4 socket address with `name`, which is IPv4-mapped.
+    /// Replaces the call's IPv4 socket address with `new_address`, which is IPv4-mapped.
     #[inline(always)]
-    fn set(call: &Call, name: SocketAddress) {
-        let [.., a, b, c, d] = name.address[1].to_ne_bytes();
+    fn set_address(call: &Call, new_address: SocketAddress) {
+        let [_, low] = new_address.address;
+        let [.., a, b, c, d] = low.to_ne_bytes();
         write!(call, u32::from_ne_bytes([a, b, c, d]), user_ip4);
-        call.set_port(name.port);
+        call.set_port(new_address.port);
     }
 }
 
@@ -147,7 +148,7 @@ pub struct V6;
 impl AddressFamily for V6 {
     /// Reads the call's IPv6 socket address, which the context holds as four 32-bit words.
     #[inline(always)]
-    fn name(call: &Call) -> SocketAddress {
+    fn address(call: &Call) -> SocketAddress {
         let [a, b, c, d] = [
             read!(call, user_ip6[0]),
             read!(call, user_ip6[1]),
@@ -159,21 +160,24 @@ impl AddressFamily for V6 {
 
     /// Replaces the call's IPv6 socket address, one 32-bit word at a time.
     #[inline(always)]
-    fn set(call: &Call, name: SocketAddress) {
-        let [high, low] = name.address;
-        let ([a, b], [c, d]) = (split(high), split(low));
+    fn set_address(call: &Call, new_address: SocketAddress) {
+        let [high, low] = new_address.address;
+        let [a, b] = split(high);
+        let [c, d] = split(low);
+
         write!(call, a, user_ip6[0]);
         write!(call, b, user_ip6[1]);
         write!(call, c, user_ip6[2]);
         write!(call, d, user_ip6[3]);
-        call.set_port(name.port);
+        call.set_port(new_address.port);
     }
 }
 
 /// Concatenates two words in memory order.
 #[inline(always)]
 fn join(first: u32, second: u32) -> u64 {
-    let ([a, b, c, d], [e, f, g, h]) = (first.to_ne_bytes(), second.to_ne_bytes());
+    let [a, b, c, d] = first.to_ne_bytes();
+    let [e, f, g, h] = second.to_ne_bytes();
     u64::from_ne_bytes([a, b, c, d, e, f, g, h])
 }
 

@@ -13,7 +13,7 @@ use crate::helpers;
 use crate::maps::SETTINGS;
 
 /// Offset of the checksum in the TCP header.
-const CHECK: usize = 16;
+const CHECKSUM_OFFSET: usize = 16;
 /// TCP option kinds (RFC 9293 §3.1).
 const END: u8 = 0;
 const NOP: u8 = 1;
@@ -23,14 +23,14 @@ const MAX_OPTIONS: u32 = 8;
 
 /// The MSS limit for this IP version, or 0 if there is none.
 #[inline(always)]
-fn limit<F: Family>(settings: &Settings) -> u16 {
+fn mss_limit<F: Family>(settings: &Settings) -> u16 {
     if F::ICMP == protocol::ICMP { settings.mss4 } else { settings.mss6 }
 }
 
 /// Whether clamping is enabled for this IP version.
 #[inline(always)]
-pub(super) fn is_wanted<F: Family>() -> bool {
-    SETTINGS.get(0).is_some_and(|settings| limit::<F>(settings) != 0)
+pub(super) fn is_enabled<F: Family>() -> bool {
+    SETTINGS.get(0).is_some_and(|settings| mss_limit::<F>(settings) != 0)
 }
 
 /// Clamps a SYN-ACK that has no VLAN tags or extension headers.
@@ -41,10 +41,10 @@ fn stage<F: Family>(ctx: TcContext) -> i64 {
 }
 
 /// Lowers the MSS option of an outgoing SYN-ACK to the configured limit, so that the client's segments fit into a
-/// tunnel. Returns `Some(1)` if it has changed the option.
+/// tunnel. Returns `Some(1)` if it has changed the option, and otherwise `None`.
 #[inline(always)]
 fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
-    let max_mss = limit::<F>(SETTINGS.get(0)?);
+    let max_mss = mss_limit::<F>(SETTINGS.get(0)?);
 
     let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
@@ -55,8 +55,9 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
 
     let tcp_start = cursor.offset(ctx);
     let header_length = usize::from(cursor.take::<TcpHdr>()?.doff()) * 4;
-    let (mut option_start, header_end) =
-        (tcp_start + size_of::<TcpHdr>(), tcp_start + header_length);
+    let mut option_start = tcp_start + size_of::<TcpHdr>();
+    let header_end = tcp_start + header_length;
+
     for _ in 0..MAX_OPTIONS {
         // An MSS option takes four bytes.
         if option_start + 4 > header_end {
@@ -68,25 +69,45 @@ fn clamp<F: Family>(ctx: &TcContext) -> Option<i64> {
             END => return None,
             NOP => option_start += 1,
             MSS => {
-                let advertised = u16::from_be_bytes([mss_high, mss_low]);
-                if advertised <= max_mss {
+                let mss = u16::from_be_bytes([mss_high, mss_low]);
+                if mss <= max_mss {
                     return None;
                 }
-                // At an odd offset the value straddles two checksum words, so its bytes are swapped.
-                let [old, new] = if (option_start - tcp_start) & 1 == 0 {
-                    [advertised, max_mss]
-                } else {
-                    [advertised.swap_bytes(), max_mss.swap_bytes()]
-                };
-                helpers::replace_port(ctx, tcp_start + CHECK, old, new, false).ok()?;
-                ctx.store(option_start + 2, &max_mss.to_be_bytes(), 0).ok()?;
-                return Some(1);
+                return replace_mss(ctx, tcp_start, option_start, mss, max_mss);
             }
+            // Any other option is skipped by its length, which must include the two bytes for kind and length.
             _ if length < 2 => return None,
             _ => option_start += usize::from(length),
         }
     }
     None
+}
+
+/// Writes `new_mss` into the MSS option at offset `option_start`, and updates the checksum of the TCP header at offset
+/// `tcp_start`. Returns `Some(1)`, or `None` if a helper fails.
+#[inline(always)]
+fn replace_mss(
+    ctx: &TcContext,
+    tcp_start: usize,
+    option_start: usize,
+    old_mss: u16,
+    new_mss: u16,
+) -> Option<i64> {
+    const IS_UDP: bool = false;
+    /// The value follows the option's kind and length.
+    const VALUE_OFFSET: usize = 2;
+
+    // At an odd offset the value straddles two checksum words, so its bytes are swapped.
+    let [old_word, new_word] = if (option_start - tcp_start) & 1 == 0 {
+        [old_mss, new_mss]
+    } else {
+        [old_mss.swap_bytes(), new_mss.swap_bytes()]
+    };
+
+    // The helper for ports serves any 16-bit field.
+    helpers::replace_port(ctx, tcp_start + CHECKSUM_OFFSET, old_word, new_word, IS_UDP).ok()?;
+    ctx.store(option_start + VALUE_OFFSET, &new_mss.to_be_bytes(), 0).ok()?;
+    Some(1)
 }
 
 /// Limits the MSS of an IPv4 SYN-ACK.

@@ -12,7 +12,7 @@ use crate::frame::{Both, Cursor};
 use crate::hook::{ChecksumChange, Tc};
 use crate::maps::{self, FILTER};
 use crate::plain::{
-    self, FIN, FLAGS, Headers, RST, SYN, TCP_CHECK, UDP_CHECK, decline, is_udp, ports,
+    self, FIN, FLAGS, Headers, RST, SYN, TCP_CHECKSUM, UDP_CHECKSUM, decline, is_udp, ports,
 };
 use crate::{count, ethertype, helpers, relay_cache};
 
@@ -22,17 +22,21 @@ use crate::{count, ethertype, helpers, relay_cache};
 pub(super) fn handle(ctx: &TcContext) -> Option<Action> {
     // The IPv4 layout is the shorter one, so it also serves to read the EtherType.
     let headers = Cursor::read(ctx).take::<Headers<V4>>()?;
-    match headers.0.ether_type {
-        ethertype::IPV4 => reply::<V4>(ctx, headers),
-        ethertype::IPV6 if family::has_v6() => reply::<V6>(ctx, Cursor::read(ctx).take()?),
+    let Both(ethernet, _) = headers;
+    match ethernet.ether_type {
+        ethertype::IPV4 => handle_reply::<V4>(ctx, headers),
+        ethertype::IPV6 if family::has_v6() => handle_reply::<V6>(ctx, Cursor::read(ctx).take()?),
         _ => decline(),
     }
 }
 
-/// Restores the VIP as the source of an established flow's reply, and passes unrelated packets. `None` leaves the
-/// packet to the general path.
+/// Restores the VIP as the source of a local backend's reply on an established flow, and passes unrelated packets.
+/// Returns `None`, as `decline` does, to leave the packet to the general path.
 #[inline(always)]
-fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) -> Option<Action> {
+fn handle_reply<F: Family>(
+    ctx: &TcContext,
+    Both(_, Both(ip, transport)): &Headers<F>,
+) -> Option<Action> {
     if !plain::is_plain::<F>(ip) {
         return decline();
     }
@@ -52,28 +56,32 @@ fn reply<F: Family>(ctx: &TcContext, Both(_, Both(ip, transport)): &Headers<F>) 
         return decline();
     }
 
-    let reply = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
-    // `origin` is the flow's reply record, which holds the VIP and port that the client has used.
-    let Some(origin) = maps::inlined(F::replies(), &reply) else {
+    let reply_tuple = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
+    // The record holds the VIP and port that the client has used.
+    let Some(reply_record) = maps::inlined(F::replies(), &reply_tuple) else {
         // The replies of half-open flows need the general path. Other packets belong to no balanced flow.
-        return maps::in_place(F::half(), &reply).is_none().then_some(Action::Next);
+        return maps::in_place(F::half(), &reply_tuple).is_none().then_some(Action::Next);
     };
-    // Only the general path restores a client's port, and refreshes a UDP timestamp once a second.
-    if origin.substitute_port() != 0 || is_udp::<F>(ip) && origin.seen() != maps::clock() {
+
+    // Only the general path restores a client port that was substituted, and refreshes a UDP timestamp once a second.
+    if reply_record.substitute_port() != 0
+        || (is_udp::<F>(ip) && reply_record.seen() != maps::clock())
+    {
         return decline();
     }
 
-    let is_rewritten = match F::IS_V4 {
-        true => rewrite::<F>(ctx, ip, transport, origin).is_ok(),
-        false => rewrite_outlined::<F>(reborrow(ctx), ip, transport, origin),
+    // The IPv6 headers need a stack frame of their own.
+    let is_rewritten = if F::IS_V4 {
+        rewrite::<F>(ctx, ip, transport, reply_record).is_ok()
+    } else {
+        rewrite_outlined::<F>(reborrow(ctx), ip, transport, reply_record)
     };
     if !is_rewritten {
         count::reason(Reason::ReplyFailed);
         return Some(Action::Drop);
     }
 
-    // The third part of the record is the backend's id.
-    count::replied(F::parts(origin).2, helpers::segments(ctx), ctx.len().into());
+    count::replied(reply_record.backend_id(), helpers::segments(ctx), ctx.len().into());
     Some(Action::Next)
 }
 
@@ -84,22 +92,23 @@ fn rewrite_outlined<F: Family>(
     ctx: TcContext,
     ip: &F::Header,
     transport: &plain::Transport,
-    origin: &F::Endpoint,
+    reply_record: &F::Endpoint,
 ) -> bool {
-    rewrite::<F>(&ctx, ip, transport, origin).is_ok()
+    rewrite::<F>(&ctx, ip, transport, reply_record).is_ok()
 }
 
-/// Sets a reply's source to the VIP and port in its flow record, `origin`. For speed this takes only two helper calls:
+/// Sets a reply's source to the VIP and port in `reply_record`. For speed this takes only two helper calls:
 /// one stores all headers, and one completes the transport checksum.
 #[inline(always)]
 fn rewrite<F: Family>(
     ctx: &TcContext,
     ip: &F::Header,
     transport: &plain::Transport,
-    origin: &F::Endpoint,
+    reply_record: &F::Endpoint,
 ) -> Result<(), i64> {
-    let (old_ports, is_udp, (vip, vip_port, _)) =
-        (ports::<F>(ip, transport), is_udp::<F>(ip), F::parts(origin));
+    let old_ports = ports::<F>(ip, transport);
+    let is_udp = is_udp::<F>(ip);
+    let (vip, vip_port, _) = F::parts(reply_record);
     let change = ChecksumChange {
         addresses: F::change(F::source(ip), vip),
         ports: Sum::default().remove(old_ports.source.to_be().into()).add(vip_port.to_be().into()),
@@ -107,29 +116,35 @@ fn rewrite<F: Family>(
         may_be_partial: true,
     };
 
-    // View the transport header as 32-bit words and as 16-bit words. The edited copy in `words` is stored below.
-    let (words, half_words) = (transport.as_chunks().0, transport.as_chunks().0);
-    let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(words[index]));
-    let join = |first, second| quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second));
+    // Copy the transport header as 32-bit words, to edit and store it. Single fields are read as 16-bit halves.
+    let (old_words, _) = transport.as_chunks::<4>();
+    let (half_words, _) = transport.as_chunks::<2>();
+    let mut words: [u32; 5] = core::array::from_fn(|index| u32::from_ne_bytes(old_words[index]));
 
-    let check_offset = if is_udp { UDP_CHECK } else { TCP_CHECK };
-    let old_check = if is_udp { half_words[UDP_CHECK / 2] } else { half_words[TCP_CHECK / 2] };
+    let checksum_offset = if is_udp { UDP_CHECKSUM } else { TCP_CHECKSUM };
+    let old_checksum =
+        if is_udp { half_words[UDP_CHECKSUM / 2] } else { half_words[TCP_CHECKSUM / 2] };
     // The checksum may be partial (offloaded), so one part of the change is stored, and a helper applies the rest.
-    let (new_check, pseudo_header_delta) = change.split(old_check);
+    let (new_checksum, pseudo_header_delta) = change.split(old_checksum);
 
+    // The first word holds both ports.
     words[0] = Ports { source: vip_port, ..old_ports }.wire();
-    // The checksum is the first half of its word in TCP, and the second in UDP, where 0 means none and must stay.
+    // The checksum shares its word with another field. In UDP, a checksum of 0 means none and must stay.
     if !is_udp {
-        words[TCP_CHECK / 4] = join(new_check, half_words[TCP_CHECK / 2 + 1]);
-    } else if u16::from_ne_bytes(old_check) != 0 {
-        words[UDP_CHECK / 4] = join(half_words[UDP_CHECK / 2 - 1], new_check);
+        let urgent_pointer = half_words[TCP_CHECKSUM / 2 + 1];
+        words[TCP_CHECKSUM / 4] = join_fields(new_checksum, urgent_pointer);
+    } else if u16::from_ne_bytes(old_checksum) != 0 {
+        let udp_length = half_words[UDP_CHECKSUM / 2 - 1];
+        words[UDP_CHECKSUM / 4] = join_fields(udp_length, new_checksum);
     }
 
     F::store_source_and_transport(ctx, ip, vip, words)?;
-    helpers::replace_by_sum(
-        ctx,
-        size_of::<Both<EthHdr, F::Header>>() + check_offset,
-        pseudo_header_delta,
-        is_udp,
-    )
+    let transport_offset = size_of::<Both<EthHdr, F::Header>>();
+    helpers::replace_by_sum(ctx, transport_offset + checksum_offset, pseudo_header_delta, is_udp)
+}
+
+/// Combines two adjacent 16-bit header fields into one word.
+#[inline(always)]
+fn join_fields(first: [u8; 2], second: [u8; 2]) -> u32 {
+    quarters(u16::from_ne_bytes(first), u16::from_ne_bytes(second))
 }

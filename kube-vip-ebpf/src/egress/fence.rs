@@ -19,6 +19,9 @@ use crate::{count, maps};
 const ROUTER_SOLICITATION: u8 = 133;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
+/// Offsets of the type, and of a neighbour advertisement's flags, in an ICMPv6 message.
+const TYPE_OFFSET: usize = 0;
+const FLAGS_OFFSET: usize = 4;
 /// The Solicited flag of a neighbour advertisement (RFC 4861 §4.4).
 const SOLICITED: u8 = 0x40;
 
@@ -26,22 +29,22 @@ const SOLICITED: u8 = 0x40;
 const NO_SOCKET: u32 = 65534;
 
 /// Drops an outgoing ARP packet whose sender address is a VIP that this host may not claim. The ARP header is at offset
-/// `network`.
+/// `arp_offset`.
 #[inline(never)]
-pub(super) fn arp(ctx: TcContext, network: usize) -> Action {
+pub(super) fn arp(ctx: TcContext, arp_offset: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
     // The mask proves to the verifier that the offset is small.
-    cursor.skip(network & 0xff);
+    cursor.skip(arp_offset & 0xff);
     let Some(arp) = cursor.take::<ArpHdr>() else {
         return Action::Next;
     };
 
-    // The result is not needed: the call updates the agent liveness state that other paths read.
-    abandoned::accepts_all_claims();
-    check_claim::<V4>(arp.spa, claim_source(&ctx), Reason::ArpFenced)
+    // Any ARP packet is an occasion to notice that the agent is gone; other paths rely on that.
+    abandoned::update_agent_state();
+    drop_forbidden_claim::<V4>(arp.spa, identify_sender(&ctx), Reason::ArpFenced)
 }
 
-/// Whether the packet is an ND message that can update neighbour caches.
+/// Whether the IPv6 packet at the cursor is a neighbour discovery message that can update neighbour caches.
 #[inline(always)]
 pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
     let packet = cursor.peek::<Both<Ipv6Hdr, u8>>();
@@ -52,39 +55,42 @@ pub(super) fn is_discovery(cursor: &Cursor<'_, false>) -> bool {
 }
 
 /// Drops an outgoing IPv6 neighbour discovery message that claims a VIP which this host may not claim: an advertisement
-/// for the VIP, or any message with the VIP as its source. The IPv6 header is at offset `network`.
+/// for the VIP, or any message with the VIP as its source. The IPv6 header is at `ip_offset`.
 #[inline(never)]
-pub(super) fn discovery(ctx: TcContext, network: usize) -> Action {
+pub(super) fn discovery(ctx: TcContext, ip_offset: usize) -> Action {
     let mut cursor = Cursor::read(&ctx);
     // The mask proves to the verifier that the offset is small.
-    cursor.skip(network & 0xff);
-    let (Some(ip), Some(icmp)) = (cursor.take::<Ipv6Hdr>(), cursor.take::<[u8; 8]>()) else {
+    cursor.skip(ip_offset & 0xff);
+    let Some(ip) = cursor.take::<Ipv6Hdr>() else {
+        return Action::Next;
+    };
+    let Some(icmp) = cursor.take::<[u8; 8]>() else {
         return Action::Next;
     };
 
-    // `icmp` is the start of the ICMPv6 message: byte 0 is its type, and byte 4 has an advertisement's flags.
-    let mut claim_source = claim_source(&ctx);
+    let mut claim_source = identify_sender(&ctx);
     if claim_source == ClaimSource::Process
-        && (icmp[0] != ADVERTISEMENT || icmp[4] & SOLICITED != 0)
+        && (icmp[TYPE_OFFSET] != ADVERTISEMENT || icmp[FLAGS_OFFSET] & SOLICITED != 0)
     {
         // The kernel sends solicitations and solicited advertisements through an internal socket, so they appear to
         // come from a process.
         claim_source = ClaimSource::Kernel;
     }
 
-    if icmp[0] == ADVERTISEMENT
+    if icmp[TYPE_OFFSET] == ADVERTISEMENT
         && let Some(target) = cursor.take::<[u8; 16]>()
-        && check_claim::<V6>(Halves::of(target), claim_source, Reason::NdFenced) == Action::Drop
+        && drop_forbidden_claim::<V6>(Halves::of(target), claim_source, Reason::NdFenced)
+            == Action::Drop
     {
         return Action::Drop;
     }
-    check_claim::<V6>(V6::source(ip), claim_source, Reason::NdFenced)
+    drop_forbidden_claim::<V6>(V6::source(ip), claim_source, Reason::NdFenced)
 }
 
 /// Tells who has sent an outgoing packet. The agent marks its socket with a priority, and the kernel's own packets have
 /// no socket.
 #[inline(always)]
-fn claim_source(ctx: &TcContext) -> ClaimSource {
+fn identify_sender(ctx: &TcContext) -> ClaimSource {
     // SAFETY: the context is valid for the program's whole run.
     let priority = unsafe { (&raw const (*ctx.skb.skb).priority).read_volatile() };
     match priority {
@@ -97,7 +103,11 @@ fn claim_source(ctx: &TcContext) -> ClaimSource {
 /// Drops an ARP or neighbour discovery packet whose `sender` address is a VIP that this host may not announce, and
 /// counts the drop for `reason`.
 #[inline(always)]
-fn check_claim<F: Family>(sender: F::Bytes, claim_source: ClaimSource, reason: Reason) -> Action {
+fn drop_forbidden_claim<F: Family>(
+    sender: F::Bytes,
+    claim_source: ClaimSource,
+    reason: Reason,
+) -> Action {
     let address = F::address(sender);
     match maps::vip(&address).filter(|vip| vip.flags & VIRTUAL != 0) {
         Some(vip) if !abandoned::allows_claim(&address, vip, claim_source) => {

@@ -13,47 +13,48 @@ use crate::frame::Key as _;
 use crate::maps::{self, Entries as _, FRAGS_REF};
 
 /// Records the VIP to which the source of a reply's first fragment was rewritten, so that later fragments, which have
-/// no ports, get it too. `source` is the backend's address, `id` the IP identification, and `origin` the flow's reply
-/// record.
+/// no ports, get it too. `source` is the backend's address, and `reply_record` holds the VIP.
 #[inline(always)]
 pub(super) fn remember<F: Family>(
     source: F::Bytes,
     client: F::Bytes,
-    id: u32,
-    origin: &F::Endpoint,
+    fragment_id: u32,
+    reply_record: &F::Endpoint,
 ) {
-    let (vip, _, backend) = F::parts(origin);
+    let (vip, _, backend_id) = F::parts(reply_record);
     // At egress, `verdict` holds the backend's id, for which later fragments are counted. `link` and `ttl` are unused.
     let record = Fate {
-        verdict: backend.into(),
+        verdict: backend_id.into(),
         source: F::address(vip),
         destination: F::address(client),
         link: [0; 3],
         ttl: 0,
     };
-    let key = FragmentKey::from_words(F::fragment_key(source, client, id, LEFT));
+
+    let key = FragmentKey::from_words(F::fragment_key(source, client, fragment_id, LEFT));
     // On failure, later fragments leave unchanged and the client cannot reassemble the packet.
     let _ = FRAGS_REF.insert(key, record, 0);
+    // Count the new entry, so that the agent enlarges the table in time.
     budget::spend(Group::Fragments);
 }
 
-/// Gives a non-first fragment the VIP as its source, if its first fragment was a backend's reply that was rewritten so.
-/// `network` is the offset of the IP header, and `id` the IP identification.
+/// Rewrites the `source` of a non-first fragment to the VIP that was recorded for its first fragment, and counts it as
+/// a backend's reply. The fragment passes unchanged if there is no record, and is dropped if rewriting fails.
 #[inline(always)]
 pub(super) fn follow<F: Family>(
     ctx: &TcContext,
-    network: usize,
+    ip_offset: usize,
     source: F::Bytes,
     client: F::Bytes,
-    id: u32,
+    fragment_id: u32,
 ) -> Action {
-    let key = F::fragment_key(source, client, id, LEFT);
+    let key = F::fragment_key(source, client, fragment_id, LEFT);
     let Some(record) = maps::fate(&FragmentKey::from_words(key)) else {
         return Action::Next;
     };
 
-    let (packets, bytes) = reply::size(ctx, network);
-    if F::replace_source(ctx, network, source, F::bytes(&record.source)).is_err() {
+    let (packets, bytes) = reply::segments_and_bytes(ctx, ip_offset);
+    if F::replace_source(ctx, ip_offset, source, F::bytes(&record.source)).is_err() {
         count::reason(Reason::ReplyFailed);
         return Action::Drop;
     }

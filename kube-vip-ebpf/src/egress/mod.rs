@@ -1,11 +1,13 @@
 //! The TC egress program: fences ARP and neighbour discovery, and restores the VIP as the source of replies.
 
 use aya_ebpf::programs::TcContext;
+use kube_vip_common::filter::BACKENDS;
 use network_types::eth::EthHdr;
 
-use crate::family::{self, V4, V6};
+use crate::family::{self, Family, V4, V6};
 use crate::frame::Cursor;
 use crate::hook::Tc;
+use crate::maps::FILTER;
 use crate::{device, ethertype, loopback};
 
 pub mod clamp;
@@ -38,57 +40,63 @@ impl Action {
 /// Selects the slow-path global functions for an IP version.
 trait SlowPath {
     /// Clamps the MSS of a SYN-ACK.
-    fn clamp(ctx: &TcContext);
-    /// Decides on a rewritten RST-ACK from this backend.
-    fn reset(ctx: &TcContext, backend: u32) -> Action;
-    /// Handles any IP packet whose header is at offset `network`.
-    fn unusual(ctx: &TcContext, network: usize) -> Action;
+    fn clamp_mss(ctx: &TcContext);
+    /// Decides whether to drop a backend's RST-ACK, whose source has been rewritten, so that the client retries.
+    fn handle_reset(ctx: &TcContext, backend_id: u32) -> Action;
+    /// Handles any IP packet whose header is at `ip_offset`.
+    fn run_slow_path(ctx: &TcContext, ip_offset: usize) -> Action;
 }
 
 impl SlowPath for V4 {
     #[inline(always)]
-    fn clamp(ctx: &TcContext) {
+    fn clamp_mss(ctx: &TcContext) {
         clamp::clamp4(ctx.skb.skb);
     }
 
     #[inline(always)]
-    fn reset(ctx: &TcContext, backend: u32) -> Action {
-        Action::from_number(reset::reset_leaving4(ctx.skb.skb, backend))
+    fn handle_reset(ctx: &TcContext, backend_id: u32) -> Action {
+        Action::from_number(reset::reset_leaving4(ctx.skb.skb, backend_id))
     }
 
-    /// Runs the egress slow path for a packet whose IPv4 header is at offset `network`: first the handler for replies,
+    /// Runs the egress slow path for a packet whose IPv4 header is at `ip_offset`: first the handler for replies,
     /// and then, if that finds an ICMP message, the one for errors.
     #[inline(always)]
-    fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = slow_path::unusual_reply4(ctx.skb.skb, network as u64);
-        if answer == slow_path::ERROR {
-            answer = error::error_leaving4(ctx.skb.skb, network as u64);
+    fn run_slow_path(ctx: &TcContext, ip_offset: usize) -> Action {
+        let mut verdict = slow_path::unusual_reply4(ctx.skb.skb, ip_offset as u64);
+        if verdict == slow_path::IS_ICMP {
+            verdict = error::error_leaving4(ctx.skb.skb, ip_offset as u64);
         }
-        Action::from_number(answer)
+        Action::from_number(verdict)
     }
 }
 
 impl SlowPath for V6 {
     #[inline(always)]
-    fn clamp(ctx: &TcContext) {
+    fn clamp_mss(ctx: &TcContext) {
         clamp::clamp6(ctx.skb.skb);
     }
 
     #[inline(always)]
-    fn reset(ctx: &TcContext, backend: u32) -> Action {
-        Action::from_number(reset::reset_leaving6(ctx.skb.skb, backend))
+    fn handle_reset(ctx: &TcContext, backend_id: u32) -> Action {
+        Action::from_number(reset::reset_leaving6(ctx.skb.skb, backend_id))
     }
 
-    /// Runs the egress slow path for a packet whose IPv6 header is at offset `network`: first the handler for replies,
+    /// Runs the egress slow path for a packet whose IPv6 header is at `ip_offset`: first the handler for replies,
     /// and then, if that finds an ICMP message, the one for errors.
     #[inline(always)]
-    fn unusual(ctx: &TcContext, network: usize) -> Action {
-        let mut answer = slow_path::unusual_reply6(ctx.skb.skb, network as u64);
-        if answer == slow_path::ERROR {
-            answer = error::error_leaving6(ctx.skb.skb, network as u64);
+    fn run_slow_path(ctx: &TcContext, ip_offset: usize) -> Action {
+        let mut verdict = slow_path::unusual_reply6(ctx.skb.skb, ip_offset as u64);
+        if verdict == slow_path::IS_ICMP {
+            verdict = error::error_leaving6(ctx.skb.skb, ip_offset as u64);
         }
-        Action::from_number(answer)
+        Action::from_number(verdict)
     }
+}
+
+/// Whether a local backend may have this address and port. The bitmap rules out most packets, but has false positives.
+#[inline(always)]
+fn may_be_backend<F: Family>(address: F::Bytes, port: u16) -> bool {
+    FILTER.get(BACKENDS).is_some_and(|filter| F::bit(address).with_port(port).is_set(filter))
 }
 
 /// The context by value, for a function that is not inlined.
@@ -100,21 +108,22 @@ fn reborrow(ctx: &TcContext) -> TcContext {
 /// Handles an outgoing frame that has VLAN tags in its data: finds the payload behind them, and calls the handler for
 /// its protocol.
 #[inline(always)]
-fn tagged(ctx: &TcContext) -> Action {
+fn handle_tagged(ctx: &TcContext) -> Action {
     // The low byte is the kind of payload, and the higher bits are its offset.
     let kind_and_offset = slow_path::behind_tags(ctx.skb.skb);
     // LLVM knows that the offset is small and would remove the mask that proves it to the verifier.
-    let network = core::hint::black_box((kind_and_offset >> 8) as usize);
+    let payload_offset = core::hint::black_box((kind_and_offset >> 8) as usize);
+
     match kind_and_offset & 0xff {
-        slow_path::IPV4 => V4::unusual(ctx, network),
-        slow_path::IPV6 if family::has_v6() => V6::unusual(ctx, network),
-        slow_path::DISCOVERY => fence::discovery(reborrow(ctx), network),
-        slow_path::ARP => fence::arp(reborrow(ctx), network),
+        slow_path::IPV4 => V4::run_slow_path(ctx, payload_offset),
+        slow_path::IPV6 if family::has_v6() => V6::run_slow_path(ctx, payload_offset),
+        slow_path::DISCOVERY => fence::discovery(reborrow(ctx), payload_offset),
+        slow_path::ARP => fence::arp(reborrow(ctx), payload_offset),
         _ => Action::Next,
     }
 }
 
-/// Entry point: processes one outgoing packet.
+/// Entry point: processes one outgoing packet, and unless that is dropped, mirrors it if configured.
 #[inline(always)]
 pub fn handle(ctx: &TcContext) -> Action {
     let action = process(ctx);
@@ -128,11 +137,11 @@ pub fn handle(ctx: &TcContext) -> Action {
 /// VIPs that this host does not own are dropped. It tries the fast path, and otherwise selects a handler by protocol.
 #[inline(always)]
 fn process(ctx: &TcContext) -> Action {
-    // On devices such as WireGuard, the IP header is at offset 0. `unusual` is the slow path.
+    // On devices such as WireGuard, the IP header is at offset 0.
     if device::lacks_ethernet(ctx) {
         return match Tc(ctx.skb.skb).protocol() {
-            ethertype::IPV4 => V4::unusual(ctx, 0),
-            ethertype::IPV6 if family::has_v6() => V6::unusual(ctx, 0),
+            ethertype::IPV4 => V4::run_slow_path(ctx, 0),
+            ethertype::IPV6 if family::has_v6() => V6::run_slow_path(ctx, 0),
             _ => Action::Next,
         };
     }
@@ -154,8 +163,8 @@ fn process(ctx: &TcContext) -> Action {
         ethertype::IPV6 => reply::handle::<V6>(ctx, cursor),
         ethertype::ARP => fence::arp(reborrow(ctx), size_of::<EthHdr>()),
         // The agent sends such frames in order to have this host receive them.
-        loopback::ETHERTYPE => loopback::turn(ctx),
-        other if ethertype::is_tag(other) => tagged(ctx),
+        loopback::ETHERTYPE => loopback::redirect_to_ingress(ctx),
+        other if ethertype::is_tag(other) => handle_tagged(ctx),
         _ => Action::Next,
     }
 }

@@ -3,25 +3,26 @@
 //! The packet may have a partial checksum or be a GSO packet, so all changes go through the kernel's helpers.
 
 use aya_ebpf::programs::TcContext;
-use kube_vip_common::filter::BACKENDS;
 use kube_vip_common::flow::{DIRECT, UNTRANSLATED};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
-use super::{Action, SlowPath, clamp};
+use super::{Action, SlowPath, clamp, may_be_backend};
 use crate::family::{Family, Ports, Record as _, protocol, sequence};
 use crate::frame::{Cursor, Word};
 use crate::ingress::transport;
-use crate::maps::{self, FILTER};
-use crate::plain::{ACK, FLAGS, RST, SYN, TCP_CHECK, UDP_CHECK};
+use crate::maps;
+use crate::plain::{ACK, FLAGS, RST, SYN, TCP_CHECKSUM, UDP_CHECKSUM};
 use crate::{count, handshake, helpers, record};
 
 /// SCTP chunk type (RFC 9260 §3.3.3).
 const INIT_ACK: u8 = 2;
 
 /// Restores the VIP as the source of a backend's TCP or UDP reply without VLAN tags, fragmentation or extension
-/// headers. Other packets take the slow path. The cursor is at the IP header.
+/// headers (a "plain" packet). It may then drop a reset, or lower a SYN-ACK's MSS. Other packets take the slow path.
+///
+/// The cursor is at the IP header.
 #[inline(always)]
 pub(super) fn handle<F: Family + SlowPath>(
     ctx: &TcContext,
@@ -37,33 +38,32 @@ pub(super) fn handle<F: Family + SlowPath>(
         Some(protocol @ (protocol::TCP | protocol::UDP)) => {
             let flags = if protocol == protocol::TCP { handshake_flags(&cursor) } else { 0 };
             let outcome = rewrite::<F>(ctx, size_of::<EthHdr>(), ip, cursor, protocol, IS_PLAIN);
-            let Outcome::Rewritten(origin) = &outcome else { return outcome.action() };
+            let Outcome::Rewritten(reply_record) = &outcome else { return outcome.action() };
 
-            // The backend may be refusing a connection. Such a reset can be dropped, so that the client retries. The
-            // third part of the flow record is the backend's id.
+            // The backend may be refusing a connection. Such a reset can be dropped, so that the client retries.
             if flags == RST | ACK {
-                return <F as SlowPath>::reset(ctx, F::parts(origin).2);
+                return F::handle_reset(ctx, reply_record.backend_id());
             }
-            // Lower the MSS if that is configured.
-            if flags == SYN | ACK && clamp::is_wanted::<F>() {
-                F::clamp(ctx);
+            if flags == SYN | ACK && clamp::is_enabled::<F>() {
+                F::clamp_mss(ctx);
             }
             Action::Next
         }
-        _ => F::unusual(ctx, size_of::<EthHdr>()),
+        _ => F::run_slow_path(ctx, size_of::<EthHdr>()),
     }
 }
 
 /// The result of trying to rewrite a reply.
 pub(super) enum Outcome<E> {
     /// Not a reply that needs translation.
-    None,
+    Unchanged,
     /// Rewritten according to this reply record.
     Rewritten(E),
     /// A helper failed; the packet must be dropped.
     Failed,
 }
 
+/// Returns the SYN, ACK and RST bits of the TCP header at the cursor, or 0 if that is truncated.
 #[inline(always)]
 fn handshake_flags(cursor: &Cursor<'_, false>) -> u8 {
     cursor.peek::<[u8; size_of::<TcpHdr>()]>().map_or(0, |tcp| tcp[FLAGS] & (SYN | ACK | RST))
@@ -73,7 +73,7 @@ impl<E> Outcome<E> {
     #[inline(always)]
     pub(super) fn action(self) -> Action {
         match self {
-            Self::None | Self::Rewritten(_) => Action::Next,
+            Self::Unchanged | Self::Rewritten(_) => Action::Next,
             Self::Failed => Action::Drop,
         }
     }
@@ -82,88 +82,78 @@ impl<E> Outcome<E> {
 /// Restores the VIP and its port as the source of a local backend's reply, or of its first fragment, and updates the
 /// flow's state.
 ///
-/// The IP header is at offset `network`, and the cursor is after it. FIN and RST are tracked only if the packet
+/// The IP header is at `ip_offset`, and the cursor is after it. FIN and RST are tracked only if the packet
 /// `is_plain` (has no tags, fragmentation or extension headers), because the slow path lacks the stack space.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: &TcContext,
-    network: usize,
+    ip_offset: usize,
     ip: &F::Header,
     mut cursor: Cursor<'_, false>,
     protocol: u8,
     is_plain: bool,
 ) -> Outcome<F::Endpoint> {
-    let transport_start = cursor.offset(ctx);
+    let transport_offset = cursor.offset(ctx);
     let Some([s0, s1, d0, d1]) = cursor.peek::<[u8; 4]>() else {
-        return Outcome::None;
+        return Outcome::Unchanged;
     };
-    let (source, ports) = (
-        F::source(ip),
-        Ports {
-            source: u16::from_be_bytes([s0, s1]),
-            destination: u16::from_be_bytes([d0, d1]),
-            protocol,
-        },
-    );
-
-    // A bitmap of local backends' addresses and ports rules out most packets.
-    let is_backend = |filter| F::bit(source).with_port(ports.source).is_set(filter);
-    if !FILTER.get(BACKENDS).is_some_and(is_backend) {
-        return Outcome::None;
+    let source = F::source(ip);
+    let ports = Ports {
+        source: u16::from_be_bytes([s0, s1]),
+        destination: u16::from_be_bytes([d0, d1]),
+        protocol,
+    };
+    if !may_be_backend::<F>(source, ports.source) {
+        return Outcome::Unchanged;
     }
 
+    // Find the flow's reply record, which holds the VIP and port that the client has used.
     let client = F::destination(ip);
-    let reply = F::tuple(source, client, ports);
-    // `tracking` packs what the segment says about the connection; `OPENS`, `REFUSES` and `ENDS` select its parts.
-    let tracking = pack_tracking(&mut cursor, protocol);
-    // This is 0 unless the reply is a SYN-ACK or an INIT ACK.
-    let expected_ack = tracking & OPENS;
-    // `origin` is the flow's reply record, which holds the VIP and port that the client has used.
-    let Some(origin) = refresh_origin::<F>(&reply, protocol, expected_ack) else {
-        return Outcome::None;
+    let reply_tuple = F::tuple(source, client, ports);
+    let state_bits = pack_state_bits(&mut cursor, protocol);
+    // This is 0 unless the reply is a SYN-ACK or an SCTP INIT ACK.
+    let expected_ack = state_bits & EXPECTED_ACK_MASK;
+    let Some(reply_record) = refresh_reply_record::<F>(&reply_tuple, protocol, expected_ack) else {
+        return Outcome::Unchanged;
     };
 
-    if origin.marks() & DIRECT != 0 && expected_ack != 0 {
+    if reply_record.marks() & DIRECT != 0 && expected_ack != 0 {
         // The client has since connected directly to the backend from the same port, and this SYN-ACK answers that
         // connection. The balanced flow's records are stale.
-        record::forget::<F>(&record::flow_tuple::<F>(client, ports, origin), &reply);
+        record::forget::<F>(&record::flow_tuple::<F>(client, ports, reply_record), &reply_tuple);
         count::reason(Reason::FlowReplaced);
-        return Outcome::None;
+        return Outcome::Unchanged;
     }
 
-    if tracking & REFUSES != 0 {
-        handshake::count(F::parts(origin).2, handshake::REFUSED);
-    }
-    if is_plain && tracking & ENDS != 0 {
-        record::track_reply_close::<F>(&reply, (tracking >> FLAGS_SHIFT) as u32);
-    }
+    track_refusal_and_close::<F>(&reply_tuple, reply_record, state_bits, is_plain);
 
-    let (vip, vip_port, backend_id) = F::parts(origin);
+    let (vip, vip_port, backend_id) = F::parts(reply_record);
     // If the client's port was replaced to avoid a collision, restore it too.
-    let new_ports = match origin.substitute_port() {
+    let new_ports = match reply_record.substitute_port() {
         0 => Ports { source: vip_port, ..ports },
         client_port => Ports { source: vip_port, destination: client_port, ..ports },
     };
 
-    let (packets, bytes) = size(ctx, network);
+    let (packets, bytes) = segments_and_bytes(ctx, ip_offset);
     if is_plain
         && source == vip
         && new_ports.wire() == ports.wire()
-        && origin.marks() & UNTRANSLATED == 0
+        && reply_record.marks() & UNTRANSLATED == 0
     {
-        // Nothing needs to change, as for the replies of a service proxy such as kube-proxy.
+        // The reply has the right source already, as those of a service proxy such as kube-proxy do. A flow that
+        // netfilter translates (`UNTRANSLATED`) has it too, but must still be reported as rewritten.
         count::replied(backend_id, packets, bytes);
-        return Outcome::None;
+        return Outcome::Unchanged;
     }
 
-    let rewritten = match F::store_source(ctx, network, ip, vip) {
-        Ok(()) => rewrite_transport::<F>(ctx, transport_start, source, ports, vip, new_ports),
+    let rewritten = match F::store_source(ctx, ip_offset, ip, vip) {
+        Ok(()) => rewrite_transport::<F>(ctx, transport_offset, source, ports, vip, new_ports),
         failed => failed,
     };
     match rewritten {
         Ok(()) => {
             count::replied(backend_id, packets, bytes);
-            Outcome::Rewritten(*origin)
+            Outcome::Rewritten(*reply_record)
         }
         // A partly rewritten reply would reach the client with the wrong source.
         Err(_) => {
@@ -173,88 +163,113 @@ pub(super) fn rewrite<F: Family>(
     }
 }
 
+/// Counts a backend's refusal of a connection, and records a FIN or RST in the flow's record if the packet `is_plain`.
+/// `state_bits` come from [`pack_state_bits`].
+#[inline(always)]
+fn track_refusal_and_close<F: Family>(
+    reply_tuple: &F::Tuple,
+    reply_record: &F::Endpoint,
+    state_bits: u64,
+    is_plain: bool,
+) {
+    if state_bits & REFUSAL_BIT != 0 {
+        handshake::count(reply_record.backend_id(), handshake::REFUSED);
+    }
+    if is_plain && state_bits & CLOSE_MASK != 0 {
+        record::track_reply_close::<F>(reply_tuple, (state_bits >> FLAGS_SHIFT) as u32);
+    }
+}
+
 /// The skb's segment count, and its length without VLAN tags.
 #[inline(always)]
-pub(super) fn size(ctx: &TcContext, network: usize) -> (u64, u64) {
-    (helpers::segments(ctx), u64::from(ctx.len()) + size_of::<EthHdr>() as u64 - network as u64)
+pub(super) fn segments_and_bytes(ctx: &TcContext, ip_offset: usize) -> (u64, u64) {
+    (helpers::segments(ctx), u64::from(ctx.len()) + size_of::<EthHdr>() as u64 - ip_offset as u64)
 }
 
 /// Reads what a backend's reply says about the state of its connection, and packs it into one word to save stack.
 ///
 /// The low bits hold the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects (see [`sequence`]). The high bits
-/// hold the TCP flags as [`record::flag_bits`], and [`REFUSES`] for the reset of a SYN.
+/// hold the TCP flags as [`record::flag_bits`], and [`REFUSAL_BIT`] for the reset of a SYN.
 #[inline(always)]
-fn pack_tracking(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
+fn pack_state_bits(cursor: &mut Cursor<'_, false>, protocol: u8) -> u64 {
     if protocol == protocol::TCP
         && let Some(tcp) = cursor.take::<TcpHdr>()
     {
         let flags = transport::signs(tcp);
-        let handshake_bits = match flags.syn && flags.ack {
-            true => sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1)),
+        let handshake_bits = if flags.syn && flags.ack {
+            sequence(u32::from_be_bytes(tcp.seq).wrapping_add(1))
+        } else if flags.rst && tcp.seq == [0; 4] {
             // The reset of a SYN has sequence number 0 (RFC 9293 §3.10.7.1).
-            false if flags.rst && tcp.seq == [0; 4] => REFUSES,
-            false => 0,
+            REFUSAL_BIT
+        } else {
+            0
         };
         handshake_bits | u64::from(record::flag_bits(flags)) << FLAGS_SHIFT
     } else if protocol == protocol::SCTP
-        && let Some([_, _, _, [INIT_ACK, ..], tag]) = cursor.take::<[Word; 5]>()
+        && let Some([_, _, _, [INIT_ACK, ..], initiate_tag]) = cursor.take::<[Word; 5]>()
     {
-        // The initiate tag follows the common header (three words) and the chunk header (one word).
-        sequence(u32::from_be_bytes(*tag))
+        // The initiate tag follows the common header (three words) and the chunk header (one word). The client echoes
+        // it like an acknowledgement number.
+        sequence(u32::from_be_bytes(*initiate_tag))
     } else {
         0
     }
 }
 
 const FLAGS_SHIFT: u32 = 33;
-/// The bits from [`pack_tracking`] that hold the expected acknowledgement.
-const OPENS: u64 = (1 << FLAGS_SHIFT) - 1;
-/// The bits from [`pack_tracking`] for FIN and RST.
-const ENDS: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
-/// The bit from [`pack_tracking`] for the reset of a SYN.
-const REFUSES: u64 = 1 << 40;
+/// The bits from [`pack_state_bits`] that hold the expected acknowledgement.
+const EXPECTED_ACK_MASK: u64 = (1 << FLAGS_SHIFT) - 1;
+/// The bits from [`pack_state_bits`] for FIN and RST.
+const CLOSE_MASK: u64 = (record::CLOSE_BITS as u64) << FLAGS_SHIFT;
+/// The bit from [`pack_state_bits`] for the reset of a SYN.
+const REFUSAL_BIT: u64 = 1 << 40;
 
-/// Looks up the record for a backend's `reply` tuple, which holds the VIP to restore, in the tables of established and
+/// Looks up the record for a backend's replies, which holds the VIP to restore, in the tables of established and
 /// half-open flows. Updates its handshake state or UDP timestamp.
 ///
 /// `expected_ack` is the acknowledgement that a SYN-ACK or an SCTP INIT ACK expects, and 0 for other packets.
 #[inline(always)]
-fn refresh_origin<F: Family>(
-    reply: &F::Tuple,
+fn refresh_reply_record<F: Family>(
+    reply_tuple: &F::Tuple,
     protocol: u8,
     expected_ack: u64,
 ) -> Option<&'static F::Endpoint> {
+    // Most replies belong to an established flow. The answer to a handshake skips this lookup, because its connection
+    // may reuse the tuple of a closing one.
     if expected_ack == 0
-        && let Some(origin) = maps::in_place(F::replies(), reply)
+        && let Some(established) = maps::in_place(F::replies(), reply_tuple)
     {
         let now = maps::clock();
-        if protocol == protocol::UDP && origin.seen() != now {
-            maps::change(F::replies(), reply, |origin| *origin.stamp() = now);
+        if protocol == protocol::UDP && established.seen() != now {
+            maps::change(F::replies(), reply_tuple, |record| *record.stamp() = now);
         }
-        return Some(origin);
+        return Some(established);
     }
 
-    // A new connection may reuse the tuple of a closing one, so the half-open table comes first.
-    match maps::in_place_mut(F::half(), reply) {
-        Some(origin) => {
+    match maps::in_place_mut(F::half(), reply_tuple) {
+        Some(half_open) => {
             if protocol == protocol::UDP {
-                *origin.stamp() = maps::clock();
-                record::answered::<F>(origin, origin.seen());
+                // UDP has no acknowledgement number, so the record keeps the time of the reply instead.
+                *half_open.stamp() = maps::clock();
+                record::answered::<F>(half_open, half_open.seen());
             } else if expected_ack != 0 {
-                record::answered::<F>(origin, expected_ack as u32);
+                record::answered::<F>(half_open, expected_ack as u32);
             }
-            Some(origin)
+            Some(half_open)
         }
-        // The connection reuses established records, so its last ACK will not be noticed. It counts as completed now.
-        None if expected_ack != 0 => maps::in_place(F::replies(), reply).inspect(|origin| {
-            handshake::count(F::parts(origin).2, handshake::ANSWERED | handshake::COMPLETED);
-        }),
+        None if expected_ack != 0 => {
+            // A new connection reuses established records. Its last ACK will not be noticed, so its handshake counts as
+            // completed at once.
+            let established = maps::in_place(F::replies(), reply_tuple)?;
+            handshake::count(established.backend_id(), handshake::ANSWERED | handshake::COMPLETED);
+            Some(established)
+        }
         None => None,
     }
 }
 
-/// Stores `new_ports` in the header at offset `transport`, and updates its checksum for them and for the new source,
-/// `vip`.
+/// Replaces `ports` with `new_ports` in the TCP or UDP header at offset `transport`. Updates its checksum for that, and
+/// for the change of the source address from `old_source` to `vip`. An SCTP header stays unchanged.
 #[inline(always)]
 fn rewrite_transport<F: Family>(
     ctx: &TcContext,
@@ -267,14 +282,21 @@ fn rewrite_transport<F: Family>(
     // The SCTP checksum does not cover addresses, and SCTP ports are never rewritten (RFC 9260 §6.8).
     if ports.protocol != protocol::SCTP {
         let is_udp = ports.protocol == protocol::UDP;
-        let check = transport + if is_udp { UDP_CHECK } else { TCP_CHECK };
-        F::replace_in_pseudo(ctx, check, old_source, vip, is_udp)?;
+        let checksum_offset = transport + if is_udp { UDP_CHECKSUM } else { TCP_CHECKSUM };
+        F::replace_in_pseudo(ctx, checksum_offset, old_source, vip, is_udp)?;
+
         if new_ports.source != ports.source {
-            helpers::replace_port(ctx, check, ports.source, new_ports.source, is_udp)?;
+            helpers::replace_port(ctx, checksum_offset, ports.source, new_ports.source, is_udp)?;
             ctx.store(transport, &new_ports.source.to_be_bytes(), 0)?;
         }
         if new_ports.destination != ports.destination {
-            helpers::replace_port(ctx, check, ports.destination, new_ports.destination, is_udp)?;
+            helpers::replace_port(
+                ctx,
+                checksum_offset,
+                ports.destination,
+                new_ports.destination,
+                is_udp,
+            )?;
             ctx.store(transport + 2, &new_ports.destination.to_be_bytes(), 0)?;
         }
     }

@@ -11,17 +11,18 @@ use crate::frame::Cursor;
 use crate::refusal;
 
 #[inline(always)]
-fn stage<F: Family>(ctx: TcContext, backend: u32) -> Action {
-    if withhold::<F>(&ctx, backend) == Some(true) { Action::Drop } else { Action::Next }
+fn stage<F: Family>(ctx: TcContext, backend_id: u32) -> Action {
+    if withhold::<F>(&ctx, backend_id) == Some(true) { Action::Drop } else { Action::Next }
 }
 
-/// Decides whether to drop the RST with which `backend` refuses a connection, so that the client repeats its SYN and
+/// Decides whether to drop the RST with which a backend refuses a connection, so that the client repeats its SYN and
 /// may reach another backend. Returns `None` if the packet is not the reset of a SYN.
 #[inline(always)]
-fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
+fn withhold<F: Family>(ctx: &TcContext, backend_id: u32) -> Option<bool> {
     let mut cursor = Cursor::read(ctx);
     let _ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
+    // This moves the cursor past any IPv4 options.
     F::plain(ip, &mut cursor)?;
     let tcp = cursor.take::<TcpHdr>()?;
 
@@ -33,18 +34,18 @@ fn withhold<F: Family>(ctx: &TcContext, backend: u32) -> Option<bool> {
     // The source has been rewritten already, so it is the frontend's address and port.
     let port = u16::from_be_bytes(tcp.source);
     let ports = Ports { source: 0, destination: port, protocol: protocol::TCP };
-    let frontend = F::frontend_key(F::source(ip), ports);
-    Some(refusal::withhold(frontend, backend, u32::from_be_bytes(tcp.ack_seq)))
+    let frontend_key = F::frontend_key(F::source(ip), ports);
+    Some(refusal::withhold(frontend_key, backend_id, u32::from_be_bytes(tcp.ack_seq)))
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn reset_leaving4(ctx: *mut __sk_buff, backend: u32) -> i32 {
-    stage::<V4>(TcContext::new(ctx), backend) as i32
+pub(super) extern "C" fn reset_leaving4(ctx: *mut __sk_buff, backend_id: u32) -> i32 {
+    stage::<V4>(TcContext::new(ctx), backend_id) as i32
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub(super) extern "C" fn reset_leaving6(ctx: *mut __sk_buff, backend: u32) -> i32 {
-    stage::<V6>(TcContext::new(ctx), backend) as i32
+pub(super) extern "C" fn reset_leaving6(ctx: *mut __sk_buff, backend_id: u32) -> i32 {
+    stage::<V6>(TcContext::new(ctx), backend_id) as i32
 }

@@ -22,21 +22,24 @@ pub(super) const ARP: u32 = 4;
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
+    const MAX_TAGS: u32 = 2;
+
     let ctx = TcContext::new(ctx);
     let mut cursor = Cursor::read(&ctx);
     let Some(ethernet) = cursor.take::<EthHdr>() else {
         return NOTHING;
     };
 
-    let (mut ether_type, mut network) = (ethernet.ether_type, size_of::<EthHdr>() as u32);
-    for _ in 0..2 {
+    let mut ether_type = ethernet.ether_type;
+    let mut payload_offset = size_of::<EthHdr>() as u32;
+    for _ in 0..MAX_TAGS {
         if ethertype::is_tag(ether_type) {
             // After a tag's type come two bytes of priority and VLAN ID, and then the next EtherType.
             let Some([_, _, a, b]) = cursor.take::<Word>() else {
                 return NOTHING;
             };
             ether_type = u16::from_ne_bytes([*a, *b]);
-            network += size_of::<Word>() as u32;
+            payload_offset += size_of::<Word>() as u32;
         }
     }
 
@@ -47,35 +50,38 @@ pub extern "C" fn behind_tags(ctx: *mut __sk_buff) -> u32 {
         ethertype::ARP => ARP,
         _ => NOTHING,
     };
-    kind | network << 8
+    kind | payload_offset << 8
 }
 
 /// Return value that sends the packet to the ICMP error stage.
-pub(super) const ERROR: i32 = 1;
+pub(super) const IS_ICMP: i32 = 1;
 
-/// Restores the VIP as the source of a backend's reply, whether it is whole or a fragment. `network` is the offset of
-/// the IP header. Returns an [`Action`] as a number, or [`ERROR`] for any ICMP message, which the caller handles.
+/// Restores the VIP as the source of a backend's reply, whether it is whole or a fragment. `ip_offset` is the offset of
+/// the IP header. Returns an [`Action`] as a number, or [`IS_ICMP`] for any ICMP message, which the caller handles.
 #[inline(always)]
-fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
+fn handle<F: Family>(ctx: TcContext, ip_offset: usize) -> i32 {
+    /// The packet may have VLAN tags or extension headers, or be a fragment.
     const IS_PLAIN: bool = false;
 
     let mut cursor = Cursor::read(&ctx);
     // The mask proves to the verifier that the offset is small.
-    cursor.skip(network & 0xff);
+    cursor.skip(ip_offset & 0xff);
     let Some(ip) = cursor.take::<F::Header>() else {
         return Action::Next as i32;
     };
 
-    let (source, client) = (F::source(ip), F::destination(ip));
+    let source = F::source(ip);
+    let client = F::destination(ip);
     let payload = F::payload(&ctx, ip, &mut cursor);
     let fragment_id = cursor.fragment;
 
-    let (protocol, is_fragment) = match payload {
-        Payload::Protocol(protocol) if protocol == F::ICMP => return ERROR,
+    let (protocol, is_first_fragment) = match payload {
+        Payload::Protocol(protocol) if protocol == F::ICMP => return IS_ICMP,
         Payload::Protocol(protocol) => (protocol, false),
         Payload::FirstFragment(protocol) => (protocol, true),
         Payload::LaterFragment => {
-            return fragments::follow::<F>(&ctx, network, source, client, fragment_id) as i32;
+            // It has no ports, so it gets the source that was recorded for the first fragment.
+            return fragments::follow::<F>(&ctx, ip_offset, source, client, fragment_id) as i32;
         }
         Payload::Malformed => return Action::Next as i32,
     };
@@ -83,25 +89,25 @@ fn handle<F: Family>(ctx: TcContext, network: usize) -> i32 {
         return Action::Next as i32;
     }
 
-    let outcome = reply::rewrite::<F>(&ctx, network, ip, cursor, protocol, IS_PLAIN);
-    if let Outcome::Rewritten(origin) = &outcome
-        && is_fragment
+    let outcome = reply::rewrite::<F>(&ctx, ip_offset, ip, cursor, protocol, IS_PLAIN);
+    if let Outcome::Rewritten(reply_record) = &outcome
+        && is_first_fragment
     {
-        fragments::remember::<F>(source, client, fragment_id, origin);
+        fragments::remember::<F>(source, client, fragment_id, reply_record);
     }
     outcome.action() as i32
 }
 
-/// Handles a packet whose IPv4 header is at `network`.
+/// Handles a packet whose IPv4 header is at `ip_offset`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn unusual_reply4(ctx: *mut __sk_buff, network: u64) -> i32 {
-    handle::<V4>(TcContext::new(ctx), network as usize)
+pub extern "C" fn unusual_reply4(ctx: *mut __sk_buff, ip_offset: u64) -> i32 {
+    handle::<V4>(TcContext::new(ctx), ip_offset as usize)
 }
 
-/// Handles a packet whose IPv6 header is at `network`.
+/// Handles a packet whose IPv6 header is at `ip_offset`.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn unusual_reply6(ctx: *mut __sk_buff, network: u64) -> i32 {
-    handle::<V6>(TcContext::new(ctx), network as usize)
+pub extern "C" fn unusual_reply6(ctx: *mut __sk_buff, ip_offset: u64) -> i32 {
+    handle::<V6>(TcContext::new(ctx), ip_offset as usize)
 }

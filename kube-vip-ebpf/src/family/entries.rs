@@ -11,6 +11,8 @@ pub trait Record: Copy {
     /// Copies the record in aligned words.
     #[must_use]
     fn copy(&self) -> Self;
+    /// The backend's index into `BACKENDS`.
+    fn backend_id(&self) -> u32;
     /// Reads [`client_port`](Self::client_port).
     fn substitute_port(&self) -> u16;
     /// The acknowledgement expected from the client, encoded by [`sequence`]; 0 until the backend has replied.
@@ -33,6 +35,11 @@ macro_rules! record {
             #[inline(always)]
             fn copy(&self) -> Self {
                 self.whole()
+            }
+
+            #[inline(always)]
+            fn backend_id(&self) -> u32 {
+                self.backend
             }
 
             #[inline(always)]

@@ -102,15 +102,17 @@ pub const fn sequence(number: u32) -> u64 {
 /// Combines two 32-bit words into the 64-bit word that has `first` at the lower memory address.
 #[inline(always)]
 fn halves(first: u32, second: u32) -> u64 {
-    // Building this from bytes would cost a mask and an `or` for each.
-    let (first, second) = (u64::from(first), u64::from(second));
+    // Building the word from bytes would cost a mask and an `or` for each byte.
+    let first = u64::from(first);
+    let second = u64::from(second);
     if cfg!(target_endian = "little") { first | second << 32 } else { first << 32 | second }
 }
 
-/// Like [`halves`], for 16-bit words.
+/// Combines two 16-bit words into the 32-bit word that has `first` at the lower memory address.
 #[inline(always)]
 pub(crate) fn quarters(first: u16, second: u16) -> u32 {
-    let (first, second) = (u32::from(first), u32::from(second));
+    let first = u32::from(first);
+    let second = u32::from(second);
     if cfg!(target_endian = "little") { first | second << 16 } else { first << 16 | second }
 }
 
@@ -374,32 +376,32 @@ pub trait Family {
     /// Notifies the agent that a NAT entry changed. Returns false if the ring buffer is full.
     fn nat_notify(tuple: &Self::Tuple) -> bool;
 
-    /// Updates the L4 checksum at offset `check` for a changed pseudo-header address.
+    /// Updates the L4 checksum at `checksum_offset` for a changed pseudo-header address.
     fn replace_in_pseudo(
         ctx: &TcContext,
-        check: usize,
+        checksum_offset: usize,
         old: Self::Bytes,
         new: Self::Bytes,
-        udp: bool,
+        is_udp: bool,
     ) -> Result<(), i64>;
-    /// Updates the ICMP or ICMPv6 checksum at offset `check` for a changed outer or quoted address.
+    /// Updates the ICMP or ICMPv6 checksum at `checksum_offset` for a changed outer or quoted address.
     fn replace_in_error(
         ctx: &TcContext,
-        check: usize,
+        checksum_offset: usize,
         old: Self::Bytes,
         new: Self::Bytes,
     ) -> Result<(), i64>;
-    /// Changes the source in the header at `at`, and its checksum.
+    /// Changes the source in the IP header at `ip_offset`, and its checksum.
     fn replace_source(
         ctx: &TcContext,
-        at: usize,
+        ip_offset: usize,
         old: Self::Bytes,
         new: Self::Bytes,
     ) -> Result<(), i64>;
     /// Like [`replace_source`](Self::replace_source) in one helper call; `ip` must still be a valid packet pointer.
     fn store_source(
         ctx: &TcContext,
-        at: usize,
+        ip_offset: usize,
         ip: &Self::Header,
         new: Self::Bytes,
     ) -> Result<(), i64>;
@@ -411,10 +413,10 @@ pub trait Family {
         new: Self::Bytes,
         transport: [u32; 5],
     ) -> Result<(), i64>;
-    /// Changes the destination in the header at `at`, and its checksum.
+    /// Changes the destination in the IP header at `ip_offset`, and its checksum.
     fn replace_destination(
         ctx: &TcContext,
-        at: usize,
+        ip_offset: usize,
         old: Self::Bytes,
         new: Self::Bytes,
     ) -> Result<(), i64>;

@@ -7,7 +7,7 @@ use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
 use kube_vip_common::flow::{Endpoint4, Tuple4};
-use kube_vip_common::hash::{FlowHash, addresses4, ports};
+use kube_vip_common::hash::{self, FlowHash};
 use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat4, REPLY};
 use kube_vip_common::node::{Hop, Node};
@@ -27,7 +27,7 @@ use crate::maps::{
 pub struct V4;
 
 /// Mask of the More Fragments flag and the fragment offset (RFC 791 §3.1).
-const FRAGMENT: [u8; 2] = [0x3f, 0xff];
+const FRAGMENT_MASK: [u8; 2] = [0x3f, 0xff];
 /// More fragments, no offset.
 const MORE_FRAGMENTS: [u8; 2] = [0x20, 0];
 
@@ -45,12 +45,18 @@ fn classify_payload<const W: bool>(ip: &Ipv4Hdr, cursor: &mut Cursor<'_, W>) -> 
     // Options are not validated.
     cursor.skip((header_words - 5) * 4);
 
-    // `FRAGMENT` masks the More Fragments flag and the offset. A first fragment has the flag and no offset.
-    match u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) {
+    // `FRAGMENT_MASK` masks the More Fragments flag and the offset. A first fragment has the flag and no offset.
+    match u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT_MASK) {
         0 => Payload::Protocol(ip.proto),
         more if more == u16::from_ne_bytes(MORE_FRAGMENTS) => Payload::FirstFragment(ip.proto),
         _ => Payload::LaterFragment,
     }
+}
+
+/// Concatenates two addresses in memory order.
+#[inline(always)]
+fn join_addresses([a, b, c, d]: [u8; 4], [e, f, g, h]: [u8; 4]) -> u64 {
+    u64::from_ne_bytes([a, b, c, d, e, f, g, h])
 }
 
 impl Family for V4 {
@@ -86,7 +92,8 @@ impl Family for V4 {
     #[inline(always)]
     fn set_ttl(_: impl Hook, ip: &mut Ipv4Hdr, ttl: u8) {
         // The TTL is the first byte of its 16-bit word.
-        let (old, new) = (u16::from_ne_bytes([ip.ttl, 0]), u16::from_ne_bytes([ttl, 0]));
+        let old = u16::from_ne_bytes([ip.ttl, 0]);
+        let new = u16::from_ne_bytes([ttl, 0]);
         let change = Sum::default().remove(old.into()).add(new.into());
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
         ip.ttl = ttl;
@@ -117,10 +124,12 @@ impl Family for V4 {
         ttl: u8,
         change: Sum,
     ) {
+        // The checksum sums 16-bit words, and the TTL shares its word with the protocol.
         let old = u16::from_ne_bytes([ip.ttl, ip.proto]);
         let new = u16::from_ne_bytes([ttl, ip.proto]);
         let change = change.remove(old.into()).add(new.into());
         ip.check = change.update(u16::from_ne_bytes(ip.check)).to_ne_bytes();
+
         ip.ttl = ttl;
         ip.src_addr = source;
         ip.dst_addr = destination;
@@ -134,21 +143,27 @@ impl Family for V4 {
     /// Writes a complete IPv4 header for a payload of `length` bytes.
     #[inline(always)]
     fn write(ip: &mut Ipv4Hdr, source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) {
-        let [high, low] = (length + size_of::<Ipv4Hdr>() as u16).to_be_bytes();
-        // Version 4, five words; don't fragment, so that the identification may be 0 (RFC 6864).
-        let version_and_length = [0x45, 0, high, low];
-        let id_and_flags = [0, 0, 0x40, 0];
+        /// Version 4, and a header of five words.
+        const VERSION_AND_IHL: u8 = 0x45;
+        /// With this flag, the identification may be 0 (RFC 6864).
+        const DONT_FRAGMENT: u8 = 0x40;
+
+        let [length_high, length_low] = (length + size_of::<Ipv4Hdr>() as u16).to_be_bytes();
+
+        // Sum the header's five words, with a checksum field of 0.
+        let version_and_length = [VERSION_AND_IHL, 0, length_high, length_low];
+        let id_and_flags = [0, 0, DONT_FRAGMENT, 0];
         let ttl_and_protocol = [DEFAULT_TTL, protocol, 0, 0];
         let sum = [version_and_length, id_and_flags, ttl_and_protocol, source, destination]
             .into_iter()
             .fold(Sum::default(), |sum, word| sum.add(u32::from_ne_bytes(word)));
 
         *ip = Ipv4Hdr {
-            vihl: 0x45,
+            vihl: VERSION_AND_IHL,
             tos: 0,
-            tot_len: [high, low],
+            tot_len: [length_high, length_low],
             id: [0, 0],
-            frags: [0x40, 0],
+            frags: [DONT_FRAGMENT, 0],
             ttl: DEFAULT_TTL,
             proto: protocol,
             check: sum.checksum().to_ne_bytes(),
@@ -157,7 +172,7 @@ impl Family for V4 {
         };
     }
 
-    /// Returns the checksum sum of the pseudo-header, for a transport segment of `length` bytes.
+    /// Returns the one's complement sum of the pseudo-header, for a transport segment of `length` bytes.
     #[inline(always)]
     fn pseudo(source: [u8; 4], destination: [u8; 4], protocol: u8, length: u16) -> Sum {
         let [high, low] = length.to_be_bytes();
@@ -189,7 +204,7 @@ impl Family for V4 {
 
     #[inline(always)]
     fn bare(ip: &Ipv4Hdr) -> Option<u8> {
-        let is_whole = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT) == 0;
+        let is_whole = u16::from_ne_bytes(ip.frags) & u16::from_ne_bytes(FRAGMENT_MASK) == 0;
         (ip.vihl & 0xf == 5 && is_whole).then_some(ip.proto)
     }
 
@@ -206,20 +221,16 @@ impl Family for V4 {
     /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv4Hdr, ports: Ports) -> bool {
-        let ([a, b, c, d], [e, f, g, h]) = (ip.src_addr, ip.dst_addr);
-        helpers::has_connected_socket(
-            ctx,
-            &[u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)],
-            SOCKET_TUPLE_BYTES,
-        )
+        let tuple = [join_addresses(ip.src_addr, ip.dst_addr), super::halves(ports.wire(), 0)];
+        helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
 
     /// Whether packets that arrive with this tuple belong to a connected TCP or UDP socket of this host. The lookup
     /// takes a `struct bpf_sock_tuple`: both addresses, followed by both ports.
     #[inline(always)]
     fn has_connection(ctx: impl Hook, arriving: &Tuple4) -> bool {
-        let ([a, b, c, d], [e, f, g, h], ports) = Self::tuple_parts(arriving);
-        let tuple = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), super::halves(ports.wire(), 0)];
+        let (source, destination, ports) = Self::tuple_parts(arriving);
+        let tuple = [join_addresses(source, destination), super::halves(ports.wire(), 0)];
         helpers::has_connection(ctx, &tuple, SOCKET_TUPLE_BYTES, ports.protocol)
     }
 
@@ -243,13 +254,12 @@ impl Family for V4 {
     /// Builds the `FRONTENDS` key as three words: the IPv4-mapped address (`::ffff:a.b.c.d`), then port and protocol.
     #[inline(always)]
     fn frontend_key(destination: [u8; 4], ports: Ports) -> [u64; 3] {
-        [
-            0,
-            super::halves(super::quarters(0, 0xffff), u32::from_ne_bytes(destination)),
-            ports.frontend_word(),
-        ]
+        let mapped_prefix = super::quarters(0, 0xffff);
+        let address_low = super::halves(mapped_prefix, u32::from_ne_bytes(destination));
+        [0, address_low, ports.frontend_word()]
     }
 
+    /// Builds the `FRAGS` key as five words: two for each IPv4-mapped address, and one for `id` and `direction`.
     #[inline(always)]
     fn fragment_key(source: [u8; 4], destination: [u8; 4], id: u32, direction: u32) -> [u64; 5] {
         let word = |[a, b, c, d]: [u8; 4]| u64::from_ne_bytes([0, 0, 0xff, 0xff, a, b, c, d]);
@@ -296,15 +306,16 @@ impl Family for V4 {
 
     /// Hashes the 5-tuple. All hosts must compute the same value, because it selects the backend.
     #[inline(always)]
-    fn hash_flow(seed: u64, source: [u8; 4], destination: [u8; 4], p: Ports) -> FlowHash {
+    fn hash_flow(seed: u64, source: [u8; 4], destination: [u8; 4], ports: Ports) -> FlowHash {
         FlowHash::new(seed)
-            .mix(addresses4(u32::from_be_bytes(source), u32::from_be_bytes(destination)))
-            .mix(ports(p.source, p.destination, p.protocol))
+            .mix(hash::addresses4(u32::from_be_bytes(source), u32::from_be_bytes(destination)))
+            .mix(hash::ports(ports.source, ports.destination, ports.protocol))
     }
 
     #[inline(always)]
     fn tuple(source: [u8; 4], destination: [u8; 4], p: Ports) -> Tuple4 {
-        let (source, destination) = (u32::from_ne_bytes(source), u32::from_ne_bytes(destination));
+        let source = u32::from_ne_bytes(source);
+        let destination = u32::from_ne_bytes(destination);
         Tuple4::from_words([super::halves(source, destination), p.word()])
     }
 
@@ -363,11 +374,10 @@ impl Family for V4 {
     /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple4, flow: &Tuple4) -> bool {
-        let is_reverse = |nat: &Nat4| {
-            (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
-                && (nat.source, nat.destination) == (flow.destination, flow.source)
-        };
-        Self::translation(tuple).is_some_and(is_reverse)
+        let Some(nat) = Self::translation(tuple) else { return false };
+
+        (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
+            && (nat.source, nat.destination) == (flow.destination, flow.source)
     }
 
     #[inline(always)]
@@ -391,18 +401,18 @@ impl Family for V4 {
 
     /// Converts one direction of a NAT flow to a value of the `NAT4` map.
     #[inline(always)]
-    fn nat_value(to: &Translation<[u8; 4]>) -> Nat4 {
+    fn nat_value(translation: &Translation<[u8; 4]>) -> Nat4 {
         Nat4 {
-            source: to.source,
-            destination: to.destination,
-            source_port: to.ports.source,
-            destination_port: to.ports.destination,
-            backend: to.backend,
-            seen: to.tracking.seen,
-            ifindex: to.link.ifindex,
-            link: to.link.addresses,
-            state: to.tracking.state,
-            flags: if to.reply { REPLY } else { 0 },
+            source: translation.source,
+            destination: translation.destination,
+            source_port: translation.ports.source,
+            destination_port: translation.ports.destination,
+            backend: translation.backend,
+            seen: translation.tracking.seen,
+            ifindex: translation.link.ifindex,
+            link: translation.link.addresses,
+            state: translation.tracking.state,
+            flags: if translation.reply { REPLY } else { 0 },
         }
     }
 
@@ -416,7 +426,8 @@ impl Family for V4 {
     #[inline(always)]
     fn nat_update(tuple: &Tuple4, tracking: NatState, link: Link) {
         if let Some(nat) = maps::inlined(&NAT4_REF, tuple) {
-            (nat.state, nat.seen) = (tracking.state, tracking.seen);
+            nat.state = tracking.state;
+            nat.seen = tracking.seen;
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
@@ -434,16 +445,16 @@ impl Family for V4 {
         NAT_CHANGES4.output(tuple, 0).is_ok()
     }
 
-    /// Updates the TCP or UDP checksum at offset `check` for an address that changes in the pseudo-header.
+    /// Updates the TCP or UDP checksum at `checksum_offset` for an address that changes in the pseudo-header.
     #[inline(always)]
     fn replace_in_pseudo(
         ctx: &TcContext,
-        check: usize,
+        checksum_offset: usize,
         old: [u8; 4],
         new: [u8; 4],
-        udp: bool,
+        is_udp: bool,
     ) -> Result<(), i64> {
-        helpers::replace_v4(ctx, check, old, new, udp)
+        helpers::replace_v4(ctx, checksum_offset, old, new, is_udp)
     }
 
     #[inline(always)]
@@ -453,18 +464,29 @@ impl Family for V4 {
     }
 
     #[inline(always)]
-    fn replace_source(ctx: &TcContext, at: usize, old: [u8; 4], new: [u8; 4]) -> Result<(), i64> {
-        replace(ctx, at, offset_of!(Ipv4Hdr, src_addr), old, new)
+    fn replace_source(
+        ctx: &TcContext,
+        ip_offset: usize,
+        old: [u8; 4],
+        new: [u8; 4],
+    ) -> Result<(), i64> {
+        replace_address(ctx, ip_offset, offset_of!(Ipv4Hdr, src_addr), old, new)
     }
 
-    /// Replaces the source address and the checksum of the IPv4 header at offset `at`, with a single helper call.
+    /// Replaces the source address and the checksum of the IPv4 header at `ip_offset`, with a single helper call.
     #[inline(always)]
-    fn store_source(ctx: &TcContext, at: usize, ip: &Ipv4Hdr, new: [u8; 4]) -> Result<(), i64> {
+    fn store_source(
+        ctx: &TcContext,
+        ip_offset: usize,
+        ip: &Ipv4Hdr,
+        new: [u8; 4],
+    ) -> Result<(), i64> {
         let check = Self::change(ip.src_addr, new).update(u16::from_ne_bytes(ip.check));
         // TTL, protocol, checksum and source are adjacent in the header, so they are stored as one aligned word.
-        let ([check0, check1], [src0, src1, src2, src3]) = (check.to_ne_bytes(), new);
+        let [check0, check1] = check.to_ne_bytes();
+        let [src0, src1, src2, src3] = new;
         let word = u64::from_ne_bytes([ip.ttl, ip.proto, check0, check1, src0, src1, src2, src3]);
-        ctx.store(at + offset_of!(Ipv4Hdr, ttl), &word, 0)
+        ctx.store(ip_offset + offset_of!(Ipv4Hdr, ttl), &word, 0)
     }
 
     /// Replaces the source address and the first 20 bytes of the transport header with a single helper call. The packet
@@ -479,7 +501,8 @@ impl Family for V4 {
         let check = Self::change(ip.src_addr, new_source).update(u16::from_ne_bytes(ip.check));
         let ttl_protocol_check = super::quarters(u16::from_ne_bytes([ip.ttl, ip.proto]), check);
         let [ports, a, b, c, d] = transport;
-        // The store covers everything from the TTL to the end of the transport header.
+
+        // The store covers everything from the TTL to the end of the transport header. `halves` joins two 32-bit words.
         let words = [
             super::halves(ttl_protocol_check, u32::from_ne_bytes(new_source)),
             super::halves(u32::from_ne_bytes(ip.dst_addr), ports),
@@ -489,30 +512,31 @@ impl Family for V4 {
         ctx.store(size_of::<EthHdr>() + offset_of!(Ipv4Hdr, ttl), &words, 0)
     }
 
-    /// Replaces the destination address of the IPv4 header at offset `at`, and updates its checksum.
+    /// Replaces the destination address of the IPv4 header at `ip_offset`, and updates its checksum.
     #[inline(always)]
     fn replace_destination(
         ctx: &TcContext,
-        at: usize,
+        ip_offset: usize,
         old: [u8; 4],
         new: [u8; 4],
     ) -> Result<(), i64> {
-        replace(ctx, at, offset_of!(Ipv4Hdr, dst_addr), old, new)
+        replace_address(ctx, ip_offset, offset_of!(Ipv4Hdr, dst_addr), old, new)
     }
 }
 
-/// Replaces the address at `field_offset` in the IPv4 header at offset `at`, and updates the header's checksum.
+/// Replaces the address at `field_offset` in the IPv4 header at `ip_offset`, and updates the header's checksum.
 #[inline(always)]
-fn replace(
+fn replace_address(
     ctx: &TcContext,
-    at: usize,
+    ip_offset: usize,
     field_offset: usize,
     old: [u8; 4],
     new: [u8; 4],
 ) -> Result<(), i64> {
     const ADDRESS_BYTES: u64 = 4;
 
-    let [from, to] = [old, new].map(|address| u32::from_ne_bytes(address).into());
-    ctx.l3_csum_replace(at + offset_of!(Ipv4Hdr, check), from, to, ADDRESS_BYTES)?;
-    ctx.store(at + field_offset, &new, 0)
+    let from = u64::from(u32::from_ne_bytes(old));
+    let to = u64::from(u32::from_ne_bytes(new));
+    ctx.l3_csum_replace(ip_offset + offset_of!(Ipv4Hdr, check), from, to, ADDRESS_BYTES)?;
+    ctx.store(ip_offset + field_offset, &new, 0)
 }

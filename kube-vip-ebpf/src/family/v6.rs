@@ -7,7 +7,7 @@ use kube_vip_common::address::Address;
 use kube_vip_common::checksum::Sum;
 use kube_vip_common::filter::Bit;
 use kube_vip_common::flow::{Endpoint6, Tuple6};
-use kube_vip_common::hash::{FlowHash, ports};
+use kube_vip_common::hash::{self, FlowHash};
 use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::nat::{Nat6, REPLY};
 use kube_vip_common::node::{Hop, Node};
@@ -91,7 +91,8 @@ impl Family for V6 {
     #[inline(always)]
     fn set_ttl(ctx: impl Hook, ip: &mut Ipv6Hdr, ttl: u8) {
         // The hop limit is the second byte of its 16-bit word.
-        let [old, new] = [ip.hop_limit, ttl].map(|limit| u16::from_ne_bytes([0, limit]).into());
+        let old = u32::from(u16::from_ne_bytes([0, ip.hop_limit]));
+        let new = u32::from(u16::from_ne_bytes([0, ttl]));
         ctx.update_packet_sum(Sum::default().remove(old).add(new));
         ip.hop_limit = ttl;
     }
@@ -143,11 +144,13 @@ impl Family for V6 {
         };
     }
 
-    /// Returns the checksum sum of the pseudo-header, for a transport segment of `length` bytes.
+    /// Returns the one's complement sum of the pseudo-header, for a transport segment of `length` bytes.
     #[inline(always)]
     fn pseudo(source: Halves, destination: Halves, protocol: u8, length: u16) -> Sum {
         let [high, low] = length.to_be_bytes();
-        let ([a, b, c, d], [e, f, g, h]) = (source.numbers(), destination.numbers());
+        let [a, b, c, d] = source.numbers();
+        let [e, f, g, h] = destination.numbers();
+
         let addresses = Sum::default().add(a).add(b).add(c).add(d).add(e).add(f).add(g).add(h);
         addresses
             .add(u32::from_ne_bytes([0, 0, high, low]))
@@ -188,7 +191,8 @@ impl Family for V6 {
     /// addresses, followed by both ports.
     #[inline(always)]
     fn has_connected_socket(ctx: impl Hook, ip: &Ipv6Hdr, ports: Ports) -> bool {
-        let (from, to) = (Self::source(ip), Self::destination(ip));
+        let from = Self::source(ip);
+        let to = Self::destination(ip);
         let tuple = [from.high, from.low, to.high, to.low, super::halves(ports.wire(), 0)];
         helpers::has_connected_socket(ctx, &tuple, SOCKET_TUPLE_BYTES)
     }
@@ -225,8 +229,7 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn fragment_key(source: Halves, destination: Halves, id: u32, direction: u32) -> [u64; 5] {
-        let (from, to) = (source, destination);
+    fn fragment_key(from: Halves, to: Halves, id: u32, direction: u32) -> [u64; 5] {
         [from.high, from.low, to.high, to.low, super::halves(id, direction)]
     }
 
@@ -260,7 +263,8 @@ impl Family for V6 {
 
     #[inline(always)]
     fn change(old: Halves, new: Halves) -> Sum {
-        let ([a, b, c, d], [e, f, g, h]) = (old.numbers(), new.numbers());
+        let [a, b, c, d] = old.numbers();
+        let [e, f, g, h] = new.numbers();
         Sum::default().remove(a).add(e).remove(b).add(f).remove(c).add(g).remove(d).add(h)
     }
 
@@ -271,18 +275,16 @@ impl Family for V6 {
 
     /// Hashes the 5-tuple. All hosts must compute the same value, because it selects the backend.
     #[inline(always)]
-    fn hash_flow(seed: u64, source: Halves, destination: Halves, p: Ports) -> FlowHash {
-        let (high, low) = (destination.high.to_be(), destination.low.to_be());
-        Self::hash_client(seed, source).mix(high ^ low.rotate_left(32)).mix(ports(
-            p.source,
-            p.destination,
-            p.protocol,
-        ))
+    fn hash_flow(seed: u64, source: Halves, destination: Halves, ports: Ports) -> FlowHash {
+        // `to_be` gives hosts of either byte order the same numbers.
+        let high = destination.high.to_be();
+        let low = destination.low.to_be();
+        let addresses_hash = Self::hash_client(seed, source).mix(high ^ low.rotate_left(32));
+        addresses_hash.mix(hash::ports(ports.source, ports.destination, ports.protocol))
     }
 
     #[inline(always)]
-    fn tuple(source: Halves, destination: Halves, p: Ports) -> Tuple6 {
-        let (from, to) = (source, destination);
+    fn tuple(from: Halves, to: Halves, p: Ports) -> Tuple6 {
         Tuple6::from_words([from.high, from.low, to.high, to.low, p.word()])
     }
 
@@ -336,12 +338,11 @@ impl Family for V6 {
     /// with source and destination swapped.
     #[inline(always)]
     fn nat_is_reverse(tuple: &Tuple6, flow: &Tuple6) -> bool {
-        let is_reverse = |nat: &Nat6| {
-            (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
-                && (Halves::of(&nat.source), Halves::of(&nat.destination))
-                    == (Halves::of(&flow.destination), Halves::of(&flow.source))
-        };
-        Self::translation(tuple).is_some_and(is_reverse)
+        let Some(nat) = Self::translation(tuple) else { return false };
+
+        (nat.source_port, nat.destination_port) == (flow.destination_port, flow.source_port)
+            && (Halves::of(&nat.source), Halves::of(&nat.destination))
+                == (Halves::of(&flow.destination), Halves::of(&flow.source))
     }
 
     #[inline(always)]
@@ -365,18 +366,18 @@ impl Family for V6 {
 
     /// Converts one direction of a NAT flow to a value of the `NAT6` map.
     #[inline(always)]
-    fn nat_value(to: &Translation<Halves>) -> Nat6 {
+    fn nat_value(translation: &Translation<Halves>) -> Nat6 {
         Nat6 {
-            source: to.source.octets(),
-            destination: to.destination.octets(),
-            source_port: to.ports.source,
-            destination_port: to.ports.destination,
-            backend: to.backend,
-            seen: to.tracking.seen,
-            ifindex: to.link.ifindex,
-            link: to.link.addresses,
-            state: to.tracking.state,
-            flags: if to.reply { REPLY } else { 0 },
+            source: translation.source.octets(),
+            destination: translation.destination.octets(),
+            source_port: translation.ports.source,
+            destination_port: translation.ports.destination,
+            backend: translation.backend,
+            seen: translation.tracking.seen,
+            ifindex: translation.link.ifindex,
+            link: translation.link.addresses,
+            state: translation.tracking.state,
+            flags: if translation.reply { REPLY } else { 0 },
         }
     }
 
@@ -390,7 +391,8 @@ impl Family for V6 {
     #[inline(always)]
     fn nat_update(tuple: &Tuple6, tracking: NatState, link: Link) {
         if let Some(nat) = maps::inlined(&NAT6_REF, tuple) {
-            (nat.state, nat.seen) = (tracking.state, tracking.seen);
+            nat.state = tracking.state;
+            nat.seen = tracking.seen;
             if link.ifindex != 0 {
                 nat.ifindex = link.ifindex;
                 nat.link = link.addresses;
@@ -408,37 +410,49 @@ impl Family for V6 {
         NAT_CHANGES6.output(tuple, 0).is_ok()
     }
 
-    /// Updates the TCP or UDP checksum at offset `check` for an address that changes in the pseudo-header.
+    /// Updates the TCP or UDP checksum at `checksum_offset` for an address that changes in the pseudo-header.
     #[inline(always)]
     fn replace_in_pseudo(
         ctx: &TcContext,
-        check: usize,
+        checksum_offset: usize,
         old: Halves,
         new: Halves,
-        udp: bool,
+        is_udp: bool,
     ) -> Result<(), i64> {
-        helpers::replace_by_sum(ctx, check, Self::change(old, new), udp)
+        helpers::replace_by_sum(ctx, checksum_offset, Self::change(old, new), is_udp)
     }
 
-    /// Updates the ICMPv6 checksum at offset `check` for an address that changes in the outer or the quoted header.
+    /// Updates the ICMPv6 checksum at `checksum_offset` for an address that changes in the outer or the quoted header.
     #[inline(always)]
     fn replace_in_error(
         ctx: &TcContext,
-        check: usize,
+        checksum_offset: usize,
         old: Halves,
         new: Halves,
     ) -> Result<(), i64> {
-        helpers::replace_by_sum(ctx, check, Self::change(old, new), false)
+        const IS_UDP: bool = false;
+
+        helpers::replace_by_sum(ctx, checksum_offset, Self::change(old, new), IS_UDP)
     }
 
     #[inline(always)]
-    fn replace_source(ctx: &TcContext, at: usize, _: Halves, new: Halves) -> Result<(), i64> {
-        ctx.store(at + offset_of!(Ipv6Hdr, src_addr), &new.octets(), 0)
+    fn replace_source(
+        ctx: &TcContext,
+        ip_offset: usize,
+        _: Halves,
+        new: Halves,
+    ) -> Result<(), i64> {
+        ctx.store(ip_offset + offset_of!(Ipv6Hdr, src_addr), &new.octets(), 0)
     }
 
     #[inline(always)]
-    fn store_source(ctx: &TcContext, at: usize, ip: &Ipv6Hdr, new: Halves) -> Result<(), i64> {
-        Self::replace_source(ctx, at, Self::source(ip), new)
+    fn store_source(
+        ctx: &TcContext,
+        ip_offset: usize,
+        ip: &Ipv6Hdr,
+        new: Halves,
+    ) -> Result<(), i64> {
+        Self::replace_source(ctx, ip_offset, Self::source(ip), new)
     }
 
     /// Replaces the source address and the first 20 bytes of the transport header with a single helper call. The packet
@@ -452,17 +466,17 @@ impl Family for V6 {
     ) -> Result<(), i64> {
         let destination = Self::destination(ip);
         let [ports, a, b, c, d] = transport;
-        let [first, second, third] =
-            [super::halves(ports, a), super::halves(b, c), super::halves(d, 0)];
-        // The store covers both addresses (32 bytes) and the transport header (20 bytes).
+
+        // The store covers both addresses (32 bytes) and the transport header (20 bytes). `halves` joins two 32-bit
+        // words, so the last four bytes are padding.
         let words = [
             new_source.high,
             new_source.low,
             destination.high,
             destination.low,
-            first,
-            second,
-            third,
+            super::halves(ports, a),
+            super::halves(b, c),
+            super::halves(d, 0),
         ];
         // SAFETY: the first 52 of 56 initialised bytes.
         let bytes = unsafe { &*words.as_ptr().cast::<[u8; 52]>() };
@@ -470,7 +484,12 @@ impl Family for V6 {
     }
 
     #[inline(always)]
-    fn replace_destination(ctx: &TcContext, at: usize, _: Halves, new: Halves) -> Result<(), i64> {
-        ctx.store(at + offset_of!(Ipv6Hdr, dst_addr), &new.octets(), 0)
+    fn replace_destination(
+        ctx: &TcContext,
+        ip_offset: usize,
+        _: Halves,
+        new: Halves,
+    ) -> Result<(), i64> {
+        ctx.store(ip_offset + offset_of!(Ipv6Hdr, dst_addr), &new.octets(), 0)
     }
 }

@@ -83,17 +83,22 @@ impl ChecksumChange {
         if self.is_udp { checksum::udp(new) } else { new }.to_ne_bytes()
     }
 
-    /// Returns a value to store as the checksum, and a pseudo-header delta for one call of `bpf_l4_csum_replace`.
+    /// Splits this change for a checksum that may be complete or partial (offloaded). Returns a value to store in place
+    /// of `check`, and a pseudo-header delta for one call of `bpf_l4_csum_replace`.
     ///
     /// The helper subtracts the delta from a complete checksum, and adds it to a partial one, which must not change
-    /// with the ports. So half of their delta is subtracted beforehand, and the helper doubles or cancels it.
+    /// with the ports. So half of the ports' delta is subtracted beforehand, and the helper doubles or cancels it.
     #[inline(always)]
     pub(crate) fn split(self, check: [u8; 2]) -> ([u8; 2], Sum) {
-        let ports = self.half_of_ports();
-        (Self { addresses: Sum::default(), ports, ..self }.apply(check), self.addresses.join(ports))
+        let half_of_ports = self.half_of_ports();
+        let direct_change = Self { addresses: Sum::default(), ports: half_of_ports, ..self };
+
+        let check_to_store = direct_change.apply(check);
+        let helper_delta = self.addresses.join(half_of_ports);
+        (check_to_store, helper_delta)
     }
 
-    /// In one's complement, a rotation divides by two.
+    /// Returns half of the ports' checksum delta. In one's complement, a rotation to the right divides by two.
     #[inline(always)]
     fn half_of_ports(self) -> Sum {
         let sum = u32::from(!self.ports.checksum());

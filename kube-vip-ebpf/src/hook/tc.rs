@@ -16,21 +16,21 @@ use kube_vip_common::mark::AGENT_PRIORITY;
 
 use super::{ChecksumChange, Frame, Headroom, Hook, Raw, field};
 
-/// Words of the control block: the checksum's offset and flags, two sums, the length of a reply, and more flags.
-const CHECK: usize = 0;
-const PSEUDO_HEADER: usize = 1;
-const PACKET_SUM: usize = 2;
-const REPLY: usize = 3;
-const ARRIVAL: usize = 4;
+/// Indices of the words in the control block.
+const CB_CHECKSUM_OFFSET: usize = 0;
+const CB_PSEUDO_HEADER_DELTA: usize = 1;
+const CB_PACKET_SUM_DELTA: usize = 2;
+const CB_REPLY_LENGTH: usize = 3;
+const CB_FLAGS: usize = 4;
 
-/// Flags in [`ARRIVAL`].
+/// Flags in [`CB_FLAGS`].
 const ETHERNET_ADDED: u32 = 1;
 const FROM_SIDE_DEVICE: u32 = 2;
 
-/// Flag in [`CHECK`].
-const UDP: u32 = 1 << 16;
+/// Flag in [`CB_CHECKSUM_OFFSET`].
+const UDP_FLAG: u32 = 1 << 16;
 
-const ETHERNET: u32 = 14;
+const ETHERNET_BYTES: u32 = 14;
 
 /// More than the length of any reply, and than the offset of the checksum in a packet that is answered.
 const REPLY_ROOM: u32 = 256;
@@ -84,7 +84,7 @@ impl Hook for Tc {
 
     #[inline(always)]
     fn is_from_side_device(self) -> bool {
-        self.get::<ARRIVAL>() & FROM_SIDE_DEVICE != 0
+        self.read_cb::<CB_FLAGS>() & FROM_SIDE_DEVICE != 0
     }
 
     #[inline(always)]
@@ -107,23 +107,25 @@ impl Hook for Tc {
         // A checksum that is certainly complete is updated at once.
         if !change.may_be_partial {
             *check = change.apply(*check);
+            // The kernel may also hold a sum of the whole packet, which must follow the change.
             self.update_packet_sum(Sum::default().add(change.addresses.checksum().into()));
             return;
         }
 
         // Subtract in 64 bits, because the verifier loses track of pointers that are truncated to 32.
         let offset = core::hint::black_box(check.as_ptr() as usize - self.start()) as u32;
-        self.set::<CHECK>(if change.is_udp { offset | UDP } else { offset });
+        self.write_cb::<CB_CHECKSUM_OFFSET>(if change.is_udp { offset | UDP_FLAG } else { offset });
 
-        let (stored, delta) = change.split(*check);
-        *check = stored;
-        self.add::<PSEUDO_HEADER>(delta);
+        // One part of the change is stored at once, and the helper applies the rest.
+        let (check_to_store, helper_delta) = change.split(*check);
+        *check = check_to_store;
+        self.add_to_cb::<CB_PSEUDO_HEADER_DELTA>(helper_delta);
         self.update_packet_sum(change.half_of_ports());
     }
 
     #[inline(always)]
     fn update_packet_sum(self, change: Sum) {
-        self.add::<PACKET_SUM>(change);
+        self.add_to_cb::<CB_PACKET_SUM_DELTA>(change);
     }
 
     #[inline(always)]
@@ -138,42 +140,44 @@ impl Hook for Tc {
         unsafe { raw::bpf_skb_pull_data(self.0, bytes.min(self.received() as u32)) };
     }
 
-    /// Prepares a packet of `from` bytes to be overwritten with a reply of `to` bytes. The buffer gets a fixed size
-    /// with spare room for now, and `commit` cuts it to the length that is saved here.
+    /// Prepares a packet of `packet_length` bytes to be overwritten with a reply of `reply_length` bytes. The buffer
+    /// first gets a fixed size with spare room, and `commit` cuts it to the length that is saved here.
+    ///
+    /// Returns `None` if the buffer is shorter than `packet_length`, or cannot be resized.
     #[inline(always)]
-    unsafe fn resize_for_reply(self, from: u64, to: u64) -> Option<()> {
-        if from > self.received() {
+    unsafe fn resize_for_reply(self, packet_length: u64, reply_length: u64) -> Option<()> {
+        if packet_length > self.received() {
             return None;
         }
-        self.set::<REPLY>(to as u32);
+
+        self.write_cb::<CB_REPLY_LENGTH>(reply_length as u32);
         // This also makes the buffer linear and clears its GSO state.
-        change_tail(&mut self.context(), ETHERNET + 2 * REPLY_ROOM)
+        change_tail(&mut self.context(), ETHERNET_BYTES + 2 * REPLY_ROOM)
     }
 
     /// Adds or removes bytes between the Ethernet and the IP header. For a tunnel header, it also tells the kernel that
     /// the packet is encapsulated.
     #[inline(always)]
     unsafe fn adjust_head(self, room: Headroom) -> Option<()> {
-        let adjust = |flags: u32| {
-            let flags = flags | BPF_F_ADJ_ROOM_FIXED_GSO;
-            self.context().adjust_room(room.bytes(), BPF_ADJ_ROOM_MAC, flags.into()).ok()
-        };
+        const NO_FLAGS: u32 = 0;
 
         let tunnel_flag = match room {
             Headroom::Bytes(bytes) => {
-                // A reply that is being built grows by the same amount.
-                if bytes > 0 && self.get::<REPLY>() != 0 {
-                    self.set::<REPLY>(self.get::<REPLY>() + bytes as u32);
+                // If a reply is being built, its saved length grows by the same amount.
+                if bytes > 0 && self.read_cb::<CB_REPLY_LENGTH>() != 0 {
+                    let reply_length = self.read_cb::<CB_REPLY_LENGTH>() + bytes as u32;
+                    self.write_cb::<CB_REPLY_LENGTH>(reply_length);
                 }
-                return adjust(0);
+                return self.adjust_room(bytes, NO_FLAGS);
             }
             Headroom::Tunnel4 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
             Headroom::Tunnel6 => BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
         };
 
         // A packet out of one tunnel is still marked as encapsulated, and the kernel refuses to mark it again
-        // (net/core/filter.c, `bpf_skb_net_grow`).
-        adjust(tunnel_flag).or_else(|| adjust(0))
+        // (net/core/filter.c, `bpf_skb_net_grow`). So a failed call is repeated without the flag.
+        self.adjust_room(room.bytes(), tunnel_flag)
+            .or_else(|| self.adjust_room(room.bytes(), NO_FLAGS))
     }
 }
 
@@ -200,13 +204,13 @@ impl Tc {
     /// Whether the frame may be meant for a VLAN or macvlan device above this one.
     #[inline(always)]
     pub(crate) fn may_be_for_upper_device(self) -> bool {
-        self.is_tagged() || field!(self.0, pkt_type) == PACKET_OTHERHOST
+        self.has_vlan_id() || field!(self.0, pkt_type) == PACKET_OTHERHOST
     }
 
     /// Whether the frame is for another MAC address on this device's own VLAN.
     #[inline(always)]
     pub(crate) fn is_for_other_mac(self) -> bool {
-        field!(self.0, pkt_type) == PACKET_OTHERHOST && !self.is_tagged()
+        field!(self.0, pkt_type) == PACKET_OTHERHOST && !self.has_vlan_id()
     }
 
     /// Sets the packet type to `PACKET_HOST`. Returns false on failure.
@@ -215,9 +219,9 @@ impl Tc {
         self.context().change_type(PACKET_HOST).is_ok()
     }
 
-    /// VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
+    /// Whether the frame has a tag that names a VLAN. VLAN 0 only carries a priority (IEEE 802.1Q §9.6).
     #[inline(always)]
-    fn is_tagged(self) -> bool {
+    fn has_vlan_id(self) -> bool {
         self.has_tag() && field!(self.0, vlan_tci) & 0xfff != 0
     }
 
@@ -228,34 +232,35 @@ impl Tc {
 
     /// Whether the frame has any tag, or is for another MAC address.
     #[inline(always)]
-    pub(crate) fn is_unusual(self) -> bool {
+    pub(crate) fn has_tag_or_other_mac(self) -> bool {
         self.has_tag() || field!(self.0, pkt_type) == PACKET_OTHERHOST
     }
 
     /// Clears what earlier layers left in the control block.
     #[inline(always)]
-    pub(crate) fn begin(self) {
-        self.set::<CHECK>(0);
-        self.set::<PSEUDO_HEADER>(0);
-        self.set::<PACKET_SUM>(0);
-        self.set::<REPLY>(0);
-        self.set::<ARRIVAL>(0);
+    pub(crate) fn clear_control_block(self) {
+        self.write_cb::<CB_CHECKSUM_OFFSET>(0);
+        self.write_cb::<CB_PSEUDO_HEADER_DELTA>(0);
+        self.write_cb::<CB_PACKET_SUM_DELTA>(0);
+        self.write_cb::<CB_REPLY_LENGTH>(0);
+        self.write_cb::<CB_FLAGS>(0);
     }
 
-    /// Kept in a register, this would make the verifier walk the balancer twice.
+    /// Records in the control block that an Ethernet header was added. A flag in a register would make the verifier
+    /// walk the balancer twice.
     #[inline(always)]
     pub(crate) fn note_added_ethernet(self) {
-        self.set::<ARRIVAL>(self.get::<ARRIVAL>() | ETHERNET_ADDED);
+        self.write_cb::<CB_FLAGS>(self.read_cb::<CB_FLAGS>() | ETHERNET_ADDED);
     }
 
     #[inline(always)]
     pub(crate) fn note_side_device(self) {
-        self.set::<ARRIVAL>(self.get::<ARRIVAL>() | FROM_SIDE_DEVICE);
+        self.write_cb::<CB_FLAGS>(self.read_cb::<CB_FLAGS>() | FROM_SIDE_DEVICE);
     }
 
     #[inline(always)]
     pub(crate) fn has_added_ethernet(self) -> bool {
-        self.get::<ARRIVAL>() & ETHERNET_ADDED != 0
+        self.read_cb::<CB_FLAGS>() & ETHERNET_ADDED != 0
     }
 
     /// Applies the changes that were saved in the skb's control block, because their helpers invalidate packet
@@ -264,28 +269,37 @@ impl Tc {
     #[inline(always)]
     pub(crate) fn commit(ctx: &mut TcContext) -> Option<()> {
         let tc = Self(ctx.skb.skb);
-        if tc.get::<REPLY>() != 0 {
+        if tc.read_cb::<CB_REPLY_LENGTH>() != 0 {
             core::hint::cold_path();
             return (tc_finish_reply(tc.0) != 0).then_some(());
         }
 
         // This is 0 unless `update_checksum` has left a transport checksum to complete.
-        let offset_and_udp_flag = tc.get::<CHECK>();
+        let offset_and_udp_flag = tc.read_cb::<CB_CHECKSUM_OFFSET>();
         if offset_and_udp_flag != 0 {
-            let (offset, delta) =
-                ((offset_and_udp_flag & !UDP) as usize, tc.get::<PSEUDO_HEADER>());
-            let flags = BPF_F_PSEUDO_HDR
-                | if offset_and_udp_flag & UDP != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
+            let offset = (offset_and_udp_flag & !UDP_FLAG) as usize;
+            let delta = tc.read_cb::<CB_PSEUDO_HEADER_DELTA>();
+            // In UDP, a checksum of zero means none, which the helper must respect.
+            let udp_flag =
+                if offset_and_udp_flag & UDP_FLAG != 0 { BPF_F_MARK_MANGLED_0 } else { 0 };
+            let flags = BPF_F_PSEUDO_HDR | udp_flag;
             ctx.l4_csum_replace(offset, 0, delta.into(), flags.into()).ok()?;
         }
 
-        let packet_sum_delta = tc.get::<PACKET_SUM>();
-        // Both values are zero in one's complement.
+        let packet_sum_delta = tc.read_cb::<CB_PACKET_SUM_DELTA>();
+        // In one's complement, both 0 and 0xffff mean that nothing has changed.
         if packet_sum_delta != 0 && packet_sum_delta != 0xffff {
             // SAFETY: the context is the program's own. The call fails where the kernel holds no sum.
             unsafe { raw::bpf_csum_update(tc.0, packet_sum_delta) };
         }
         Some(())
+    }
+
+    /// Adds `bytes` behind the Ethernet header, or removes them if negative. GSO segments keep their size.
+    #[inline(always)]
+    fn adjust_room(self, bytes: i32, flags: u32) -> Option<()> {
+        let flags = flags | BPF_F_ADJ_ROOM_FIXED_GSO;
+        self.context().adjust_room(bytes, BPF_ADJ_ROOM_MAC, flags.into()).ok()
     }
 
     #[inline(always)]
@@ -294,13 +308,13 @@ impl Tc {
     }
 
     #[inline(always)]
-    fn get<const WORD: usize>(self) -> u32 {
+    fn read_cb<const WORD: usize>(self) -> u32 {
         field!(self.0, cb[WORD])
     }
 
     /// Writes `value` to the word with index `WORD` in the skb's control block.
     #[inline(always)]
-    fn set<const WORD: usize>(self, value: u32) {
+    fn write_cb<const WORD: usize>(self, value: u32) {
         // SAFETY: the context is valid for the program's whole run, and TC may write the control block.
         unsafe { (&raw mut (*self.0).cb[WORD]).write_volatile(value) };
         // LLVM would merge the stores of two branches into one at a computed offset, which the verifier refuses.
@@ -308,34 +322,38 @@ impl Tc {
     }
 
     #[inline(always)]
-    fn add<const WORD: usize>(self, change: Sum) {
-        self.set::<WORD>(self.get::<WORD>() + u32::from(!change.checksum()));
+    fn add_to_cb<const WORD: usize>(self, change: Sum) {
+        self.write_cb::<WORD>(self.read_cb::<WORD>() + u32::from(!change.checksum()));
     }
 }
 
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn tc_finish_reply(skb: *mut __sk_buff) -> u32 {
-    finish_reply(&mut TcContext::new(skb), Tc(skb).get::<REPLY>()).is_some().into()
+    finish_reply(&mut TcContext::new(skb), Tc(skb).read_cb::<CB_REPLY_LENGTH>()).is_some().into()
 }
 
 /// Cuts the buffer to a reply of `length` bytes, whose checksums are complete.
 ///
-/// If the request had a partial checksum, the device would overwrite two bytes of the reply. No helper clears that
-/// state, but the kernel does when the checksum's position is pulled off (include/linux/skbuff.h,
-/// `skb_postpull_rcsum`). So the reply is moved behind that position, and the bytes before it are removed.
+/// If the request had a partial (offloaded) checksum, the device would overwrite two bytes of the reply. No helper
+/// clears that state, but the kernel does when the bytes at the checksum's position are removed
+/// (include/linux/skbuff.h, `skb_postpull_rcsum`). So the reply is moved `REPLY_ROOM` bytes towards the end, past that
+/// position, and the gap before it is removed.
 #[inline(always)]
 fn finish_reply(ctx: &mut TcContext, length: u32) -> Option<()> {
     type Chunk = [u64; 4];
-    for offset in (ETHERNET..ETHERNET + REPLY_ROOM).step_by(size_of::<Chunk>()) {
+    const LAST_STEP_BYTES: i32 = 4;
+
+    // Move everything behind the Ethernet header, and cut off what follows the reply.
+    for offset in (ETHERNET_BYTES..ETHERNET_BYTES + REPLY_ROOM).step_by(size_of::<Chunk>()) {
         let chunk: Chunk = ctx.load(offset as usize).ok()?;
         ctx.store((offset + REPLY_ROOM) as usize, &chunk, 0).ok()?;
     }
     change_tail(ctx, REPLY_ROOM + length)?;
 
-    // Remove the `REPLY_ROOM` bytes in two steps, because kernels before 6.2 check the position before they pull.
-    ctx.adjust_room(4 - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
-    ctx.adjust_room(-4, BPF_ADJ_ROOM_MAC, 0).ok()
+    // Remove the gap in two steps, because kernels before 6.2 check the checksum's position before they remove bytes.
+    ctx.adjust_room(LAST_STEP_BYTES - REPLY_ROOM as i32, BPF_ADJ_ROOM_MAC, 0).ok()?;
+    ctx.adjust_room(-LAST_STEP_BYTES, BPF_ADJ_ROOM_MAC, 0).ok()
 }
 
 #[inline(always)]

@@ -84,7 +84,7 @@ pub static CACHE_SEEDS: Array<Seeds, 1> = Array::new();
 pub fn cache_bucket(index: u32) -> Option<&'static mut Bucket> {
     // SAFETY: the types are the maps', and the array stays allocated while the program runs. Buckets tolerate races.
     unsafe {
-        let array = inner(raw(&FLOW_CACHE), 0)?;
+        let array = inner_map(raw(&FLOW_CACHE), 0)?;
         bpf_map_lookup_elem(array, raw(&index)).cast::<Bucket>().as_mut()
     }
 }
@@ -191,7 +191,7 @@ fn result(code: i64) -> Result<(), i64> {
 
 /// Returns the inner map at `index` of an array of maps, or `None` if there is none.
 #[inline(always)]
-unsafe fn inner(table: Raw, index: u32) -> Option<Raw> {
+unsafe fn inner_map(table: Raw, index: u32) -> Option<Raw> {
     // SAFETY: an array's key is a `u32`.
     let map = unsafe { bpf_map_lookup_elem(table, raw(&index)) };
     (!map.is_null()).then_some(map)
@@ -202,18 +202,24 @@ unsafe fn inner(table: Raw, index: u32) -> Option<Raw> {
 #[inline(always)]
 unsafe fn find(table: Raw, key: Raw) -> Raw {
     // SAFETY: guaranteed by the caller.
-    let find_in = |index| unsafe {
-        inner(table, index).map_or(null_mut(), |map| bpf_map_lookup_elem(map, key))
-    };
-    let value = find_in(CURRENT);
+    let value = unsafe { find_in_map(table, CURRENT, key) };
     if !value.is_null() {
         return value;
     }
+
     core::hint::cold_path();
-    find_in(PREVIOUS)
+    // SAFETY: guaranteed by the caller.
+    unsafe { find_in_map(table, PREVIOUS, key) }
 }
 
-/// Shortens the load time, like [`look_up`](crate::helpers::look_up).
+/// Looks up `key` in the table's map at `index`. Returns null if the map or the key is missing.
+#[inline(always)]
+unsafe fn find_in_map(table: Raw, index: u32, key: Raw) -> Raw {
+    // SAFETY: guaranteed by the caller.
+    unsafe { inner_map(table, index).map_or(null_mut(), |map| bpf_map_lookup_elem(map, key)) }
+}
+
+/// [`find`] as a function that is not inlined, which shortens the load time like [`look_up`](crate::helpers::look_up).
 #[inline(never)]
 unsafe fn find_shared(table: Raw, key: Raw) -> Raw {
     // SAFETY: guaranteed by the caller.
@@ -227,11 +233,12 @@ unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
     // SAFETY: guaranteed by the caller.
     unsafe {
         if flags == NO_EXIST
-            && inner(table, PREVIOUS).is_some_and(|map| !bpf_map_lookup_elem(map, key).is_null())
+            && inner_map(table, PREVIOUS)
+                .is_some_and(|map| !bpf_map_lookup_elem(map, key).is_null())
         {
             return EEXIST;
         }
-        inner(table, CURRENT).map_or(ENOENT, |map| bpf_map_update_elem(map, key, value, flags))
+        inner_map(table, CURRENT).map_or(ENOENT, |map| bpf_map_update_elem(map, key, value, flags))
     }
 }
 
@@ -239,11 +246,16 @@ unsafe fn insert(table: Raw, key: Raw, value: Raw, flags: u64) -> i64 {
 /// negative errno. The previous map comes first, so that the agent notices the removal of an entry that it is copying.
 #[inline(always)]
 unsafe fn remove(table: Raw, key: Raw) -> i64 {
+    // The bitwise AND is zero if either removal succeeds.
     // SAFETY: guaranteed by the caller.
-    let remove_from =
-        |index| unsafe { inner(table, index).map_or(ENOENT, |map| bpf_map_delete_elem(map, key)) };
-    // Zero if either succeeds.
-    remove_from(PREVIOUS) & remove_from(CURRENT)
+    unsafe { remove_from_map(table, PREVIOUS, key) & remove_from_map(table, CURRENT, key) }
+}
+
+/// Deletes `key` from the table's map at `index`, and returns 0 or a negative errno.
+#[inline(always)]
+unsafe fn remove_from_map(table: Raw, index: u32, key: Raw) -> i64 {
+    // SAFETY: guaranteed by the caller.
+    unsafe { inner_map(table, index).map_or(ENOENT, |map| bpf_map_delete_elem(map, key)) }
 }
 
 #[inline(never)]

@@ -71,6 +71,9 @@ pub static FRONTENDS: HashMap<FrontendKey, Frontend, 16> = HashMap::new();
 pub static FRONTEND_IDS: Array<u32, CACHE_BUCKETS> = Array::new();
 
 /// Frontend lookup cache: frontend id → copy of the `FRONTENDS` entry.
+///
+/// Entries are written in place, but only while `FRONTEND_IDS` does not refer to them. A racing reader sees either a
+/// mismatched key or the new value, as a slightly later packet would.
 #[btf_map]
 pub static FRONTEND_LIST: Array<Listed, 16> = Array::new();
 
@@ -269,10 +272,7 @@ pub fn vip(address: &Address) -> Option<&'static Vip> {
 /// Looks up a frontend (a balanced address and port) by the words of its key: first in the array cache, and then in the
 /// hash map.
 ///
-/// The cache's `FRONTEND_LIST` entries are written in place, but only while `FRONTEND_IDS` does not refer to them. A
-/// racing reader sees either a mismatched key or the new value, as a slightly later packet would.
-///
-/// The entry is copied (`whole`), because a pointer into one of two maps would make the verifier walk the rest of the
+/// The entry is copied by `whole`, because a pointer into one of two maps would make the verifier walk the rest of the
 /// program twice. Each branch makes its own copy: the Linux 7.3 verifier cannot bound a merged pointer, and restarts
 /// verification.
 #[inline(always)]
@@ -280,7 +280,8 @@ pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
     if let Some(entry) = cached_frontend(key) {
         return Some(entry.whole());
     }
-    let entry = hashed(key)?.whole();
+
+    let entry = frontend_in_hash_map(key)?.whole();
     // Keeps LLVM from merging the two copies.
     core::hint::black_box(());
     Some(entry)
@@ -289,7 +290,7 @@ pub fn frontend(key: [u64; 3]) -> Option<Frontend> {
 /// Whether a port is balanced.
 #[inline(always)]
 pub fn is_frontend(key: [u64; 3]) -> bool {
-    cached_frontend(key).is_some() || hashed(key).is_some()
+    cached_frontend(key).is_some() || frontend_in_hash_map(key).is_some()
 }
 
 /// Looks up a frontend in the array cache only, which is faster than the hash map. Returns `None` on a miss or a hash
@@ -299,11 +300,11 @@ pub fn cached_frontend(key: [u64; 3]) -> Option<&'static Frontend> {
     // A bucket holds the frontend's id plus one, so an empty bucket gives an index beyond the list.
     let id = plain::expected!(FRONTEND_IDS.get(place(key))).wrapping_sub(1);
     let listed = plain::expected!(FRONTEND_LIST.get(id));
-    if is_same(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
+    if is_same_key(listed.key.to_words(), key) { Some(&listed.frontend) } else { plain::decline() }
 }
 
 #[inline(always)]
-fn hashed(key: [u64; 3]) -> Option<&'static Frontend> {
+fn frontend_in_hash_map(key: [u64; 3]) -> Option<&'static Frontend> {
     // SAFETY: the agent replaces an entry as a whole (a new element, RCU), never in place.
     unsafe { FRONTENDS.get(FrontendKey::from_words(key)) }
 }
@@ -329,7 +330,8 @@ pub fn peer(mac: [u8; 6]) -> Option<u32> {
 /// shares a link with this host.
 #[inline(always)]
 pub fn peer_at(address: &Address) -> Option<u32> {
-    let (map, key) = (&raw const PEER_IPS, core::ptr::from_ref(address));
+    let map = &raw const PEER_IPS;
+    let key = core::ptr::from_ref(address);
     // SAFETY: the key and value types match the map; one word is copied.
     unsafe { look_up(map.cast(), key.cast()).cast::<Peer>().as_ref().map(|peer| peer.node) }
 }
@@ -372,19 +374,25 @@ pub fn node(slot: Slot) -> Option<&'static Node> {
     NODES.get(node_index(slot))
 }
 
-/// Returns the node to which replies for a `block` of a VIP's outgoing source ports must be tunnelled, or `None` if
-/// they need no tunnel. `EGRESS_TUNNELS` has a byte for each block, and the value `FAR` there means that the index is
-/// in `FAR_TUNNELS`.
+/// Returns the node to which replies for a `block` of 256 outgoing source ports of a VIP must be tunnelled, or `None`
+/// if they need no tunnel. `EGRESS_TUNNELS` has a byte for each block, and the value `FAR` there means that the index
+/// is in `FAR_TUNNELS`.
 #[inline(always)]
 pub fn egress_tunnel(vip: &Address, block: u8) -> Option<u16> {
-    let (near, far) = (&raw const EGRESS_TUNNELS, &raw const FAR_TUNNELS);
-    let (key, block) = (core::ptr::from_ref(vip).cast(), usize::from(block));
-    // SAFETY: the key and value types match the maps; one element is copied.
-    let node = unsafe {
-        match look_up(near.cast(), key).cast::<Tunnels>().as_ref()?.nodes[block].into() {
-            FAR => look_up(far.cast(), key).cast::<FarTunnels>().as_ref()?[block],
-            node => node,
+    let near_map = (&raw const EGRESS_TUNNELS).cast();
+    let far_map = (&raw const FAR_TUNNELS).cast();
+    let key = core::ptr::from_ref(vip).cast();
+    let block = usize::from(block);
+
+    // SAFETY: the key and value types match the map; one element is copied.
+    let tunnels = unsafe { look_up(near_map, key).cast::<Tunnels>().as_ref() }?;
+    let node = match u16::from(tunnels.nodes[block]) {
+        FAR => {
+            // SAFETY: as above.
+            let far_tunnels = unsafe { look_up(far_map, key).cast::<FarTunnels>().as_ref() }?;
+            far_tunnels[block]
         }
+        node => node,
     };
     (node != 0).then_some(node)
 }
@@ -413,10 +421,12 @@ pub fn affinity(client: Address, frontend: u32, hashed: Slot) -> Slot {
     if SETTINGS.get(0).is_none_or(|settings| settings.flags & HAS_AFFINITIES == 0) {
         return hashed;
     }
+
     let [high, low] = numbers(&client.octets);
     match lookup_affinity(high, low, frontend) {
         0 => hashed,
-        slot => Slot::from_bits(slot).instead_of(hashed),
+        // The pinned slot inherits the hashed slot's flags, which say where older connections may be.
+        pinned => Slot::from_bits(pinned).instead_of(hashed),
     }
 }
 
@@ -476,24 +486,24 @@ pub fn lacks_routes() -> bool {
 /// Clears the bitmaps of our addresses and ports in `FILTER`, so that every packet counts as unrelated and none is
 /// balanced.
 #[inline(always)]
-pub fn empty_filters() {
-    for part in 0..FILTERS * WORDS / PART {
+pub fn clear_filters() {
+    for part in 0..FILTERS * WORDS / WORDS_PER_PART {
         empty_part(part as u32);
     }
 }
 
 /// Words cleared per call. The verifier walks every loop iteration, but checks a global function only once.
-const PART: usize = 64;
+const WORDS_PER_PART: usize = 64;
 
-/// Clears one chunk of [`PART`] words in the `FILTER` bitmaps. `part` numbers the chunks of all bitmaps in sequence.
-/// Always returns 0.
+/// Clears one chunk of [`WORDS_PER_PART`] words in the `FILTER` bitmaps. `part` numbers the chunks of all bitmaps in
+/// sequence. Always returns 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn empty_part(part: u32) -> u32 {
-    const PARTS_PER_FILTER: u32 = (WORDS / PART) as u32;
+    const PARTS_PER_FILTER: u32 = (WORDS / WORDS_PER_PART) as u32;
     let Some(filter) = FILTER.get_ptr_mut(part / PARTS_PER_FILTER) else { return 0 };
-    let first = (part % PARTS_PER_FILTER) as usize * PART;
-    for word in first..first + PART {
+    let first = (part % PARTS_PER_FILTER) as usize * WORDS_PER_PART;
+    for word in first..first + WORDS_PER_PART {
         // SAFETY: the element stays allocated, and `word` is in bounds. Volatile, or LLVM would emit a `memset` call,
         // which eBPF lacks.
         unsafe { (&raw mut (*filter).words[word]).write_volatile(0) };
@@ -501,19 +511,16 @@ extern "C" fn empty_part(part: u32) -> u32 {
     0
 }
 
-/// The next attempt number for NAT port allocation. A race between CPUs only wastes an attempt.
+/// Increments the counter from which the search for a free NAT port derives its next candidate, and returns the
+/// previous value. A race between CPUs only wastes an attempt.
 #[inline(always)]
 pub fn next_try() -> u32 {
-    match NAT_PORTS.get_ptr_mut(0) {
-        Some(next) => {
-            // SAFETY: the element stays allocated; a number that is read and written as a whole.
-            let number = unsafe { next.read_volatile() };
-            // SAFETY: as above.
-            unsafe { next.write_volatile(number.wrapping_add(1)) };
-            number
-        }
-        None => 0,
-    }
+    let Some(counter) = NAT_PORTS.get_ptr_mut(0) else { return 0 };
+    // SAFETY: the element stays allocated, and is a number that is read and written as a whole.
+    let attempt = unsafe { counter.read_volatile() };
+    // SAFETY: as above.
+    unsafe { counter.write_volatile(attempt.wrapping_add(1)) };
+    attempt
 }
 
 /// Saves a first fragment's key for the rest of this program run.
@@ -541,10 +548,12 @@ pub fn fate(key: &FragmentKey) -> Option<Fate> {
 /// Whether a frontend's allowed source ranges cover a whole prefix. That is given by the two halves of its address, and
 /// by its length as [`bits`](kube_vip_common::source::bits) returns it.
 #[inline(always)]
-pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
+pub fn may_use(frontend_id: u32, [high, low]: [u64; 2], prefix_bits: u32) -> bool {
     // Build the trie key from aligned words: the prefix length, the frontend's id, and the address.
-    let ([a, b, c, d], [e, f, g, h]) = (bits.to_ne_bytes(), frontend.to_ne_bytes());
+    let [a, b, c, d] = prefix_bits.to_ne_bytes();
+    let [e, f, g, h] = frontend_id.to_ne_bytes();
     let words = [u64::from_ne_bytes([a, b, c, d, e, f, g, h]), high, low];
+
     const { assert!(size_of::<lpm_trie::Key<Source>>() == size_of::<[u64; 3]>()) };
     // SAFETY: the sizes match, and the key is packed and valid for any bit pattern.
     let key: &lpm_trie::Key<Source> = unsafe { &*words.as_ptr().cast() };
@@ -557,14 +566,12 @@ pub fn may_use(frontend: u32, [high, low]: [u64; 2], bits: u32) -> bool {
 pub fn admits(client: &Client, interval: u32) -> bool {
     let now = boot_time();
     // Two CPUs may take the same token, which is acceptable for a rate limit.
-    let take = |allowance: &mut Allowance| {
-        allowance.take(now, interval).map(|after| *allowance = after).is_some()
-    };
-    if let Some(is_taken) = change(&RATES_REF, client, take) {
+    let outcome = change(&RATES_REF, client, |bucket| take_token(bucket, now, interval));
+    if let Some(is_taken) = outcome {
         return is_taken;
     }
 
-    // The client has no bucket yet.
+    // The client has no bucket yet, so it gets a full one.
     let Some(first_allowance) = Allowance::default().take(now, interval) else {
         return false;
     };
@@ -575,9 +582,17 @@ pub fn admits(client: &Client, interval: u32) -> bool {
     true
 }
 
+/// Takes a token from a rate-limit bucket in place. Returns false, and changes nothing, if the bucket is empty.
+#[inline(always)]
+fn take_token(bucket: &mut Allowance, now: u64, interval: u32) -> bool {
+    let Some(remaining) = bucket.take(now, interval) else { return false };
+    *bucket = remaining;
+    true
+}
+
 /// Compares two keys by words. LLVM compiles `==` to a bytewise `memcmp`, which cost a fifth of the forwarding time.
 #[inline(always)]
-fn is_same([a, b, c]: [u64; 3], [d, e, f]: [u64; 3]) -> bool {
+fn is_same_key([a, b, c]: [u64; 3], [d, e, f]: [u64; 3]) -> bool {
     (a ^ d) | (b ^ e) | (c ^ f) == 0
 }
 
