@@ -15,36 +15,37 @@ pub(super) fn names(service: &Service) -> impl Iterator<Item = &str> {
     annotated(service).filter(|word| word.parse::<IpAddr>().is_err() && looks_like_a_name(word))
 }
 
-/// The Service's addresses: from the annotation if present, otherwise from `spec.loadBalancerIP` and, for families
-/// that it does not cover, the status. Empty if none has been allocated yet.
+/// Returns the VIPs that a Service requests: those in its `loadbalancerIPs` annotation, with DNS names looked up in
+/// `names`, or else `spec.loadBalancerIP`. Fails if an entry is invalid.
 ///
-/// If a name does not resolve, the addresses in the status are used and the error is returned with them.
+/// If there is no annotation, or a DNS name has no address, the Service's status supplies the missing IP versions. The
+/// DNS error is then returned beside the VIPs.
 pub(super) fn resolve(
     service: &Service,
     names: &Names,
 ) -> Result<(Vec<IpAddr>, Option<ServiceCondition>), ServiceCondition> {
-    let mut words: Vec<&str> = annotated(service).collect();
-    let is_annotated = !words.is_empty();
+    let mut entries: Vec<&str> = annotated(service).collect();
+    let is_annotated = !entries.is_empty();
     if !is_annotated {
-        words.extend(service.address.as_deref());
+        entries.extend(service.address.as_deref());
     }
 
     let mut vips = Vec::new();
     let mut dns_error = None;
-    for word in words {
-        if let Ok(vip) = word.parse::<IpAddr>() {
+    for entry in entries {
+        if let Ok(vip) = entry.parse::<IpAddr>() {
             // Normalise IPv4-mapped IPv6 addresses.
-            let vip = check(vip.to_canonical())?;
+            let vip = validate_vip(vip.to_canonical())?;
             extend_unique(&mut vips, &[vip]);
-        } else if is_annotated && looks_like_a_name(word) {
-            let resolution = names.get(word).cloned().unwrap_or_default();
+        } else if is_annotated && looks_like_a_name(entry) {
+            let resolution = names.get(entry).cloned().unwrap_or_default();
             if resolution.addresses.is_empty() {
-                dns_error = Some(not_found(word, resolution.trouble));
+                dns_error = Some(unresolved_name_condition(entry, resolution.trouble));
             }
             extend_unique(&mut vips, &resolution.addresses);
         } else {
             let why =
-                format!("invalid address {}: expected an IP address or a DNS name", quote(word));
+                format!("invalid address {}: expected an IP address or a DNS name", quote(entry));
             return Err(refused(why));
         }
     }
@@ -65,7 +66,8 @@ fn extend_unique(vips: &mut Vec<IpAddr>, new: &[IpAddr]) {
     }
 }
 
-/// The addresses in the Service's status whose family none of `vips` has.
+/// Returns the addresses in the Service's status whose IP version is missing from `vips`. Skips the external address of
+/// a gateway that forwards to the Service, because that is no VIP.
 fn other_families_in_status(service: &Service, vips: &[IpAddr]) -> Vec<IpAddr> {
     let mut addresses = Vec::new();
     for address in in_status(service) {
@@ -96,8 +98,8 @@ pub(super) fn join(addresses: &[IpAddr]) -> String {
     words.join(",")
 }
 
-/// Builds the load balancer status for a Service that has been granted `vips`, but has no endpoints yet. Returns `None`
-/// if it has no ports left, because other Services hold them all.
+/// Builds the load balancer status that lists each of `vips` with all ports of the Service. Returns `None` if the
+/// Service has no ports, as when it has lost them all to other Services.
 pub(super) fn admitted_status(service: &Service, vips: &[IpAddr]) -> Option<Vec<Ingress>> {
     if service.ports.is_empty() {
         return None;
@@ -165,7 +167,8 @@ fn has_kube_vip_status(service: &Service) -> bool {
     service.ingress.iter().all(|entry| entry.address().is_some() && !entry.ports.is_empty())
 }
 
-/// Whether `entry` is neither the Service's external address nor in the family of its `spec.loadBalancerIP`.
+/// Whether a status `entry` would be lost if it were removed. That is not so for the external address of a gateway that
+/// forwards to the Service, nor for an address whose IP version `spec.loadBalancerIP` has too.
 fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
     let Some(address) = entry.address() else { return true };
     if Some(address) == features::external_address(service) {
@@ -177,8 +180,9 @@ fn is_only_in_status(service: &Service, entry: &Ingress) -> bool {
     address.is_ipv4() != in_spec.to_canonical().is_ipv4()
 }
 
-/// Returns `vip` if a Service may have that kind of address.
-fn check(vip: IpAddr) -> Result<IpAddr, ServiceCondition> {
+/// Returns `vip` if a Service may use it as a virtual IP. Fails for special addresses such as broadcast, and for
+/// `0.0.0.0` and `::`, which only request a DHCP lease.
+fn validate_vip(vip: IpAddr) -> Result<IpAddr, ServiceCondition> {
     if vip.is_unspecified() {
         return Err(refused(format!("{vip} has not been replaced by a leased address")));
     }
@@ -197,7 +201,7 @@ fn refused(why: String) -> ServiceCondition {
 
 /// Builds the condition for a Service whose DNS `name` has no addresses. Without an `error`, the first lookup is still
 /// pending, so the Service is only waiting.
-fn not_found(name: &str, error: Option<String>) -> ServiceCondition {
+fn unresolved_name_condition(name: &str, error: Option<String>) -> ServiceCondition {
     let waits = error.is_none();
     let why = error.unwrap_or_else(|| {
         format!("no answer yet; at most {MAX_NAMES_PER_NAMESPACE} names per namespace are resolved")

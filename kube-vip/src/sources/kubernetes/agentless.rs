@@ -12,17 +12,21 @@ const SMALL_CLUSTER: usize = 32;
 /// Replaces [`SMALL_CLUSTER`] while no agent has annotated its Node, which suggests that none is permitted to.
 const UNANNOTATED_CLUSTER: usize = 250;
 
-/// Returns the nodes that are assumed to run no kube-vip agent, and so need not be probed. `own` is this node.
+/// Returns the nodes that are assumed to run no kube-vip agent, and so need no liveness probes.
 ///
-/// An agent annotates its Node, and the annotation outlasts a restart. `published` lists the annotated nodes. In a
-/// small cluster all nodes are probed anyway, which also finds agents that may not write the annotation.
-pub(super) fn nodes(own: &str, nodes: &Nodes, published: &LinkAddresses) -> BTreeSet<String> {
-    let max_probed = if published.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER };
+/// An agent annotates its Node, and `annotated` lists those nodes. In a small cluster the result is empty, so that
+/// probes also find the agents that lack permission to write the annotation.
+pub(super) fn nodes(own_node: &str, nodes: &Nodes, annotated: &LinkAddresses) -> BTreeSet<String> {
+    let max_probed = if annotated.is_empty() { UNANNOTATED_CLUSTER } else { SMALL_CLUSTER };
     if nodes.len() <= max_probed {
         return BTreeSet::new();
     }
 
-    nodes.keys().filter(|name| *name != own && !published.contains_key(*name)).cloned().collect()
+    nodes
+        .keys()
+        .filter(|name| *name != own_node && !annotated.contains_key(*name))
+        .cloned()
+        .collect()
 }
 
 #[cfg(test)]

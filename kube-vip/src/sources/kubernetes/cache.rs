@@ -50,6 +50,7 @@ impl Cache {
         let most_have_changed = 2 * changed.len() > self.services.len();
         self.services.extend(changed);
         if most_have_changed {
+            // Inserting many entries leaves the tree's nodes partly empty.
             pack(&mut self.services);
         }
 
@@ -92,7 +93,8 @@ impl Cache {
             return None;
         }
 
-        // A switch between Endpoints and EndpointSlices decides who balances a dual-stack Service.
+        // A "converted" slice comes from the legacy Endpoints API. A dual-stack Service with such a slice is left to
+        // the service proxy, so a switch of API needs a full evaluation.
         let was_converted = entry.slices.iter().any(|slice| slice.is_converted());
         if was_converted != slices.iter().any(|slice| slice.is_converted()) {
             return None;
@@ -100,7 +102,7 @@ impl Cache {
 
         let mut changed = Vec::new();
         let mut balancers = entry.balancers.clone();
-        let mut spare = self.spare?;
+        let mut spare_backends = self.spare?;
         for (port, balancer) in entry.service.ports.iter().zip(&mut balancers) {
             let backends = backends(port, slices);
             if backends == balancer.backends {
@@ -108,8 +110,8 @@ impl Cache {
             }
 
             // Backends that no longer fit need a full evaluation.
-            let available = spare + balancer.backends.len();
-            spare = available.checked_sub(backends.len())?;
+            let available = spare_backends + balancer.backends.len();
+            spare_backends = available.checked_sub(backends.len())?;
 
             *balancer = Arc::new(LoadBalancer { backends, ..LoadBalancer::clone(balancer) });
             for vip in &evaluated.vips {
@@ -118,7 +120,7 @@ impl Cache {
             }
         }
 
-        self.spare = Some(spare);
+        self.spare = Some(spare_backends);
         entry.slices = slices.into();
         entry.balancers = balancers;
         Some(changed)
@@ -135,7 +137,7 @@ fn affects_only_backends(slices: &[Arc<Slice>], balancers: &[Arc<LoadBalancer>])
         return false;
     }
 
-    // A rejected slice must be reported on its Service, which takes a full evaluation.
+    // A slice that is invalid (`Sense`) or over quota (`Room`) must be reported, which takes a full evaluation.
     !slices.iter().any(|slice| matches!(slice.lacks, Some(Omission::Sense(_) | Omission::Room)))
 }
 

@@ -66,12 +66,12 @@ pub(super) fn for_pods(limits: &Limits) -> usize {
     limits.backends.saturating_sub(limits.frontends) as usize
 }
 
-/// Returns small eBPF map sizes for an agent that serves no Services. `balances` says whether it load-balances the API
-/// servers; if not, its maps are hardly used.
-pub(super) fn for_api_servers(limits: &Limits, balances: bool) -> Limits {
-    let flows = if balances { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
+/// Returns small eBPF map sizes for an agent that serves no Services. Unless it has a load balancer for the API
+/// servers, its maps are hardly used.
+pub(super) fn for_api_servers(limits: &Limits, has_load_balancer: bool) -> Limits {
+    let flows = if has_load_balancer { CONTROL_PLANE_FLOWS } else { UNUSED_ENTRIES };
     let limits = Limits { flows, half_open: flows, nat: flows, grows: true, ..limits.clone() };
-    if balances {
+    if has_load_balancer {
         return limits;
     }
 
@@ -102,8 +102,11 @@ pub(super) fn for_services(limits: &Limits, known: Option<(&Services, &Slices)>)
 pub(crate) async fn exceeds_least_limits(manager: &Manager, server: &Access) -> bool {
     const TIMEOUT: Duration = Duration::from_millis(300);
 
+    let Some(rules) = &manager.services else { return false };
     // With a control-plane VIP, the agent may start without the Services.
-    let (Some(rules), None) = (&manager.services, &manager.control_plane) else { return false };
+    if manager.control_plane.is_some() {
+        return false;
+    }
 
     let estimate = timeout(TIMEOUT, estimate_ports(server, rules.namespace.as_deref())).await;
     let Ok(Some(ports)) = estimate else { return false };
@@ -156,21 +159,21 @@ fn map_size(default: u32, needed: usize) -> u32 {
 pub(super) struct Backends {
     /// The sum over all ports, including duplicates.
     total: usize,
-    distinct: Option<HashSet<Server>>,
+    distinct: Option<HashSet<BackendKey>>,
     /// The current Service's additions, for rollback.
     pending: Pending,
 }
 
-type Server = (Protocol, SocketAddr);
+type BackendKey = (Protocol, SocketAddr);
 
 #[derive(Default)]
 struct Pending {
     total: usize,
     ports: Vec<(Protocol, Arc<[Backend]>)>,
-    distinct: Vec<Server>,
+    distinct: Vec<BackendKey>,
 }
 
-fn servers(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = Server> + '_ {
+fn backend_keys(protocol: Protocol, all: &[Backend]) -> impl Iterator<Item = BackendKey> + '_ {
     all.iter().map(move |backend| (protocol, SocketAddr::new(backend.address, backend.port)))
 }
 
@@ -183,11 +186,12 @@ impl Backends {
     /// Reserves room for a port's backends in an eBPF map with `capacity` entries. Returns false if they do not fit.
     /// The reservation is pending until [`Self::commit_or_roll_back`].
     ///
-    /// A backend that several ports share needs only one entry. `others` has the ports of the Services added before.
+    /// A backend that several ports share needs only one entry. `committed_ports` are those of the Services added
+    /// before.
     pub(super) fn reserve(
         &mut self,
         port: &LoadBalancer,
-        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+        committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         capacity: usize,
     ) -> bool {
         let count = port.backends.len();
@@ -199,7 +203,7 @@ impl Backends {
             self.pending.ports.push((port.protocol, Arc::clone(&port.backends)));
         } else {
             let fits = total < MAX_SHARING_FACTOR * capacity
-                && self.reserve_distinct(port, others, capacity);
+                && self.reserve_distinct(port, committed_ports, capacity);
             if !fits {
                 return false;
             }
@@ -210,17 +214,19 @@ impl Backends {
         true
     }
 
-    /// Reserves entries for those backends of `port` that have none yet. Returns false if they do not fit into
-    /// `capacity`. The first call builds the set of all backends in use, from the ports in `others`.
+    /// Reserves eBPF map entries for those backends of `port` that no other port uses. Returns false if they do not fit
+    /// into `capacity`. The first call builds the set of all backends in use, from `committed_ports` and the pending
+    /// ports.
     fn reserve_distinct(
         &mut self,
         port: &LoadBalancer,
-        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+        committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
         capacity: usize,
     ) -> bool {
-        let distinct = self.distinct.get_or_insert_with(|| self.pending.deduplicate(others));
-        let added: Vec<Server> = servers(port.protocol, &port.backends)
-            .filter(|server| !distinct.contains(server))
+        let distinct =
+            self.distinct.get_or_insert_with(|| self.pending.deduplicate(committed_ports));
+        let added: Vec<BackendKey> = backend_keys(port.protocol, &port.backends)
+            .filter(|key| !distinct.contains(key))
             .collect();
         if distinct.len() + added.len() >= capacity {
             return false;
@@ -231,7 +237,8 @@ impl Backends {
         true
     }
 
-    /// Commits the current Service's reservations if `commit`, and otherwise rolls them back.
+    /// Ends the reservation of backends for one Service. If `commit`, they stay counted as in use, and otherwise their
+    /// room is freed.
     pub(super) fn commit_or_roll_back(&mut self, commit: bool) {
         let pending = std::mem::take(&mut self.pending);
         if commit {
@@ -240,31 +247,32 @@ impl Backends {
 
         self.total -= pending.total;
         if let Some(distinct) = &mut self.distinct {
-            for server in &pending.distinct {
-                distinct.remove(server);
+            for key in &pending.distinct {
+                distinct.remove(key);
             }
         }
     }
 }
 
 impl Pending {
-    /// Returns the set of all backends in use: those of the `others` ports, and those of the Service that is being
+    /// Returns the set of all backends in use: those of the `committed_ports`, and those of the Service that is being
     /// added. Notes in `self.distinct` which ones only that Service has, so that they can be rolled back.
     fn deduplicate(
         &mut self,
-        others: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
-    ) -> HashSet<Server> {
+        committed_ports: &BTreeMap<TransportAddr, Arc<LoadBalancer>>,
+    ) -> HashSet<BackendKey> {
         let mut in_use = HashSet::new();
-        for port in others.values() {
+        for port in committed_ports.values() {
+            // A port without a frontend is left to the service proxy, and has no entries in the eBPF maps.
             if !port.lacks_frontend() {
-                in_use.extend(servers(port.protocol, &port.backends));
+                in_use.extend(backend_keys(port.protocol, &port.backends));
             }
         }
 
         for (protocol, backends) in &self.ports {
-            for server in servers(*protocol, backends) {
-                if in_use.insert(server) {
-                    self.distinct.push(server);
+            for key in backend_keys(*protocol, backends) {
+                if in_use.insert(key) {
+                    self.distinct.push(key);
                 }
             }
         }

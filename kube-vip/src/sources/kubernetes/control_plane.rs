@@ -25,8 +25,8 @@ use crate::sources::health::api_server::readyz;
 pub(super) const NAME: &str = "Kubernetes";
 
 /// Default interval and failure threshold of the local API server's health check.
-const PERIOD: Duration = Duration::from_secs(2);
-const FALL: u32 = 2;
+const HEALTH_CHECK_PERIOD: Duration = Duration::from_secs(2);
+const HEALTH_CHECK_FAILURES: u32 = 2;
 
 /// This node's local network settings.
 #[derive(Clone, Debug)]
@@ -62,8 +62,7 @@ pub(super) fn config(
     host: &Host,
     nodes: &Nodes,
 ) -> Result<Config, ConfigError> {
-    let plane = manager.control_plane.as_ref();
-    let raft = plane.and_then(ControlPlane::raft);
+    let raft = manager.control_plane.as_ref().and_then(ControlPlane::raft);
     let nodes = &deduplicate_addresses(nodes, manager, vips, host);
     let balancer = load_balancer(manager, host, nodes);
 
@@ -73,23 +72,16 @@ pub(super) fn config(
         id: manager.node.clone(),
         addresses: host.addresses.clone(),
         port: if has_peers { manager.peer_port } else { Peer::DEFAULT_PORT },
-        pods: nodes.get(&manager.node).map(|node| pods(node, vips)).unwrap_or_default(),
+        pods: nodes.get(&manager.node).map(|node| pod_cidrs(node, vips)).unwrap_or_default(),
     };
 
-    // A VRRP election takes over the health check of the local API server, as a tracker.
     let mut local_server = local_server(manager, host);
-    let election = match plane.map(|plane| &plane.agreement) {
-        Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
-        Some(ElectionBackend::Raft(Raft { secret, state_dir, .. })) => {
-            Election::Quorum(Box::new(Quorum::discovered(secret.clone(), state_dir.clone())))
-        }
-        _ => Election::Lease { keeps_address: manager.keeps_address },
-    };
+    let election = election(manager, vips, &mut local_server);
 
     let config = Config {
         vips: vips.iter().map(|vip| (*vip, vip_record(manager, host, &election, vip))).collect(),
         election,
-        remote_peers: if has_peers { peers(manager, vips, host, nodes) } else { Vec::new() },
+        remote_peers: if has_peers { remote_peers(manager, vips, host, nodes) } else { Vec::new() },
         start_as_leader: raft.is_some_and(|raft| may_bootstrap(manager, raft, nodes)),
         load_balancers: balancer.into_iter().collect(),
         local_server,
@@ -111,6 +103,24 @@ pub(super) fn config(
         config.notices.extend(even_number(members));
     }
     Ok(config)
+}
+
+/// Builds the election for the control plane's `vips`: VRRP, Raft, or by default a Kubernetes Lease.
+///
+/// `local_server` is the address and health check of this node's API server. VRRP runs that check itself, and so takes
+/// it out.
+fn election(
+    manager: &Manager,
+    vips: &[IpAddr],
+    local_server: &mut Option<(SocketAddr, HealthCheck)>,
+) -> Election {
+    match manager.control_plane.as_ref().map(|plane| &plane.agreement) {
+        Some(ElectionBackend::Vrrp(group)) => vrrp(group, vips, local_server.take()),
+        Some(ElectionBackend::Raft(Raft { secret, state_dir, .. })) => {
+            Election::Quorum(Box::new(Quorum::discovered(secret.clone(), state_dir.clone())))
+        }
+        _ => Election::Lease { keeps_address: manager.keeps_address },
+    }
 }
 
 /// Builds the settings of one control-plane VIP: which nodes own it, and how they announce it.
@@ -155,15 +165,16 @@ fn vrrp(
     Election::Vrrp(Box::new(Vrrp { groups: vec![group], secret: None, discovered: true }))
 }
 
-/// The other nodes that this one can reach, and the hosts of `vip_peers` that the API does not know.
-fn peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
+/// Returns the other agents that this one talks to: the nodes that have an address in one of this host's IP versions,
+/// and the configured Raft members (`vip_peers`) that have no Node object.
+fn remote_peers(manager: &Manager, vips: &[IpAddr], host: &Host, nodes: &Nodes) -> Vec<Peer> {
     let mut peers = Vec::new();
     for (name, node) in nodes {
         peers.push(Peer {
             id: name.clone(),
             addresses: reachable_addresses(node, host),
             port: manager.peer_port,
-            pods: pods(node, vips),
+            pods: pod_cidrs(node, vips),
         });
     }
 
@@ -191,8 +202,8 @@ fn local_server(manager: &Manager, host: &Host) -> Option<(SocketAddr, HealthChe
         return configured_check(plane, node_address);
     }
 
-    let timeout = PERIOD / 2;
-    let check = http_check(readyz(), PERIOD, timeout, FALL);
+    let timeout = HEALTH_CHECK_PERIOD / 2;
+    let check = http_check(readyz(), HEALTH_CHECK_PERIOD, timeout, HEALTH_CHECK_FAILURES);
     Some((SocketAddr::new(node_address, plane.port), check))
 }
 
@@ -242,7 +253,7 @@ fn http_check(probe: HttpProbe, period: Duration, timeout: Duration, fall: u32) 
 }
 
 /// A node's Pod CIDRs: at most one per family, excluding any that contains a VIP.
-fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
+fn pod_cidrs(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
     let mut ipv4 = None;
     let mut ipv6 = None;
     for network in &node.pods {
@@ -257,8 +268,9 @@ fn pods(node: &Node, vips: &[IpAddr]) -> Vec<IpNet> {
     ipv4.into_iter().chain(ipv6).collect()
 }
 
-/// Whether this node may bootstrap the Raft cluster: a lone node with `vip_startleader`, or else the oldest Node, on
-/// which all agents agree. The quorum still checks for an existing cluster first.
+/// Whether this node may bootstrap the Raft cluster. That is a lone node that is configured as the first
+/// (`vip_startleader`), or else the oldest Node, on which all agents agree. Raft still checks for an existing cluster
+/// first.
 fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
     if raft.first && nodes.len() <= 1 {
         return true;
@@ -268,22 +280,23 @@ fn may_bootstrap(manager: &Manager, raft: &Raft, nodes: &Nodes) -> bool {
     oldest.is_some_and(|(name, _)| *name == manager.node)
 }
 
-/// Removes VIPs and duplicates from the nodes' addresses. The newest Node keeps a duplicate, because a node that was
-/// recreated under another name leaves its old object behind for a while.
+/// Returns a copy of `nodes` in which no other node has a VIP, one of this host's addresses, or the same address as a
+/// newer Node. A node that was recreated under another name leaves its old object behind for a while.
 fn deduplicate_addresses(nodes: &Nodes, manager: &Manager, vips: &[IpAddr], host: &Host) -> Nodes {
     let mut taken: BTreeSet<IpAddr> = vips.iter().chain(&host.addresses).copied().collect();
-    let mut newest: Vec<_> = nodes.iter().collect();
-    newest.sort_by(|(_, a), (_, b)| b.created.cmp(&a.created));
+    let mut newest_first: Vec<_> = nodes.iter().collect();
+    newest_first.sort_by(|(_, a), (_, b)| b.created.cmp(&a.created));
 
-    let mut distinct = Nodes::new();
-    for (name, node) in newest {
+    let mut deduplicated = Nodes::new();
+    for (name, node) in newest_first {
         let mut node = node.clone();
         if *name != manager.node {
+            // `insert` returns false for an address that is already taken.
             node.addresses.retain(|address| taken.insert(*address));
         }
-        distinct.insert(name.clone(), node);
+        deduplicated.insert(name.clone(), node);
     }
-    distinct
+    deduplicated
 }
 
 /// The node's addresses in the families that this host also has.
@@ -321,7 +334,8 @@ fn api_servers(manager: &Manager, port: u16, host: &Host, nodes: &Nodes) -> Vec<
     backends
 }
 
-/// The API servers' load balancer, if it is enabled.
+/// Builds the load balancer for the API servers, which checks their `/readyz` endpoint. Returns `None` if it is not
+/// enabled.
 fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBalancer> {
     let plane = manager.control_plane.as_ref()?;
     let balancer = plane.balancer.as_ref()?;
@@ -331,7 +345,7 @@ fn load_balancer(manager: &Manager, host: &Host, nodes: &Nodes) -> Option<LoadBa
         probe: Probe::Http(readyz()),
         period: balancer.interval,
         timeout: HealthCheck::TCP.timeout.min(balancer.interval),
-        // API servers can afford one open connection per node.
+        // Each probe's connection stays open, to notice at once when a server stops. One per node is affordable.
         held: true,
         ..HealthCheck::TCP
     };

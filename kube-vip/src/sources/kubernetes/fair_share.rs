@@ -31,21 +31,22 @@ pub(super) fn totals(limits: &Limits) -> Amounts {
     [LEASES, limits.frontends as usize, capacity::for_pods(limits), RANGES, MAX_EXTRA_SLOTS]
 }
 
-/// Returns the share of each limited resource, such as ports and backends, that a Service with `vips` addresses needs.
-/// The unit is millionths of the resource's capacity.
+/// Returns the share of each limited resource, such as ports and backends, that a Service with `vip_count` addresses
+/// needs. The unit is millionths of the resource's capacity.
 pub(super) fn required_share(
     service: &Service,
-    vips: usize,
+    vip_count: usize,
     slices: &[Arc<Slice>],
     limits: &Limits,
 ) -> Need {
-    let demand = demand(service, vips, slices);
+    let demand = demand(service, vip_count, slices);
     let totals = totals(limits);
     std::array::from_fn(|kind| demand[kind] as u64 * 1_000_000 / totals[kind].max(1) as u64)
 }
 
-/// An upper bound on the resources that a Service with `vips` addresses uses.
-pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> Amounts {
+/// Returns an upper bound on the limited resources that a Service with `vip_count` addresses uses: VIPs, frontends,
+/// backends, source ranges, and Maglev table slots beyond the default size.
+pub(super) fn demand(service: &Service, vip_count: usize, slices: &[Arc<Slice>]) -> Amounts {
     let mut backends = 0;
     for slice in slices {
         let served_ports = service.ports.iter().filter(|port| slice.has(port)).count();
@@ -53,10 +54,10 @@ pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> A
     }
 
     let (table_size, _) = table_size(service);
-    let ports = vips * service.ports.len();
-    let ranges = ports * service.source_ranges.len();
-    let slots = ports * capacity::extra_slots(table_size);
-    [vips, ports, backends, ranges, slots]
+    let frontends = vip_count * service.ports.len();
+    let source_ranges = frontends * service.source_ranges.len();
+    let extra_slots = frontends * capacity::extra_slots(table_size);
+    [vip_count, frontends, backends, source_ranges, extra_slots]
 }
 
 /// Returns the order in which Services get capacity, so that namespaces share it fairly (dominant resource fairness).
@@ -65,12 +66,12 @@ pub(super) fn demand(service: &Service, vips: usize, slices: &[Arc<Slice>]) -> A
 /// A Service's rank is the largest share of any resource that its namespace has used up to and including it. The order
 /// within a namespace is preserved.
 pub(super) fn fair_order<'a>(
-    ours: &[(&'a Name, &'a Arc<Service>)],
+    services: &[(&'a Name, &'a Arc<Service>)],
     need: impl Fn(&Name, &Service) -> Need,
 ) -> Vec<(&'a Name, &'a Arc<Service>)> {
     let mut by_namespace: HashMap<&str, Need> = HashMap::new();
-    let mut ranked = Vec::with_capacity(ours.len());
-    for &(name, service) in ours {
+    let mut ranked = Vec::with_capacity(services.len());
+    for &(name, service) in services {
         let shares = by_namespace.entry(&name.namespace).or_default();
         for (share, needed) in shares.iter_mut().zip(need(name, service)) {
             *share = share.saturating_add(needed);

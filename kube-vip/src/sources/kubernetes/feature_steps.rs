@@ -45,9 +45,9 @@ impl Publisher {
 #[derive(Default)]
 pub(super) struct FeatureSteps {
     /// All Services, as of the last evaluation.
-    seen: Services,
+    last_services: Services,
     /// The Services that use a feature.
-    members: Services,
+    feature_users: Services,
     placeholders: Vec<Name>,
     mistaken_edits: MistakenEdits,
     /// The catalog's last input and output.
@@ -71,25 +71,35 @@ impl FeatureSteps {
         let interfaces = Interfaces { links, allowed: allowed.as_deref() };
         let mistakes = self.mistaken_edits.revert(&mut all, &interfaces);
 
-        // Track the Services that use a feature, so that later steps need not visit the others.
-        for change in self.seen.changes(&all) {
-            let member = change
-                .new
-                .filter(|service| network::is_involved(service) || features::is_requested(service));
-            self.members.set(change.key, member.cloned());
-        }
-        self.seen = all.clone();
-
-        let mut resolved = network::resolve(&all, &self.members, context);
+        self.track_feature_users(&all);
+        let mut resolved = network::resolve(&all, &self.feature_users, context);
         resolved.warnings.extend(mistakes);
 
+        self.add_placeholders(&mut resolved.services, inputs, namespace);
+        resolved
+    }
+
+    /// Updates the list of Services that use DHCP, a VLAN or another optional feature, so that later steps need not
+    /// visit the others. Only those of `all` Services that have changed since the last call are examined.
+    fn track_feature_users(&mut self, all: &Services) {
+        for change in self.last_services.changes(all) {
+            let feature_user = change.new.filter(|service| {
+                network::may_use_dhcp_or_vlan(service) || features::is_requested(service)
+            });
+            self.feature_users.set(change.key, feature_user.cloned());
+        }
+        self.last_services = all.clone();
+    }
+
+    /// Adds the placeholder Services with which optional features request addresses, in the agent's `namespace`.
+    /// Remembers their names, so that they can be removed after the evaluation.
+    fn add_placeholders(&mut self, services: &mut Services, inputs: Inputs<'_>, namespace: &str) {
         self.placeholders.clear();
         for (name, service) in features::placeholders(inputs) {
             let name = Name { namespace: namespace.into(), name: name.into() };
-            resolved.services.insert(name.clone(), Arc::new(service));
+            services.insert(name.clone(), Arc::new(service));
             self.placeholders.push(name);
         }
-        resolved
     }
 
     /// Completes `config` after the Services have been evaluated: removes the placeholder Services that
@@ -108,7 +118,7 @@ impl FeatureSteps {
             config.services.remove(name);
         }
         resolved.apply(config, context);
-        features::configure(&self.members, inputs, config);
+        features::configure(&self.feature_users, inputs, config);
     }
 }
 

@@ -73,24 +73,24 @@ pub fn cluster(bytes: &[u8]) {
         let (config, ports) = evaluate(&cluster, base.clone(), &mut Cache::default());
         assert_eq!(*cached_config, config);
         assert!(*cached_ports == ports, "{cached_ports:?} instead of {ports:?}");
-        check(&cluster, &config, &ports);
+        assert_invariants(&cluster, &config, &ports);
     }
 }
 
-/// Applies the EndpointSlices that have changed since their change counter was at `changes` to `cache`, and returns the
-/// updated ports. Returns `None` if none has changed, or if a full evaluation is needed.
+/// Applies to `cache` the EndpointSlices that have changed since their change counter was at `last_counter`, and
+/// returns the updated ports. Returns `None` if none has changed, or if a full evaluation is needed.
 fn apply_endpoint_changes(
     cluster: &Cluster,
     cache: &mut Cache,
-    changes: u64,
+    last_counter: u64,
 ) -> Option<Vec<(TransportAddr, Arc<LoadBalancer>)>> {
     let slices = &cluster.slices;
-    if slices.changes() <= changes {
+    if slices.changes() <= last_counter {
         return None;
     }
 
     let mut ports = Vec::new();
-    for name in slices.changed_since(changes)? {
+    for name in slices.changed_since(last_counter)? {
         ports.extend(cache.apply_slices(name, slices.of(name))?);
     }
     Some(ports)
@@ -120,7 +120,7 @@ fn evaluate(cluster: &Cluster, mut config: Config, cache: &mut Cache) -> (Config
 }
 
 /// Asserts the invariants of an evaluated configuration, for fuzzing.
-fn check(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
+fn assert_invariants(cluster: &Cluster, config: &Config, ports: &ServicePorts) {
     // Only existing nodes have published addresses.
     let published = link_addresses::published(&cluster.nodes, &BTreeMap::new());
     assert!(published.keys().all(|name| cluster.nodes.contains_key(name)));

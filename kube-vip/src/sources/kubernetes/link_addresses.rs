@@ -47,21 +47,22 @@ fn own_addresses(local: &Peer, links: &Links) -> Vec<IpAddr> {
 /// Addresses on additional interfaces, by node name.
 pub(super) type LinkAddresses = BTreeMap<String, Vec<IpAddr>>;
 
-/// The addresses that all nodes have published. A stopping agent removes its annotation but may leave its data plane
-/// running, so its addresses in `before` are retained.
-pub(super) fn published(nodes: &Nodes, before: &LinkAddresses) -> LinkAddresses {
+/// Returns the addresses on additional interfaces that each node's agent has published in a Node annotation. A stopping
+/// agent removes its annotation but may leave its data plane running, so its `last_known` addresses are kept.
+pub(super) fn published(nodes: &Nodes, last_known: &LinkAddresses) -> LinkAddresses {
     let mut published = LinkAddresses::new();
     for (name, node) in nodes {
         if let Some(addresses) = peer_annotation::link_addresses(node) {
             published.insert(name.clone(), addresses);
-        } else if let Some(addresses) = before.get(name) {
+        } else if let Some(addresses) = last_known.get(name) {
             published.insert(name.clone(), addresses.clone());
         }
     }
     published
 }
 
-/// The peers' published addresses that are in one of this node's subnets.
+/// Returns for each remote peer those of its `published` additional addresses that are in one of this node's subnets,
+/// and so can be reached directly.
 pub(super) fn on_link_peer_addresses(
     config: &Config,
     links: &Links,

@@ -30,7 +30,7 @@ const ANNOTATIONS: [&str; 8] = [
 #[derive(Default)]
 pub(super) struct MistakenEdits {
     /// All Services, as of the last evaluation.
-    seen: Services,
+    last_services: Services,
     /// The edited Services as they were before the mistake.
     previous: BTreeMap<Name, Arc<Service>>,
 }
@@ -45,16 +45,17 @@ impl MistakenEdits {
     /// Remembers the previous version of each served Service in which one of the [`ANNOTATIONS`] has been edited since
     /// the last call. After several edits, the oldest version is kept.
     fn record_edits(&mut self, services: &Services) {
-        for Change { key: name, old, new } in self.seen.changes(services) {
+        for Change { key: name, old, new } in self.last_services.changes(services) {
             let Some((old, new)) = old.zip(new) else { continue };
             let is_edited =
                 ANNOTATIONS.iter().any(|key| old.annotations.get(key) != new.annotations.get(key));
-            if is_edited && !new.ingress.is_empty() {
+            let is_served = !new.ingress.is_empty();
+            if is_edited && is_served {
                 self.previous.entry(name.clone()).or_insert_with(|| Arc::clone(old));
             }
         }
 
-        self.seen = services.clone();
+        self.last_services = services.clone();
     }
 
     /// Undoes the edits that have made a served Service's interface, VLAN, DHCP or node annotations unusable, so that a
@@ -67,16 +68,17 @@ impl MistakenEdits {
         self.record_edits(services);
 
         let mut warnings = Vec::new();
-        // A previous version is kept only for as long as it repairs a mistake.
+        // A Service's previous version is put back into the map only if it repairs a mistake in the current one.
         for (name, previous) in std::mem::take(&mut self.previous) {
             let Some(service) = services.get(&name) else { continue };
-            if service.uid != previous.uid {
+            let was_recreated = service.uid != previous.uid;
+            if was_recreated {
                 continue;
             }
-            let Err(mut mistake) = check(&name, service, interfaces) else { continue };
+            let Err(mut mistake) = check_annotations(&name, service, interfaces) else { continue };
 
             let reverted = with_annotations_of(&previous, service);
-            if check(&name, &reverted, interfaces).is_err() {
+            if check_annotations(&name, &reverted, interfaces).is_err() {
                 continue;
             }
 
@@ -103,26 +105,35 @@ fn with_annotations_of(previous: &Service, service: &Service) -> Service {
 }
 
 /// Fails if the Service's DHCP, node, VLAN or interface annotations are unusable on this host.
-fn check(name: &Name, service: &Service, host: &Interfaces<'_>) -> Result<(), ServiceCondition> {
+fn check_annotations(
+    name: &Name,
+    service: &Service,
+    host: &Interfaces<'_>,
+) -> Result<(), ServiceCondition> {
     network::request::dhcp(name, service)?;
-    pools::annotations::node_rule(service, &mut Vec::new())?;
+    let mut ignored_warnings = Vec::new();
+    pools::annotations::node_rule(service, &mut ignored_warnings)?;
 
     if let Some((link, vlan)) = network::request::vlan(service)? {
         interfaces::check_name(&link, host.allowed)?;
-        return check_exists(&vlan.parent, service, host.links);
+        return check_interface_exists(&vlan.parent, service, host.links);
     }
 
     let requested = service.annotations.get("serviceInterface").and_then(VipInterface::read);
     if let Some(VipInterface::Named(link)) = requested {
         interfaces::check_name(&link, host.allowed)?;
-        return check_exists(&link, service, host.links);
+        return check_interface_exists(&link, service, host.links);
     }
     Ok(())
 }
 
-/// Fails if this node lacks the `interface` that a Service requests, although it is on the subnet of one of the
-/// Service's addresses. On any other node the absence is no mistake, because other nodes may have the interface.
-fn check_exists(interface: &str, service: &Service, links: &Links) -> Result<(), ServiceCondition> {
+/// Fails if this node is on the subnet of one of a Service's addresses, but lacks the `interface` that the Service
+/// requests. On a node outside that subnet the absence is no mistake, because other nodes may have the interface.
+fn check_interface_exists(
+    interface: &str,
+    service: &Service,
+    links: &Links,
+) -> Result<(), ServiceCondition> {
     if links.contains_key(interface) || primary_name(interface, links).is_some() {
         return Ok(());
     }

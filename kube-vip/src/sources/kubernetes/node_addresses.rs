@@ -64,67 +64,74 @@ impl Corrector {
     /// Replaces each address in `nodes` that is really a Service's VIP with the node's own address. `services` is
     /// `None` until they have been listed.
     fn correct(&mut self, nodes: &mut Nodes, services: Option<&Services>) {
-        let replaced_before = std::mem::take(&mut self.replaced);
+        let earlier_replacements = std::mem::take(&mut self.replaced);
         for (name, node) in nodes {
             for (index, reported) in node.addresses.clone().into_iter().enumerate() {
-                let key = (name.clone(), reported);
                 // An earlier replacement stays, because a kubelet may report a VIP for longer than its Service exists.
-                if let Some(own) = replaced_before.get(&key) {
-                    node.addresses[index] = *own;
-                    self.replaced.insert(key, *own);
+                let key = (name.clone(), reported);
+                if let Some(&own_address) = earlier_replacements.get(&key) {
+                    node.addresses[index] = own_address;
+                    self.replaced.insert(key, own_address);
                     continue;
                 }
 
-                let Some(own) = self.other_address(name, node, reported) else { continue };
-                // Until the Services are known, the replacement is provisional.
-                if let Some(services) = services {
-                    if !is_service_address(services, reported) {
-                        continue;
+                let Some(own_address) = self.conflicting_agent_address(name, node, reported) else {
+                    continue;
+                };
+                match services {
+                    // Until the Services are known, `reported` may be a VIP. It is replaced only provisionally.
+                    None => node.addresses[index] = own_address,
+                    Some(services) if is_service_address(services, reported) => {
+                        warn!(
+                            "the kubelet of {name} reports a Service's address, {reported}, as its \
+                             InternalIP; restart it with --node-ip {own_address}"
+                        );
+                        self.replaced.insert(key, own_address);
+                        node.addresses[index] = own_address;
                     }
-                    warn!(
-                        "the kubelet of {name} reports a Service's address, {reported}, as its \
-                         InternalIP; restart it with --node-ip {own}"
-                    );
-                    self.replaced.insert(key, own);
+                    Some(_) => {}
                 }
-                node.addresses[index] = own;
             }
         }
     }
 
-    /// Returns the address that the node's agent says it has, in the IP version of `reported`, which is the kubelet's
-    /// claim. Returns `None` if the two agree, or the agent's address is unknown.
-    fn other_address(&self, name: &str, node: &Node, reported: IpAddr) -> Option<IpAddr> {
-        let mut known = peer_annotation::node_addresses(node);
-        if known.is_empty() && name == self.local.name {
-            known = self.local.addresses_instead_of(reported);
+    /// Compares the address that a node's kubelet has `reported` with those that the node's agent knows as its own.
+    /// Returns the agent's address of the same IP version if the two disagree, and `None` if they agree or it has none.
+    fn conflicting_agent_address(
+        &self,
+        name: &str,
+        node: &Node,
+        reported: IpAddr,
+    ) -> Option<IpAddr> {
+        // Agents publish their addresses in an annotation. If this agent has not done so yet, its interfaces tell.
+        let mut agent_addresses = peer_annotation::node_addresses(node);
+        if agent_addresses.is_empty() && name == self.local.name {
+            agent_addresses = self.local.replacements_for(reported);
         }
 
-        if known.contains(&reported) {
+        if agent_addresses.contains(&reported) {
             return None;
         }
-        known.into_iter().find(|address| address.is_ipv4() == reported.is_ipv4())
+        agent_addresses.into_iter().find(|address| address.is_ipv4() == reported.is_ipv4())
     }
 }
 
 impl LocalNode {
-    /// Returns the uplink's addresses as replacements for the address that the kubelet has `reported`, or nothing if
-    /// this host still has that address. It may have been a VIP, which a stopping agent has handed over to another
-    /// node.
-    fn addresses_instead_of(&self, reported: IpAddr) -> Vec<IpAddr> {
+    /// Returns the addresses that could replace the one that the kubelet has `reported` for this node: those of the
+    /// uplink that have a subnet. Returns none if this host really has the reported address.
+    ///
+    /// The host may lack that address because it was a VIP, which a stopping agent has handed over to another node.
+    fn replacements_for(&self, reported: IpAddr) -> Vec<IpAddr> {
         let links = self.links.borrow();
-        let mut all = links.values().flat_map(|link| &link.addresses);
-        if all.any(|address| address.addr() == reported) {
+        let is_assigned =
+            links.values().flat_map(|link| &link.addresses).any(|net| net.addr() == reported);
+        if is_assigned {
             return Vec::new();
         }
 
         let Some(uplink) = links.get(&self.interface) else { return Vec::new() };
-        uplink
-            .addresses
-            .iter()
-            .filter(|address| is_network(address))
-            .map(ipnet::IpNet::addr)
-            .collect()
+        let with_subnet = uplink.addresses.iter().filter(|net| is_network(net));
+        with_subnet.map(ipnet::IpNet::addr).collect()
     }
 }
 

@@ -37,9 +37,10 @@ pub(super) fn follow(mut links: watch::Receiver<Links>) -> watch::Receiver<Links
 fn without_vips(links: &Links, at_startup: &HostPrefixes) -> Links {
     let mut links = links.clone();
     for (name, link) in &mut links {
-        let own = at_startup.get(name);
+        let initial_addresses = at_startup.get(name);
         link.addresses.retain(|address| {
-            !is_host_prefix(address) || own.is_some_and(|own| own.contains(address))
+            !is_host_prefix(address)
+                || initial_addresses.is_some_and(|initial| initial.contains(address))
         });
         link.addresses.shrink_to_fit();
 

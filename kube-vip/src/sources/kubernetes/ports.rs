@@ -88,6 +88,7 @@ pub(super) fn unusable_endpoints(
     // on each node.
     let has_placeholder =
         service.selector.is_empty() && slices.iter().any(|slice| slice.lacks_service_ports());
+    // `Omission::Room` means that a slice was dropped because it is over quota.
     let cause = if has_placeholder {
         "its endpoints have none of its port names"
     } else if slices.iter().any(|slice| slice.lacks == Some(Omission::Room)) {
@@ -112,7 +113,8 @@ pub(super) fn protocol(port: &Port) -> Result<Protocol, ServiceCondition> {
     }
 }
 
-/// Builds the load balancer for one Service port on `vips`.
+/// Builds the load balancer for one port of a Service on the addresses `vips`, with backends from the Service's
+/// EndpointSlices. `source_ranges` restricts the clients, if it is set.
 pub(super) fn balancer(
     (name, service): (&Name, &Service),
     (port, protocol): (&Port, Protocol),
@@ -156,7 +158,8 @@ fn remaps_sctp(protocol: Protocol, port: u16, backends: &[Backend]) -> bool {
     protocol == Protocol::Sctp && backends.iter().any(|backend| backend.port != port)
 }
 
-/// The warning for a port that kube-vip cannot balance.
+/// Returns a warning if kube-vip must leave this load balancer's port to kube-proxy. That is so for SCTP with a target
+/// port that differs from the port.
 pub(super) fn unsupported(balancer: &LoadBalancer) -> Option<ServiceCondition> {
     let LoadBalancer { protocol, port, backends, .. } = balancer;
     if !remaps_sctp(*protocol, *port, backends) {
@@ -178,40 +181,47 @@ pub(super) fn backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
         return serving;
     }
 
-    let mut lists = Vec::new();
+    let mut backend_lists = Vec::new();
     for unready in slices.iter().filter_map(|slice| slice.unready(port)) {
-        // A slice has only one address family, so its first backend stands for all.
-        let is_family_served =
-            serving.iter().any(|backend| backend.address.is_ipv4() == unready[0].address.is_ipv4());
-        if !is_family_served {
-            lists.push(unready);
+        if !has_family_of_slice(&serving, &unready) {
+            backend_lists.push(unready);
         }
     }
-    if lists.is_empty() {
+    if backend_lists.is_empty() {
         return serving;
     }
 
-    lists.push(serving);
-    merged(&lists)
+    backend_lists.push(serving);
+    merged(&backend_lists)
+}
+
+/// Whether one of `backends` has the address family of `slice_backends`, which all come from one EndpointSlice. A slice
+/// has only one family, so its first backend stands for all.
+fn has_family_of_slice(backends: &[Backend], slice_backends: &[Backend]) -> bool {
+    backends.iter().any(|backend| backend.address.is_ipv4() == slice_backends[0].address.is_ipv4())
 }
 
 /// Returns the ready and terminating endpoints of a port as backends. As in kube-proxy, terminating ones keep their
 /// connections, but have weight 0 unless their address family has no ready endpoint.
 fn serving_backends(port: &Port, slices: &[Arc<Slice>]) -> Arc<[Backend]> {
-    let served: Vec<Arc<[Backend]>> = slices.iter().filter_map(|slice| slice.of(port)).collect();
-    let all = match &served[..] {
+    let by_slice: Vec<Arc<[Backend]>> = slices.iter().filter_map(|slice| slice.of(port)).collect();
+    let backends = match &by_slice[..] {
         [only] => Arc::clone(only),
-        _ => merged(&served),
+        _ => merged(&by_slice),
     };
 
-    let ready = ReadyFamilies::new(&all);
     // Usually no weight changes, and the list can stay shared.
-    if all.iter().all(|backend| ready.takes_connections(backend) == is_ready(backend)) {
-        return all;
+    let families = ReadyFamilies::new(&backends);
+    if backends.iter().all(|backend| families.takes_connections(backend) == is_ready(backend)) {
+        return backends;
     }
 
-    all.iter()
-        .map(|backend| Backend { weight: ready.takes_connections(backend).into(), ..*backend })
+    backends
+        .iter()
+        .map(|backend| {
+            let weight = if families.takes_connections(backend) { 1 } else { 0 };
+            Backend { weight, ..*backend }
+        })
         .collect()
 }
 
@@ -240,15 +250,15 @@ impl ReadyFamilies {
 }
 
 /// Merges the backends of several slices. An endpoint may briefly be in two; the ready entry wins.
-fn merged(served: &[Arc<[Backend]>]) -> Arc<[Backend]> {
-    let mut all = BTreeMap::new();
-    for backend in served.iter().flat_map(|backends| backends.iter()) {
-        let known = all.entry((backend.address, backend.port)).or_insert(*backend);
+fn merged(by_slice: &[Arc<[Backend]>]) -> Arc<[Backend]> {
+    let mut by_address = BTreeMap::new();
+    for backend in by_slice.iter().flat_map(|backends| backends.iter()) {
+        let known = by_address.entry((backend.address, backend.port)).or_insert(*backend);
         if is_ready(backend) {
             *known = *backend;
         }
     }
-    all.into_values().collect()
+    by_address.into_values().collect()
 }
 
 #[cfg(test)]

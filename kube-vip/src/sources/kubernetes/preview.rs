@@ -41,9 +41,11 @@ pub(crate) async fn preview_admission(
     let mut admitted = Admitted::default();
     let Some(rules) = &manager.services else { return admitted };
 
-    let claims = Claims::start(server, manager, None);
+    let node_watch = None;
+    let claims = Claims::start(server, manager, node_watch);
     let mut cluster = claims.cluster_state();
     let _ = timeout(LIST_TIMEOUT, cluster.wait_for(|state| state.is_synced)).await;
+
     admitted.reserved.extend(cluster.borrow().control_planes.keys());
     admitted.reserved.extend(server.server().as_deref().and_then(server_address));
     admitted.reserved.extend(nodes.values().flat_map(|node| &node.addresses));
@@ -63,7 +65,10 @@ pub(crate) async fn preview_admission(
         pools: Some(Pools { policy, manager, rules, links, namespace, lacks_network: false }),
     };
 
-    for service in claims.admit(services, &Slices::default(), &inputs, None).refused {
+    // Endpoints play no part in a refusal.
+    let no_slices = Slices::default();
+    let only_addresses = None;
+    for service in claims.admit(services, &no_slices, &inputs, only_addresses).refused {
         // A condition that `waits` is only temporary.
         if let Some(refusal) = service.troubles.into_iter().find(|condition| !condition.waits) {
             admitted.refusals.insert(service.name, refusal.text);
@@ -72,7 +77,8 @@ pub(crate) async fn preview_admission(
     admitted
 }
 
-/// The configuration that the agent would start with, before it has contacted the API server.
+/// Builds the configuration that the agent would start with on a host with these `links`, before it has contacted the
+/// API server. It has the control plane's VIPs, but no Nodes or Services.
 pub(crate) async fn preview(manager: &Manager, links: &Links) -> anyhow::Result<Config> {
     let uplinks = uplink::find(manager, links).await?;
     let vips = manager.control_plane.as_ref().map_or(&[][..], |plane| &plane.vips);

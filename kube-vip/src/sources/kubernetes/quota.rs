@@ -36,7 +36,7 @@ fn is_name(word: &str) -> bool {
     word.parse::<IpAddr>().is_err() && looks_like_a_name(word)
 }
 
-/// The warning for a `loadbalancerIPs` annotation that exceeds the quota.
+/// Returns a warning if a Service's `loadbalancerIPs` annotation has more entries or DNS names than are used.
 pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
     // Fast path: a short list is within both limits.
     let is_short = entries(service).nth(MAX_NAMES_PER_SERVICE).is_none();
@@ -44,18 +44,18 @@ pub(super) fn excess(service: &Service) -> Option<ServiceCondition> {
         return None;
     }
 
-    let requests = entries(service).count();
-    let names = entries(service).filter(|word| is_name(word)).count();
-    let which = if requests > MAX_ENTRIES {
-        format!("{MAX_ENTRIES} of {requests} addresses and names")
-    } else if names > MAX_NAMES_PER_SERVICE {
-        format!("{MAX_NAMES_PER_SERVICE} of {names} DNS names")
+    let entry_count = entries(service).count();
+    let name_count = entries(service).filter(|word| is_name(word)).count();
+    let used = if entry_count > MAX_ENTRIES {
+        format!("{MAX_ENTRIES} of {entry_count} addresses and names")
+    } else if name_count > MAX_NAMES_PER_SERVICE {
+        format!("{MAX_NAMES_PER_SERVICE} of {name_count} DNS names")
     } else {
         return None;
     };
 
     let why = format!(
-        "only the first {which} in the annotation kube-vip.io/loadbalancerIPs are used; move \
+        "only the first {used} in the annotation kube-vip.io/loadbalancerIPs are used; move \
          the rest to other Services"
     );
     Some(ServiceCondition::new("TooMany", why))

@@ -9,16 +9,17 @@ use base64::engine::general_purpose::STANDARD;
 use kube_vip_kubernetes::own_node::OwnNode;
 
 use crate::config::{Password, Peer, Peering, Router, RouterAddress, Speaker};
-use crate::settings::{Bgp, router_address, system};
+use crate::settings::{Bgp, router_address, system as parse_as_number};
 use crate::sources::links::Links;
 use crate::text::{quote, words};
 
-/// Returns this node's BGP sessions: with the routers in its Node's annotations, in `secret`, and in the settings. If a
-/// router occurs twice, the first wins. Also returns a notice if an annotation is missing or invalid.
+/// Returns this node's BGP sessions: with the routers in its Node's annotations, and with those from the Secret and the
+/// settings whose node selector matches. If a router occurs twice, the first wins. Also returns a notice if an
+/// annotation is missing or invalid.
 pub(super) fn peerings(
     bgp: &Bgp,
     speaker: &Speaker,
-    secret: &[Router],
+    secret_routers: &[Router],
     node: Option<&OwnNode>,
 ) -> (Vec<Peering>, Option<String>) {
     let mut peerings = Vec::new();
@@ -34,7 +35,7 @@ pub(super) fn peerings(
         }
     }
 
-    for router in secret.iter().chain(&bgp.routers) {
+    for router in secret_routers.iter().chain(&bgp.routers) {
         if selects_node(router, node) {
             add_if_new(&mut peerings, Peering { speaker: speaker.clone(), router: router.clone() });
         }
@@ -54,7 +55,8 @@ pub(super) fn add_if_new(peerings: &mut Vec<Peering>, new: Peering) {
     }
 }
 
-/// The configured speaker with its router ID filled in.
+/// Returns this node's local BGP settings with the router ID filled in. That is the configured one, or else the IPv4
+/// address of `bgp_routerinterface`, or else a default derived from this node.
 ///
 /// # Errors
 /// `bgp_routerinterface` has no IPv4 address.
@@ -77,7 +79,8 @@ fn interface_router_id(name: &str, links: &Links) -> Option<Ipv4Addr> {
     link.addresses.iter().find_map(|address| as_router_id(address.addr()))
 }
 
-/// An IPv4 address of this node, else a hash of its name (allowed by RFC 6286).
+/// Chooses a BGP router ID for the `local` node: the `source` address of its sessions or one of its own, if that is
+/// IPv4. Otherwise the ID is a hash of the node's name, which RFC 6286 allows.
 pub(super) fn default_router_id(source: Option<IpAddr>, local: &Peer) -> Ipv4Addr {
     for address in source.iter().chain(&local.addresses) {
         if let Some(id) = as_router_id(*address) {
@@ -107,12 +110,13 @@ struct Annotations<'a> {
 
 impl Annotations<'_> {
     /// Builds the BGP sessions that the Node's annotations describe. Each `peer-ip` annotation starts a group of
-    /// annotations with a common prefix. `usual` supplies the local settings that a group does not override.
-    fn peerings(&self, bgp: &Bgp, usual: &Speaker) -> Result<Vec<Peering>, String> {
+    /// annotations with a common prefix. `default_speaker` supplies the local settings that a group does not override.
+    fn peerings(&self, bgp: &Bgp, default_speaker: &Speaker) -> Result<Vec<Peering>, String> {
         let mut peerings = Vec::new();
         for group in self.all.keys().filter_map(|key| self.group_of(key)) {
-            let speaker = self.speaker(group, usual)?;
+            let speaker = self.speaker(group, default_speaker)?;
             for router in self.routers(group)? {
+                // Apply the default next hop for routes whose IP version differs from the session's.
                 let router = bgp.other_family.apply(router);
                 peerings.push(Peering { speaker: speaker.clone(), router });
             }
@@ -134,21 +138,26 @@ impl Annotations<'_> {
         is_valid.then_some(group)
     }
 
-    /// Returns the local BGP settings for one `group` of Node annotations: `usual`, with the annotated AS number and
-    /// source address. An IPv4 source address is also the router ID.
-    fn speaker(&self, group: &str, usual: &Speaker) -> Result<Speaker, String> {
+    /// Returns the local BGP settings for one `group` of Node annotations: `default_speaker`, with the annotated AS
+    /// number and source address. An IPv4 source address is also the router ID.
+    fn speaker(&self, group: &str, default_speaker: &Speaker) -> Result<Speaker, String> {
         let source = self.read(group, "src-ip", router_address)?;
+        let router_id = match source {
+            Some(IpAddr::V4(address)) => address,
+            _ => default_speaker.router_id,
+        };
+
         Ok(Speaker {
-            local_as: self.required(group, "node-asn", system)?,
-            router_id: if let Some(IpAddr::V4(id)) = source { id } else { usual.router_id },
-            source_address: source.or(usual.source_address),
-            ..usual.clone()
+            local_as: self.required(group, "node-asn", parse_as_number)?,
+            router_id,
+            source_address: source.or(default_speaker.source_address),
+            ..default_speaker.clone()
         })
     }
 
     /// Builds a BGP router for each address in the `peer-ip` annotation of one `group` of Node annotations.
     fn routers(&self, group: &str) -> Result<Vec<Router>, String> {
-        let remote_as = self.required(group, "peer-asn", system)?;
+        let remote_as = self.required(group, "peer-asn", parse_as_number)?;
         let password = self.read(group, "bgp-pass", parse_password)?.flatten();
         let is_multihop = self.read(group, "peer-multi-hop", parse_boolean)?.unwrap_or(false);
         let addresses = self.required(group, "peer-ip", parse_addresses)?;

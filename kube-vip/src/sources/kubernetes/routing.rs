@@ -34,26 +34,28 @@ pub(super) struct SecretRouters {
     last: Mutex<Vec<Router>>,
 }
 
-/// Adds the BGP sessions and routing table settings to `config`, if this agent announces any routes. `device` is
-/// `vip_interface` if that only holds addresses, as `lo` does.
+/// Adds the settings for announcing VIPs by routes to `config`: the BGP sessions, the kernel routing table, and the
+/// source ports for NAT. If the agent announces no routes, this only records whether it may mix ARP and BGP.
+///
+/// `address_device` is `vip_interface`, if that is a device such as `lo` which holds addresses but carries no traffic.
 ///
 /// # Errors
 /// `bgp_routerinterface` has no IPv4 address.
 pub(super) fn add(
     config: &mut Config,
     manager: &Manager,
-    device: Option<&String>,
+    address_device: Option<&String>,
     snapshot: &Snapshot<'_>,
     links: &Links,
     secret: &SecretRouters,
 ) -> Result<(), ConfigError> {
-    // In ARP mode, some addresses may be announced by routes all the same.
-    Arc::make_mut(&mut config.features).is_mixed = manager.mode == Mode::Arp && may_route(manager);
+    // Even in ARP mode, the addresses of some pools may be announced by BGP.
+    let may_mix_arp_and_bgp = manager.mode == Mode::Arp && may_route(manager);
+    Arc::make_mut(&mut config.features).is_mixed = may_mix_arp_and_bgp;
 
-    let has_routes = manager.mode.is_routed()
-        || manager.bgp.is_some()
-        || !snapshot.policy.definitions.peers.is_empty();
-    if !has_routes {
+    let has_metallb_peers = !snapshot.policy.definitions.peers.is_empty();
+    let announces_routes = manager.mode.is_routed() || manager.bgp.is_some() || has_metallb_peers;
+    if !announces_routes {
         return Ok(());
     }
 
@@ -66,21 +68,26 @@ pub(super) fn add(
         routers::add_if_new(&mut peerings, peering);
     }
 
+    let table = manager
+        .table
+        .clone()
+        .map(|table| RoutingTable { device: address_device.cloned(), ..table });
     config.routing = Some(Routing {
         peerings,
-        table: manager.table.clone().map(|table| RoutingTable { device: device.cloned(), ..table }),
+        table,
         drained: read_drain_annotation(snapshot, &mut config.notices),
         awaits_hosts: snapshot.awaits_nodes,
         global_scope: manager.global_scope,
     });
 
-    // The ranges differ because a node often runs one agent for the control plane and one for Services.
+    // A node often runs one agent for the control plane and one for Services, whose NAT ports must not overlap.
     config.nat_ports =
         Some(if manager.services.is_some() { SERVICES_PORTS } else { CONTROL_PLANE_PORTS });
     Ok(())
 }
 
-/// The sessions with the routers of the settings, the Secret and this Node. Problems become notices in `config`.
+/// Returns the BGP sessions with the routers in kube-vip's settings, in the Secret, and in this Node's annotations. An
+/// invalid Secret or annotation only adds a notice to `config`, but a missing router ID is an error.
 fn configured_peerings(
     config: &mut Config,
     bgp: &Bgp,
@@ -99,7 +106,8 @@ fn configured_peerings(
     Ok(peerings)
 }
 
-/// Whether this node is drained. An invalid value counts as false, and adds a notice.
+/// Whether this Node's annotation `kube-vip.io/drain` tells it to withdraw its routes. An invalid value counts as
+/// false, and adds a notice.
 fn read_drain_annotation(snapshot: &Snapshot<'_>, notices: &mut Vec<String>) -> bool {
     let Some(node) = snapshot.own_node else { return false };
     let Some(text) = node.annotations.get(DRAIN) else { return false };
@@ -120,8 +128,8 @@ pub(super) fn may_route(manager: &Manager) -> bool {
 }
 
 impl SecretRouters {
-    /// Returns the routers in the Secret. If that is invalid, adds a notice and returns the last
-    /// valid ones.
+    /// Parses the BGP routers in the Secret, remembers them and returns them. If the Secret is invalid, adds a notice
+    /// and returns the last valid routers instead.
     fn refresh(
         &self,
         bgp: &Bgp,
@@ -157,31 +165,38 @@ fn parse_secret(secret: Option<&Values>, bgp: &Bgp) -> Result<Vec<Router>, Vec<S
     settings::routers(&text, bgp.other_family)
 }
 
-/// The device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which defaults to
-/// `lo` in routed modes.
-pub(super) fn control_plane_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
+/// Returns the device that control-plane VIPs are assigned to. As in Go kube-vip, this is `vip_interface`, which in
+/// routed modes defaults to `lo` unless `manager.attaches` asks for the uplink.
+///
+/// `address_device` is `vip_interface`, if that is a device such as `lo` which carries no traffic.
+pub(super) fn control_plane_vip_device(
+    manager: &Manager,
+    address_device: Option<&String>,
+) -> Holding {
     if !manager.mode.is_routed() {
         return Holding::Interface;
     }
 
-    match device {
+    match address_device {
         Some(name) => Holding::Device(name.into()),
         None if manager.interface.is_some() || manager.attaches => Holding::Interface,
         None => Holding::Device("lo".into()),
     }
 }
 
-/// The device that routed Service VIPs are assigned to. As in Go kube-vip, they are not assigned by default, since
-/// that would expose the node's own ports on each of them.
-pub(super) fn service_vip_device(manager: &Manager, device: Option<&String>) -> Holding {
+/// Returns the device that routed Service VIPs are assigned to. As in Go kube-vip, they are not assigned unless
+/// `manager.attaches` asks for it, since that would expose the node's own ports on each of them.
+///
+/// `address_device` is `vip_interface`, if that is a device such as `lo` which carries no traffic.
+pub(super) fn service_vip_device(manager: &Manager, address_device: Option<&String>) -> Holding {
     if may_route(manager) && !manager.attaches {
         return Holding::Nowhere;
     }
 
-    let has_interface =
+    let has_services_interface =
         manager.services.as_ref().is_some_and(|services| services.interface.is_some());
-    match device {
-        Some(name) if !has_interface => Holding::Device(name.into()),
+    match address_device {
+        Some(name) if !has_services_interface => Holding::Device(name.into()),
         _ => Holding::Interface,
     }
 }

@@ -41,42 +41,44 @@ pub(super) async fn find(manager: &Manager, links: &Links) -> anyhow::Result<Upl
     }
 
     // In routed modes, `vip_interface` may name a device such as `lo` that only holds the addresses.
-    let named = match manager.interface {
-        Some(_) => Some(interface(manager, links).await?),
+    let configured = match manager.interface {
+        Some(_) => Some(configured_or_default_interface(manager, links).await?),
         None => None,
     };
-    let index = default_route::interface().await?;
-    let default_route = find_ethernet(links, |_, link| Some(link.index) == index);
+    let default_route_index = default_route::interface().await?;
+    let default_route = find_ethernet(links, |_, link| Some(link.index) == default_route_index);
 
-    let first = routed_interface(manager, links, named.as_ref(), default_route).context(
+    let first = routed_interface(manager, links, configured.as_ref(), default_route).context(
         "vip_interface: found no Ethernet interface that reaches a router; set it explicitly",
     )?;
     Ok(Uplinks {
         first: first.clone(),
-        device: named.filter(|name| name != first),
+        device: configured.filter(|name| name != first),
         default_route: default_route.cloned(),
     })
 }
 
-/// The first uplink in routed modes. The order of preference is `named` (`vip_interface`), the BGP
-/// source interface, the default route's, one that reaches a router, and any with a subnet.
+/// Chooses the main uplink when VIPs are announced by routes. Among the Ethernet interfaces, the order of preference is
+/// the `configured` one (`vip_interface`), the BGP source interface, the default route's, one that is connected to a
+/// BGP router, and any with a subnet.
 fn routed_interface<'a>(
     manager: &Manager,
     links: &'a Links,
-    named: Option<&String>,
+    configured: Option<&String>,
     default_route: Option<&'a String>,
 ) -> Option<&'a String> {
     let bgp = manager.bgp.as_ref();
     let source = bgp.and_then(|bgp| bgp.speaker.source_interface.as_ref());
-    for candidate in [named, source, default_route] {
+    for candidate in [configured, source, default_route] {
         if let Some(name) = find_ethernet(links, |name, _| Some(name) == candidate) {
             return Some(name);
         }
     }
 
     let routers = bgp.map(|bgp| &bgp.routers[..]).unwrap_or_default();
-    let towards_router =
-        find_ethernet(links, |name, link| routers.iter().any(|router| reaches(name, link, router)));
+    let towards_router = find_ethernet(links, |name, link| {
+        routers.iter().any(|router| is_connected_to(name, link, router))
+    });
     towards_router.or_else(|| find_ethernet(links, |_, link| link.addresses.iter().any(is_network)))
 }
 
@@ -104,7 +106,7 @@ fn has_peering(config: &Config, name: &str, link: &Link) -> bool {
 
     routing.peerings.iter().any(|peering| {
         let is_source = peering.speaker.source_interface.as_deref() == Some(name);
-        is_source || reaches(name, link, &peering.router)
+        is_source || is_connected_to(name, link, &peering.router)
     })
 }
 
@@ -118,7 +120,7 @@ pub(super) fn carries_traffic(link: &Link) -> bool {
 }
 
 /// Whether a BGP `router` is directly connected to the interface `name`: in one of its subnets, or unnumbered on it.
-fn reaches(name: &str, link: &Link, router: &Router) -> bool {
+fn is_connected_to(name: &str, link: &Link, router: &Router) -> bool {
     match &router.address {
         RouterAddress::Numbered(address) => {
             link.addresses.iter().any(|net| is_network(net) && net.contains(address))
@@ -132,26 +134,28 @@ pub(super) fn is_local_device(name: &str, links: &Links) -> bool {
     links.get(name).is_some_and(|link| link.index == LOOPBACK || link.kind == "dummy")
 }
 
-/// The interface on which to answer ARP. Go kube-vip accepts `lo`, since Linux answers for its addresses on every
-/// link; it is replaced by the interface in the control-plane VIP's subnet, or else the default route's.
+/// Returns the interface on which to answer ARP: `vip_interface`, or else the default route's.
+///
+/// Go kube-vip also accepts `lo` or a dummy, since Linux answers for their addresses on every link. Such a device is
+/// replaced by the Ethernet interface in the control-plane VIP's subnet, or else by the default route's.
 async fn arp_interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
-    let named = interface(manager, links).await?;
-    if !is_local_device(&named, links) {
-        return Ok(named);
+    let requested = configured_or_default_interface(manager, links).await?;
+    if !is_local_device(&requested, links) {
+        return Ok(requested);
     }
 
-    let index = default_route::interface().await?;
+    let default_route_index = default_route::interface().await?;
     let name = find_ethernet(links, |_, link| has_vip_subnet(manager, link))
-        .or_else(|| find_ethernet(links, |_, link| Some(link.index) == index))
+        .or_else(|| find_ethernet(links, |_, link| Some(link.index) == default_route_index))
         .with_context(|| {
             format!(
-                "vip_interface: {named} is a loopback or dummy interface, and no Ethernet \
+                "vip_interface: {requested} is a loopback or dummy interface, and no Ethernet \
                  interface has the VIP's subnet or the default route; set it to the interface \
                  that faces the clients"
             )
         })?;
 
-    warn!("vip_interface: {named} is a loopback or dummy interface; using {name} for VIPs");
+    warn!("vip_interface: {requested} is a loopback or dummy interface; using {name} for VIPs");
     Ok(name.clone())
 }
 
@@ -162,8 +166,12 @@ fn has_vip_subnet(manager: &Manager, link: &Link) -> bool {
     subnets.any(|subnet| plane.vips.iter().any(|vip| subnet.contains(vip)))
 }
 
-/// The interface that the settings name, else the default route's.
-async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
+/// Returns the primary name of the interface that `vip_interface` names, or else the default route's interface. Fails
+/// if there is no such interface.
+async fn configured_or_default_interface(
+    manager: &Manager,
+    links: &Links,
+) -> anyhow::Result<String> {
     if let Some(name) = &manager.interface {
         let name = preflight::primary_name(name, links).unwrap_or(name);
         ensure!(
@@ -174,8 +182,8 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
         return Ok(name.clone());
     }
 
-    let index = default_route::interface().await?;
-    let found = links.iter().find(|(_, link)| Some(link.index) == index);
+    let default_route_index = default_route::interface().await?;
+    let found = links.iter().find(|(_, link)| Some(link.index) == default_route_index);
     let (name, _) = found.with_context(|| {
         let names: Vec<_> = links.keys().map(String::as_str).collect();
         let names = names.join(", ");
@@ -186,8 +194,8 @@ async fn interface(manager: &Manager, links: &Links) -> anyhow::Result<String> {
     Ok(name.clone())
 }
 
-/// Waits until the interface has an address in the family of each control-plane VIP. At boot the agent may start
-/// before the network is configured.
+/// Waits up to [`ADDRESS_TIMEOUT`] until `interface` has an address in the IP version of each control-plane VIP. At
+/// boot the agent may start before the network is configured.
 pub(super) async fn wait_for_addresses(
     manager: &Manager,
     interface: &str,

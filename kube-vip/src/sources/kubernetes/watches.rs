@@ -7,7 +7,7 @@ use std::time::Duration;
 use kube_vip_kubernetes::client::{Access, own_namespace};
 use kube_vip_kubernetes::nodes::{self, NodeFilter, Nodes};
 use kube_vip_kubernetes::own_node::{self, OwnNode};
-use kube_vip_kubernetes::pools::policy::{Policy, PolicyWatch};
+use kube_vip_kubernetes::pools::policy::{Policy, PolicyWatch, Sources};
 use kube_vip_kubernetes::saved::STARTUP_TIMEOUT;
 use kube_vip_kubernetes::secrets::{self, Values};
 use kube_vip_kubernetes::services::{self, Name, Services, Slices};
@@ -55,13 +55,13 @@ pub(super) struct ClusterWatches {
     /// Services wait for the first policy, which may limit how they are announced.
     needs_policy: bool,
     /// The Services that have been searched for node selectors.
-    scanned: Services,
+    scanned_for_selectors: Services,
     /// The Services and the slice change counter at the last snapshot.
-    seen: Option<(Services, u64)>,
+    last_snapshot: Option<(Services, u64)>,
     names: watch::Receiver<Names>,
     wanted: watch::Sender<Wanted>,
     /// Whether this agent starts without lists: it has no Services, or a VIP on which the API server may depend.
-    starts_without_lists: bool,
+    may_start_without_lists: bool,
 }
 
 /// The current state of all watches.
@@ -180,20 +180,10 @@ impl ClusterWatches {
             .map(|rules| pools::sources(rules, server.installation()))
             .unwrap_or_default();
 
-        let mut services = None;
-        let mut slices = None;
-        if let Some(rules) = &manager.services {
-            let namespace = rules.namespace.as_deref();
-            // With MetalLB's pools, `spec.loadBalancerIP` is only a request to the allocator.
-            let reads_spec_address = pool_sources.metallb.is_none();
-            let receiver = services::follow_with(server.clone(), namespace, reads_spec_address);
-            slices = Some(services::follow_slices(server.clone(), namespace, receiver.clone()));
-            services = Some(receiver);
-        }
+        let (listed_services, slices) = follow_services(server, manager, &pool_sources);
 
-        // The other stages read the Services with those of other load balancers marked, and the
-        // Nodes with their addresses corrected.
-        let listed_services = services.clone();
+        // Later stages read a version of the Services in which those of other load balancers are marked.
+        let mut services = listed_services.clone();
         let (taken_sender, taken_leases) = watch::channel(TakenLeases::default());
         if let Some(identity) = identity
             && let Some(listed) = listed_services.clone()
@@ -203,12 +193,14 @@ impl ClusterWatches {
             services = Some(balancers::follow(server, identity, inputs, taken_sender));
         }
 
+        // They also read a version of the Nodes in which no Service's VIP is mistaken for a node's address.
         let nodes = match (reported_nodes.clone(), &listed_services) {
             (Some(nodes), Some(services)) => {
                 Some(node_addresses::follow(nodes, services.clone(), local))
             }
             (nodes, _) => nodes,
         };
+
         let secret = follow_bgp_secret(server, manager);
         let own_node = follow_own_node(server, manager);
         let (wanted, to_resolve) = watch::channel(Wanted::new());
@@ -224,11 +216,11 @@ impl ClusterWatches {
             secret,
             needs_policy: pool_sources.config_map.is_some(),
             pools: PolicyWatch::start(server.clone(), pool_sources),
-            scanned: Services::new(),
-            seen: None,
+            scanned_for_selectors: Services::new(),
+            last_snapshot: None,
             names: dns::follow(dns_mode(manager), to_resolve),
             wanted,
-            starts_without_lists: manager.control_plane.is_some() || manager.services.is_none(),
+            may_start_without_lists: manager.control_plane.is_some() || manager.services.is_none(),
         }
     }
 
@@ -268,21 +260,16 @@ impl ClusterWatches {
             return;
         }
 
-        let mut is_listed = timeout(STARTUP_TIMEOUT, self.all_listed()).await.is_ok();
-        // An API server that does answer gets more time, because a large cluster is slow to list.
-        if !is_listed && !self.starts_without_lists && server.requests().has_succeeded() {
-            is_listed = timeout(SLOW_LIST_TIMEOUT, self.all_listed()).await.is_ok();
-        }
-
+        let is_listed = self.wait_for_lists_with_timeout(server).await;
         if !is_listed {
             let is_restored = server.saved().restore().await;
-            if is_restored && (self.starts_without_lists || self.has_services()) {
+            if is_restored && (self.may_start_without_lists || self.has_listed_services()) {
                 self.wait_for_restored_state(server).await;
                 return;
             }
-            if !self.starts_without_lists {
+            if !self.may_start_without_lists {
                 warn!("waiting for the API server; any existing data plane keeps serving");
-                self.all_listed().await;
+                self.wait_until_all_listed().await;
             }
         }
 
@@ -293,10 +280,23 @@ impl ClusterWatches {
         }
     }
 
+    /// Waits a limited time for the API server to list the watched objects, and returns whether it has.
+    async fn wait_for_lists_with_timeout(&mut self, server: &Access) -> bool {
+        if timeout(STARTUP_TIMEOUT, self.wait_until_all_listed()).await.is_ok() {
+            return true;
+        }
+
+        // If the agent needs the lists, an API server that does answer gets more time: a large cluster is slow to list.
+        if self.may_start_without_lists || !server.requests().has_succeeded() {
+            return false;
+        }
+        timeout(SLOW_LIST_TIMEOUT, self.wait_until_all_listed()).await.is_ok()
+    }
+
     /// Waits until it is known which of the listed Services belong to other load balancers.
-    pub(super) async fn wait_for_verdicts(&mut self) {
+    pub(super) async fn wait_for_other_balancers(&mut self) {
         if has_value(&self.listed_services) {
-            listed(&mut self.services).await;
+            wait_until_listed(&mut self.services).await;
         }
     }
 
@@ -304,44 +304,48 @@ impl ClusterWatches {
     /// the corrected Nodes, and the address pools' policy.
     async fn wait_for_restored_state(&mut self, server: &Access) {
         if has_value(&self.reported_nodes) {
-            listed(&mut self.nodes).await;
+            wait_until_listed(&mut self.nodes).await;
         }
 
         // Earlier versions saved no policy, so it cannot be required while the agent runs from their state.
-        let has_policy = timeout(STARTUP_TIMEOUT, self.policy_listed()).await.is_ok();
+        let has_policy = timeout(STARTUP_TIMEOUT, self.wait_for_policy()).await.is_ok();
         if !has_policy && server.saved().is_in_use() {
             self.needs_policy = false;
         }
 
-        if !self.starts_without_lists {
-            self.policy_listed().await;
+        if !self.may_start_without_lists {
+            self.wait_for_policy().await;
         }
     }
 
     /// Waits until the Nodes, Services, EndpointSlices and address pools have been listed, as far as they are watched.
     /// An agent without Services also waits for its own Node and the BGP Secret.
-    async fn all_listed(&mut self) {
+    async fn wait_until_all_listed(&mut self) {
         tokio::join!(
-            listed(&mut self.nodes),
-            listed(&mut self.listed_services),
-            listed(&mut self.slices)
+            wait_until_listed(&mut self.nodes),
+            wait_until_listed(&mut self.listed_services),
+            wait_until_listed(&mut self.slices)
         );
-        self.policy_listed().await;
+        self.wait_for_policy().await;
         if self.services.is_none() {
-            tokio::join!(listed(&mut self.own_node), listed(&mut self.secret));
+            tokio::join!(
+                wait_until_listed(&mut self.own_node),
+                wait_until_listed(&mut self.secret)
+            );
         }
     }
 
-    async fn policy_listed(&self) {
+    async fn wait_for_policy(&self) {
         let mut receiver = self.pools.policy.clone();
         let _ = receiver.wait_for(|policy| policy.is_some() || !self.needs_policy).await;
     }
 
-    /// Fetches the Nodes' labels before the first Service that selects by them is evaluated.
+    /// Starts tracking the Nodes' labels, and waits for them, if a Service that has changed since the last call selects
+    /// nodes by their labels.
     pub(super) async fn fetch_labels(&mut self) {
         let Some(services) = &self.services else { return };
         let new = services.borrow().clone().unwrap_or_default();
-        let old = std::mem::replace(&mut self.scanned, new.clone());
+        let old = std::mem::replace(&mut self.scanned_for_selectors, new.clone());
 
         let needs_labels = old
             .changes(&new)
@@ -352,7 +356,7 @@ impl ClusterWatches {
         }
     }
 
-    fn has_services(&self) -> bool {
+    fn has_listed_services(&self) -> bool {
         has_value(&self.listed_services) && has_value(&self.slices)
     }
 
@@ -387,9 +391,11 @@ impl ClusterWatches {
         let awaits_policy = self.needs_policy && policy.is_none();
         let services = if awaits_policy { None } else { value(&services).zip(value(&slices)) };
 
+        // Remember the Services and the EndpointSlices' change counter, to find the next changes.
+        let current = services.map(|(services, slices)| (services.clone(), slices.changes()));
+        let previous = std::mem::replace(&mut self.last_snapshot, current);
+
         // Only changes of Nodes, Services and EndpointSlices can be evaluated incrementally.
-        let seen = services.map(|(services, slices)| (services.clone(), slices.changes()));
-        let previous = std::mem::replace(&mut self.seen, seen);
         let affects_all = names.has_changed()
             || policy.has_changed()
             || has_changed(&own_node)
@@ -397,7 +403,7 @@ impl ClusterWatches {
         let delta = if affects_all { None } else { Delta::since(previous, value(&slices)) };
 
         let snapshot = Snapshot {
-            // Without its own Node, a drained node would announce for a moment after each start.
+            // This node's own object counts too, or a drained node would announce routes briefly after each start.
             awaits_nodes: awaits_list(&nodes) || awaits_list(&own_node),
             has_changed_nodes: has_changed(&nodes),
             own_node: value(&own_node).and_then(Option::as_ref),
@@ -434,6 +440,22 @@ fn node_filter(manager: &Manager) -> Option<NodeFilter> {
 
     let plane = manager.control_plane.as_ref()?;
     if plane.balancer.is_some() { Some(NodeFilter::ControlPlane) } else { None }
+}
+
+/// Starts watching the Services and their EndpointSlices, if Services are enabled.
+fn follow_services(
+    server: &Access,
+    manager: &Manager,
+    pool_sources: &Sources,
+) -> (OptionalWatch<Services>, OptionalWatch<Slices>) {
+    let Some(rules) = &manager.services else { return (None, None) };
+    let namespace = rules.namespace.as_deref();
+
+    // With MetalLB's pools, `spec.loadBalancerIP` is only a request to the allocator.
+    let reads_spec_address = pool_sources.metallb.is_none();
+    let services = services::follow_with(server.clone(), namespace, reads_spec_address);
+    let slices = services::follow_slices(server.clone(), namespace, services.clone());
+    (Some(services), Some(slices))
 }
 
 /// Starts watching the Secret that lists BGP routers, if one is configured. Its name may have the form
@@ -488,7 +510,7 @@ fn has_value<T>(receiver: &OptionalWatch<T>) -> bool {
 }
 
 /// Waits until the watch has its initial list. Returns at once if there is no watch.
-async fn listed<T>(receiver: &mut OptionalWatch<T>) {
+async fn wait_until_listed<T>(receiver: &mut OptionalWatch<T>) {
     if let Some(receiver) = receiver {
         let _ = receiver.wait_for(Option::is_some).await;
     }

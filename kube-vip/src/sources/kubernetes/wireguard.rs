@@ -27,7 +27,7 @@ use crate::linux::nss;
 use crate::settings::Manager;
 use crate::sources::links::Links;
 
-const PERIOD: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Long enough for the resolver to try a second server.
 const DNS_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -95,7 +95,7 @@ pub(super) async fn follow(
     let (sender, receiver) = watch::channel(reader.input());
     tokio::spawn(async move {
         while !sender.is_closed() {
-            sleep(PERIOD).await;
+            sleep(POLL_INTERVAL).await;
             reader.read().await;
             send_if_changed(&sender, reader.input());
         }
@@ -109,7 +109,8 @@ impl Input {
         self.wireguard.as_ref().is_some_and(|wireguard| wireguard.tunnels.is_empty())
     }
 
-    /// In WireGuard mode, adds the tunnels and their errors to `config`, which has no Services yet.
+    /// In WireGuard mode, adds the tunnels and their errors to `config`, which has no Services yet. Also selects the TC
+    /// hook, and makes the listed API servers the control plane's backends.
     pub(super) fn apply(&self, config: &mut Config) {
         let Some(wireguard) = &self.wireguard else { return };
         let mut wireguard = WireGuard::clone(wireguard);
@@ -126,7 +127,7 @@ impl Input {
         config.wireguard = Some(Arc::new(wireguard));
         Arc::make_mut(&mut config.features).tunnels = self.options.clone();
 
-        // Tunnels need the TC hook instead of XDP. Using it from the start spares a failover the switch.
+        // Tunnels need the TC hook instead of XDP. It is used from the start, so that a failover need not switch hooks.
         if config.xdp_mode != XdpMode::None {
             config.xdp_mode = XdpMode::Tc;
         }
@@ -219,6 +220,8 @@ impl Reader {
                 tunnel.endpoint = Some(*endpoint);
             }
         }
+
+        // `None` means that this agent has no control-plane VIP, and needs no API servers.
         if self.api_servers.is_some() {
             self.api_servers = Some(api_servers);
         }
@@ -232,20 +235,18 @@ impl Reader {
         let is_answered = secret.is_ok();
 
         let mut errors = Vec::new();
-        if let Err(error) = secret.and_then(|bytes| self.adopt(bytes)) {
-            let kept =
-                if self.tunnels.is_empty() { "" } else { "; keeping the last valid tunnels" };
-            errors
-                .push(format!("failed to load Secret {}/{SECRET}: {error}{kept}", self.namespace));
+        if let Err(error) = secret.and_then(|bytes| self.load_secret(bytes)) {
+            errors.push(self.secret_error(&error));
         }
 
-        let resolved = join_all(self.tunnels.iter_mut().map(resolve)).await;
+        let resolved = join_all(self.tunnels.iter_mut().map(resolve_endpoint)).await;
         errors.extend(resolved.into_iter().filter_map(Result::err));
         self.set_errors(errors);
 
-        if let Some(known) = &mut self.api_servers {
+        // `api_servers` is `None` if this agent has no control-plane VIP, and so needs no list of them.
+        if let Some(api_servers) = &mut self.api_servers {
             match self.api.api_servers().await {
-                Ok(servers) => *known = servers,
+                Ok(servers) => *api_servers = servers,
                 Err(error) => debug!("failed to read EndpointSlice default/kubernetes: {error}"),
             }
         }
@@ -254,6 +255,12 @@ impl Reader {
             self.save();
         }
         is_answered
+    }
+
+    /// Formats the message for a Secret that could not be loaded.
+    fn secret_error(&self, cause: &str) -> String {
+        let kept = if self.tunnels.is_empty() { "" } else { "; keeping the last valid tunnels" };
+        format!("failed to load Secret {}/{SECRET}: {cause}{kept}", self.namespace)
     }
 
     /// Replaces the errors, and logs the new ones.
@@ -300,9 +307,11 @@ impl Reader {
         }
     }
 
-    /// Replaces the tunnels with those in the Secret's value. A Secret with errors is refused
-    /// whole, unless there is no earlier configuration to keep.
-    fn adopt(&mut self, bytes: Option<Vec<u8>>) -> Result<(), String> {
+    /// Replaces the WireGuard tunnels with those in the Secret's value, and logs any new warnings. `bytes` is `None` if
+    /// the Secret or its key is missing.
+    ///
+    /// Fails if the Secret has errors. Its valid tunnels are then used only if there are no earlier ones to keep.
+    fn load_secret(&mut self, bytes: Option<Vec<u8>>) -> Result<(), String> {
         let bytes = bytes.ok_or_else(|| format!("it is missing, or has no key {TUNNELS}"))?;
         let Secret { mut tunnels, options, errors, warnings } =
             parse_secret(&bytes, &self.networks.reserved());
@@ -315,14 +324,7 @@ impl Reader {
         self.warnings = warnings;
 
         if errors.is_empty() || self.tunnels.is_empty() {
-            // A tunnel keeps its remote endpoint's last address until the name is resolved again.
-            for new in &mut tunnels {
-                if new.endpoint.is_none()
-                    && let Some(old) = self.tunnels.iter().find(|old| old.name == new.name)
-                {
-                    new.endpoint = old.endpoint;
-                }
-            }
+            inherit_endpoints(&mut tunnels, &self.tunnels);
             self.tunnels = tunnels;
             self.options = options;
             self.secret = bytes;
@@ -332,11 +334,23 @@ impl Reader {
     }
 }
 
+/// Gives each of the `new_tunnels` that has no resolved endpoint the one of the old tunnel with the same name. That
+/// address serves until the peer's host name is resolved again.
+fn inherit_endpoints(new_tunnels: &mut [Tunnel], old_tunnels: &[Tunnel]) {
+    for new in new_tunnels {
+        if new.endpoint.is_none()
+            && let Some(old) = old_tunnels.iter().find(|old| old.name == new.name)
+        {
+            new.endpoint = old.endpoint;
+        }
+    }
+}
+
 /// Resolves the host name of the tunnel's remote peer, and updates its endpoint.
 ///
 /// The current endpoint stays while it is among the answers, or if the lookup fails. Otherwise IPv4 is preferred, as in
 /// Go kube-vip. Addresses inside the tunnel's own network are unusable.
-async fn resolve(tunnel: &mut Tunnel) -> Result<(), String> {
+async fn resolve_endpoint(tunnel: &mut Tunnel) -> Result<(), String> {
     let (host, port) = &tunnel.peer;
     let addresses = match timeout(DNS_TIMEOUT, nss::host_addresses(host)).await {
         Ok(Ok(addresses)) => addresses,
@@ -368,7 +382,9 @@ fn resolve_error(tunnel: &Tunnel, cause: &str) -> String {
         Some(endpoint) => format!(" and keeping {endpoint}"),
         None => String::new(),
     };
-    format!("failed to resolve peerEndpoint {host}: {cause}; retrying every {PERIOD:?}{kept}")
+    format!(
+        "failed to resolve peerEndpoint {host}: {cause}; retrying every {POLL_INTERVAL:?}{kept}"
+    )
 }
 
 impl Networks {

@@ -47,9 +47,10 @@ impl Filter {
     /// A survey is a search of the cluster for other load balancers. `is_survey_outdated` says that one may have been
     /// installed since the last survey.
     pub(super) fn set_services(&mut self, services: &Services, is_survey_outdated: bool) {
-        let before = std::mem::replace(&mut self.unmarked_services, services.clone());
-        for change in before.changes(services) {
+        let old_services = std::mem::replace(&mut self.unmarked_services, services.clone());
+        for change in old_services.changes(services) {
             let Some(service) = change.new else {
+                // The Service has been deleted.
                 self.left_to_others.remove(change.key);
                 self.awaiting_survey.remove(change.key);
                 continue;
@@ -60,16 +61,16 @@ impl Filter {
             if self.needs_survey(old.map(|old| &**old), service, is_survey_outdated) {
                 self.awaiting_survey.insert(change.key.clone());
             }
-            self.judge(change.key, service);
+            self.update_mark(change.key, service);
         }
         self.update_marked_services();
     }
 
-    /// Decides again for every Service whether to leave it to another load balancer. Call this when the knowledge about
-    /// those has changed.
-    pub(super) fn judge_all(&mut self) {
+    /// Decides again for every Service whether to mark it as left to another load balancer. Call this when the list of
+    /// competing load balancers has changed.
+    pub(super) fn update_all_marks(&mut self) {
         for (name, service) in self.unmarked_services.clone().iter() {
-            self.judge(name, service);
+            self.update_mark(name, service);
         }
         self.update_marked_services();
     }
@@ -111,15 +112,15 @@ impl Filter {
             return is_new_writer && !self.competitors.contains_key(&writer);
         }
 
-        // Any load balancer may take a new Service without a class. Agents that stand in for Go kube-vip serve it
-        // without waiting.
+        // Any load balancer may take a new Service without a class. But agents that may be replacing Go kube-vip, the
+        // older implementation, serve such a Service without waiting.
         let is_new_without_class = old.is_none() && new.class.is_none();
         is_new_without_class && is_survey_outdated && !self.identity.may_have_go_manifest()
     }
 
     /// Decides whether to leave a Service to another load balancer. If so, stores a copy of it in `left_to_others`,
     /// with annotations that make the agent ignore it and give the reason. If not, removes any such copy.
-    fn judge(&mut self, name: &Name, service: &Service) {
+    fn update_mark(&mut self, name: &Name, service: &Service) {
         let Some((code, text)) = self.reason_to_leave(name, service) else {
             self.left_to_others.remove(name);
             return;
@@ -162,21 +163,21 @@ impl Filter {
             return None;
         }
 
-        // Go kube-vip announces an address from its own annotation even if another controller writes the status.
-        // Agents that stand in for it do the same.
+        // Go kube-vip, the older implementation, announces the addresses in its annotation even if another controller
+        // writes the status. Agents that replace it do the same.
         if self.identity.may_have_go_manifest()
             && !balancer.is_kube_vip()
             && service.has_own_addresses()
         {
             return None;
         }
-        Some(self.explain(service, competitor))
+        Some(self.explain_leaving(service, competitor))
     }
 
-    /// Whether even the Services that these agents already serve must go to `balancer`.
+    /// Whether even the Services that these agents already serve must go to the competing load `balancer`.
     ///
-    /// That is so for a Go kube-vip that uses the same Leases, once it is more than a suspicion. It has been holding
-    /// those Leases, so these agents were only its standbys.
+    /// That applies to a Go kube-vip (the older implementation) that uses the same Leases, once it is more than
+    /// suspected to run. It has been holding those Leases, so these agents were only its standbys.
     fn must_hand_back(&self, balancer: &Balancer, competitor: &Presence) -> bool {
         let shares_leases = competitor.has_our_lease
             || (self.identity.may_have_go_manifest() && *balancer == Balancer::KubeVip);
@@ -195,7 +196,8 @@ impl Filter {
         addresses.any(|address| self.held_addresses.contains(&address))
     }
 
-    /// The other load balancer that serves the Service, or will.
+    /// Returns the other load balancer that serves a Service or will take it, with what is known about that balancer.
+    /// This is the one that has written the Service's status, or else one that serves its `loadBalancerClass`.
     fn competitor_for(&self, service: &Service) -> Option<(&Balancer, &Presence)> {
         let class = class_of(service);
         let mut competitors_for_class =
@@ -219,7 +221,7 @@ impl Filter {
 
     /// Returns the condition code and the user's message for a Service that is left to the load balancer `competitor`.
     /// The message says how to let kube-vip take over.
-    fn explain(&self, service: &Service, competitor: &Presence) -> (Code, String) {
+    fn explain_leaving(&self, service: &Service, competitor: &Presence) -> (Code, String) {
         const HOW_TO_TAKE_OVER: &str = "repeat `kube-vip manifest install` with --takeOver (Helm: --set \
                                env.svc_takeover=true)";
         let name = &competitor.name;
@@ -255,10 +257,10 @@ impl Filter {
     }
 }
 
-/// Whether this installation was already serving the Service. That is so if `filtered`, the filter's previous output,
-/// has the same object with an address in its status, and not marked as ignored.
-pub(super) fn was_served(filtered: &Services, name: &Name, service: &Service) -> bool {
-    filtered.get(name).is_some_and(|old| {
+/// Whether this installation was already serving the Service. That is so if `last_published`, the Services as they were
+/// last passed to the agent, has the same object with a status, and without the `ignore` mark.
+pub(super) fn was_served(last_published: &Services, name: &Name, service: &Service) -> bool {
+    last_published.get(name).is_some_and(|old| {
         old.uid == service.uid && !old.ingress.is_empty() && !old.annotations.is_on("ignore")
     })
 }

@@ -51,11 +51,11 @@ pub(crate) async fn foresee(
         survey = surveyor.survey(&cluster).await?;
     }
 
-    // Combine the result with the shared record, in which installed agents list those that they have seen before.
+    // Combine the result with the shared record, in which installed agents list the load balancers that they have seen.
     let mut filter = Filter::new(identity.clone());
     let mut tracker = Tracker::default();
     if identity.takeover == Takeover::Requested {
-        // With a takeover, agents forget a load balancer seconds after it has stopped, so its entry does not count.
+        // With a takeover, agents forget a load balancer seconds after it has stopped, so the record is ignored.
         survey.record = SharedRecord::default();
     }
     update_tracker(identity, &mut tracker, &filter, &mut cluster, &survey);
@@ -64,16 +64,16 @@ pub(crate) async fn foresee(
     filter.competitors = tracker.balancers();
     add_unseen_as_stopped(&mut filter.competitors, &mut balancers);
 
-    // Decide for each Service whether it is left to one of them.
+    // Decide for each Service whether it is left to another load balancer.
     filter.unmarked_services = cluster.services;
     filter.held_addresses = survey.held_addresses;
-    filter.judge_all();
+    filter.update_all_marks();
 
     Ok(summarize(identity, filter, balancers))
 }
 
-/// Finds the `competitors` that are only remembered from earlier, and so are missing from `detected`. Marks them as
-/// stopped, and adds them to `detected`.
+/// Finds the competing load balancers that agents only remember from earlier, because the latest search has not
+/// `detected` them. Marks them as stopped, and adds them to `detected`.
 fn add_unseen_as_stopped(competitors: &mut OtherBalancers, detected: &mut OtherBalancers) {
     for (balancer, competitor) in competitors {
         if !detected.contains_key(balancer) {

@@ -27,7 +27,7 @@ impl Identity {
     pub(crate) fn new(manager: &Manager, options: &ManagerOptions) -> anyhow::Result<Option<Self>> {
         let Some(rules) = &manager.services else { return Ok(None) };
 
-        // A Lease without a namespace resolves to the agent's own.
+        // `lease_name` gives a Lease without a namespace the namespace of the agent's Pod.
         let in_own_namespace = Lease { namespace: None, ..rules.lease.clone() };
 
         Ok(Some(Self {
@@ -85,7 +85,7 @@ impl Identity {
     /// Whether this installation cooperates with another load `balancer` in the cluster, instead of competing for its
     /// Services. Go kube-vip is the older implementation, which this one can replace.
     pub(super) fn works_with(&self, balancer: &Balancer) -> bool {
-        // Replacing MetalLB has its own handover, in both directions.
+        // Agents that replace MetalLB hand its addresses over by a separate mechanism.
         let replaces_metallb = self.rules.metallb.is_some();
 
         match balancer {

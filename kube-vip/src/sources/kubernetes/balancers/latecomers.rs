@@ -30,31 +30,35 @@ pub(crate) async fn find_latecomers(
     if installation.name().is_none() {
         pods.retain(|pod| pod.balancer != Balancer::KubeVip);
     }
-    // MetalLB's controller alone may be these agents' allocator.
+    // MetalLB's controller announces nothing, and may be the address allocator that these agents rely on.
     pods.retain(|pod| !pod.only_allocates);
     if pods.is_empty() {
         return Ok(Vec::new());
     }
 
     let services = survey::services(&list(client, "/api/v1/services", Query::All).await?);
+
+    // One served Service of each class suffices as an example.
     let mut served_by_class = BTreeMap::new();
     for (name, service) in services.iter() {
-        if config.services.get(name).is_some_and(|served| !served.vips.is_empty()) {
+        let is_served = config.services.get(name).is_some_and(|served| !served.vips.is_empty());
+        if is_served {
             served_by_class.entry(class_of(service)).or_insert(name);
         }
     }
 
-    let mut found = BTreeMap::new();
+    let mut conditions = BTreeMap::new();
     for pod in &pods {
         let contested = pod.classes.iter().find_map(|class| served_by_class.get(class.as_str()));
         let Some(service) = contested else { continue };
-        found.insert(&pod.balancer, contest_condition(pod, service));
+        conditions.insert(&pod.balancer, conflict_condition(pod, service));
     }
-    Ok(found.into_values().collect())
+    Ok(conditions.into_values().collect())
 }
 
-/// The condition for a load balancer's Pod that also takes `service`.
-fn contest_condition(pod: &BalancerPod, service: &Name) -> Condition {
+/// Builds the `kube-vip doctor` finding for another load balancer's `pod`, which also handles a `service` that kube-vip
+/// serves.
+fn conflict_condition(pod: &BalancerPod, service: &Name) -> Condition {
     let balancer = &pod.balancer;
     let message = format!(
         "{balancer} runs as the Pod {}, and also takes Services that kube-vip serves, such as \

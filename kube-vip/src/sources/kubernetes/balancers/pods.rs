@@ -51,6 +51,7 @@ pub(super) fn recognise(pod: &Value) -> Option<BalancerPod> {
     let (balancer, classes) = if labels[SERVICELB_LABEL].is_string() {
         (Balancer::Servicelb, vec![NO_CLASS.to_owned()])
     } else if labels["app"] == "metallb" || labels["app.kubernetes.io/name"] == "metallb" {
+        // MetalLB's controller allocates addresses, and its speakers announce them.
         let component = labels.get("component").unwrap_or(&labels["app.kubernetes.io/component"]);
         only_allocates = component == "controller";
         if !only_allocates && component != "speaker" {
@@ -60,24 +61,28 @@ pub(super) fn recognise(pod: &Value) -> Option<BalancerPod> {
         let class = containers.find_map(|container| flag(container, "lb-class"));
         (Balancer::Metallb, vec![class.unwrap_or(NO_CLASS).to_owned()])
     } else {
-        (Balancer::KubeVip, containers.find_map(go_classes)?)
+        (Balancer::KubeVip, containers.find_map(go_kube_vip_classes)?)
     };
 
-    // Any tenant can label a Pod. It must not thereby keep the Services of others from being served.
-    let namespace = text(&metadata["namespace"]);
-    let is_trusted = pod["spec"]["hostNetwork"] == true
-        || matches!(namespace, "kube-system" | "metallb-system" | "metallb");
-    if !is_trusted {
+    if !is_trusted(pod) {
         return None;
     }
 
-    let name = format!("{namespace}/{}", text(&metadata["name"]));
+    let name = format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"]));
     Some(BalancerPod { balancer, name, classes, only_allocates })
+}
+
+/// Whether a Pod's claim to be a load balancer is believed. Any tenant can label a Pod, and must not thereby keep the
+/// Services of others from being served.
+fn is_trusted(pod: &Value) -> bool {
+    let namespace = text(&pod["metadata"]["namespace"]);
+    pod["spec"]["hostNetwork"] == true
+        || matches!(namespace, "kube-system" | "metallb-system" | "metallb")
 }
 
 /// Returns the `loadBalancerClass` values that a container serves, if it runs Go kube-vip (the older implementation)
 /// with Services enabled. Each setting is looked up by its environment variable and then by its flag.
-fn go_classes(container: &Value) -> Option<Vec<String>> {
+fn go_kube_vip_classes(container: &Value) -> Option<Vec<String>> {
     let serves_services = boolean_setting(container, "svc_enable", "services") == Some(true);
     if !serves_services || is_own_manifest(container) {
         return None;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use futures_util::future::try_join_all;
-use kube_vip_kubernetes::Client;
 use kube_vip_kubernetes::client::Access;
 use kube_vip_kubernetes::inspect::Query;
 use kube_vip_kubernetes::lease::{LeaseName, Snapshot};
 use kube_vip_kubernetes::ownership::{self, Api as _, REGISTRY, RegistryApi};
 use kube_vip_kubernetes::store::BALANCERS_STORE;
 use kube_vip_kubernetes::survey::{self, Claim, Lease};
+use kube_vip_kubernetes::{Client, Installation};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tracing::debug;
@@ -69,8 +69,8 @@ pub(super) struct Surveyor {
 /// The last `renewTime` of a Lease.
 #[derive(Clone, Copy)]
 struct Renewal {
-    time: i64,
-    seen: Instant,
+    renew_time: i64,
+    first_seen: Instant,
     has_changed: bool,
 }
 
@@ -90,8 +90,8 @@ impl Surveyor {
         }
     }
 
-    /// Searches for signs of other load balancers: reads Leases and Pods from the API server, and probes by ARP or
-    /// neighbour discovery for the addresses of those that neither shows to be running.
+    /// Searches for signs of other load balancers. Reads Leases and Pods from the API server, and then sends ARP or NDP
+    /// probes for the Service addresses of the load balancers that have no live Lease or Pod.
     pub(super) async fn survey(&mut self, cluster: &Cluster) -> Result<Survey> {
         let client = survey::client(&self.server).await?;
         let (leases, pods) = tokio::join!(
@@ -101,17 +101,19 @@ impl Surveyor {
         // The outer error is the timeout.
         let leases = leases.context("failed to list Leases")?.context("failed to list Leases")?;
 
-        // Two of the Leases are our own stores: the load balancers that any agent has seen, and the registry of the
-        // addresses that our agents have claimed.
+        // One Lease object stores the list of other load balancers that our agents have seen.
         let mut survey = Survey { pods, ..Survey::default() };
         if let Some(record) = leases.get(&self.identity.lease_of_store(BALANCERS_STORE)) {
             survey.record = SharedRecord::parse(&record.annotations);
         }
 
-        let registry = leases.get(&self.identity.lease_of_store(REGISTRY));
-        let claims = registry.map(|lease| ownership::claims(&lease.annotations));
+        // Another is the registry, in which our agents claim the addresses that they announce.
+        let claims = match leases.get(&self.identity.lease_of_store(REGISTRY)) {
+            Some(registry) => ownership::claims(&registry.annotations),
+            None => Vec::new(),
+        };
         survey.leases = self.track_renewals(leases);
-        self.add_claims(&mut survey, &claims.unwrap_or_default(), cluster).await;
+        self.add_own_addresses(&mut survey, &claims, cluster).await;
 
         let candidates = SurveyAnalysis::new(&self.identity, cluster, &survey).addresses_to_probe();
         survey.answers = self.probe(candidates).await;
@@ -170,18 +172,21 @@ impl Surveyor {
     ) -> Result<BTreeMap<LeaseName, Lease>> {
         let Identity { namespace, lease, .. } = &self.identity;
         let service_leases = self.sample_service_leases(cluster);
-        let installation_leases = self.installation_leases(cluster);
+        let installation_leases = self.other_installations_leases(cluster);
 
+        let any_namespace = None;
         let mut requests = Vec::new();
         let mut namespaces = BTreeSet::from([namespace.as_str(), &lease.namespace]);
 
-        // If a manifest of Go kube-vip limits the agent to one namespace, its RBAC rules may cover no other.
+        // If the agent runs from a manifest of Go kube-vip (the older implementation) that limits it to one namespace,
+        // its RBAC rules may cover no other.
         let may_lack_cluster_access =
             self.identity.may_have_go_manifest() && self.identity.rules.namespace.is_some();
         if !may_lack_cluster_access {
-            requests.push(survey::leases(client, None, Query::Name(GO_LEASE)));
+            requests.push(survey::leases(client, any_namespace, Query::Name(GO_LEASE)));
             namespaces.insert("kube-system");
         }
+
         for namespace in namespaces {
             requests.push(survey::leases(client, Some(namespace), Query::All));
         }
@@ -189,8 +194,9 @@ impl Surveyor {
             requests.push(survey::leases(client, Some(namespace), Query::Name(name)));
         }
         for name in &installation_leases {
-            requests.push(survey::leases(client, None, Query::Name(name)));
+            requests.push(survey::leases(client, any_namespace, Query::Name(name)));
         }
+
         Ok(try_join_all(requests).await?.into_iter().flatten().collect())
     }
 
@@ -214,19 +220,20 @@ impl Surveyor {
         candidates.into_iter().map(|(_, _, name)| LeaseName::of_service(name)).collect()
     }
 
-    /// Returns the names of the election Leases of other, named kube-vip installations that have written a Service's
-    /// status. Those Leases may be in any namespace.
-    fn installation_leases(&self, cluster: &Cluster) -> BTreeSet<String> {
-        let mut names = BTreeSet::new();
+    /// Returns the names of up to [`MAX_SERVICE_LEASES`] election Leases, which may be in any namespace. They belong to
+    /// the other named kube-vip installations that have written a Service's status.
+    fn other_installations_leases(&self, cluster: &Cluster) -> BTreeSet<String> {
+        let mut lease_names = BTreeSet::new();
         for service in cluster.services.values() {
-            if let Some(Balancer::Installation(name)) = self.identity.foreign_status_writer(service)
-                && let Ok(installation) = kube_vip_kubernetes::Installation::new(&name)
-                && names.len() < MAX_SERVICE_LEASES
-            {
-                names.insert(installation.services_lease());
+            let status_writer = self.identity.foreign_status_writer(service);
+            let Some(Balancer::Installation(name)) = status_writer else { continue };
+            let Ok(installation) = Installation::new(&name) else { continue };
+
+            if lease_names.len() < MAX_SERVICE_LEASES {
+                lease_names.insert(installation.services_lease());
             }
         }
-        names
+        lease_names
     }
 
     /// Returns each Lease with the state of its holder, which is judged by whether `renewTime` has changed since the
@@ -236,25 +243,25 @@ impl Surveyor {
         leases: BTreeMap<LeaseName, Lease>,
     ) -> BTreeMap<LeaseName, (Lease, State)> {
         let now = Instant::now();
-        let earlier = std::mem::take(&mut self.renewals);
+        let old_renewals = std::mem::take(&mut self.renewals);
 
-        let mut judged = BTreeMap::new();
+        let mut with_states = BTreeMap::new();
         for (name, lease) in leases {
-            let time = lease.snapshot.record.renewed;
-            let renewal = match earlier.get(&name) {
-                Some(renewal) if renewal.time == time => *renewal,
-                // A change proves that the holder is alive only if the previous reading is recent.
-                Some(renewal) if now - renewal.seen < MAX_COMPARISON_AGE => {
-                    Renewal { time, seen: now, has_changed: true }
+            let renew_time = lease.snapshot.record.renewed;
+            let renewal = match old_renewals.get(&name) {
+                Some(old) if old.renew_time == renew_time => *old,
+                // A change proves that the holder is alive only if the old reading is recent.
+                Some(old) if now - old.first_seen < MAX_COMPARISON_AGE => {
+                    Renewal { renew_time, first_seen: now, has_changed: true }
                 }
-                _ => Renewal { time, seen: now, has_changed: false },
+                _ => Renewal { renew_time, first_seen: now, has_changed: false },
             };
 
             let state = renewal.state(&lease.snapshot, now);
             self.renewals.insert(name.clone(), renewal);
-            judged.insert(name, (lease, state));
+            with_states.insert(name, (lease, state));
         }
-        judged
+        with_states
     }
 
     /// Adds this installation's addresses to `survey`, the result of a search for other load balancers.
@@ -262,7 +269,7 @@ impl Surveyor {
     /// Each of the `claims` is a registry entry, in which an agent has listed the addresses that it announces under
     /// some Lease. All those addresses count as registered. They also count as held if that Lease shows that the claim
     /// is still current.
-    async fn add_claims(&self, survey: &mut Survey, claims: &[Claim], cluster: &Cluster) {
+    async fn add_own_addresses(&self, survey: &mut Survey, claims: &[Claim], cluster: &Cluster) {
         let mut unread_leases = BTreeSet::new();
         for claim in claims {
             for address in &claim.addresses {
@@ -270,7 +277,7 @@ impl Surveyor {
             }
 
             if let Some((lease, _)) = survey.leases.get(&claim.lease) {
-                survey.hold_if_current(claim, &lease.snapshot.clone());
+                survey.add_held_addresses_if_current(claim, &lease.snapshot.clone());
             } else {
                 unread_leases.insert(claim.lease.clone());
             }
@@ -289,13 +296,13 @@ impl Surveyor {
         let leases = api.read_leases(&unread_leases).await;
         for claim in claims {
             if let Some(Some(lease)) = leases.get(&claim.lease) {
-                survey.hold_if_current(claim, lease);
+                survey.add_held_addresses_if_current(claim, lease);
             }
         }
     }
 
-    /// Probes a sample of each load balancer's addresses by ARP or neighbour discovery, and returns what each result
-    /// says about that load balancer. Addresses that cannot be probed from this node are left out.
+    /// Sends ARP or NDP probes for a sample of each other load balancer's addresses. Returns for each probed address
+    /// the state of its load balancer that the result suggests.
     async fn probe(
         &mut self,
         candidates: BTreeMap<Balancer, Vec<IpAddr>>,
@@ -310,22 +317,14 @@ impl Surveyor {
             return BTreeMap::new();
         }
 
-        let mut segments = BTreeMap::new();
-        for mut addresses in candidates.into_values().take(MAX_PROBED_BALANCERS) {
-            // One answer suffices, so an address that answered last time stands for all.
-            if let Some(known) =
-                addresses.iter().find(|address| self.answered_last_probe.contains(address))
-            {
-                addresses = vec![*known];
-            }
-            let on_link = addresses.into_iter().filter_map(|address| segment(address, &links));
-            segments.extend(on_link.take(MAX_PROBES));
-        }
-        if segments.is_empty() {
+        let targets = self.choose_probe_targets(candidates, &links);
+        if targets.is_empty() {
             return BTreeMap::new();
         }
 
-        match duplicates::find_in_use(segments.clone(), BTreeSet::new()).await {
+        // A reply from any host counts, because the other load balancer may run on a node.
+        let ignored_nodes = BTreeSet::new();
+        match duplicates::find_in_use(targets.clone(), ignored_nodes).await {
             Ok(answers) => self.answered_last_probe = answers.into_keys().collect(),
             Err(error) => {
                 debug!(%error, "failed to probe the link for other load balancers");
@@ -333,14 +332,36 @@ impl Surveyor {
             }
         }
 
-        // An address counts as abandoned only after a period of silence. Forget that period for those no longer probed.
-        self.silent_since.retain(|address, _| segments.contains_key(address));
-        segments.into_keys().map(|address| (address, self.judge_probe(address))).collect()
+        // Forget how long an address has been silent once it is no longer probed.
+        self.silent_since.retain(|address, _| targets.contains_key(address));
+        targets.into_keys().map(|address| (address, self.record_probe_result(address))).collect()
     }
 
-    /// Returns what the last probe for `address` says about the load balancer that owns it. It counts as stopped only
-    /// after the address has been silent for [`SILENCE`].
-    fn judge_probe(&mut self, address: IpAddr) -> State {
+    /// Chooses a sample of each load balancer's addresses to probe, each with the Ethernet segment to probe it on.
+    /// Addresses outside this node's subnets are left out.
+    fn choose_probe_targets(
+        &self,
+        candidates: BTreeMap<Balancer, Vec<IpAddr>>,
+        links: &Links,
+    ) -> BTreeMap<IpAddr, Segment> {
+        let mut targets = BTreeMap::new();
+        for mut addresses in candidates.into_values().take(MAX_PROBED_BALANCERS) {
+            // One reply proves that a load balancer runs, so an address that replied last time is probed alone.
+            let responsive =
+                addresses.iter().find(|address| self.answered_last_probe.contains(address));
+            if let Some(&responsive) = responsive {
+                addresses = vec![responsive];
+            }
+
+            let on_link = addresses.into_iter().filter_map(|address| with_segment(address, links));
+            targets.extend(on_link.take(MAX_PROBES));
+        }
+        targets
+    }
+
+    /// Notes whether `address` has answered the last probe, and returns the resulting state of the load balancer that
+    /// owns it. That counts as stopped only after the address has been silent for [`SILENCE`].
+    fn record_probe_result(&mut self, address: IpAddr) -> State {
         if self.answered_last_probe.contains(&address) {
             self.silent_since.remove(&address);
             return State::Running;
@@ -354,7 +375,7 @@ impl Surveyor {
 impl Survey {
     /// Counts the addresses that an agent has claimed as held by this installation, unless the `lease` under which it
     /// claimed them shows that the claim is outdated.
-    fn hold_if_current(&mut self, claim: &Claim, lease: &Snapshot) {
+    fn add_held_addresses_if_current(&mut self, claim: &Claim, lease: &Snapshot) {
         if claim.is_current(lease) {
             self.held_addresses.extend(&claim.addresses);
         }
@@ -367,7 +388,7 @@ impl Renewal {
     /// `Stopped`.
     fn state(self, lease: &Snapshot, now: Instant) -> State {
         let duration = lease.record.duration();
-        let unchanged_for = now - self.seen;
+        let unchanged_for = now - self.first_seen;
         let is_held = !lease.record.holder.is_empty();
 
         if is_held && self.has_changed && unchanged_for < duration {
@@ -376,7 +397,8 @@ impl Renewal {
 
         // A holder renews several times per duration, and a standby takes a released Lease within seconds.
         let max_wait = if is_held { SILENCE.max(duration / 2) } else { SILENCE };
-        if unchanged_for < max_wait && lease.age < duration + MAX_CLOCK_SKEW {
+        let may_be_unexpired = lease.age < duration + MAX_CLOCK_SKEW;
+        if unchanged_for < max_wait && may_be_unexpired {
             return State::Suspected;
         }
         State::Stopped
@@ -390,7 +412,7 @@ pub(super) async fn list_pods(client: &Client) -> Result<Vec<BalancerPod>> {
     Ok(lists.iter().flatten().filter_map(pods::recognise).collect())
 }
 
-fn segment(address: IpAddr, links: &Links) -> Option<(IpAddr, Segment)> {
+fn with_segment(address: IpAddr, links: &Links) -> Option<(IpAddr, Segment)> {
     let segment = links.values().find_map(|link| Segment::of(address, link))?;
     Some((address, segment))
 }

@@ -71,7 +71,7 @@ pub(in crate::sources::kubernetes) fn follow(
         // What the previous agent on this node knew.
         saved: Part::inherited(server.saved(), "other-balancers"),
         shared_record: store.follow(),
-        surveyed: None,
+        last_survey_at: None,
         has_warned_of_survey: false,
         has_failed_to_record: false,
         output: output.clone(),
@@ -97,7 +97,7 @@ struct Task {
     saved: Part<Saved>,
     shared_record: watch::Receiver<Option<Option<Entries>>>,
     /// When a survey last succeeded.
-    surveyed: Option<Instant>,
+    last_survey_at: Option<Instant>,
     has_warned_of_survey: bool,
     has_failed_to_record: bool,
     output: watch::Sender<Option<Services>>,
@@ -133,11 +133,11 @@ impl Task {
 
         // Each change may bring the next survey forward.
         loop {
-            let due = self.pause().map(|pause| last_survey_ended + pause);
+            let due = self.survey_delay().map(|delay| last_survey_ended + delay);
             tokio::select! {
                 () = sleep_until(due.unwrap_or(last_survey_ended)), if due.is_some() => break,
                 () = wait_for_lease_error(server, lease), if due.is_none() => break,
-                () = self.follow_changes() => {}
+                () = self.apply_next_change() => {}
             }
         }
     }
@@ -145,7 +145,7 @@ impl Task {
     /// Searches once for other load balancers, shares the result with the other agents, and decides again which
     /// Services are left to them.
     async fn survey(&mut self, surveyor: &mut Surveyor, store: &mut Store) {
-        // Services that arrive during this survey must wait for the next one.
+        // This search answers only for the Services that wait for it already. Later ones must wait for the next.
         let covered_by_survey = self.filter.awaiting_survey.clone();
         let mut cluster = Cluster {
             services: self.filter.unmarked_services.clone(),
@@ -157,7 +157,7 @@ impl Task {
         let survey = match self.while_following_changes(surveyor.survey(&cluster)).await {
             Ok(survey) => survey,
             Err(error) => {
-                if !self.has_started() {
+                if !self.has_published_services() {
                     self.start_without_survey();
                 }
                 self.log_failure(&error);
@@ -167,9 +167,9 @@ impl Task {
 
         let edits =
             update_tracker(&self.identity, &mut self.tracker, &self.filter, &mut cluster, &survey);
-        self.write_record(store, &edits).await;
+        self.write_shared_record(store, &edits).await;
 
-        self.surveyed = Some(Instant::now());
+        self.last_survey_at = Some(Instant::now());
         self.has_warned_of_survey = false;
         self.filter.held_addresses = survey.held_addresses;
         self.filter.awaiting_survey.retain(|name| !covered_by_survey.contains(name));
@@ -197,7 +197,7 @@ impl Task {
         let Saved { rivals: competitors, held } = self.saved.get().unwrap_or_default();
 
         // Without a previous agent nothing is known, so no Service is served until a search has succeeded. Agents that
-        // stand in for Go kube-vip do not wait, because the Services are presumably theirs.
+        // may be replacing Go kube-vip, the older implementation, do not wait: the Services are presumably theirs.
         let has_previous_agent = self.server.saved().exists();
         if !has_previous_agent && !self.identity.may_have_go_manifest() {
             self.filter.awaiting_survey = self.filter.unmarked_services.keys().cloned().collect();
@@ -209,10 +209,10 @@ impl Task {
 
     /// Returns how long to wait between searches for other load balancers, or `None` if no further search is needed.
     /// The wait is short until one has succeeded, and while a load balancer or a Service awaits confirmation.
-    fn pause(&self) -> Option<Duration> {
+    fn survey_delay(&self) -> Option<Duration> {
         let needs_confirmation =
             self.tracker.has_suspicion() || !self.filter.awaiting_survey.is_empty();
-        if needs_confirmation || self.surveyed.is_none() {
+        if needs_confirmation || self.last_survey_at.is_none() {
             return Some(RETRY_INTERVAL);
         }
         if self.filter.competitors.is_empty() {
@@ -226,7 +226,7 @@ impl Task {
         SurveySchedule::new(self.identity.takeover, nodes)
     }
 
-    fn has_started(&self) -> bool {
+    fn has_published_services(&self) -> bool {
         self.output.borrow().is_some()
     }
 
@@ -234,21 +234,23 @@ impl Task {
     /// been published.
     async fn while_following_changes<T>(&mut self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
-        let has_started = self.has_started();
+        let has_published = self.has_published_services();
         loop {
             tokio::select! {
                 result = &mut work => return result,
-                () = self.follow_changes(), if has_started => {}
+                () = self.apply_next_change(), if has_published => {}
             }
         }
     }
 
     /// Waits for one change, of the Services or of the record in which all agents list the other load balancers, and
     /// applies it. Cancel safe.
-    async fn follow_changes(&mut self) {
+    async fn apply_next_change(&mut self) {
         tokio::select! {
             Ok(()) = self.inputs.services.changed() => self.read_services(),
-            Ok(()) = self.shared_record.changed(), if self.surveyed.is_some() => self.read_record(),
+            Ok(()) = self.shared_record.changed(), if self.last_survey_at.is_some() => {
+                self.apply_shared_record();
+            }
             else => std::future::pending().await,
         }
     }
@@ -258,7 +260,7 @@ impl Task {
     fn read_services(&mut self) {
         let services = self.inputs.services.borrow_and_update().clone().unwrap_or_default();
         let is_survey_outdated =
-            self.surveyed.is_none_or(|time| time.elapsed() > self.schedule().interval);
+            self.last_survey_at.is_none_or(|time| time.elapsed() > self.schedule().interval);
 
         self.filter.set_services(&services, is_survey_outdated);
         send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
@@ -266,7 +268,7 @@ impl Task {
 
     /// Learns which load balancers the other agents have seen, from the record that all of them share. If that changes
     /// anything, the Services are filtered again.
-    fn read_record(&mut self) {
+    fn apply_shared_record(&mut self) {
         let entries = self.shared_record.borrow_and_update().clone().flatten();
         let record = entries.map(|Entries(annotations)| SharedRecord::parse(&annotations));
         self.tracker.merge_record(record.unwrap_or_default(), Instant::now());
@@ -279,7 +281,7 @@ impl Task {
 
     /// Applies `edits` to the record in which all agents list the other load balancers that they have seen. Only the
     /// first of consecutive failures is logged.
-    async fn write_record(&mut self, store: &mut Store, edits: &[Edit]) {
+    async fn write_shared_record(&mut self, store: &mut Store, edits: &[Edit]) {
         if edits.is_empty() {
             return;
         }
@@ -313,7 +315,7 @@ impl Task {
         }
 
         self.filter.competitors = competitors;
-        self.filter.judge_all();
+        self.filter.update_all_marks();
         send_if_changed(&self.taken_leases, self.filter.taken_leases());
         send_if_changed(&self.output, Some(self.filter.marked_services.clone()));
     }
@@ -334,7 +336,8 @@ async fn wait_for_lease_error(server: &Access, lease: &str) {
 }
 
 /// Tells the `tracker`, which remembers other load balancers over time, what a search for them has found and what the
-/// other agents have recorded. Returns the edits to the record that all agents share.
+/// other agents have recorded. Also refreshes `cluster.known`, and returns the edits to the record that all agents
+/// share.
 pub(super) fn update_tracker(
     identity: &Identity,
     tracker: &mut Tracker,
@@ -347,14 +350,19 @@ pub(super) fn update_tracker(
     cluster.known = tracker.known().cloned().collect();
 
     let competitors = SurveyAnalysis::new(identity, cluster, survey).competitors();
-    // Without a takeover, a stopped load balancer is remembered for as long as it has Services.
-    let is_kept = |balancer: &Balancer| {
-        identity.takeover == Takeover::Never && filter.has_services_of(balancer)
-    };
     let schedule = SurveySchedule::new(identity.takeover, cluster.nodes.len());
-    tracker.update(competitors, is_kept, schedule, now)
+
+    // Unless these agents may take Services over, they remember a stopped load balancer for as long as it has any.
+    let never_takes_over = identity.takeover == Takeover::Never;
+    tracker.update(
+        competitors,
+        |balancer| never_takes_over && filter.has_services_of(balancer),
+        schedule,
+        now,
+    )
 }
 
+/// Logs each other load balancer that has appeared, changed its state or disappeared between `old` and `new`.
 fn log_changes(old: &OtherBalancers, new: &OtherBalancers) {
     for (balancer, Presence { name, state, evidence, .. }) in new {
         if old.get(balancer).is_some_and(|old| old.state == *state) {

@@ -89,7 +89,7 @@ impl World {
             SurveyAnalysis::new(&identity, &self.cluster, &self.survey).competitors();
         filter.held_addresses = self.survey.held_addresses.clone();
         filter.unmarked_services = self.cluster.services.clone();
-        filter.judge_all();
+        filter.update_all_marks();
         filter
     }
 
@@ -243,7 +243,7 @@ fn a_served_address_stays_when_another_balancer_arrives() {
     later.survey.answers.insert(ADDRESS.parse().unwrap(), State::Running);
     filter.set_services(&later.cluster.services, false);
     filter.competitors = later.filter(UNNAMED).competitors;
-    filter.judge_all();
+    filter.update_all_marks();
     assert_eq!(left(&filter), "new");
 
     // An agent that restarts learns it from the registry.

@@ -19,7 +19,9 @@ const MAX_ENTRIES: usize = 32;
 
 /// The record, format 1: a JSON list in an annotation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct SharedRecord(BTreeMap<Balancer, Entry>);
+pub(super) struct SharedRecord {
+    entries: BTreeMap<Balancer, Entry>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 struct Entry {
@@ -41,13 +43,13 @@ impl SharedRecord {
         let values: Vec<serde_json::Value> = serde_json::from_str(text).unwrap_or_default();
 
         let entries = values.iter().filter_map(|value| Entry::deserialize(value).ok());
-        Self(entries.map(|entry| (entry.balancer.clone(), entry)).collect())
+        Self { entries: entries.map(|entry| (entry.balancer.clone(), entry)).collect() }
     }
 
     /// Applies `edits` to the list of other load balancers in `annotations`. An edit with a `Presence` writes that load
     /// balancer's entry, and one without removes it.
     pub(super) fn edit(annotations: &mut BTreeMap<String, String>, edits: &[Edit]) {
-        let Self(mut entries) = Self::parse(annotations);
+        let mut entries = Self::parse(annotations).entries;
         for (balancer, presence) in edits {
             let old = entries.remove(balancer);
             if let Some(presence) = presence.clone() {
@@ -63,7 +65,7 @@ impl SharedRecord {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.entries.is_empty()
     }
 }
 
@@ -112,8 +114,8 @@ impl Tracker {
     /// Learns from a new version of the record in which all agents list the load balancers that they see. An entry
     /// that has changed since the last version means that some agent has just seen that load balancer.
     pub(super) fn merge_record(&mut self, record: SharedRecord, now: Instant) {
-        for (balancer, entry) in &record.0 {
-            let has_changed = self.last_record.0.get(balancer) != Some(entry);
+        for (balancer, entry) in &record.entries {
+            let has_changed = self.last_record.entries.get(balancer) != Some(entry);
             if has_changed {
                 let known = self.mark_seen(balancer.clone(), entry.presence.clone(), now);
                 known.last_shared = Some(now);
@@ -122,12 +124,13 @@ impl Tracker {
         self.last_record = record;
     }
 
-    /// Takes note of the `competitors` that this agent has just found. Returns the edits that bring the record which
-    /// all agents share up to date. A load balancer for which `is_kept` holds is never forgotten.
+    /// Takes note of the `competitors`, the other load balancers that this agent has just found, and forgets those that
+    /// have been missing for too long unless `must_remember` holds. Returns the edits to the record that all agents
+    /// share: an entry to write, or `None` to remove one.
     pub(super) fn update(
         &mut self,
         competitors: OtherBalancers,
-        is_kept: impl Fn(&Balancer) -> bool,
+        must_remember: impl Fn(&Balancer) -> bool,
         schedule: SurveySchedule,
         now: Instant,
     ) -> Vec<Edit> {
@@ -142,27 +145,30 @@ impl Tracker {
 
             // Tell the other agents, unless one of them has just done so.
             let known = self.mark_seen(balancer.clone(), presence, now);
-            if known.last_shared.is_none_or(|shared| now - shared >= schedule.interval / 2) {
+            let is_record_stale =
+                known.last_shared.is_none_or(|shared| now - shared >= schedule.interval / 2);
+            if is_record_stale {
                 edits.push((balancer, Some(known.presence.clone())));
             }
         }
 
-        for forgotten in self.expire_missing(is_kept, schedule, now) {
+        for forgotten in self.expire_missing(must_remember, schedule, now) {
             edits.push((forgotten, None));
         }
         edits
     }
 
-    /// Marks the load balancers that have missed two checks as stopped. Removes and returns those that have missed
-    /// too many, unless `is_kept` holds for them.
+    /// Marks the known load balancers that have not been seen for two check intervals as stopped. Removes and returns
+    /// those that have missed `schedule.max_missed_checks`, unless `must_remember` holds for them.
     fn expire_missing(
         &mut self,
-        is_kept: impl Fn(&Balancer) -> bool,
+        must_remember: impl Fn(&Balancer) -> bool,
         schedule: SurveySchedule,
         now: Instant,
     ) -> Vec<Balancer> {
         let mut forgotten = Vec::new();
         self.known.retain(|balancer, known| {
+            // A load balancer that may still be running is left as it is.
             if self.suspected.contains_key(balancer) {
                 return true;
             }
@@ -173,11 +179,11 @@ impl Tracker {
             }
 
             let forget_after = schedule.interval * schedule.max_missed_checks;
-            let stays = missing_for < forget_after || is_kept(balancer);
-            if !stays {
+            let is_remembered = missing_for < forget_after || must_remember(balancer);
+            if !is_remembered {
                 forgotten.push(balancer.clone());
             }
-            stays
+            is_remembered
         });
         forgotten
     }

@@ -44,7 +44,7 @@ struct Index {
     /// The configuration without Services.
     base: Config,
     /// Each address that a Service asks for or has in its status.
-    mentions: CowSet<(IpAddr, Name)>,
+    services_by_address: CowSet<(IpAddr, Name)>,
     /// An upper bound on the capacity that Services use. It only grows until the next full evaluation.
     demand: Amounts,
 }
@@ -76,7 +76,9 @@ impl Catalog {
 
         // Clear the list of addresses that need re-evaluation, because this evaluation covers them all.
         inputs.claims.take_dirty_addresses();
-        let ports = inputs.evaluate(config, (all, slices), &mut self.cache, None);
+
+        let only_addresses = None;
+        let ports = inputs.evaluate(config, (all, slices), &mut self.cache, only_addresses);
         inputs.claims.record_services(config);
         ports
     }
@@ -114,12 +116,12 @@ impl Catalog {
         dirty_addresses: &[IpAddr],
     ) -> Option<(Config, ServicePorts)> {
         let mut index = self.index.take()?;
-        let names = inputs.admission_inputs.names;
+        let dns_names = inputs.admission_inputs.names;
 
         // Find the affected group of Services, and make sure that the eBPF maps cannot overflow.
-        let group = index.apply_changes(all, delta, dirty_addresses, names)?;
+        let group = index.apply_changes(all, delta, dirty_addresses, dns_names)?;
         let members = group.members(all);
-        let group_demand = demand(&members, slices, names);
+        let group_demand = demand(&members, slices, dns_names);
         index.add_demand(group_demand);
         if !index.has_capacity() {
             return None;
@@ -157,14 +159,16 @@ impl Group {
             .collect()
     }
 
-    /// Returns a copy of the full configuration `old`, in which everything about this group's Services and addresses is
-    /// taken from `new`. What `new` lacks is removed.
+    /// Returns a copy of the full configuration `old`, in which the entries for this group's Services and addresses are
+    /// replaced with those of `new`. An entry that `new` lacks is removed.
     fn merge_config(&self, old: &Config, new: &Config) -> Config {
         let mut merged = old.clone();
         for name in &self.names {
             merged.services.set(name, new.services.get(name).cloned());
         }
 
+        // Besides its VIP settings, an address may have a rule (its nodes and routes) and a reach (further interfaces
+        // and aggregate routes).
         let features = Arc::make_mut(&mut merged.features);
         let mut reaches = old.features.reaches();
         for address in &self.addresses {
@@ -193,17 +197,17 @@ impl EvaluationInputs<'_> {
     /// Checks which addresses and ports the Services in `all` may use, adds the Services to `config`, and returns their
     /// ports.
     ///
-    /// `only` is `None` if these are all Services of the cluster. Otherwise they are just those that use these
-    /// addresses.
+    /// For an incremental evaluation, `all` has just the Services that use `only_addresses`. That is `None` if `all`
+    /// has every Service of the cluster.
     fn evaluate(
         &self,
         config: &mut Config,
         (all, slices): (&Services, &Slices),
         cache: &mut Cache,
-        only: Option<&BTreeSet<IpAddr>>,
+        only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> ServicePorts {
         let AdmissionInputs { rules, nodes, names, pools, .. } = self.admission_inputs;
-        let admitted = self.claims.admit(all, slices, &self.admission_inputs, only);
+        let admitted = self.claims.admit(all, slices, &self.admission_inputs, only_addresses);
 
         let snapshot = Snapshot {
             pools,
@@ -220,15 +224,19 @@ impl EvaluationInputs<'_> {
 impl Index {
     /// Indexes all Services by the addresses that they refer to, and sums up the capacity that they need. `base` is the
     /// configuration without Services.
-    fn new(base: &Config, all: &Services, slices: &Slices, names: &Names) -> Self {
-        let mentions = all.iter().flat_map(|(name, service)| {
-            referenced_addresses(service, names).map(|address| (address, name.clone()))
-        });
-
+    fn new(base: &Config, all: &Services, slices: &Slices, dns_names: &Names) -> Self {
+        let services_by_address = all
+            .iter()
+            .flat_map(|(name, service)| {
+                referenced_addresses(service, dns_names).map(|address| (address, name.clone()))
+            })
+            .collect();
         let mut index =
-            Self { base: base.clone(), mentions: mentions.collect(), demand: Amounts::default() };
+            Self { base: base.clone(), services_by_address, demand: Amounts::default() };
+
+        // The control plane's VIPs count against the same limit as the Services' addresses.
         index.demand[ADDRESSES] = base.vips.len();
-        index.add_demand(demand(all, slices, names));
+        index.add_demand(demand(all, slices, dns_names));
         index
     }
 
@@ -241,32 +249,35 @@ impl Index {
         all: &Services,
         delta: &Delta<'_>,
         dirty_addresses: &[IpAddr],
-        names: &Names,
+        dns_names: &Names,
     ) -> Option<Group> {
-        let mut addresses = dirty_addresses.to_vec();
-        let mut changed = delta.slices.clone();
+        // `delta` has the names of the Services whose EndpointSlices have changed, and all Services as they were
+        // before.
+        let mut changed_services = delta.slices.clone();
+        let old_services = &delta.services;
+        let mut affected_addresses = dirty_addresses.to_vec();
 
-        for change in delta.services.changes(all) {
-            let are_too_many = changed.len() > MAX_INCREMENTAL_CHANGES;
-            if are_too_many || change.values().any(|service| affects_all(service)) {
+        for change in old_services.changes(all) {
+            let are_too_many = changed_services.len() > MAX_INCREMENTAL_CHANGES;
+            if are_too_many || change.values().any(|service| needs_full_evaluation(service)) {
                 return None;
             }
 
             if let Some(old) = change.old {
-                for address in referenced_addresses(old, names) {
-                    self.mentions.remove(&(address, change.key.clone()));
-                    addresses.push(address);
+                for address in referenced_addresses(old, dns_names) {
+                    self.services_by_address.remove(&(address, change.key.clone()));
+                    affected_addresses.push(address);
                 }
             }
             if let Some(new) = change.new {
-                for address in referenced_addresses(new, names) {
-                    self.mentions.insert((address, change.key.clone()));
+                for address in referenced_addresses(new, dns_names) {
+                    self.services_by_address.insert((address, change.key.clone()));
                 }
             }
-            changed.push(change.key);
+            changed_services.push(change.key);
         }
 
-        Some(self.group(changed, addresses, all, names))
+        Some(self.connected_group(changed_services, affected_addresses, all, dns_names))
     }
 
     fn add_demand(&mut self, demand: Amounts) {
@@ -280,19 +291,19 @@ impl Index {
 
     /// Collects the given `services` and `addresses`, the addresses of those Services, the Services at those addresses,
     /// and so on, until nothing new is found. The result shares no address with any other Service.
-    fn group<'a>(
+    fn connected_group<'a>(
         &'a self,
         mut services: Vec<&'a Name>,
         mut addresses: Vec<IpAddr>,
         all: &Services,
-        names: &Names,
+        dns_names: &Names,
     ) -> Group {
         let mut group = Group::default();
         while !services.is_empty() || !addresses.is_empty() {
             for name in services.drain(..) {
                 let is_new = group.names.insert(name.clone());
                 if is_new && let Some(service) = all.get(name) {
-                    addresses.extend(referenced_addresses(service, names));
+                    addresses.extend(referenced_addresses(service, dns_names));
                 }
             }
 
@@ -309,16 +320,16 @@ impl Index {
     fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &Name> {
         // The set is sorted by address and then by name, so this is a range scan.
         let lowest_name = Name { namespace: "".into(), name: "".into() };
-        self.mentions
+        self.services_by_address
             .starting_at(&(address, lowest_name))
-            .take_while(move |(mentioned, _)| *mentioned == address)
+            .take_while(move |(indexed, _)| *indexed == address)
             .map(|(_, name)| name)
     }
 }
 
 /// Whether a change to this Service requires a full evaluation: DNS names have per-namespace quotas,
 /// and named Leases are looked up together.
-fn affects_all(service: &Service) -> bool {
+fn needs_full_evaluation(service: &Service) -> bool {
     addresses::names(service).next().is_some() || service.annotations.get("leaseName").is_some()
 }
 
@@ -337,12 +348,13 @@ fn referenced_addresses<'a>(
 }
 
 /// Returns an upper bound on the addresses, ports, backends and other limited resources that `services` need.
-fn demand(services: &Services, slices: &Slices, names: &Names) -> Amounts {
+fn demand(services: &Services, slices: &Slices, dns_names: &Names) -> Amounts {
     let mut total = Amounts::default();
     for (name, service) in services.iter() {
-        // An invalid request leaves the Service on the addresses in its status.
-        let addresses = requested_addresses(service, names).len().max(service.ingress.len());
-        total = sum(total, fair_share::demand(service, addresses, slices.of(name)));
+        // A Service that requests an invalid address keeps the addresses in its status, so those count too.
+        let address_count =
+            requested_addresses(service, dns_names).len().max(service.ingress.len());
+        total = sum(total, fair_share::demand(service, address_count, slices.of(name)));
     }
     total
 }

@@ -60,8 +60,9 @@ impl<'a> Checker<'a> {
     ) -> Self {
         let AdmissionInputs { rules, nodes, links, interface, control_plane, .. } = *inputs;
 
-        // `published` has the nodes' addresses on additional interfaces, which Services may not use. In WireGuard mode
-        // it is ignored: it may have a VIP from a device that Go kube-vip left behind, and the Secret permits that VIP.
+        // Services may not use the addresses that nodes have published for their additional interfaces. That rule is
+        // off in WireGuard mode, where a tunnel device that Go kube-vip has left behind may still have a legitimate
+        // VIP.
         let published = if inputs.wireguard.is_some() { &NO_ADDRESSES } else { inputs.published };
         let sources = AddressSources {
             nodes,
@@ -91,13 +92,13 @@ impl<'a> Checker<'a> {
     /// If an edit to a Service that is already served is refused, the Service is checked again as it was before the
     /// edit, so that it can keep running.
     pub(super) fn check_all<'s>(&mut self, services: &'s Services, slices: &Slices) -> Checked<'s> {
-        let AdmissionInputs { rules, names, pools, .. } = *self.inputs;
+        let AdmissionInputs { rules, names: dns_names, .. } = *self.inputs;
 
         let mut checked = Checked::default();
         for (name, service) in services.iter().filter(|(_, service)| is_ours(service, rules)) {
             let mut result = self.check(name, service);
             if let Err(refusal) = &result
-                && let Some(reverted) = refused_edits::revert(service, refusal, names)
+                && let Some(reverted) = refused_edits::revert(service, refusal, dns_names)
                 && let Ok(admitted) = self.check(name, &reverted)
             {
                 checked.reverted_edits.push((name, refusal.clone()));
@@ -106,20 +107,32 @@ impl<'a> Checker<'a> {
 
             match result {
                 Ok((service, vips)) => {
-                    let has_pods = has_endpoints(&service, slices.of(name));
-                    // A Service at a node's address gets only a status, like one without endpoints.
-                    let waits = awaits_endpoints(rules, &service, slices.of(name))
-                        || pools.is_some_and(|pools| pools.has_node_address(&vips));
-                    checked.requests.push(ServiceRequest { name, service, vips, has_pods, waits });
+                    checked.requests.push(self.service_request(name, service, vips, slices));
                 }
                 // Invalid addresses are reported later, by `services::add`.
-                Err(_) if addresses::resolve(service, names).is_err() => {}
+                Err(_) if addresses::resolve(service, dns_names).is_err() => {}
                 Err(condition) => checked.refused.push(unserved_service(name, service, condition)),
             }
         }
 
         checked.requests.sort_by(ServiceRequest::cmp_by_age);
         checked
+    }
+
+    /// Describes an admitted Service and the state of its endpoints, for the resolution of port conflicts.
+    fn service_request<'s>(
+        &self,
+        name: &'s Name,
+        service: Arc<Service>,
+        vips: Vec<IpAddr>,
+        slices: &Slices,
+    ) -> ServiceRequest<'s> {
+        let has_pods = has_endpoints(&service, slices.of(name));
+
+        // A Service at a node's own address gets only a status and no VIP, just like one that has no endpoints.
+        let awaits_endpoints = awaits_endpoints(self.inputs.rules, &service, slices.of(name))
+            || self.inputs.pools.is_some_and(|pools| pools.has_node_address(&vips));
+        ServiceRequest { name, service, vips, has_pods, awaits_endpoints }
     }
 
     /// Checks that a Service may use the addresses, interface and Lease that it requests. Returns the Service and its
@@ -151,8 +164,9 @@ impl<'a> Checker<'a> {
         Ok((service, vips))
     }
 
-    /// Fails unless the Service may use all `addresses`. Returns whether they are virtual or a
-    /// node's own.
+    /// Fails unless a Service in `namespace` may use all `addresses`: they must be unused in the cluster, in the
+    /// namespace's allowed networks, and in no other namespace's pool. Returns whether they are virtual IPs, or a
+    /// node's own addresses that a pool hands out.
     fn check_addresses(
         &self,
         namespace: &str,
@@ -168,7 +182,7 @@ impl<'a> Checker<'a> {
             let refusal = match kind {
                 AddressKind::Virtual => self.admission.refusal(namespace, *address),
                 // A node's address is in use by definition, so only the namespace's allowed networks matter.
-                AddressKind::Node => self.admission.forbidden(namespace, *address),
+                AddressKind::Node => self.admission.allowed_networks_error(namespace, *address),
             };
             if let Some(why) = refusal {
                 return Err(ServiceCondition::new("AddressRefused", why));

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::lease::{self, LeaseName, stranger};
+use kube_vip_kubernetes::lease::{self, LeaseName, stranger as foreign_owner};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::networks::{self, Namespaces, ServiceNetworks};
 use kube_vip_kubernetes::saved::Part;
@@ -47,7 +47,7 @@ type ControlPlanes = BTreeMap<IpAddr, LeaseKey>;
 type OwnerList = Vec<(LeaseKey, Option<String>)>;
 
 /// Spawns a task that tracks what is needed to admit Services: the Service CIDRs, each namespace's allowed networks,
-/// the control-plane VIPs, and the owners of the Leases that Services have `named` in annotations. The task ends when
+/// the control-plane VIPs, and the owners of the `named_leases`, which Services name in annotations. The task ends when
 /// all receivers are dropped.
 ///
 /// `namespace` is that of the agents' own Leases.
@@ -55,13 +55,13 @@ pub(super) fn follow(
     server: &Access,
     namespace: String,
     nodes: Option<watch::Receiver<Option<Nodes>>>,
-    named: watch::Receiver<BTreeSet<LeaseName>>,
+    named_leases: watch::Receiver<BTreeSet<LeaseName>>,
 ) -> watch::Receiver<ClusterState> {
     let (sender, receiver) = watch::channel(ClusterState::default());
     let service_networks = networks::follow_service_networks(server.clone());
     let namespaces = networks::follow_namespaces(server.clone());
 
-    // These two are polled, and saved on disk so that they can be restored after a restart.
+    // The control-plane VIPs and the Leases' owners are polled, and saved on disk for the next start.
     let control_planes = Part::<ControlPlanes>::required(server.saved(), "control-planes");
     let owners = Part::<OwnerList>::required(server.saved(), "lease-owners");
     let mut watches = Watches {
@@ -77,7 +77,7 @@ pub(super) fn follow(
         tokio::select! {
             () = watches.publish(&sender) => {}
             () = poll_control_planes(&server, &namespace, &control_planes) => {}
-            () = poll_owners(&server, named, nodes.as_ref(), &owners) => {}
+            () = poll_owners(&server, named_leases, nodes.as_ref(), &owners) => {}
         }
     });
     receiver
@@ -126,14 +126,14 @@ impl Watches {
     }
 }
 
-/// Polls the Leases in `namespace` for the control-plane VIPs that they record, and stores those in `part`. Retries
+/// Polls the Leases in `namespace` for the control-plane VIPs that they record, and stores those in `saved`. Retries
 /// with exponential backoff after an error. Never returns.
-async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<ControlPlanes>) {
+async fn poll_control_planes(server: &Access, namespace: &str, saved: &Part<ControlPlanes>) {
     let mut pause = RETRY_DELAY;
     loop {
         match lease::control_planes(server, namespace).await {
             Ok(vips) => {
-                part.set(vips.into_iter().map(|(vip, lease)| (vip, lease_key(lease))).collect());
+                saved.set(vips.into_iter().map(|(vip, lease)| (vip, lease_key(lease))).collect());
                 pause = POLL_INTERVAL;
             }
             Err(error) => {
@@ -146,26 +146,27 @@ async fn poll_control_planes(server: &Access, namespace: &str, part: &Part<Contr
     }
 }
 
-/// Keeps looking up which other program, if any, owns each Lease that Services have `named` in an annotation, and
-/// stores the result in `part`. Never returns.
+/// Keeps looking up which other program, if any, owns each of the `named_leases`, which Services name in an annotation.
+/// Stores the result in `saved`, and never returns.
 ///
-/// The owners that `part` has restored from disk stay untouched until `named` first changes.
+/// The owners that `saved` has restored from disk stay untouched until `named_leases` first changes.
 async fn poll_owners(
     server: &Access,
-    mut named: watch::Receiver<BTreeSet<LeaseName>>,
+    mut named_leases: watch::Receiver<BTreeSet<LeaseName>>,
     nodes: Option<&watch::Receiver<Option<Nodes>>>,
-    part: &Part<OwnerList>,
+    saved: &Part<OwnerList>,
 ) {
     let mut next_lookup = None;
     loop {
+        // Wait until the set of Leases changes, or the next lookup is due.
         tokio::select! {
-            Ok(()) = named.changed() => {}
+            Ok(()) = named_leases.changed() => {}
             () = sleep_until(next_lookup.unwrap_or_else(Instant::now)), if next_lookup.is_some() => {}
             else => std::future::pending().await,
         }
 
-        let leases = named.borrow_and_update().clone();
-        let mut owners = lease_owners(part.get());
+        let leases = named_leases.borrow_and_update().clone();
+        let mut owners = lease_owners(saved.get());
         owners.retain(|lease, _| leases.contains(lease));
 
         let has_new_lease = leases.iter().any(|lease| !owners.contains_key(lease));
@@ -173,7 +174,7 @@ async fn poll_owners(
             next_lookup = refresh_owners(server, leases, &mut owners, nodes).await;
         }
 
-        part.set(owners.into_iter().map(|(lease, owner)| (lease_key(lease), owner)).collect());
+        saved.set(owners.into_iter().map(|(lease, owner)| (lease_key(lease), owner)).collect());
     }
 }
 
@@ -199,30 +200,30 @@ async fn refresh_owners(
     owners: &mut LeaseOwners,
     nodes: Option<&watch::Receiver<Option<Nodes>>>,
 ) -> Option<Instant> {
-    let mut pause = None;
+    let mut delay = None;
     for lease in leases {
-        // A Lease that kube-vip may use is not checked again.
+        // An entry of `None` means that no other program owns the Lease. That result is final.
         let is_known_usable = owners.get(&lease) == Some(&None);
         if is_known_usable {
             continue;
         }
 
-        match stranger(server, &lease, |name| is_node(nodes, name)).await {
+        match foreign_owner(server, &lease, |name| is_node(nodes, name)).await {
             Ok(owner) => {
-                // Keep the shorter pause of an earlier failure.
-                if owner.is_some() && pause.is_none() {
-                    pause = Some(POLL_INTERVAL);
+                // Another program may give its Lease up, so look again. An earlier failure's shorter delay stays.
+                if owner.is_some() && delay.is_none() {
+                    delay = Some(POLL_INTERVAL);
                 }
                 owners.insert(lease, owner);
             }
             Err(error) => {
                 debug!(%lease, %error, "failed to look up the Lease's owner");
-                pause = Some(RETRY_DELAY);
+                delay = Some(RETRY_DELAY);
             }
         }
     }
 
-    pause.map(|pause| Instant::now() + pause)
+    delay.map(|delay| Instant::now() + delay)
 }
 
 fn is_node(nodes: Option<&watch::Receiver<Option<Nodes>>>, name: &str) -> bool {

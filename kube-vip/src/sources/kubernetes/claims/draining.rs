@@ -96,17 +96,17 @@ impl Draining {
     ) -> bool {
         let uid_hash = plan::seed(service.uid.as_bytes());
         let selector_hash = selector_hash(service);
-        let is_in_use = match endpoints {
+        let has_been_served = match endpoints {
             Endpoints::Serving => true,
             // The annotation shows that some node has announced the Service before.
             Endpoints::Unready => service.annotations.get("vipHost").is_some(),
             Endpoints::None => false,
         };
 
-        // A record with another UID is from a deleted Service of the same name.
+        // Tracking starts once a Service has been served. A record with another UID is from a deleted namesake.
         let mut record = match self.records.by_service.get(name) {
             Some(record) if record.uid_hash == uid_hash => *record,
-            _ if is_in_use => Record { uid_hash, selector_hash, ..Record::default() },
+            _ if has_been_served => Record { uid_hash, selector_hash, ..Record::default() },
             _ => return false,
         };
 

@@ -9,13 +9,12 @@ use std::sync::Arc;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::services::{Ingress, Service, Services as Objects};
 
-use crate::config::{ServiceCondition, VipInterface, is_network};
+use crate::config::{ServiceCondition, VipInterface};
 use crate::settings::Services;
 use crate::sources::duplicates::{ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::sources::kubernetes::addresses;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::links::Links;
-use crate::view::Mac;
 
 /// Checks addresses against the probe results, and collects the addresses to probe.
 pub(super) struct ConflictCheck<'a> {
@@ -65,15 +64,16 @@ impl<'a> ConflictCheck<'a> {
     ) -> Result<Arc<Service>, ServiceCondition> {
         let pending = self.request_probes(service, vips)?;
         let Some(first) = pending.first() else { return Ok(Arc::clone(service)) };
+
         if pending.len() == vips.len() {
             let text = format!("waiting for duplicate address detection of {first}");
             return Err(ServiceCondition { reason: "AddressPending", text, waits: true });
         }
 
         vips.retain(|vip| !pending.contains(vip));
-        let mut reduced = Service::clone(service);
-        reduced.annotations.extend([("loadbalancerIPs", addresses::join(vips).as_str())]);
-        Ok(Arc::new(reduced))
+        let mut without_pending = Service::clone(service);
+        without_pending.annotations.extend([("loadbalancerIPs", addresses::join(vips).as_str())]);
+        Ok(Arc::new(without_pending))
     }
 
     /// Requests duplicate address detection for each of `vips` that is on-link and in no Service's status yet. Returns
@@ -83,12 +83,13 @@ impl<'a> ConflictCheck<'a> {
         service: &Service,
         vips: &[IpAddr],
     ) -> Result<Vec<IpAddr>, ServiceCondition> {
-        let published: Vec<IpAddr> = addresses::in_status(service).collect();
+        let own_status: Vec<IpAddr> = addresses::in_status(service).collect();
 
         let mut pending = Vec::new();
-        for vip in vips.iter().filter(|vip| !published.contains(vip)) {
+        for vip in vips.iter().filter(|vip| !own_status.contains(vip)) {
             let Some(segment) = self.probe_segment(service, *vip) else { continue };
-            if self.exempt.contains(vip) || self.served().contains(vip) {
+            // Addresses from DHCP are exempt, and an agent may already answer for one in another Service's status.
+            if self.exempt.contains(vip) || self.addresses_in_statuses().contains(vip) {
                 continue;
             }
 
@@ -131,7 +132,7 @@ impl<'a> ConflictCheck<'a> {
     }
 
     /// Returns the addresses in the status of any Service. They are collected on first use.
-    fn served(&self) -> &HashSet<IpAddr> {
+    fn addresses_in_statuses(&self) -> &HashSet<IpAddr> {
         self.served.get_or_init(|| {
             let published = self.services.values().flat_map(|service| &service.ingress);
             published.filter_map(Ingress::address).collect()
@@ -151,18 +152,8 @@ impl<'a> ConflictCheck<'a> {
                 // The interface is chosen automatically.
                 Some(_) => true,
             };
-            let is_ethernet = link.mac != Mac::default();
-            if !is_candidate || !is_ethernet {
-                continue;
-            }
-
-            let subnet = link.addresses.iter().find(|net| is_network(net) && net.contains(&vip));
-            if let Some(subnet) = subnet {
-                return Some(Segment {
-                    interface: link.index,
-                    mac: link.mac,
-                    network: subnet.trunc(),
-                });
+            if is_candidate && let Some(segment) = Segment::of(vip, link) {
+                return Some(segment);
             }
         }
         None
@@ -174,6 +165,7 @@ mod tests {
     use super::*;
     use crate::settings::resolve;
     use crate::testing::link;
+    use crate::view::Mac;
 
     fn links() -> Links {
         let all = [

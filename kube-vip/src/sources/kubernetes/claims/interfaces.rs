@@ -20,6 +20,7 @@ pub(in super::super) fn check(
     }
 }
 
+/// Fails unless a Service may be announced on the interface `name`. If `allowed` is `None`, any interface is.
 pub(in super::super) fn check_name(
     name: &str,
     allowed: Option<&[String]>,
@@ -50,6 +51,7 @@ pub(in super::super) fn allowed(rules: &Services, uplink: &str) -> Option<Arc<[S
         None => return None,
     };
 
+    // The interface that the settings name for all Services is always allowed.
     if let Some(VipInterface::Named(name)) = &rules.interface
         && name != uplink
     {

@@ -21,19 +21,18 @@ pub(super) type LeaseOwners = BTreeMap<LeaseName, Option<String>>;
 /// Checks that a Service may use the election Lease that its `leaseName` annotation names, so that a tenant cannot take
 /// over a Lease of kube-vip or of another program.
 ///
-/// Adds the Lease to `named`, which requests a lookup of its owner. The Service waits until `lease_owners` has the
-/// result.
+/// Adds the Lease to `leases_to_look_up`. The Service waits until `lease_owners` has the result of that lookup.
 pub(super) fn check(
     rules: &Services,
     (name, service): (&Name, &Service),
     lease_owners: &LeaseOwners,
-    named: &mut BTreeSet<LeaseName>,
+    leases_to_look_up: &mut BTreeSet<LeaseName>,
 ) -> Result<(), ServiceCondition> {
     if !has_own_election(rules, service) {
         return Ok(());
     }
     let Some(lease) = annotated_lease(name, service) else { return Ok(()) };
-    named.insert(lease.clone());
+    leases_to_look_up.insert(lease.clone());
 
     if let Some(owner) = reserved_for(rules, &lease.name) {
         return Err(refused(&lease, &owner));
@@ -44,7 +43,7 @@ pub(super) fn check(
         return Err(refused(&lease, "reserved for a kube-vip installation"));
     }
 
-    // A Service's choice of nodes applies to all addresses under its Lease, so it must not reach other namespaces.
+    // A Service's node selectors apply to all addresses under its Lease, so they must not affect another namespace.
     if selects_nodes(service) && is_in_other_namespace {
         return Err(refused(&lease, "beyond the reach of this namespace's node rules"));
     }

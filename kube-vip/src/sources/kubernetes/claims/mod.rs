@@ -30,6 +30,7 @@ use tracing::warn;
 use self::checker::{Checked, Checker};
 pub(super) use self::cluster_state::ClusterState;
 use self::draining::{Draining, Endpoints};
+use self::in_use::ConflictCheck;
 use self::port_conflicts::{Reservation, ServiceRequest};
 use super::addresses;
 use super::channels::{self, send_if_changed};
@@ -185,9 +186,10 @@ impl Claims {
     /// that they name, and duplicate address detection for their addresses. Returns whether any of those was requested.
     pub(super) async fn wait_for_lookups(&self) -> bool {
         let named_leases = self.leases.borrow().clone();
-        let targets = self.probe_targets.borrow().addresses.clone();
+        let probed_addresses = self.probe_targets.borrow().addresses.clone();
         let Subscription { mut cluster, mut probe_results } = self.subscribe();
 
+        // The waits fail only if a background task has ended, and then no result will come.
         let lookups = async {
             let _ = cluster
                 .wait_for(|state| {
@@ -195,12 +197,12 @@ impl Claims {
                 })
                 .await;
             let _ = probe_results
-                .wait_for(|results| targets.keys().all(|vip| results.contains_key(vip)))
+                .wait_for(|results| probed_addresses.keys().all(|vip| results.contains_key(vip)))
                 .await;
         };
         let _ = timeout(STARTUP_TIMEOUT, lookups).await;
 
-        !named_leases.is_empty() || !targets.is_empty()
+        !named_leases.is_empty() || !probed_addresses.is_empty()
     }
 
     /// Subscribes to the cluster state.
@@ -244,14 +246,14 @@ impl Claims {
 
     /// Decides which of the requested addresses, interfaces, Leases and ports the `services` may use.
     ///
-    /// If `only` is `None`, `services` are all Services of the cluster. Otherwise they are just those that use these
-    /// addresses, and the names of their Leases must not have changed.
+    /// For an incremental evaluation, `services` are just those that use `only_addresses`, and the names of their
+    /// Leases must not have changed. `only_addresses` is `None` if they are all Services of the cluster.
     pub(super) fn admit(
         &self,
         services: &Objects,
         slices: &Slices,
         inputs: &AdmissionInputs<'_>,
-        only: Option<&BTreeSet<IpAddr>>,
+        only_addresses: Option<&BTreeSet<IpAddr>>,
     ) -> AdmissionResult {
         // Check each Service on its own. Addresses from DHCP need no duplicate address detection.
         let cluster = self.cluster.borrow();
@@ -260,33 +262,48 @@ impl Claims {
         checker.conflicts.exempt.clone_from(&self.state().leased);
         let Checked { mut requests, refused, reverted_edits } = checker.check_all(services, slices);
 
-        // Request the probes and Lease lookups that the checks need. A partial run must not cancel those of the other
-        // Services.
-        let Checker { interfaces, named_leases, mut conflicts, .. } = checker;
-        match only {
-            Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
-            None => send_if_changed(&self.leases, named_leases),
-        }
-        let targets = conflicts.probe_targets(inputs.nodes, inputs.published);
-        send_if_changed(&self.probe_targets, targets);
+        let Checker { interfaces, named_leases, conflicts, .. } = checker;
+        self.request_lookups(named_leases, conflicts, inputs, only_addresses);
 
         // Find the Services that have no endpoints, but may still have open connections.
         let mut state = self.state();
-        if only.is_none() {
+        if only_addresses.is_none() {
             state.draining.retain(services);
         }
         let draining = state.update_draining(&requests, slices);
 
         // Resolve the conflicts between Services that request the same port of an address.
-        let (mut conditions, expiry) =
+        let (mut conditions, reservation_expiry) =
             port_conflicts::decide(&mut requests, &state.reservations, Instant::now());
-        state.next_expiry = earliest(state.next_expiry, expiry);
+        state.next_expiry = earliest(state.next_expiry, reservation_expiry);
+
+        // A Service that runs without its latest edit reports why that edit was refused.
         for (name, refusal) in reverted_edits {
             conditions.entry(name.clone()).or_default().push(refusal);
         }
 
         let services = admitted_services(services, &requests, &refused);
         AdmissionResult { services, refused, draining, conditions, interfaces }
+    }
+
+    /// Tells the background tasks what checking the Services has found a need for: the Leases whose owners to look up,
+    /// and the addresses on which to run duplicate address detection.
+    ///
+    /// If just the Services at `only_addresses` were checked, the requests of all other Services stay in force.
+    fn request_lookups(
+        &self,
+        named_leases: BTreeSet<LeaseName>,
+        mut conflicts: ConflictCheck<'_>,
+        inputs: &AdmissionInputs<'_>,
+        only_addresses: Option<&BTreeSet<IpAddr>>,
+    ) {
+        match only_addresses {
+            Some(addresses) => conflicts.retain_probes(&self.probe_targets.borrow(), addresses),
+            None => send_if_changed(&self.leases, named_leases),
+        }
+
+        let targets = conflicts.probe_targets(inputs.nodes, inputs.published);
+        send_if_changed(&self.probe_targets, targets);
     }
 
     /// Remembers the Services in the newly evaluated `config`. One that has just lost its endpoints gets a reservation,
@@ -325,10 +342,10 @@ impl State {
         let mut names = BTreeSet::new();
         for request in requests {
             let name = request.name;
-            let endpoints = endpoints(slices.of(name));
+            let endpoints = endpoints_state(slices.of(name));
             let may_have_connections = self.draining.update(name, &request.service, endpoints, now);
 
-            if may_have_connections && request.waits {
+            if may_have_connections && request.awaits_endpoints {
                 names.insert(name.clone());
                 self.next_expiry = earliest(self.next_expiry, self.draining.expiry(name));
             }
@@ -341,20 +358,21 @@ fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
     one.into_iter().chain(other).min()
 }
 
-/// Returns a copy of `all` without the `refused` Services, and with the versions from `requests`, from which rejected
-/// addresses and ports have been removed. Returns `None` if that would change nothing.
+/// Returns a copy of `all` Services that reflects the admission checks. The `refused` Services are removed, and the
+/// others are replaced with their versions in `requests`, which lack any rejected addresses and ports. Returns `None`
+/// if the copy would equal `all`.
 fn admitted_services(
     all: &Objects,
     requests: &[ServiceRequest<'_>],
     refused: &[config::Service],
 ) -> Option<Objects> {
-    let mut changed = Vec::new();
+    let mut modified = Vec::new();
     for request in requests {
         if !Arc::ptr_eq(&request.service, &all[request.name]) {
-            changed.push((request.name.clone(), Arc::clone(&request.service)));
+            modified.push((request.name.clone(), Arc::clone(&request.service)));
         }
     }
-    if refused.is_empty() && changed.is_empty() {
+    if refused.is_empty() && modified.is_empty() {
         return None;
     }
 
@@ -362,11 +380,12 @@ fn admitted_services(
     for service in refused {
         admitted.remove(&service.name);
     }
-    admitted.extend(changed);
+    admitted.extend(modified);
     Some(admitted)
 }
 
-fn endpoints(slices: &[Arc<Slice>]) -> Endpoints {
+/// Returns the state of the best endpoint in a Service's EndpointSlices.
+fn endpoints_state(slices: &[Arc<Slice>]) -> Endpoints {
     if slices.iter().any(|slice| slice.serves()) {
         Endpoints::Serving
     } else if slices.iter().all(|slice| slice.ports.is_empty()) {
@@ -383,7 +402,8 @@ impl AdmissionResult {
         self.services.as_ref().unwrap_or(all)
     }
 
-    /// Adds the admission errors and interface restrictions to `config`.
+    /// Adds the results of checking the Services' requests to `config`: the conditions of Services that have lost a
+    /// port or an edit, the refused Services, and the restriction to the allowed interfaces.
     pub(super) fn apply_to(self, config: &mut Config) {
         for (name, conditions) in self.conditions {
             if let Some(service) = config.services.get_mut(&name) {

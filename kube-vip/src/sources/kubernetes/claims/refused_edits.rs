@@ -22,24 +22,26 @@ pub(super) fn revert(
     refusal: &ServiceCondition,
     names: &Names,
 ) -> Option<Arc<Service>> {
-    let mut published = published_addresses(service);
-    if published.is_empty() {
+    let mut kept_addresses = published_addresses(service);
+    if kept_addresses.is_empty() {
         return None;
     }
 
     let mut reverted = service.clone();
     match refusal.reason {
+        // An empty `leaseName` selects the Service's default Lease.
         "LeasePending" | "LeaseRefused" => reverted.annotations.extend([("leaseName", "")]),
         "AddressRefused" => {
-            // A valid list gives up the addresses that it omits, which another Service may be waiting for.
+            // If the edited list of addresses can be parsed, the Service gives up those that the list omits, because
+            // another Service may be waiting for them.
             if let Ok((requested, _)) = addresses::resolve(service, names) {
-                published.retain(|address| requested.contains(address));
+                kept_addresses.retain(|address| requested.contains(address));
             }
-            if published.is_empty() {
+            if kept_addresses.is_empty() {
                 return None;
             }
 
-            let annotation = addresses::join(&published);
+            let annotation = addresses::join(&kept_addresses);
             reverted.annotations.extend([("loadbalancerIPs", annotation.as_str())]);
         }
         _ => return None,

@@ -88,19 +88,19 @@ impl Evaluator {
         objects: &Objects<'_>,
     ) -> (Config, ServicePorts) {
         let (services, slices) = self.read_entries(&mut config, objects);
-        let known = Some((&services, &slices));
+        let listed = Some((&services, &slices));
 
         // A ConfigMap key cannot contain colons, so no VIP is IPv6.
         config.limits.ipv6 = false;
 
         // The sizes of the eBPF maps are fixed by the first evaluation.
         let limits =
-            self.limits.get_or_insert_with(|| capacity::for_services(&config.limits, known));
+            self.limits.get_or_insert_with(|| capacity::for_services(&config.limits, listed));
         config.limits = limits.clone();
 
         services::prepare(&mut config);
         let names = Names::default();
-        let snapshot = Snapshot::new(objects.nodes, known, &names);
+        let snapshot = Snapshot::new(objects.nodes, listed, &names);
         let default_lease_only = [None];
         let ports = services::add(
             &mut config,
@@ -112,22 +112,22 @@ impl Evaluator {
 
         self.elect_by_vrrp(&mut config, objects);
 
-        // No service proxy knows these VIPs, and kube-keepalived-vip checks the health of each Pod. So the ports are
-        // balanced like those of a host outside Kubernetes.
+        // No service proxy knows these VIPs, and kube-keepalived-vip checks the health of each Pod. So the ports become
+        // ordinary load balancers with health checks, as on a host outside Kubernetes.
         for ((vip, ..), balancer) in ports.iter() {
             config.load_balancers.push(with_health_check(balancer, *vip));
         }
         (config, ServicePorts::default())
     }
 
-    /// Hands all VIPs to one VRRP group.
+    /// Replaces the election in `config` with a single VRRP group, which owns all VIPs.
     fn elect_by_vrrp(&self, config: &mut Config, objects: &Objects<'_>) {
         config.vips = config
             .vips
             .iter()
             .map(|(address, vip)| (*address, Vip { owner: Owner::Vrrp, ..vip.clone() }))
             .collect();
-        let groups = vec![self.group(config, objects)];
+        let groups = vec![self.vrrp_group(config, objects)];
         config.election = Election::Vrrp(Box::new(Vrrp { groups, secret: None, discovered: true }));
     }
 
@@ -162,15 +162,15 @@ impl Evaluator {
         (services, slices)
     }
 
-    /// Builds the VRRP group like kube-keepalived-vip's instance, so that both can run during a
-    /// rolling update.
-    fn group(&self, config: &Config, objects: &Objects<'_>) -> Group {
+    /// Builds the VRRP group with the same settings as kube-keepalived-vip uses, so that both programs can run together
+    /// during a rolling update. Its members are the nodes that the Pod's `nodeSelector` matches.
+    fn vrrp_group(&self, config: &Config, objects: &Objects<'_>) -> Group {
         // A node's priority follows from its rank among the addresses, sorted as text.
         let mut members: Vec<IpAddr> = objects.member_addresses().filter(IpAddr::is_ipv4).collect();
         members.sort_by_cached_key(ToString::to_string);
 
-        let own = objects.member_address(&config.local_peer.id);
-        let rank = members.iter().position(|member| Some(*member) == own).unwrap_or(0);
+        let own_address = objects.member_address(&config.local_peer.id);
+        let rank = members.iter().position(|member| Some(*member) == own_address).unwrap_or(0);
 
         Group {
             name: "vips".to_owned(),
@@ -183,7 +183,8 @@ impl Evaluator {
     }
 }
 
-/// Adds an entry's VIP to `service_vips` if it has a Service, and otherwise to `config`.
+/// Parses one entry of kube-keepalived-vip's ConfigMap. Adds its VIP to `service_vips` if it names a Service, and
+/// otherwise directly to `config`. Fails if the entry is invalid, or the VIP cannot be used.
 fn add_entry(
     config: &mut Config,
     service_vips: &mut BTreeMap<Name, Vec<IpAddr>>,
@@ -204,6 +205,7 @@ fn add_entry(
         return Ok(());
     }
 
+    // `LEASES` is the number of VIPs that fit into the eBPF maps.
     if config.vips.len() == LEASES {
         bail!("more than {LEASES} addresses");
     }

@@ -56,6 +56,7 @@ pub async fn follow(
     options: Options,
     server: &Access,
 ) -> anyhow::Result<Source> {
+    // The agent's own Pod tells which node it runs on, and by its `nodeSelector` which nodes form the VRRP group.
     let placement = api::placement(server.clone(), &options.pod).await.map_err(|error| {
         anyhow!("failed to read Pod {} (POD_NAMESPACE, POD_NAME): {error}", options.pod)
     })?;
@@ -69,7 +70,7 @@ pub async fn follow(
         members: api::node_addresses(server.clone(), &placement.selector),
     };
     let links = links::snapshot().await.context("failed to list network interfaces")?;
-    let (host, uplink) = watches.read(|objects| host(&manager, objects, &links)).await?;
+    let (host, uplink) = watches.read(|objects| detect_host(&manager, objects, &links)).await?;
 
     let name = format!("ConfigMap {}", options.config_map);
     let rules = manager
@@ -100,7 +101,9 @@ struct Node {
 
 impl Node {
     fn evaluate(&mut self, objects: &Objects<'_>) -> Evaluation {
-        let mut config = control_plane::config(&self.manager, &[], &self.host, objects.nodes)?;
+        let control_plane_vips = &[];
+        let mut config =
+            control_plane::config(&self.manager, control_plane_vips, &self.host, objects.nodes)?;
         config.uplinks.extend(self.uplink.clone());
         Ok(self.evaluator.evaluate(config, objects))
     }
@@ -131,29 +134,30 @@ impl Node {
 
 /// Determines this node's interface for VIPs and its own IPv4 address. If another interface has that address, its name
 /// is returned too, as an additional uplink.
-fn host(
+fn detect_host(
     manager: &Manager,
     objects: &Objects<'_>,
     links: &links::Links,
 ) -> anyhow::Result<(Host, Option<String>)> {
     let node = &manager.node;
 
-    // Both are pairs of an interface and an address: the one that this node has as a member of the VRRP group, and the
-    // first from its Node object.
-    let member = objects.member_address(node).and_then(|address| locate(links, address));
-    let internal = locate_internal_ip(objects.nodes, node, links);
-    let Some((node_interface, address)) = internal.or(member) else {
+    // The node has two candidate addresses, each found with its interface: the one that it uses for VRRP, and the first
+    // in its Node object.
+    let vrrp_address =
+        objects.member_address(node).and_then(|address| find_interface_with(links, address));
+    let internal_ip = locate_internal_ip(objects.nodes, node, links);
+    let Some((node_interface, address)) = internal_ip.or(vrrp_address) else {
         bail!("no interface has an IPv4 address of node {node}; set `hostNetwork: true`");
     };
 
-    let interface = match (&manager.interface, member) {
+    let vip_interface = match (&manager.interface, vrrp_address) {
         (Some(configured), _) => configured,
-        (None, Some((member_interface, _))) => member_interface,
+        (None, Some((vrrp_interface, _))) => vrrp_interface,
         (None, None) => node_interface,
     };
-    let uplink = if node_interface == interface { None } else { Some(node_interface.clone()) };
+    let uplink = if node_interface == vip_interface { None } else { Some(node_interface.clone()) };
 
-    let host = Host { interface: interface.clone(), addresses: vec![address], device: None };
+    let host = Host { interface: vip_interface.clone(), addresses: vec![address], device: None };
     Ok((host, uplink))
 }
 
@@ -165,11 +169,11 @@ fn locate_internal_ip<'a>(
 ) -> Option<(&'a String, IpAddr)> {
     let node = nodes.get(name)?;
     let mut ipv4 = node.addresses.iter().copied().filter(IpAddr::is_ipv4);
-    ipv4.find_map(|address| locate(links, address))
+    ipv4.find_map(|address| find_interface_with(links, address))
 }
 
 /// Pairs `address` with the interface that has it.
-fn locate(links: &links::Links, address: IpAddr) -> Option<(&String, IpAddr)> {
+fn find_interface_with(links: &links::Links, address: IpAddr) -> Option<(&String, IpAddr)> {
     for (name, link) in links {
         if link.addresses.iter().any(|net| net.addr() == address) {
             return Some((name, address));

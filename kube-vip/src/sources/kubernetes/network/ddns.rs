@@ -17,7 +17,7 @@ use crate::sources::dns::Names;
 /// own. No interface has that MAC address, so replies must be broadcast.
 pub(super) fn identity(name: &str) -> Identity {
     let label = first_label(name).to_owned();
-    let base = identities::with_mac(identities::generate(name));
+    let base = identities::with_mac(identities::generate_mac(name));
     Identity { client_id: label.clone(), hostname: label, ddns: true, broadcast: true, ..base }
 }
 
@@ -37,8 +37,8 @@ pub(in super::super) fn control_plane_clients(
 
     let mut clients = Vec::new();
     for name in &plane.names {
+        // A wildcard address, `0.0.0.0` or `::`, stands for an IP version.
         for wildcard in manager.dhcp.families.wildcards() {
-            // The wildcard address, `0.0.0.0` or `::`, stands for an IP version.
             let identity = Identity { ipv6: wildcard.is_ipv6(), ..identity(name) };
             let key = identities::key(&identity, "control plane");
             let address = match bindings.and_then(|bindings| bindings.get(&key)) {
@@ -50,6 +50,7 @@ pub(in super::super) fn control_plane_clients(
                 identity,
                 address,
                 attempts: manager.dhcp.attempts,
+                // A client may start only once the recorded leases have been read.
                 is_admitted: bindings.is_some(),
                 ..DhcpClient::default()
             };

@@ -11,7 +11,7 @@ use kube_vip_kubernetes::services::{Name, Service, Services};
 
 use super::super::addresses::{in_status, join};
 use super::super::placement::{common_lease, has_own_election, interface};
-use super::identities::{self, Applicant, Identities};
+use super::identities::{self, Identities, Requester};
 use super::request::{self, DhcpRequest};
 use super::{Context, ddns};
 use crate::config::{
@@ -50,8 +50,8 @@ struct Assignment {
 #[derive(Clone)]
 struct Group {
     template: DhcpClient,
-    /// The annotated interface. Unlike the default one, it is the same on all nodes.
-    scope: String,
+    /// The annotated interface, for the keys of the leases. Unlike the default one, it is the same on all nodes.
+    interface_key: String,
 }
 
 /// The order in which Services get identities, macvlans and quota, before their age counts.
@@ -91,7 +91,7 @@ impl<'a> Clients<'a> {
 
         if has_recorded_lease(name, service, &request, bindings) {
             Precedence::Holder
-        } else if self.macvlan_owner(&request.link) == Some(&name.namespace) {
+        } else if self.namespace_using_macvlan(&request.link) == Some(&name.namespace) {
             Precedence::SameNamespace
         } else {
             Precedence::Other
@@ -173,8 +173,8 @@ impl<'a> Clients<'a> {
         macvlan: &Macvlan,
         mut leased: Vec<IpAddr>,
     ) {
-        // Keep one address per IP version: the lease, or else the address that the annotation already requests, which
-        // must not be lost. The sort is stable, so a lease stays ahead of such a hint.
+        // Keep one address per IP version: the leased one, or else the hint that `requestedIP` already has, which must
+        // not be lost. The sort is stable, so a leased address stays ahead of a hint.
         leased.extend(&request.hints);
         leased.sort_by_key(IpAddr::is_ipv6);
         leased.dedup_by_key(|address| address.is_ipv6());
@@ -189,68 +189,82 @@ impl<'a> Clients<'a> {
 
     /// Returns the group of Services that share DHCP clients with this one, because they use the same macvlan interface
     /// or DNS name. The first Service creates the group, and reserves its MAC address and host name.
+    ///
+    /// Fails if the agent is not in ARP mode, a limit is reached, or the macvlan, MAC address or host name is taken.
     fn get_or_add_group(
         &mut self,
         name: &Name,
         service: &Service,
         request: &DhcpRequest,
     ) -> Result<Group, ServiceCondition> {
-        let rules = self.context.rules;
-        if rules.announce != Announce::Link {
+        if self.context.rules.announce != Announce::Link {
             let text = "DHCP needs ARP mode, because a leased address belongs to one link; set a \
                         fixed address";
             return Err(ServiceCondition::new("DHCPRefused", text.to_owned()));
         }
 
-        let id = match &request.dns_name {
+        let group_id = match &request.dns_name {
             Some(dns_name) => format!("{}/{dns_name}", name.namespace),
             None => request.link.clone(),
         };
-        let is_foreign =
-            self.macvlan_owner(&request.link).is_some_and(|owner| owner != &*name.namespace);
-        // `svc_allowed_networks` implies that tenants do not trust each other.
-        let isolates_namespaces = rules.networks.is_some();
-        if is_foreign && isolates_namespaces {
-            let text = format!(
-                "macvlan {id} belongs to another namespace; change kube-vip.io/macvlanName"
-            );
-            return Err(ServiceCondition::new("DHCPRefused", text));
-        }
+        self.check_macvlan_namespace(&name.namespace, &request.link, &group_id)?;
 
-        if let Some(group) = self.groups.get(&id) {
+        if let Some(group) = self.groups.get(&group_id) {
             return Ok(group.clone());
         }
 
         self.check_limits(&name.namespace)?;
         let identity = self.claim_identity(name, service, request)?;
-        let template = self.template(name, service, request, identity);
-        let group = Group { template, scope: scope(service).to_owned() };
-        self.groups.insert(id, group.clone());
+        let template = self.client_template(name, service, request, identity);
+        let group = Group { template, interface_key: annotated_interface(service).to_owned() };
+        self.groups.insert(group_id, group.clone());
         Ok(group)
     }
 
-    /// Reserves a DHCP identity with the requested MAC address, or else the first free generated
-    /// one.
+    /// Fails if the macvlan interface `link` has a DHCP lease of another namespace, unless namespaces may share leases.
+    /// `group_id` names the interface in the error message.
+    fn check_macvlan_namespace(
+        &self,
+        namespace: &str,
+        link: &str,
+        group_id: &str,
+    ) -> Result<(), ServiceCondition> {
+        let is_foreign = self.namespace_using_macvlan(link).is_some_and(|user| user != namespace);
+        // `svc_allowed_networks` implies that tenants do not trust each other.
+        let isolates_namespaces = self.context.rules.networks.is_some();
+
+        if is_foreign && isolates_namespaces {
+            let text = format!(
+                "macvlan {group_id} belongs to another namespace; change kube-vip.io/macvlanName"
+            );
+            return Err(ServiceCondition::new("DHCPRefused", text));
+        }
+        Ok(())
+    }
+
+    /// Builds the identity that a Service's DHCP client presents to the server, and reserves it against use by other
+    /// Services. Its MAC address is the requested one, or else the first free one of those generated from the Service's
+    /// UID.
     fn claim_identity(
         &mut self,
         name: &Name,
         service: &Service,
         request: &DhcpRequest,
     ) -> Result<Identity, ServiceCondition> {
-        let applicant =
-            Applicant { namespace: &name.namespace, link: &request.link, context: self.context };
+        let requester =
+            Requester { namespace: &name.namespace, link: &request.link, context: self.context };
         let mac = request.mac.or_else(|| {
-            generated_macs(service).find(|mac| self.identities.is_free(*mac, applicant))
+            generated_macs(service).find(|mac| self.identities.is_free(*mac, requester))
         });
 
         let identity = identity(service, request, mac);
-        self.identities.claim(&identity, applicant)?;
+        self.identities.claim(&identity, requester)?;
         Ok(identity)
     }
 
     /// Builds the DHCP client settings that the IPv4 and IPv6 clients of a Service share: the interface, the macvlan if
     /// there is one, and the Kubernetes Lease whose holder runs the client.
-    fn template(
+    fn client_template(
         &self,
         name: &Name,
         service: &Service,
@@ -263,6 +277,7 @@ impl<'a> Clients<'a> {
             Some(VipInterface::Named(name)) => Some(name),
             _ => None,
         };
+        // An address that is leased for a DNS name is an ordinary VIP, and needs no macvlan.
         let macvlan = match request.dns_name {
             Some(_) => None,
             None => Some(Arc::new(Macvlan {
@@ -290,16 +305,17 @@ impl<'a> Clients<'a> {
         }
     }
 
-    /// The namespace that has a running lease on a macvlan.
-    fn macvlan_owner(&self, link: &str) -> Option<&'a str> {
+    /// Returns the namespace whose Service has an active DHCP lease on the macvlan interface `link`. An empty `link`
+    /// means that there is no macvlan.
+    fn namespace_using_macvlan(&self, link: &str) -> Option<&'a str> {
         if link.is_empty() {
             return None;
         }
 
         let bindings = self.context.bindings?;
-        let running =
+        let active =
             bindings.values().find(|binding| binding.address.is_some() && binding.link == link)?;
-        Some(&running.namespace)
+        Some(&active.namespace)
     }
 
     /// Fails if one more DHCP client would exceed the limit of the cluster or of `namespace`.
@@ -334,20 +350,21 @@ impl<'a> Clients<'a> {
         hint: Option<IpAddr>,
     ) -> Result<IpAddr, ServiceCondition> {
         let identity = Identity { ipv6, ..group.template.identity.clone() };
-        let key = identities::key(&identity, &group.scope);
+        let key = identities::key(&identity, &group.interface_key);
 
-        let mut client = DhcpClient { identity, hint, ..group.template.clone() };
+        let mut new_client = DhcpClient { identity, hint, ..group.template.clone() };
         let is_new_client = !self.by_key.contains_key(&key);
         if is_new_client {
             self.check_limits(&name.namespace)?;
-            // It continues with the recorded lease, or else with the address in the Service's status.
-            client.address = match self.context.bindings.and_then(|bindings| bindings.get(&key)) {
+            // A new client continues with the recorded lease, or else with the address in the Service's status.
+            let binding = self.context.bindings.and_then(|bindings| bindings.get(&key));
+            new_client.address = match binding {
                 Some(binding) => binding.address,
-                None => self.inherited_address(service, &client),
+                None => self.inherited_address(service, &new_client),
             };
         }
 
-        let client = Arc::make_mut(self.by_key.entry(key).or_insert_with(|| Arc::new(client)));
+        let client = Arc::make_mut(self.by_key.entry(key).or_insert_with(|| Arc::new(new_client)));
         client.services.push((name.clone(), Arc::clone(&service.uid)));
 
         client.address.ok_or_else(|| {
@@ -365,25 +382,33 @@ impl<'a> Clients<'a> {
         let address =
             in_status(service).find(|address| address.is_ipv6() == client.identity.ipv6)?;
 
-        // With a macvlan, a leased address is also in the `requestedIP` annotation, from which the hint comes.
+        // With a macvlan, a leased address must also be in the `requestedIP` annotation, which `client.hint` holds.
         let is_leased = client.macvlan.is_none() || client.hint == Some(address);
         if !is_leased {
             return None;
         }
 
-        // Services share a client if they name the same macvlan, or the same DNS name.
-        let group_annotation =
-            if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
-        let group = service.annotations.get(group_annotation);
+        self.is_exclusive_to_client(address, service, client).then_some(address)
+    }
 
-        let published = self.published.get_or_init(|| by_status_address(self.all));
-        for user in published.get(&address)? {
-            let is_in_group = group.is_some() && user.annotations.get(group_annotation) == group;
-            if user.uid != service.uid && !is_in_group {
-                return None;
-            }
-        }
-        Some(address)
+    /// Whether every Service that has `address` in its status uses the same DHCP `client` as `service`. Services share
+    /// a client if they name the same macvlan interface, or the same DNS name.
+    fn is_exclusive_to_client(
+        &self,
+        address: IpAddr,
+        service: &Service,
+        client: &DhcpClient,
+    ) -> bool {
+        let annotation = if client.macvlan.is_some() { "macvlanName" } else { "loadbalancerIPs" };
+        let own_value = service.annotations.get(annotation);
+
+        let by_address = self.published.get_or_init(|| by_status_address(self.all));
+        let Some(users) = by_address.get(&address) else { return false };
+        users.iter().all(|user| {
+            let shares_client =
+                own_value.is_some() && user.annotations.get(annotation) == own_value;
+            user.uid == service.uid || shares_client
+        })
     }
 }
 
@@ -407,15 +432,15 @@ fn has_recorded_lease(
 ) -> bool {
     // A lease's key depends on the interface and on the client's identity.
     let vlan = request::vlan(service);
-    let scope = match &vlan {
+    let interface = match &vlan {
         Ok(Some((link, _))) => link,
-        _ => scope(service),
+        _ => annotated_interface(service),
     };
     let mac = request.mac.or_else(|| generated_macs(service).next());
     let identity = identity(service, request, mac);
 
     for ipv6 in [false, true] {
-        let key = identities::key(&Identity { ipv6, ..identity.clone() }, scope);
+        let key = identities::key(&Identity { ipv6, ..identity.clone() }, interface);
         if let Some(binding) = bindings.get(&key)
             && binding.namespace == *name.namespace
             && binding.link == request.link
@@ -432,7 +457,8 @@ fn too_many(why: &str) -> ServiceCondition {
 }
 
 fn generated_macs(service: &Service) -> impl Iterator<Item = Mac> {
-    (0..16).map(|round| identities::generate(&format!("{} {round}", service.uid)))
+    const CANDIDATES: u32 = 16;
+    (0..CANDIDATES).map(|round| identities::generate_mac(&format!("{} {round}", service.uid)))
 }
 
 /// Builds the identity that a Service's DHCP client presents to the server. `mac` is ignored if the lease is for a DNS
@@ -451,15 +477,19 @@ fn identity(service: &Service, request: &DhcpRequest, mac: Option<Mac>) -> Ident
     }
 }
 
-fn scope(service: &Service) -> &str {
+fn annotated_interface(service: &Service) -> &str {
     service.annotations.get("serviceInterface").unwrap_or_default().trim()
 }
 
 /// Assigns each VIP from DHCP to the interface and macvlan of its client.
 ///
 /// A MAC address can be on only one node, so all VIPs and DHCP clients that use it are put under the same Kubernetes
-/// Lease. `leases` are the Leases that all Services share.
-pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option<LeaseName>]) {
+/// Lease. `shared_leases` are the Leases that all Services share.
+pub(super) fn place(
+    network: &mut Network,
+    config: &mut Config,
+    shared_leases: &[Option<LeaseName>],
+) {
     let mut lease_by_mac = HashMap::new();
     for client in network.dhcp.values() {
         let Some(address) = served_address(client, config) else { continue };
@@ -467,19 +497,12 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
         config.vips.update(&address, |vip| {
             vip.macvlan.clone_from(&client.macvlan);
             vip.interface = client.interface.clone().map(VipInterface::Named);
-
-            let Owner::Lease { name: vip_lease, tied } = &mut vip.owner else { return };
-
-            // A shared Lease was chosen by IP address. Choose it by MAC address instead.
-            let is_shared = leases.contains(vip_lease);
-            let candidate =
-                if is_shared { shared_lease(leases, &client.identity) } else { vip_lease.clone() };
-
-            // The first VIP of a MAC address decides for the others.
-            let mac_lease = lease_by_mac.entry(client.identity.mac).or_insert(candidate);
-            vip_lease.clone_from(mac_lease);
-            // `tied` lists only the VIP's other Leases.
-            tied.retain(|lease| Some(lease) != vip_lease.as_ref());
+            move_to_lease_of_mac(
+                &mut vip.owner,
+                &client.identity,
+                shared_leases,
+                &mut lease_by_mac,
+            );
         });
     }
 
@@ -490,11 +513,31 @@ pub(super) fn place(network: &mut Network, config: &mut Config, leases: &[Option
     }
 }
 
+/// Makes a VIP's `owner` the Kubernetes Lease that `lease_by_mac` has for the MAC address of its DHCP `identity`. The
+/// first VIP of each MAC address chooses that Lease. Does nothing if the VIP is not elected by a Lease.
+fn move_to_lease_of_mac(
+    owner: &mut Owner,
+    identity: &Identity,
+    shared_leases: &[Option<LeaseName>],
+    lease_by_mac: &mut HashMap<[u8; 6], Option<LeaseName>>,
+) {
+    let Owner::Lease { name: vip_lease, tied: other_leases } = owner else { return };
+
+    // If the VIP has one of the Leases that all Services share, that was chosen by IP address. Choose by MAC instead.
+    let is_shared = shared_leases.contains(vip_lease);
+    let candidate =
+        if is_shared { shared_lease(shared_leases, identity) } else { vip_lease.clone() };
+
+    let mac_lease = lease_by_mac.entry(identity.mac).or_insert(candidate);
+    vip_lease.clone_from(mac_lease);
+    other_leases.retain(|lease| Some(lease) != vip_lease.as_ref());
+}
+
 fn shared_lease(leases: &[Option<LeaseName>], identity: &Identity) -> Option<LeaseName> {
     common_lease(leases, &link_local(identity.mac).into())
 }
 
-/// The client's address, if one of its Services is served there.
+/// Returns the address that a DHCP client has leased, if `config` serves one of the client's Services at that address.
 fn served_address(client: &DhcpClient, config: &Config) -> Option<IpAddr> {
     let address = client.address?;
     for (name, _) in &client.services {

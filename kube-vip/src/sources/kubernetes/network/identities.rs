@@ -22,7 +22,7 @@ pub(super) fn key(identity: &Identity, interface: &str) -> String {
 }
 
 /// Derives a MAC address from `seed`, identically on all nodes.
-pub(super) fn generate(seed: &str) -> Mac {
+pub(super) fn generate_mac(seed: &str) -> Mac {
     let [a, b, c] = Macvlan::PREFIX;
     let digest = Sha256::digest(seed);
     Mac([a, b, c, digest[0], digest[1], digest[2]])
@@ -46,17 +46,17 @@ pub(super) struct Identities {
 
 /// The requester of a DHCP identity.
 #[derive(Clone, Copy)]
-pub(super) struct Applicant<'a> {
+pub(super) struct Requester<'a> {
     pub(super) namespace: &'a str,
     /// The macvlan, which Services of several namespaces may share; or empty.
     pub(super) link: &'a str,
     pub(super) context: Context<'a>,
 }
 
-impl Applicant<'_> {
-    /// Returns the active DHCP leases whose MAC address and host name the applicant must not reuse, however old its
-    /// Service is. They belong to other namespaces or to control planes, and are not on the applicant's macvlan.
-    fn rivals(&self) -> impl Iterator<Item = &DhcpBinding> {
+impl Requester<'_> {
+    /// Returns the active DHCP leases whose MAC address and host name the requester must not reuse, however old its
+    /// Service is. They belong to other namespaces or to control planes, and are not on the requester's macvlan.
+    fn foreign_leases(&self) -> impl Iterator<Item = &DhcpBinding> {
         let bindings = self.context.bindings.into_iter().flat_map(|bindings| bindings.values());
         bindings.filter(|binding| {
             let shares_link = !self.link.is_empty() && binding.link == self.link;
@@ -66,19 +66,19 @@ impl Applicant<'_> {
 }
 
 impl Identities {
-    pub(super) fn is_free(&self, Mac(mac): Mac, applicant: Applicant<'_>) -> bool {
-        !self.macs.contains(&mac) && applicant.rivals().all(|rival| rival.mac != mac)
+    pub(super) fn is_free(&self, Mac(mac): Mac, requester: Requester<'_>) -> bool {
+        !self.macs.contains(&mac) && requester.foreign_leases().all(|lease| lease.mac != mac)
     }
 
-    /// Reserves the host name and MAC address of `identity`. Fails if either is taken or not
-    /// allowed.
+    /// Reserves the host name and MAC address of a DHCP client's `identity`. Fails if either is already in use, or if
+    /// `svc_allowed_networks` is set and the MAC address lacks kube-vip's prefix.
     pub(super) fn claim(
         &mut self,
         identity: &Identity,
-        applicant: Applicant<'_>,
+        requester: Requester<'_>,
     ) -> Result<(), ServiceCondition> {
         let label = first_label(&identity.hostname).to_lowercase();
-        if !label.is_empty() && self.is_label_taken(&label, applicant) {
+        if !label.is_empty() && self.is_label_taken(&label, requester) {
             return Err(refused(format!(
                 "host name {} belongs to a node, the control plane or another Service; choose \
                  another",
@@ -87,14 +87,14 @@ impl Identities {
         }
 
         let mac = Mac(identity.mac);
-        if !self.is_free(mac, applicant) {
+        if !self.is_free(mac, requester) {
             return Err(refused(format!(
                 "MAC address {mac} belongs to another Service; remove kube-vip.io/hwaddr, or \
                  share its macvlanName"
             )));
         }
 
-        let is_restricted = applicant.context.rules.networks.is_some();
+        let is_restricted = requester.context.rules.networks.is_some();
         if is_restricted && !identity.mac.starts_with(&Macvlan::PREFIX) {
             return Err(refused(format!(
                 "MAC address {mac} is not allowed: with svc_allowed_networks, kube-vip.io/hwaddr \
@@ -109,11 +109,11 @@ impl Identities {
 
     /// Whether `label`, the first part of a host name, is used by another DHCP client, a node, or another namespace's
     /// lease.
-    fn is_label_taken(&self, label: &str, applicant: Applicant<'_>) -> bool {
-        let nodes = applicant.context.nodes.keys();
-        let rivals = applicant.rivals().map(|rival| &rival.hostname);
+    fn is_label_taken(&self, label: &str, requester: Requester<'_>) -> bool {
+        let node_names = requester.context.nodes.keys();
+        let leased_names = requester.foreign_leases().map(|lease| &lease.hostname);
 
-        let mut names = self.labels.iter().chain(nodes).chain(rivals);
+        let mut names = self.labels.iter().chain(node_names).chain(leased_names);
         names.any(|name| first_label(name).eq_ignore_ascii_case(label))
     }
 }

@@ -21,7 +21,7 @@ use kube_vip_kubernetes::services::{Name, Service, Services};
 
 pub(super) use self::ddns::control_plane_clients;
 use self::dhcp::Clients;
-pub(super) use self::request::is_involved;
+pub(super) use self::request::may_use_dhcp_or_vlan;
 use super::claims::{interfaces, is_ours, unserved_service};
 use crate::config::{self, Config, DhcpBindings, Network, ServiceCondition, Vlan};
 use crate::settings;
@@ -50,8 +50,8 @@ pub(super) struct Resolved {
     unserved: Vec<config::Service>,
     pub(super) warnings: Vec<(Name, ServiceCondition)>,
     network: Network,
-    /// The links that fit in the limit.
-    vlans: BTreeSet<String>,
+    /// The VLAN links that fit in the limit.
+    admitted_vlans: BTreeSet<String>,
 }
 
 /// Rewrites the Services that use DHCP or a VLAN into ones with a fixed address and interface, so that the usual checks
@@ -61,17 +61,17 @@ pub(super) struct Resolved {
 pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_>) -> Resolved {
     let mut resolved = Resolved { services: all.clone(), ..Resolved::default() };
 
-    let mut involved: Vec<_> = candidates
+    let mut requesting: Vec<_> = candidates
         .iter()
-        .filter(|(_, service)| is_involved(service) && is_ours(service, context.rules))
+        .filter(|(_, service)| may_use_dhcp_or_vlan(service) && is_ours(service, context.rules))
         .collect();
-    involved.sort_by_key(|(name, service)| (&service.created, *name));
-    resolved.vlans = admit_vlans(&involved, context);
+    requesting.sort_by_key(|(name, service)| (&service.created, *name));
+    resolved.admitted_vlans = admit_vlans(&requesting, context);
 
     let mut clients = Clients::new(all, context);
     // Services that already have a DHCP lease come first. The sort is stable, so age still decides among equals.
-    involved.sort_by_cached_key(|(name, service)| clients.precedence(name, service));
-    for (name, service) in involved {
+    requesting.sort_by_cached_key(|(name, service)| clients.precedence(name, service));
+    for (name, service) in requesting {
         match resolved.rewrite(name, Service::clone(service), &mut clients, context) {
             Ok(rewritten) => resolved.services.extend([(name.clone(), Arc::new(rewritten))]),
             Err(problem) => {
@@ -85,8 +85,8 @@ pub(super) fn resolve(all: &Services, candidates: &Services, context: Context<'_
     resolved
 }
 
-/// Chooses the VLAN links that fit in [`MAX_VLANS`]. Each namespace gets its first before any gets
-/// its second, and so on.
+/// Chooses which of the VLAN interfaces that the Services request are created, since only [`MAX_VLANS`] fit. Each
+/// namespace gets its first before any gets its second, and so on. `by_age` has the oldest Service first.
 fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTreeSet<String> {
     let allowed = interfaces::allowed(context.rules, context.interface);
 
@@ -114,7 +114,8 @@ fn admit_vlans(by_age: &[(&Name, &Arc<Service>)], context: Context<'_>) -> BTree
 
 impl Resolved {
     /// Returns `service` with its requested VLAN as its interface, and its DHCP leases as its addresses. Also registers
-    /// the VLAN link and the DHCP clients that it needs.
+    /// the VLAN link and the DHCP clients that it needs, and notes any warnings. The error says why it cannot be
+    /// served.
     fn rewrite(
         &mut self,
         name: &Name,
@@ -152,7 +153,7 @@ impl Resolved {
     /// Returns the entry for the VLAN interface `link`, which is created from `vlan` if it is new. Fails if the link is
     /// not among those that fit into [`MAX_VLANS`].
     fn add_vlan(&mut self, link: String, vlan: Vlan) -> Result<&mut Vlan, ServiceCondition> {
-        if !self.vlans.contains(&link) {
+        if !self.admitted_vlans.contains(&link) {
             let text = format!(
                 "cannot add {link}: Services already use {MAX_VLANS} VLANs, and namespaces that \
                  use fewer have priority"
@@ -182,20 +183,24 @@ impl Resolved {
             }
         }
 
-        // Each VLAN link gets the subnets of its Services' VIPs.
         for vlan in network.vlans.values_mut() {
-            vlan.subnets = vlan
-                .services
-                .iter()
-                .filter_map(|(name, _)| config.services.get(name))
-                .flat_map(|service| &service.vips)
-                .filter_map(|vip| subnet(*vip, context.rules))
-                .collect();
+            vlan.subnets = vip_subnets(vlan, config, context.rules);
         }
 
         dhcp::place(&mut network, config, context.leases);
         config.network = Arc::new(network);
     }
+}
+
+/// Returns the subnets of the VIPs that the Services on `vlan` have in `config`.
+fn vip_subnets(vlan: &Vlan, config: &Config, rules: &settings::Services) -> BTreeSet<IpNet> {
+    let mut subnets = BTreeSet::new();
+    for (name, _) in &vlan.services {
+        if let Some(service) = config.services.get(name) {
+            subnets.extend(service.vips.iter().filter_map(|vip| subnet(*vip, rules)));
+        }
+    }
+    subnets
 }
 
 /// Returns the subnet of `vip`, using the prefix length that the settings give for its IP version. Returns `None` if

@@ -30,7 +30,7 @@ pub(in super::super) struct DhcpRequest {
 }
 
 /// Whether a Service may use DHCP or a VLAN.
-pub(in super::super) fn is_involved(service: &Service) -> bool {
+pub(in super::super) fn may_use_dhcp_or_vlan(service: &Service) -> bool {
     ["ddns", "serviceVLAN"].iter().any(|key| service.annotations.get(key).is_some())
         || address_words(service).any(is_unspecified)
 }
@@ -53,7 +53,7 @@ fn is_unspecified(word: &str) -> bool {
 }
 
 /// Parses `words` as IP addresses. Returns `None` if one is invalid, or if two have the same IP version.
-fn address_pair<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
+fn one_address_per_version<'a>(words: impl Iterator<Item = &'a str>) -> Option<Vec<IpAddr>> {
     let mut addresses = Vec::new();
     for word in words {
         let address = address(word)?;
@@ -78,8 +78,10 @@ pub(in super::super) fn dhcp(
         return Ok(None);
     }
 
+    // The annotation `requestedIP` names the addresses to ask the DHCP server for.
     let expected = "at most one address per IP version";
-    let hints = parse(service, "requestedIP", expected, |text| address_pair(words::list(text)))?;
+    let hints =
+        parse(service, "requestedIP", expected, |text| one_address_per_version(words::list(text)))?;
 
     let mut request =
         if has_ddns_name { ddns_request(&words)? } else { macvlan_request(name, service, &words)? };
@@ -111,7 +113,7 @@ fn macvlan_request(
     let expected = "up to 15 letters, digits, dots, dashes or underscores";
     let link = parse(service, "macvlanName", expected, link_name)?;
 
-    let Some(addresses) = address_pair(words.iter().copied()) else {
+    let Some(addresses) = one_address_per_version(words.iter().copied()) else {
         return Err(invalid_addresses(words, "at most one address per IP version with DHCP"));
     };
 
@@ -146,20 +148,23 @@ fn rp_filter_mode(text: &str) -> Option<u8> {
     text.parse().ok().filter(|mode| *mode <= 2)
 }
 
-/// Parses `serviceVLAN` into the link name and its VLAN.
+/// Parses a Service's `serviceVLAN` annotation, if it has one, into the VLAN interface's name and its settings.
 pub(in super::super) fn vlan(
     service: &Service,
 ) -> Result<Option<(String, Vlan)>, ServiceCondition> {
     let expected =
         "PARENT.ID like eth0.10, with an ID from 1 to 4094 and at most 15 characters in all";
-    parse(service, "serviceVLAN", expected, |text| {
-        let (parent, id) = text.rsplit_once('.')?;
-        let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
+    parse(service, "serviceVLAN", expected, parse_vlan)
+}
 
-        let link = link_name(&format!("{parent}.{id}"))?;
-        let vlan = Vlan { parent: link_name(parent)?, id, ..Vlan::default() };
-        Some((link, vlan))
-    })
+/// Parses `PARENT.ID`, such as `eth0.10`, into the VLAN interface's name and its settings.
+fn parse_vlan(text: &str) -> Option<(String, Vlan)> {
+    let (parent, id) = text.rsplit_once('.')?;
+    let id = id.parse().ok().filter(|id| (1..=4094).contains(id))?;
+
+    let link = link_name(&format!("{parent}.{id}"))?;
+    let vlan = Vlan { parent: link_name(parent)?, id, ..Vlan::default() };
+    Some((link, vlan))
 }
 
 /// Validates an interface name. `all` and `default` are reserved in `/proc/sys/net`.

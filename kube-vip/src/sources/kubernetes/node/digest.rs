@@ -5,24 +5,25 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use kube_vip_kubernetes::nodes::Node;
+use kube_vip_kubernetes::services::Time;
 
 use crate::sources::kubernetes::agentless;
 use crate::sources::kubernetes::link_addresses::LinkAddresses;
 use crate::sources::kubernetes::watches::Snapshot;
 
-/// Hashes those parts of the Nodes whose change requires evaluating all Services again. `own` is this node's name.
+/// Hashes those parts of the Nodes whose change requires evaluating all Services again.
 ///
-/// An agent changes its Node's annotation (`peers`) whenever it starts or stops. Only two things that follow from it
-/// are hashed: which nodes run no agent, and the extra addresses that they have `published`.
-pub(super) fn of_nodes(own: &str, snapshot: &Snapshot<'_>, published: &LinkAddresses) -> u64 {
+/// A Node's `peers` annotation is left out, because its agent changes it at every start and stop. Only two things that
+/// follow from it are hashed: which nodes run no agent, and the additional addresses that agents have `published`.
+pub(super) fn of_nodes(own_node: &str, snapshot: &Snapshot<'_>, published: &LinkAddresses) -> u64 {
     let mut hasher = DefaultHasher::new();
     snapshot.awaits_nodes.hash(&mut hasher);
-    agentless::nodes(own, snapshot.nodes, published).hash(&mut hasher);
+    agentless::nodes(own_node, snapshot.nodes, published).hash(&mut hasher);
 
     for (name, node) in snapshot.nodes {
         let Node { addresses, ready, spared, created, control_plane, pods, peers: _ } = node;
         (name, addresses, ready, spared, control_plane, pods).hash(&mut hasher);
-        created.as_ref().map(|time| time.0).hash(&mut hasher);
+        created.as_ref().map(|Time(timestamp)| *timestamp).hash(&mut hasher);
         (node.lacks_network(), node.is_only_cordoned()).hash(&mut hasher);
         published.get(name).filter(|addresses| !addresses.is_empty()).hash(&mut hasher);
     }

@@ -39,7 +39,7 @@ impl Node {
         current: &(Config, ServicePorts),
     ) -> Result<Change, ConfigError> {
         let incremental = cluster.evaluate(|snapshot, delta| {
-            self.evaluate_incremental(snapshot, delta?, scope, current)
+            self.try_evaluate_incrementally(snapshot, delta?, scope, current)
         });
         if let Some(change) = incremental {
             return Ok(change);
@@ -50,22 +50,24 @@ impl Node {
         Ok(Change::All(Box::new(config), ports))
     }
 
-    /// Evaluates the full configuration and starts resolving new DNS names. `published` holds the extra addresses
-    /// that other nodes have published so far.
+    /// Builds the whole configuration from scratch, and starts resolving any new DNS names. `published` holds the
+    /// nodes' addresses on additional interfaces, as of the last evaluation.
     pub(super) fn evaluate(
         &self,
         cluster: &mut ClusterWatches,
         published: &LinkAddresses,
     ) -> Result<(Config, ServicePorts), ConfigError> {
         self.catalog().invalidate();
-        let (names, config) = cluster
-            .evaluate_all(|snapshot| (self.names(snapshot), self.config(snapshot, published)));
-        cluster.resolve_names(names);
-        config
+        let (dns_names, result) = cluster.evaluate_all(|snapshot| {
+            (self.dns_names_to_resolve(snapshot), self.build_config(snapshot, published))
+        });
+        cluster.resolve_names(dns_names);
+        result
     }
 
-    /// Updates `current` incrementally for changed Services or endpoints. `None` if a full evaluation is needed.
-    fn evaluate_incremental(
+    /// Returns how the `current` configuration and ports change, by evaluating only what `delta` shows to have changed
+    /// in the cluster. Returns `None` if a full evaluation is needed, for example because `scope` demands one.
+    fn try_evaluate_incrementally(
         &self,
         snapshot: &Snapshot<'_>,
         delta: Delta<'_>,
@@ -77,25 +79,46 @@ impl Node {
         }
         let (services, slices) = snapshot.services?;
 
-        let (current_config, current_ports) = current;
-        if snapshot.has_changed_nodes && self.has_new_nodes_digest(snapshot, current_config) {
+        let (current_config, _) = current;
+        if snapshot.has_changed_nodes
+            && self.have_nodes_changed_materially(snapshot, current_config)
+        {
             return None;
         }
 
-        // The fastest case: only the backends of some ports need to be replaced.
+        // At a "dirty" address, a port reservation or the result of duplicate address detection has changed.
         let mut catalog = self.catalog();
         let dirty_addresses = self.claims.take_dirty_addresses();
+
+        // The fastest case: only the backends of some ports need to be replaced.
+        let last_services = &delta.services;
         let have_only_endpoints_changed = dirty_addresses.is_empty()
-            && scope == Scope::Reported
+            && scope == Scope::Changed
             && !snapshot.has_changed_nodes
-            && delta.services == *services;
+            && last_services == services;
         if have_only_endpoints_changed
             && let Some(ports) = catalog.apply_endpoint_changes(slices, &delta.slices)
         {
             return Some(Change::Ports(ports));
         }
 
-        // Otherwise evaluate the changed Services, and those that share an address with them.
+        self.evaluate_changed_services(&mut catalog, snapshot, delta, &dirty_addresses, current)
+    }
+
+    /// Builds a new configuration from the `current` one by evaluating only some Services again: those that have
+    /// changed, those at `dirty_addresses`, and all that share an address with them. Returns `None` if a full
+    /// evaluation is needed.
+    fn evaluate_changed_services(
+        &self,
+        catalog: &mut Catalog,
+        snapshot: &Snapshot<'_>,
+        delta: Delta<'_>,
+        dirty_addresses: &[IpAddr],
+        current: &(Config, ServicePorts),
+    ) -> Option<Change> {
+        let (services, slices) = snapshot.services?;
+        let (current_config, current_ports) = current;
+
         let links = self.links.borrow().clone();
         let vips = self.control_plane_vips(snapshot.names);
         let published = link_addresses::published(snapshot.nodes, &current_config.link_addresses);
@@ -103,25 +126,25 @@ impl Node {
 
         // Optional features such as DHCP rewrite the Services before the catalog evaluates them. The changes must
         // therefore be computed against the rewritten Services of the last evaluation.
-        let (last_input, last_output) = self.feature_steps().last.take()?;
-        let delta = Delta { services: last_input, ..delta };
-        let (mut config, ports) = self.add_services(services, &inputs, |services| {
+        let (last_rewritten_services, last_config) = self.feature_steps().last.take()?;
+        let delta = Delta { services: last_rewritten_services, ..delta };
+        let (mut config, ports) = self.evaluate_with_features(services, &inputs, |rewritten| {
             catalog.evaluate_incrementally(
-                &(last_output, current_ports.clone()),
+                &(last_config, current_ports.clone()),
                 &inputs,
-                (services, slices),
+                (rewritten, slices),
                 &delta,
-                &dirty_addresses,
+                dirty_addresses,
             )
         })?;
 
-        self.complete(&mut config, snapshot, &links, &published);
+        self.finish_config(&mut config, snapshot, &links, &published);
         Some(Change::All(Box::new(config), ports))
     }
 
     /// Whether the Nodes have changed since the last full evaluation in a way that requires another. That is detected
     /// by a hash of their relevant parts.
-    fn has_new_nodes_digest(&self, snapshot: &Snapshot<'_>, current: &Config) -> bool {
+    fn have_nodes_changed_materially(&self, snapshot: &Snapshot<'_>, current: &Config) -> bool {
         let published = link_addresses::published(snapshot.nodes, &current.link_addresses);
         let digest = digest::of_nodes(&self.manager.node, snapshot, &published);
         digest != self.nodes_digest.load(Ordering::Relaxed)
@@ -131,7 +154,7 @@ impl Node {
     /// Services, `evaluate` turns those into a configuration, and the features then add their own settings to it.
     ///
     /// Returns `None` if `evaluate` does.
-    fn add_services(
+    fn evaluate_with_features(
         &self,
         services: &Services,
         inputs: &EvaluationInputs<'_>,
@@ -158,7 +181,6 @@ impl Node {
             api_server: api_server_cluster_ip(),
         };
 
-        // Rewrite the Services. Their DHCP clients have already checked the leased addresses for conflicts.
         let resolved = self.feature_steps().resolve(
             services,
             context,
@@ -166,6 +188,7 @@ impl Node {
             links,
             &self.lease_namespace,
         );
+        // Leased addresses need no duplicate address detection, because their DHCP clients have done that.
         self.claims.set_leased(resolved.leased());
 
         let (mut config, ports) = evaluate(&resolved.services)?;
@@ -223,28 +246,29 @@ impl Node {
             wireguard: self.wireguard.wireguard.as_deref(),
         };
 
-        let holding = routing::service_vip_device(&self.manager, self.device.as_ref());
+        let vip_device = routing::service_vip_device(&self.manager, self.device.as_ref());
         Some(EvaluationInputs {
             claims: &self.claims,
             admission_inputs,
-            holding,
+            holding: vip_device,
             leases: &self.leases,
         })
     }
 
-    /// The control plane's fixed addresses, followed by those of its DNS names.
+    /// Returns the control plane's fixed VIPs, followed by the addresses of its DNS names. With dynamic DNS those are
+    /// leased by DHCP, and otherwise they are resolved.
     fn control_plane_vips(&self, names: &Names) -> Vec<IpAddr> {
         let Some(plane) = &self.manager.control_plane else { return Vec::new() };
 
-        let mut named = if plane.ddns {
+        let mut from_dns_names = if plane.ddns {
             self.ddns_clients(names).iter().filter_map(|(_, client)| client.address).collect()
         } else {
             control_plane::resolved_vips(&self.manager, names)
         };
-        named.retain(|vip| !plane.vips.contains(vip));
+        from_dns_names.retain(|vip| !plane.vips.contains(vip));
 
         let mut vips = plane.vips.clone();
-        vips.extend(named);
+        vips.extend(from_dns_names);
         vips
     }
 
@@ -253,8 +277,9 @@ impl Node {
         network::control_plane_clients(&self.manager, names, bindings(&feature_data))
     }
 
-    /// The DNS names to resolve to VIPs.
-    pub(super) fn names(&self, snapshot: &Snapshot<'_>) -> Wanted {
+    /// Returns the DNS names that stand for VIPs, each with the namespace that requests it. The control plane's names
+    /// have no namespace.
+    pub(super) fn dns_names_to_resolve(&self, snapshot: &Snapshot<'_>) -> Wanted {
         let mut wanted = Wanted::new();
         if let Some(rules) = &self.manager.services
             && let Some((all, _)) = snapshot.services
@@ -272,7 +297,7 @@ impl Node {
 
     /// Builds this node's whole configuration and the Service ports from a `snapshot` of the cluster. `published` holds
     /// the nodes' addresses on additional interfaces, as of the last evaluation.
-    fn config(
+    fn build_config(
         &self,
         snapshot: &Snapshot<'_>,
         published: &LinkAddresses,
@@ -300,12 +325,12 @@ impl Node {
                 ports = service_ports;
             }
         } else {
-            let balances = !config.load_balancers.is_empty();
-            config.limits = capacity::for_api_servers(&config.limits, balances);
+            let has_load_balancer = !config.load_balancers.is_empty();
+            config.limits = capacity::for_api_servers(&config.limits, has_load_balancer);
         }
         config.limits = capacity::with_max_flows(&config.limits, self.max_flows);
 
-        self.complete(&mut config, snapshot, &links, &published);
+        self.finish_config(&mut config, snapshot, &links, &published);
         Ok((config, ports))
     }
 
@@ -335,6 +360,7 @@ impl Node {
         let features = Arc::make_mut(&mut config.features);
         features.preferred_node.clone_from(&self.manager.preferred_node);
         features.node_labels = Arc::new(node_labels);
+        // Record which of the usual Leases another load balancer needs for itself.
         features.data.set(self.taken_leases);
 
         let device = self.device.as_ref();
@@ -373,9 +399,12 @@ impl Node {
         let mut addresses = BTreeSet::new();
         for service in services.values() {
             if service.annotations.get("vipHost") == Some(&self.manager.node) {
-                let published = service.ingress.iter();
-                addresses
-                    .extend(published.filter_map(|ingress| ingress.place.parse::<IpAddr>().ok()));
+                for entry in &service.ingress {
+                    // An entry may have a DNS name instead of an address.
+                    if let Ok(address) = entry.place.parse::<IpAddr>() {
+                        addresses.insert(address);
+                    }
+                }
             }
         }
         LastOwned(Arc::new(addresses))
@@ -394,30 +423,31 @@ impl Node {
             return None;
         }
 
-        self.add_services(services, inputs, |services| {
+        self.evaluate_with_features(services, inputs, |services| {
             let mut config = base.clone();
             let ports = self.catalog().add_all(&mut config, inputs, (services, slices));
             Some((config, ports))
         })
     }
 
-    /// Adds what every evaluation ends with: IPv6 support, DDNS clients, uplinks and the peers'
-    /// on-link addresses.
-    fn complete(
+    /// Adds the settings that depend on the evaluated Services, or that every evaluation must refresh: whether IPv6 is
+    /// needed, the control plane's DHCP clients, the uplinks, and the peers' addresses on shared subnets.
+    fn finish_config(
         &self,
         config: &mut Config,
         snapshot: &Snapshot<'_>,
         links: &Links,
         published: &LinkAddresses,
     ) {
-        // Loading the IPv6 programs later would delay a takeover from MetalLB.
+        // An IPv6 pool counts even while unused, because loading the IPv6 programs later would delay a takeover from
+        // MetalLB.
         config.limits.ipv6 = config.vips.has_ipv6() || snapshot.policy.has_ipv6();
 
         let ddns_clients = self.ddns_clients(snapshot.names);
         Arc::make_mut(&mut config.network).dhcp.extend(ddns_clients);
         self.add_uplinks(config, links);
 
-        // Peers must be known on a link before the first Service uses it.
+        // This covers all links, because the peers on a link must be known before its first Service appears.
         config.link_addresses = link_addresses::on_link_peer_addresses(config, links, published);
     }
 

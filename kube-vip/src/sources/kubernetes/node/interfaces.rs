@@ -25,18 +25,18 @@ use crate::view::Mac;
 pub(super) async fn select_interfaces(
     manager: &mut Manager,
 ) -> anyhow::Result<(Uplinks, watch::Receiver<Links>)> {
-    let all = links::follow().await.context("cannot read this host's interfaces")?;
+    let all_links = links::follow().await.context("cannot read this host's interfaces")?;
     if manager.mode == Mode::WireGuard {
-        unset_tunnel_interface(manager, &all.borrow());
+        unset_tunnel_interface(manager, &all_links.borrow());
     }
 
-    let current = all.borrow().clone();
+    let current = all_links.borrow().clone();
     let uplinks = uplink::find(manager, &current).await?;
     if manager.mode == Mode::Arp {
-        uplink::wait_for_addresses(manager, &uplinks.first, all.clone()).await;
+        uplink::wait_for_addresses(manager, &uplinks.first, all_links.clone()).await;
     }
 
-    let links = own_links::follow(all);
+    let links = own_links::follow(all_links);
     correct_services_interface(manager, &uplinks.first, &links.borrow());
     Ok((uplinks, links))
 }
@@ -75,9 +75,10 @@ fn correct_services_interface(manager: &mut Manager, interface: &str, links: &Li
 }
 
 impl Node {
-    /// Adds the interfaces besides the first uplink on which traffic may arrive or leave.
+    /// Adds to `config.uplinks` the interfaces, besides the main one for VIPs, on which load-balanced traffic may
+    /// arrive or leave.
     pub(super) fn add_uplinks(&self, config: &mut Config, links: &Links) {
-        // These have the node's address or the Services, or lead to a BGP router or the default gateway.
+        // These interfaces have the node's address, announce Services, or lead to a BGP router or the default gateway.
         let mut uplinks = BTreeSet::new();
         uplinks.extend(self.node_interface(links, config));
         uplinks.extend(self.services_interface(links));
@@ -91,7 +92,8 @@ impl Node {
         // An address pool may name further interfaces on which its addresses are reachable.
         for reach in config.features.reaches().values() {
             for name in &reach.interfaces {
-                if config.interfaces().all(|uplink| uplink != name) {
+                let is_new = config.interfaces().all(|uplink| uplink != name);
+                if is_new {
                     config.uplinks.push(name.clone());
                 }
             }
@@ -113,8 +115,9 @@ impl Node {
         if *name == self.interface { None } else { Some(name.clone()) }
     }
 
-    /// `vip_servicesinterface`, if it exists and is not the first uplink. It is always an uplink, because packets may
-    /// arrive there as soon as another node sees a Service.
+    /// Returns the interface that `vip_servicesinterface` names, if it exists, is Ethernet, and is not the main
+    /// interface for VIPs. It needs the eBPF programs even without Services, because packets may arrive there as soon
+    /// as another node sees one.
     fn services_interface(&self, links: &Links) -> Option<String> {
         let services = self.manager.services.as_ref()?;
         let Some(VipInterface::Named(name)) = &services.interface else { return None };
@@ -141,7 +144,7 @@ impl Node {
         candidates.retain(|address| can_identify_node(*address, vips));
 
         if candidates.is_empty() && self.manager.mode.is_routed() {
-            // Behind unnumbered links a node has its address on lo.
+            // A node whose links are unnumbered has its address on another device, such as `lo`.
             candidates = assigned;
             candidates
                 .retain(|address| can_identify_node(*address, vips) && !address.is_loopback());
@@ -156,7 +159,7 @@ impl Node {
     fn uplink_addresses(&self, links: &Links) -> Vec<IpAddr> {
         let Some(uplink) = links.get(&self.interface) else { return Vec::new() };
 
-        // A Service's address has no subnet, and IPv6 lists the newest address first.
+        // The kernel lists the newest IPv6 address first, which may be a Service's VIP. Those have no subnet.
         let mut addresses = uplink.addresses.clone();
         addresses.sort_by_key(|address| !is_network(address));
         addresses.iter().map(IpNet::addr).collect()

@@ -133,17 +133,9 @@ pub(crate) async fn follow_with_features(
         nodes_digest: AtomicU64::default(),
     };
     let tunnels = node.wait_for_inputs(&mut cluster).await;
-
     node.choose_leases(*cluster.taken_leases.borrow_and_update());
 
-    // The first evaluation covers all changes so far. It also requests probes and Lease lookups,
-    // and is repeated with their results.
-    node.links.mark_unchanged();
-    node.claims.mark_seen();
-    let mut current = node.evaluate(&mut cluster, &BTreeMap::new())?;
-    if node.claims.wait_for_lookups().await {
-        current = node.evaluate(&mut cluster, &BTreeMap::new())?;
-    }
+    let current = node.evaluate_at_startup(&mut cluster).await?;
     let (config, ports) = current.clone();
 
     let watches = node.shared_watches(&cluster, &config);
@@ -164,10 +156,11 @@ fn lease_namespace(manager: &Manager) -> Option<String> {
 
 /// The minimum map sizes for these settings, regardless of the cluster's size.
 pub fn least_limits(manager: &Manager) -> Limits {
-    let balances = manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some());
+    let has_load_balancer =
+        manager.control_plane.as_ref().is_some_and(|plane| plane.balancer.is_some());
     match manager.services {
         Some(_) => capacity::default_limits(&Limits::default()),
-        None => capacity::for_api_servers(&Limits::default(), balances),
+        None => capacity::for_api_servers(&Limits::default(), has_load_balancer),
     }
 }
 
@@ -222,7 +215,7 @@ struct Node {
 #[derive(Clone, Copy, PartialEq)]
 enum Scope {
     /// Whatever the cluster's watches and the claims report as changed.
-    Reported,
+    Changed,
     /// Also the Services that use an optional feature.
     Features,
     All,
@@ -247,9 +240,11 @@ impl Node {
         cluster: &mut ClusterWatches,
     ) -> watch::Receiver<wireguard::Input> {
         let saved_tunnels = wireguard::saved(&self.server, &self.manager);
-        // The Services that an earlier agent's data plane serves must be in the first configuration.
+
+        // The first configuration needs all Services, or it would remove those that an earlier agent's data plane
+        // serves.
         self.claims.wait_for_lists(&self.server, cluster).await;
-        cluster.wait_for_verdicts().await;
+        cluster.wait_for_other_balancers().await;
 
         let networks = wireguard::Networks {
             links: self.links.clone(),
@@ -261,11 +256,30 @@ impl Node {
         self.wireguard = tunnels.borrow_and_update().clone();
 
         cluster.fetch_labels().await;
-        let names = cluster.evaluate(|snapshot, _| self.names(snapshot));
+        let names = cluster.evaluate(|snapshot, _| self.dns_names_to_resolve(snapshot));
         cluster.resolve_names(names);
         cluster.wait_for_names().await;
 
         tunnels
+    }
+
+    /// Builds the first configuration. If that requests duplicate address detection or lookups of Leases, waits briefly
+    /// for their results and builds it again.
+    async fn evaluate_at_startup(
+        &mut self,
+        cluster: &mut ClusterWatches,
+    ) -> Result<(Config, ServicePorts), ConfigError> {
+        // This evaluation covers all changes so far, so they need not trigger another.
+        self.links.mark_unchanged();
+        self.claims.mark_seen();
+
+        let known_peer_addresses = BTreeMap::new();
+        let mut current = self.evaluate(cluster, &known_peer_addresses)?;
+        let had_lookups = self.claims.wait_for_lookups().await;
+        if had_lookups {
+            current = self.evaluate(cluster, &known_peer_addresses)?;
+        }
+        Ok(current)
     }
 
     /// Chooses the Leases over which the Services' addresses are spread. They are normally the configured shards. While
@@ -315,18 +329,11 @@ impl Node {
     ) {
         let mut throttle = Throttle::default();
         let mut last_ended = Instant::now();
-        let mut triggers = Triggers {
-            claims: self.claims.subscribe(),
-            tunnels,
-            links: self.links.clone(),
-            feature_data: self.feature_data.clone(),
-            taken_leases: cluster.taken_leases.clone(),
-            ddns_bindings: None,
-        };
+        let mut triggers = self.subscribe_to_triggers(&cluster, tunnels);
 
         loop {
-            // A Service may select Nodes by their labels. The first fetch is for one that arrived just before the last
-            // evaluation, and the second for the new change.
+            // The Nodes' labels are fetched only once a Service selects by them. The first call covers the Services
+            // that arrived just before the last evaluation, and the second those that arrive during the wait.
             cluster.fetch_labels().await;
             let Some(mut scope) = self.wait_for_change(&mut cluster, &mut triggers, &changes).await
             else {
@@ -334,6 +341,7 @@ impl Node {
             };
             cluster.fetch_labels().await;
 
+            // If another load balancer has taken or released the usual Lease, all Services move to a different one.
             let taken = *triggers.taken_leases.borrow_and_update();
             if taken != self.taken_leases {
                 self.choose_leases(taken);
@@ -343,11 +351,11 @@ impl Node {
             let started = Instant::now();
             let cpu_before = cpu_time::of_process();
             let change = self.evaluate_change(&mut cluster, scope, &current);
-            let is_changed = match &change {
+            let must_send = match &change {
                 Ok(change) => apply_change(&mut current, change),
                 Err(_) => true,
             };
-            if is_changed && changes.send(change).await.is_err() {
+            if must_send && changes.send(change).await.is_err() {
                 return;
             }
 
@@ -364,7 +372,24 @@ impl Node {
         }
     }
 
-    /// Waits until an input changes, and returns what must be evaluated; `None` once `changes` has no receiver.
+    /// Subscribes to the inputs, besides the cluster's objects, whose changes require a new evaluation.
+    fn subscribe_to_triggers(
+        &self,
+        cluster: &ClusterWatches,
+        tunnels: watch::Receiver<wireguard::Input>,
+    ) -> Triggers {
+        Triggers {
+            claims: self.claims.subscribe(),
+            tunnels,
+            links: self.links.clone(),
+            feature_data: self.feature_data.clone(),
+            taken_leases: cluster.taken_leases.clone(),
+            ddns_bindings: None,
+        }
+    }
+
+    /// Waits until an input of the configuration changes, and returns how much must be evaluated again. New WireGuard
+    /// tunnels and DHCP leases are stored on the way. Returns `None` once `changes` has no receiver.
     async fn wait_for_change(
         &mut self,
         cluster: &mut ClusterWatches,
@@ -373,9 +398,9 @@ impl Node {
     ) -> Option<Scope> {
         let scope = tokio::select! {
             () = changes.closed() => return None,
-            () = cluster.changed() => Scope::Reported,
+            () = cluster.changed() => Scope::Changed,
             affects_all = self.claims.changed(&mut triggers.claims) => {
-                if affects_all { Scope::All } else { Scope::Reported }
+                if affects_all { Scope::All } else { Scope::Changed }
             }
             Ok(()) = triggers.tunnels.changed() => {
                 self.wireguard = triggers.tunnels.borrow_and_update().clone();
@@ -384,7 +409,7 @@ impl Node {
             Ok(()) = triggers.links.changed() => Scope::All,
             Ok(()) = triggers.taken_leases.changed() => Scope::All,
             Ok(()) = triggers.feature_data.changed() => {
-                // With DDNS, the DHCP leases determine the control plane's VIPs.
+                // With dynamic DNS, the DHCP leases determine the control plane's VIPs, which affect everything.
                 let old = std::mem::replace(&mut triggers.ddns_bindings, self.ddns_bindings());
                 if old == triggers.ddns_bindings { Scope::Features } else { Scope::All }
             }

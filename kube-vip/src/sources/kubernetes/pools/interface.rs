@@ -32,32 +32,39 @@ pub(super) fn choose(
     uplink: &String,
 ) {
     let allows_any = allowed.is_empty();
+    // A confined address is answered for only on its own interfaces.
     exposure.rule.is_confined = !allows_any;
+
     if let Some(VipInterface::Named(name)) = &exposure.interface
         && (allows_any || allowed.contains(&name))
     {
         return;
     }
 
-    // Find the allowed interfaces that this node has, by their primary names.
-    let mut existing: Vec<&String> =
-        allowed.iter().map(|name| primary_name(name, links).unwrap_or(name)).collect();
-    existing.retain(|name| links.contains_key(*name));
-
+    let existing = existing_interfaces(allowed, links);
     let candidates = links.iter().filter(|(name, _)| allows_any || existing.contains(name));
     let in_subnet = longest_match(candidates, address, uplink);
     let first_allowed = existing.first().or(allowed.first()).copied();
     let chosen = in_subnet.or(first_allowed).unwrap_or(uplink);
 
+    // A guess deserves a warning, unless routes lead the clients to the address anyway.
     let is_guess = in_subnet.is_none() && allows_any;
     if is_guess && exposure.rule.routes.is_none() {
-        exposure.warnings.push(guessed(address, chosen));
+        exposure.warnings.push(guessed_interface_warning(address, chosen));
     }
 
     // `None` stands for the uplink.
     exposure.interface =
         if chosen == uplink { None } else { Some(VipInterface::Named(chosen.clone())) };
     exposure.reach.interfaces = other_interfaces(existing, chosen, links);
+}
+
+/// Returns the primary names of those interfaces in `names` that this node has. `names` may have alternative names.
+fn existing_interfaces<'a>(names: &[&'a String], links: &'a Links) -> Vec<&'a String> {
+    let mut existing: Vec<&String> =
+        names.iter().map(|name| primary_name(name, links).unwrap_or(name)).collect();
+    existing.retain(|name| links.contains_key(*name));
+    existing
 }
 
 /// The `existing` interfaces besides `chosen` that carry traffic, sorted and without duplicates.
@@ -68,7 +75,8 @@ fn other_interfaces(mut existing: Vec<&String>, chosen: &str, links: &Links) -> 
     existing.into_iter().cloned().collect()
 }
 
-/// The interface with the smallest subnet that contains `address`. The uplink wins a tie.
+/// Returns the interface among `links` that carries traffic and has the smallest subnet containing `address`. The
+/// `uplink` wins a tie.
 fn longest_match<'a>(
     links: impl Iterator<Item = (&'a String, &'a Link)>,
     address: IpAddr,
@@ -87,7 +95,7 @@ fn longest_match<'a>(
     best.map(|(.., name)| name)
 }
 
-fn guessed(address: IpAddr, interface: &str) -> ServiceCondition {
+fn guessed_interface_warning(address: IpAddr, interface: &str) -> ServiceCondition {
     let text = format!(
         "{address} is in no subnet of this node, which would announce it on {interface}; name the \
          clients' interface in the field interfaces, or select only the nodes on that network"

@@ -85,7 +85,7 @@ impl Exposure {
 type Pool<'a> = (&'a str, &'a NamedPool);
 
 /// An address of a Service, with the pool and the advertisements that apply to it.
-struct Advertised<'a> {
+struct AdvertisedAddress<'a> {
     name: &'a Name,
     service: &'a Service,
     address: IpAddr,
@@ -94,7 +94,7 @@ struct Advertised<'a> {
     routed: Vec<&'a Advertisement>,
 }
 
-impl Advertised<'_> {
+impl AdvertisedAddress<'_> {
     fn is_on_link(&self) -> bool {
         !self.on_link.is_empty()
     }
@@ -121,29 +121,33 @@ impl Advertised<'_> {
         all.any(|advertisement| !advertisement.services.is_empty())
     }
 
-    /// Makes the election rule `nodes` prefer the `routing_nodes`, which can announce the address's route, if only the
-    /// elected node announces that route.
-    fn prefer_routing_nodes(&self, nodes: &mut NodeRule, routing_nodes: &Selector) {
-        // If the address is also announced on a link, other nodes announce its route too, unless it is used for egress.
-        let needs_owner = !self.is_on_link() || self.service.annotations.is_on("egress");
-        if !needs_owner || *routing_nodes == nodes.eligible {
+    /// Makes the election of the address's owner prefer the `routing_nodes`, which are those that can announce its
+    /// route. That matters only if no node but the owner announces the route.
+    fn prefer_routing_nodes(&self, node_rule: &mut NodeRule, routing_nodes: &Selector) {
+        // If the address is also announced by ARP, other nodes announce its route too, unless it is used for egress.
+        let is_routed_only_by_owner =
+            !self.is_on_link() || self.service.annotations.is_on("egress");
+        if !is_routed_only_by_owner || *routing_nodes == node_rule.eligible {
             return;
         }
 
-        nodes.preferred.push((ROUTING_WEIGHT, routing_nodes.clone()));
+        node_rule.preferred.push((ROUTING_WEIGHT, routing_nodes.clone()));
         // In a pool from MetalLB, the address by default returns to a preferred node at once.
         if self.is_metallb() {
-            nodes.failback.get_or_insert(Duration::ZERO);
+            node_rule.failback.get_or_insert(Duration::ZERO);
         }
     }
 }
 
 impl<'a> Pools<'a> {
-    /// Refuses an address from another namespace's pool.
+    /// Fails if `address` is in a pool that is reserved for namespaces other than `namespace`. Also fails, as pending,
+    /// while the Namespaces' labels are needed to decide that but not yet known.
     pub(super) fn admit(self, namespace: &str, address: IpAddr) -> Result<(), ServiceCondition> {
         let Some((name, pool)) = self.policy.pool_of(address) else { return Ok(()) };
-        let is_admitted =
-            self.policy.admits(pool, namespace).ok_or_else(|| awaits_labels(Kind::Namespace))?;
+        let is_admitted = self
+            .policy
+            .admits(pool, namespace)
+            .ok_or_else(|| labels_pending_condition(Kind::Namespace))?;
         if is_admitted {
             return Ok(());
         }
@@ -155,7 +159,8 @@ impl<'a> Pools<'a> {
         Err(ServiceCondition::new("AddressRefused", text))
     }
 
-    /// Decides how a Service's address is announced, from its pool and the Service's node rules.
+    /// Decides how one `address` of a Service is announced: by ARP or routes, from which nodes, and on which interface.
+    /// That follows from the address's pool and the Service's node annotations, or else from the settings.
     ///
     /// # Errors
     /// No node announces the address.
@@ -167,25 +172,25 @@ impl<'a> Pools<'a> {
         config: &Config,
     ) -> Result<Exposure, ServiceCondition> {
         let mut exposure = Exposure::from_settings(self.rules, service);
-        let pool = self.pool(address, &mut exposure.warnings);
+        let pool = self.governing_pool(address, &mut exposure.warnings);
 
         // An advertisement says by which method, and from which nodes, a pool is announced. An address outside any pool
         // gets an unrestricted one, if the Service has node annotations to apply.
-        let unlimited = Advertisement::default();
+        let unrestricted = Advertisement::default();
         let advertisements = match pool {
-            Some(pool) => self.advertisements(pool, name, &mut exposure.warnings)?,
+            Some(pool) => self.usable_advertisements(pool, name, &mut exposure.warnings)?,
             None if self.requires_pool(service) => {
                 let text = format!("{address} is in no valid IPAddressPool; add it to one");
                 return Err(not_announced(text));
             }
-            None if selects_nodes(service) => vec![&unlimited],
+            None if selects_nodes(service) => vec![&unrestricted],
             None => return Ok(exposure),
         };
 
         let (on_link, routed) = advertisements
             .into_iter()
-            .partition(|advertisement| self.method(advertisement) == Announce::Link);
-        let advertised = Advertised { name, service, address, pool, on_link, routed };
+            .partition(|advertisement| self.announce_method(advertisement) == Announce::Link);
+        let advertised = AdvertisedAddress { name, service, address, pool, on_link, routed };
         self.apply_advertisements(&mut exposure, &advertised, config)?;
         Ok(exposure)
     }
@@ -203,41 +208,42 @@ impl<'a> Pools<'a> {
     fn apply_advertisements(
         self,
         exposure: &mut Exposure,
-        advertised: &Advertised<'_>,
+        advertised: &AdvertisedAddress<'_>,
         config: &Config,
     ) -> Result<(), ServiceCondition> {
+        // The primary advertisements are those by ARP, or else those by routes.
         if let Some(first) = advertised.primary().first() {
-            exposure.announce = self.method(first);
+            exposure.announce = self.announce_method(first);
         }
 
         // Decide which nodes may hold the address, and whether one of them must be elected.
         let service_rule = annotations::node_rule(advertised.service, &mut exposure.warnings)?;
-        let mut nodes = node_rule(advertised.primary(), &service_rule);
-        self.check_node_rule(&nodes, &mut exposure.warnings)?;
-        exposure.is_elected = self.needs_election(advertised, &nodes, exposure.announce);
+        let mut node_rule = combine_node_rules(advertised.primary(), &service_rule);
+        self.check_node_rule(&node_rule, &mut exposure.warnings)?;
+        exposure.is_elected = self.needs_election(advertised, &node_rule, exposure.announce);
 
         if advertised.is_routed() {
-            self.add_routes(exposure, advertised, &service_rule, &nodes, config);
-            advertised.prefer_routing_nodes(&mut nodes, &exposure.routing_nodes);
+            self.add_routes(exposure, advertised, &service_rule, &node_rule, config);
+            advertised.prefer_routing_nodes(&mut node_rule, &exposure.routing_nodes);
         }
         if advertised.pool.is_some() && advertised.is_on_link() {
             self.choose_interface(exposure, advertised, config);
         }
         if advertised.is_metallb() {
-            self.defer_to_speakers(exposure)?;
+            self.check_metallb_speakers_are_gone(exposure)?;
         }
 
-        // Without preferred nodes `failback-seconds` has no effect, and is no reason to move to another Lease.
-        if service_rule.failback.is_some() && nodes.preferred.is_empty() {
-            nodes.failback = None;
+        // Without preferred nodes, the Service's `failback-seconds` has no effect and must not count as a rule.
+        if service_rule.failback.is_some() && node_rule.preferred.is_empty() {
+            node_rule.failback = None;
         }
 
         // An address with its own rule for nodes cannot use the Lease that all Services share.
-        let has_rule = nodes != NodeRule::default();
-        if has_rule && exposure.is_elected {
-            exposure.rule.nodes = Some(nodes);
+        let has_node_rule = node_rule != NodeRule::default();
+        if has_node_rule && exposure.is_elected {
+            exposure.rule.nodes = Some(node_rule);
         }
-        exposure.lease = self.lease(advertised, has_rule);
+        exposure.lease = self.dedicated_lease(advertised, has_node_rule);
         Ok(())
     }
 
@@ -248,11 +254,11 @@ impl<'a> Pools<'a> {
         rule: &NodeRule,
         warnings: &mut Vec<ServiceCondition>,
     ) -> Result<(), ServiceCondition> {
-        self.check_nodes(&rule.eligible)?;
+        self.check_some_node_matches(&rule.eligible)?;
 
         for (_, selector) in &rule.preferred {
             // A condition that `waits` only means that the nodes' labels have not been listed yet.
-            if let Err(condition) = self.check_nodes(selector)
+            if let Err(condition) = self.check_some_node_matches(selector)
                 && !condition.waits
             {
                 warnings.push(ServiceCondition { reason: "FieldNotApplied", ..condition });
@@ -265,13 +271,13 @@ impl<'a> Pools<'a> {
     /// the method by which it is announced.
     fn needs_election(
         self,
-        advertised: &Advertised<'_>,
-        nodes: &NodeRule,
+        advertised: &AdvertisedAddress<'_>,
+        node_rule: &NodeRule,
         announce: Announce,
     ) -> bool {
         let is_elected_by_default = self.rules.elected && announce == self.rules.announce;
         advertised.is_on_link()
-            || !nodes.preferred.is_empty()
+            || !node_rule.preferred.is_empty()
             || is_elected_by_default
             || has_own_election(self.rules, advertised.service)
     }
@@ -283,7 +289,7 @@ impl<'a> Pools<'a> {
     fn add_routes(
         self,
         exposure: &mut Exposure,
-        advertised: &Advertised<'_>,
+        advertised: &AdvertisedAddress<'_>,
         service_rule: &NodeRule,
         combined_rule: &NodeRule,
         config: &Config,
@@ -300,14 +306,17 @@ impl<'a> Pools<'a> {
 
         let nodes_with_router: Vec<Selector> = routed
             .iter()
-            .map(|advertisement| routes::nodes(self.policy, self.manager, advertisement))
+            .map(|advertisement| {
+                routes::nodes_with_router(self.policy, self.manager, advertisement)
+            })
             .collect();
-        // If the address is also on a link, the combined rule has the nodes for that link, which do not limit routes.
+        // If the address is also announced by ARP, `combined_rule` selects the nodes for ARP, and must not limit
+        // routes.
         let eligible =
             if advertised.is_on_link() { &service_rule.eligible } else { &combined_rule.eligible };
         exposure.routing_nodes = Selector::union(&nodes_with_router).and(eligible);
 
-        if let Some(warning) = self.unroutable(address, routed, exposure) {
+        if let Some(warning) = self.missing_route_warning(address, routed, exposure) {
             exposure.warnings.push(warning);
         }
     }
@@ -317,31 +326,35 @@ impl<'a> Pools<'a> {
     fn choose_interface(
         self,
         exposure: &mut Exposure,
-        advertised: &Advertised<'_>,
+        advertised: &AdvertisedAddress<'_>,
         config: &Config,
     ) {
         let node = &config.local_peer.id;
         let mut local = advertised.on_link.clone();
-        local.retain(|advertisement| routes::selects(self.policy, &advertisement.nodes, node));
+        local.retain(|advertisement| routes::selects_node(self.policy, &advertisement.nodes, node));
 
         let allowed = interface::allowed(&local);
         interface::choose(exposure, advertised.address, &allowed, self.links, &config.interface);
     }
 
     /// Returns the Lease with which the address's owner is elected, or `None` for the one that all Services share.
+    /// `has_node_rule` says that some nodes are required or preferred.
     ///
-    /// All addresses under a Lease move together. So an address with restrictions gets its pool's Lease if they are the
-    /// same for the whole pool, and otherwise the Service's own. `has_rule` says that some nodes are required or
-    /// preferred.
-    fn lease(self, advertised: &Advertised<'_>, has_rule: bool) -> Option<LeaseName> {
+    /// All addresses under a Lease move together. So an address that is restricted to certain nodes or interfaces gets
+    /// its pool's Lease if the whole pool has the same restrictions, and otherwise the Service's own.
+    fn dedicated_lease(
+        self,
+        advertised: &AdvertisedAddress<'_>,
+        has_node_rule: bool,
+    ) -> Option<LeaseName> {
         let service = advertised.service;
-        let is_restricted = has_rule || advertised.selects_interfaces();
-        let is_mixed = advertised.is_on_link() && advertised.is_routed();
+        let is_restricted = has_node_rule || advertised.selects_interfaces();
+        let uses_arp_and_routes = advertised.is_on_link() && advertised.is_routed();
 
-        let has_own_rule = has_rule && selects_nodes(service);
-        // With policy Local, the service proxy serves only on a node with a Pod.
-        let follows_pods =
-            service.policy == "Local" && (is_restricted || advertised.is_metallb() || is_mixed);
+        let has_own_rule = has_node_rule && selects_nodes(service);
+        // With `externalTrafficPolicy: Local`, the address must be able to move to a node with one of its Pods.
+        let follows_pods = service.policy == "Local"
+            && (is_restricted || advertised.is_metallb() || uses_arp_and_routes);
         let differs_within_pool = is_restricted && advertised.selects_services();
         if has_own_rule || follows_pods || differs_within_pool {
             return Some(LeaseName::of_service(advertised.name));
@@ -357,8 +370,13 @@ impl<'a> Pools<'a> {
         })
     }
 
-    /// The pool whose rules apply to an address.
-    fn pool(self, address: IpAddr, warnings: &mut Vec<ServiceCondition>) -> Option<Pool<'a>> {
+    /// Returns the pool whose rules apply to `address`, with its name. If the address has been removed from its pool,
+    /// that pool's last rules still apply, and a warning is added.
+    fn governing_pool(
+        self,
+        address: IpAddr,
+        warnings: &mut Vec<ServiceCondition>,
+    ) -> Option<Pool<'a>> {
         if let Some(pool) = self.policy.pool_of(address) {
             return Some(pool);
         }
@@ -373,7 +391,7 @@ impl<'a> Pools<'a> {
 
     /// Returns a warning if no node can announce a route to `address`: no BGP peer of the `routed` advertisements has
     /// its IP version, or no eligible node has such a peer.
-    fn unroutable(
+    fn missing_route_warning(
         self,
         address: IpAddr,
         routed: &[&Advertisement],
@@ -391,7 +409,8 @@ impl<'a> Pools<'a> {
             }
         }
 
-        match self.check_nodes(&exposure.routing_nodes) {
+        // A condition that `waits` only means that the nodes' labels have not been listed yet.
+        match self.check_some_node_matches(&exposure.routing_nodes) {
             Err(condition) if !condition.waits => Some(not_announced(format!(
                 "{address} gets no route, because no node that may hold it has a router for it; \
                  make the node selectors overlap"
@@ -413,7 +432,7 @@ impl<'a> Pools<'a> {
             .filter(|slice| slice.serves())
             .flat_map(|slice| slice.backends.iter())
             .filter_map(|backend| backend.node.as_deref())
-            .any(|node| routes::selects(self.policy, nodes, node));
+            .any(|node| routes::selects_node(self.policy, nodes, node));
         if has_pod {
             return None;
         }
@@ -426,7 +445,7 @@ impl<'a> Pools<'a> {
 
     /// Returns how an advertisement is announced: on the link by ARP, to routers by BGP, or by default as the settings
     /// say.
-    fn method(self, advertisement: &Advertisement) -> Announce {
+    fn announce_method(self, advertisement: &Advertisement) -> Announce {
         match advertisement.method {
             None => self.rules.announce,
             Some(Method::Arp) => Announce::Link,
@@ -436,7 +455,7 @@ impl<'a> Pools<'a> {
 
     /// Returns the advertisements of `pool` that select a Service, and that this agent can carry out. Those that it
     /// cannot, for example for lack of a BGP router, become `warnings`. Fails if none remains.
-    fn advertisements(
+    fn usable_advertisements(
         self,
         pool: Pool<'a>,
         service: &Name,
@@ -445,41 +464,42 @@ impl<'a> Pools<'a> {
         let (name, definition) = pool;
 
         let mut usable = Vec::new();
-        let mut obstacles = Vec::new();
+        let mut problems = Vec::new();
         for advertisement in self.policy.advertisements(pool) {
             let is_selected = self
                 .policy
                 .matches(&advertisement.services, Kind::Service, &service.to_string())
-                .ok_or_else(|| awaits_labels(Kind::Service))?;
+                .ok_or_else(|| labels_pending_condition(Kind::Service))?;
             if !is_selected {
                 continue;
             }
 
-            if let Some(obstacle) = self.obstacle(advertisement, definition) {
-                let text = format!("pool {name} is to be announced by {obstacle}");
-                obstacles.push(not_announced(text));
+            if let Some(reason) = self.why_unusable(advertisement, definition) {
+                let text = format!("pool {name} is to be announced by {reason}");
+                problems.push(not_announced(text));
             } else {
                 usable.push(advertisement);
             }
         }
 
         if usable.is_empty() {
-            return Err(obstacles.pop().unwrap_or_else(|| no_advertisement(name, definition)));
+            return Err(problems.pop().unwrap_or_else(|| no_advertisement(name, definition)));
         }
-        warnings.append(&mut obstacles);
+        warnings.append(&mut problems);
         Ok(usable)
     }
 
     /// Returns why this agent cannot carry out an advertisement, or `None` if it can. The text completes the message
     /// "pool X is to be announced by ...".
-    fn obstacle(self, advertisement: &Advertisement, pool: &NamedPool) -> Option<&'static str> {
-        let method = self.method(advertisement);
+    fn why_unusable(self, advertisement: &Advertisement, pool: &NamedPool) -> Option<&'static str> {
+        let method = self.announce_method(advertisement);
         if method == Announce::Link && self.manager.mode != Mode::Arp {
             return Some("ARP; set vip_arp");
         }
 
+        let any_address = None;
         let lacks_router = method == Announce::Routers
-            && !routes::has_router(self.policy, self.manager, advertisement, None);
+            && !routes::has_router(self.policy, self.manager, advertisement, any_address);
         if !lacks_router {
             return None;
         }
@@ -491,18 +511,19 @@ impl<'a> Pools<'a> {
         }
     }
 
-    /// Fails while MetalLB's speakers still announce the address, to avoid announcing it twice.
-    fn defer_to_speakers(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
+    /// Fails while MetalLB's speakers still announce the address by the same method as `exposure` would, so that it is
+    /// not announced twice.
+    fn check_metallb_speakers_are_gone(self, exposure: &Exposure) -> Result<(), ServiceCondition> {
         let Some(metallb) = &self.policy.metallb else { return Ok(()) };
-        let is_held = match exposure.announce {
+        let is_announced_by_metallb = match exposure.announce {
             Announce::Link => metallb.holds_link(),
             _ => metallb.holds_routes(),
         };
-        if !is_held {
+        if !is_announced_by_metallb {
             return Ok(());
         }
 
-        // Report a problem now that would otherwise only show after the takeover.
+        // Report a warning already, which would otherwise show only after kube-vip has taken over from MetalLB.
         if let Some(warning) = exposure.warnings.first() {
             let text = format!("once MetalLB's speakers are gone, {}", warning.text);
             return Err(ServiceCondition::new(warning.reason, text));
@@ -514,12 +535,16 @@ impl<'a> Pools<'a> {
     }
 
     /// Fails unless some Node has labels that match `eligible`. An empty selector matches all.
-    fn check_nodes(self, eligible: &Selector) -> Result<(), ServiceCondition> {
+    fn check_some_node_matches(self, eligible: &Selector) -> Result<(), ServiceCondition> {
         if eligible.is_empty() {
             return Ok(());
         }
 
-        let nodes = self.policy.labels.get(&Kind::Node).ok_or_else(|| awaits_labels(Kind::Node))?;
+        let nodes = self
+            .policy
+            .labels
+            .get(&Kind::Node)
+            .ok_or_else(|| labels_pending_condition(Kind::Node))?;
         if nodes.values().any(|labels| eligible.matches(labels)) {
             return Ok(());
         }
@@ -535,9 +560,9 @@ pub(super) const POOL_INFIX: &str = "-pool-";
 /// Outweighs any sum of preferences.
 const ROUTING_WEIGHT: u32 = 1 << 20;
 
-/// Combines the node selection of a pool's `advertisements` with a Service's `own`. The Service can narrow the eligible
-/// nodes, and replace the preferred nodes and the failback delay.
-fn node_rule(advertisements: &[&Advertisement], own: &NodeRule) -> NodeRule {
+/// Combines the node selection of a pool's `advertisements` with that of one Service. The Service can narrow the
+/// eligible nodes, and replace the preferred nodes and the failback delay.
+fn combine_node_rules(advertisements: &[&Advertisement], service_rule: &NodeRule) -> NodeRule {
     let pool_nodes =
         Selector::union(advertisements.iter().map(|advertisement| &advertisement.nodes));
     let pool_failback = advertisements
@@ -546,16 +571,16 @@ fn node_rule(advertisements: &[&Advertisement], own: &NodeRule) -> NodeRule {
         .min()
         .map(|seconds| Duration::from_secs(seconds.into()));
 
-    let preferred = if own.preferred.is_empty() {
+    let preferred = if service_rule.preferred.is_empty() {
         advertisements.iter().flat_map(|advertisement| advertisement.preferred.clone()).collect()
     } else {
-        own.preferred.clone()
+        service_rule.preferred.clone()
     };
 
     NodeRule {
-        eligible: pool_nodes.and(&own.eligible),
+        eligible: pool_nodes.and(&service_rule.eligible),
         preferred,
-        failback: own.failback.or(pool_failback),
+        failback: service_rule.failback.or(pool_failback),
     }
 }
 
@@ -579,7 +604,7 @@ fn not_announced(text: String) -> ServiceCondition {
     ServiceCondition::new("NotAnnounced", text)
 }
 
-fn awaits_labels(kind: Kind) -> ServiceCondition {
+fn labels_pending_condition(kind: Kind) -> ServiceCondition {
     let text = format!("waiting for the API server to list {} labels", kind.name());
     ServiceCondition { reason: "AddressPending", text, waits: true }
 }

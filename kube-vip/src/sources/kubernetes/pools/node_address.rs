@@ -22,7 +22,8 @@ impl Pools<'_> {
         service: &Service,
         addresses: &[IpAddr],
     ) -> Result<Option<ServiceCondition>, ServiceCondition> {
-        let Some(own) =
+        // `node_ports` returns the allowed ports only for an address that a pool declares to be a node's own.
+        let Some(node_address) =
             addresses.iter().find(|address| self.policy.node_ports(**address).is_some())
         else {
             return Ok(None);
@@ -31,7 +32,7 @@ impl Pools<'_> {
         for address in addresses {
             let Some(allowed) = self.policy.node_ports(*address) else {
                 let text = format!(
-                    "{own} is a node's own address, and {address} is not; use two Services"
+                    "{node_address} is a node's own address, and {address} is not; use two Services"
                 );
                 return Err(ServiceCondition::new("AddressRefused", text));
             };
@@ -46,8 +47,9 @@ impl Pools<'_> {
             }
         }
 
-        let text =
-            format!("{own} is a node's own address, so only that node's service proxy serves it");
+        let text = format!(
+            "{node_address} is a node's own address, so only that node's service proxy serves it"
+        );
         Ok(Some(ServiceCondition { reason: "AllocatedOnly", text, waits: true }))
     }
 }

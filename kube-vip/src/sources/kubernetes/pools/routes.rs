@@ -34,14 +34,14 @@ pub(in super::super) fn peerings(policy: &Policy, local: &Peer) -> Vec<Peering> 
 }
 
 fn peers<'a>(policy: &'a Policy, node: &str) -> impl Iterator<Item = (&'a String, &'a BgpPeer)> {
-    enabled_peers(policy).filter(|(_, peer)| selects(policy, &peer.nodes, node))
+    enabled_peers(policy).filter(|(_, peer)| selects_node(policy, &peer.nodes, node))
 }
 
 fn enabled_peers(policy: &Policy) -> impl Iterator<Item = (&String, &BgpPeer)> {
     policy.definitions.peers.iter().filter(|(_, peer)| !peer.is_disabled)
 }
 
-pub(super) fn selects(policy: &Policy, selector: &Selector, node: &str) -> bool {
+pub(super) fn selects_node(policy: &Policy, selector: &Selector, node: &str) -> bool {
     policy.matches(selector, Kind::Node, node) == Some(true)
 }
 
@@ -64,7 +64,8 @@ fn peering(peer: &BgpPeer, local: &Peer) -> Peering {
         source_interface: None,
     };
 
-    // MetalLB's native speaker reaches distant peers without `ebgpMultiHop`.
+    // MetalLB's native BGP speaker reaches distant routers even without `ebgpMultiHop`. So a peer with an address and
+    // without BFD counts as multihop too.
     let is_multihop = peer.multihop || (peer.bfd.is_none() && peer.address.is_some());
     let router = Router {
         port: peer.port,
@@ -134,7 +135,11 @@ fn have_common_node(policy: &Policy, peer: &BgpPeer, advertisement: &Advertiseme
 }
 
 /// Returns a selector for the nodes that `advertisement` selects, and that have a session with one of its BGP routers.
-pub(super) fn nodes(policy: &Policy, manager: &Manager, advertisement: &Advertisement) -> Selector {
+pub(super) fn nodes_with_router(
+    policy: &Policy,
+    manager: &Manager,
+    advertisement: &Advertisement,
+) -> Selector {
     let mut selectors = Vec::new();
     // With BGP in kube-vip's own settings, any node may have a router. The empty union then selects all nodes.
     if manager.bgp.is_none() {
@@ -166,15 +171,13 @@ pub(super) fn add(
     config: &Config,
     exposure: &mut Exposure,
 ) {
-    let Request { address, advertisements, nodes, is_metallb } = *request;
+    let address = request.address;
     let policy = pools.policy;
     let node = &config.local_peer.id;
     exposure.warnings.extend(oversized_aggregate(policy, request));
 
-    let mut local_advertisements = advertisements.to_vec();
-    local_advertisements.retain(|advertisement| selects(policy, &advertisement.nodes, node));
-    let is_excluded_by_metallb = is_metallb && (pools.lacks_network || is_excluded(policy, node));
-    if local_advertisements.is_empty() || is_excluded_by_metallb || !selects(policy, nodes, node) {
+    let advertisements = advertisements_of_node(pools, request, node);
+    if advertisements.is_empty() {
         exposure.rule.routes = Some(Vec::new());
         return;
     }
@@ -183,10 +186,11 @@ pub(super) fn add(
         return;
     }
 
+    // A router may get a host route for the address, and aggregates that contain it.
     let peerings = config.routing.as_ref().map_or(&[][..], |routing| &routing.peerings);
     let mut host_routes = Vec::new();
     for Peering { router, .. } in peerings {
-        let prefixes = prefixes_for_router(policy, node, router, &local_advertisements, address);
+        let prefixes = prefixes_for_router(policy, node, router, &advertisements, address);
         for (prefix, attributes) in prefixes {
             let route = Route { router: (router.address.clone(), router.port), attributes };
             if prefix == address.into() {
@@ -197,11 +201,33 @@ pub(super) fn add(
         }
     }
 
-    let reaches_every_router = host_routes.len() == peerings.len().max(1);
+    let reaches_every_router = !peerings.is_empty() && host_routes.len() == peerings.len();
     let is_usual = exposure.announce == Announce::Routers
         && reaches_every_router
         && host_routes.iter().all(|route| route.attributes == Attributes::default());
     exposure.rule.routes = if is_usual { None } else { Some(host_routes) };
+}
+
+/// Returns those advertisements of the `request` that `node` carries out, which are the ones that select it. There are
+/// none if the Service's own selector excludes the node, or if MetalLB would not announce its pool from there.
+fn advertisements_of_node<'a>(
+    pools: Pools<'_>,
+    request: &Request<'a>,
+    node: &str,
+) -> Vec<&'a Advertisement> {
+    let policy = pools.policy;
+    let mut advertisements = request.advertisements.to_vec();
+    advertisements.retain(|advertisement| selects_node(policy, &advertisement.nodes, node));
+
+    let is_excluded_by_metallb =
+        request.is_metallb && (pools.lacks_network || has_exclusion_label(policy, node));
+    if advertisements.is_empty()
+        || is_excluded_by_metallb
+        || !selects_node(policy, request.nodes, node)
+    {
+        return Vec::new();
+    }
+    advertisements
 }
 
 /// Returns the prefixes that `node` announces to one BGP `router` for `address`, with their attributes. Only the
@@ -243,12 +269,15 @@ fn prefixes<'a>(
     let mut oversized: Option<Attributes> = None;
     for advertisement in advertisements {
         let communities = advertisement.communities.0.clone();
-        let own = Attributes { communities, local_pref: advertisement.local_pref, med: None };
+        let attributes =
+            Attributes { communities, local_pref: advertisement.local_pref, med: None };
+
+        // There is no prefix if the aggregate is too large.
         let merged = match policy.prefix(advertisement, address) {
             Some(prefix) => by_prefix.entry(prefix).or_default(),
             None => oversized.get_or_insert_default(),
         };
-        *merged = merged.over(&own);
+        *merged = merged.over(&attributes);
     }
 
     if let Some(attributes) = oversized {
@@ -279,7 +308,7 @@ fn oversized_aggregate(policy: &Policy, request: &Request<'_>) -> Option<Service
 
 /// Whether `node` has the label that excludes it from external load balancers. The label is ignored if all nodes have
 /// it, because MetalLB must then have run with `--ignore-exclude-lb`.
-fn is_excluded(policy: &Policy, node: &str) -> bool {
+fn has_exclusion_label(policy: &Policy, node: &str) -> bool {
     let Some(nodes) = policy.labels.get(&Kind::Node) else { return false };
     let Some(own_labels) = nodes.get(node) else { return false };
     own_labels.contains_key(EXCLUDED) && !nodes.values().all(|labels| labels.contains_key(EXCLUDED))

@@ -35,10 +35,10 @@ impl<'a> Builder<'a, '_> {
         }
 
         for address in transport_addresses(vips, balancers) {
-            self.taken.insert(address, name);
+            self.port_owners.insert(address, name);
         }
         self.register_ports(balancers);
-        self.upsert(name, service, exposures);
+        self.add_or_update_vips(name, service, exposures);
         self.evaluated.push(Arc::clone(evaluated));
         true
     }
@@ -50,13 +50,13 @@ impl<'a> Builder<'a, '_> {
         let frontends = vips.len() * balancers.len();
 
         self.has_room_for_vips(vips)
-            && self.slots + slots <= MAX_EXTRA_SLOTS
+            && self.extra_slots + slots <= MAX_EXTRA_SLOTS
             && self.frontends() + frontends <= self.config.limits.frontends as usize
     }
 
     /// Whether a node has one of the addresses, or another Service one of the ports.
     fn has_conflict(&self, name: &Name, vips: &[IpAddr], balancers: &[Arc<LoadBalancer>]) -> bool {
-        if vips.iter().any(|vip| self.nodes.contains_key(vip)) {
+        if vips.iter().any(|vip| self.node_by_address.contains_key(vip)) {
             return true;
         }
         if self.pools.is_some_and(|pools| pools.has_node_address(vips)) {

@@ -22,7 +22,9 @@ use kube_vip_common::lease::LEASES;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::policy::NODE_ADDRESS_REMEDY;
-use kube_vip_kubernetes::services::{Name, Omission, Service, Services as Objects, Slice, Slices};
+use kube_vip_kubernetes::services::{
+    Ingress, Name, Omission, Service, Services as Objects, Slice, Slices,
+};
 
 use self::records::Exposures;
 use self::reservation::Request;
@@ -40,7 +42,8 @@ use crate::plan::features;
 use crate::settings::{Class, Services};
 use crate::sources::dns::Names;
 
-/// Prepares `config` for Services, making them reachable from all local network namespaces, including Pods.
+/// Prepares `config` for Services. Makes load balancers reachable from all local network namespaces, including Pods,
+/// and restricts the existing ones to the existing VIPs.
 pub(super) fn prepare(config: &mut Config) {
     config.local_clients = LocalClients::All;
 
@@ -52,41 +55,37 @@ pub(super) fn prepare(config: &mut Config) {
 
 /// Adds the Services that `rules` select to `config`, and returns their ports. The result is the same on all nodes.
 ///
-/// `holding` says to which device their VIPs are assigned. Addresses without their own Lease are spread over `leases`,
-/// in which `None` means the default Lease.
+/// Their routed VIPs are assigned to `vip_device`. Addresses without their own Lease are spread over `leases`, in which
+/// `None` means the default Lease.
 pub(super) fn add(
     config: &mut Config,
-    (rules, holding): (&Services, Holding),
+    (rules, vip_device): (&Services, Holding),
     leases: &[Option<LeaseName>],
     snapshot: &Snapshot<'_>,
     cache: &mut Cache,
 ) -> ServicePorts {
     let Some((services, slices)) = snapshot.services else { return ServicePorts::default() };
     let nodes = nodes_by_address(snapshot.nodes);
-    let mut ours = ours_by_age(services, &rules.class);
+    let mut own_services = own_services_by_age(services, &rules.class);
 
-    let mut builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
-    let mut changed = builder.add_all(&ours, slices, cache);
+    let mut builder = Builder::new(config, rules, vip_device, leases, snapshot, &nodes);
+    let mut changed_entries = builder.add_all(&own_services, slices, cache);
 
     if builder.is_full {
         // Capacity is exhausted: retry in fair-share order instead of dropping the newest Services.
-        ours = fair_share::fair_order(&ours, |name, service| {
-            let vips =
-                addresses::resolve(service, snapshot.names).map_or(0, |(vips, _)| vips.len());
-            fair_share::required_share(service, vips, slices.of(name), &config.limits)
-        });
+        own_services = in_fair_share_order(&own_services, slices, snapshot.names, config);
 
         // Free the first pass's results before the second pass allocates its own.
-        drop(changed);
+        drop(changed_entries);
         // Port conflicts are still decided by age, as in the first pass.
-        let first_owners = builder.taken;
-        builder = Builder::new(config, rules, holding, leases, snapshot, &nodes);
-        builder.first_owners = first_owners;
-        changed = builder.add_all(&ours, slices, cache);
+        let first_pass_port_owners = builder.port_owners;
+        builder = Builder::new(config, rules, vip_device, leases, snapshot, &nodes);
+        builder.first_pass_port_owners = first_pass_port_owners;
+        changed_entries = builder.add_all(&own_services, slices, cache);
     }
 
     // Move the builder's results into the configuration.
-    let spare = builder.spare_backends();
+    let spare_backends = builder.spare_backends();
     let Builder { ports, vips, evaluated, address_rules, reaches, .. } = builder;
     config.vips = vips.into_iter().collect();
     let features = Arc::make_mut(&mut config.features);
@@ -94,18 +93,35 @@ pub(super) fn add(
     features.set_reaches(reaches.into_iter().collect());
     report_services(config, evaluated, services, &rules.class);
 
-    cache.store(changed, &ours, spare);
+    cache.store(changed_entries, &own_services, spare_backends);
     ports.into_iter().collect()
 }
 
+/// Reorders `services` so that each namespace gets a fair share of the eBPF maps' capacity, which `config` sets.
+fn in_fair_share_order<'a>(
+    services: &[(&'a Name, &'a Arc<Service>)],
+    slices: &Slices,
+    dns_names: &Names,
+    config: &Config,
+) -> Vec<(&'a Name, &'a Arc<Service>)> {
+    fair_share::fair_order(services, |name, service| {
+        let vip_count = addresses::resolve(service, dns_names).map_or(0, |(vips, _)| vips.len());
+        fair_share::required_share(service, vip_count, slices.of(name), &config.limits)
+    })
+}
+
 /// The Services that `class` selects, the oldest first, because it wins a conflict.
-fn ours_by_age<'a>(services: &'a Objects, class: &Class) -> Vec<(&'a Name, &'a Arc<Service>)> {
+fn own_services_by_age<'a>(
+    services: &'a Objects,
+    class: &Class,
+) -> Vec<(&'a Name, &'a Arc<Service>)> {
     let mut ours: Vec<_> = services.iter().filter(|(_, service)| is_ours(service, class)).collect();
     ours.sort_by_key(|(name, service)| (&service.created, *name));
     ours
 }
 
-/// Lists the `evaluated` Services in `config`, and those that are left to others or have the wrong class.
+/// Sets `config.services` to the `evaluated` Services. Adds an entry with only an explanation for each of `services`
+/// that is left to another load balancer, or whose `loadBalancerClass` looks like a typo.
 fn report_services(
     config: &mut Config,
     evaluated: Vec<Arc<config::Service>>,
@@ -113,7 +129,8 @@ fn report_services(
     class: &Class,
 ) {
     let unserved = services.iter().filter_map(|(name, service)| {
-        pending::left(name, service).or_else(|| pending::wrong_class(name, service, class))
+        pending::left_to_other_balancer(name, service)
+            .or_else(|| pending::wrong_class(name, service, class))
     });
     let reported = evaluated.into_iter().chain(unserved);
     config.services = reported.map(|service| (service.name.clone(), service)).collect();
@@ -129,7 +146,9 @@ fn nodes_by_address(nodes: &Nodes) -> HashMap<IpAddr, &String> {
     by_address
 }
 
-/// The DNS names in Service addresses, each with its namespace, up to the per-namespace quota.
+/// Returns the DNS names that this agent's Services give as their addresses and that must be resolved, each with its
+/// namespace. Skips the Services that lease their name's address by DHCP (`ddns`), and the names beyond a namespace's
+/// quota.
 pub(super) fn names<'a>(
     services: &'a Objects,
     rules: &'a Services,
@@ -164,22 +183,22 @@ struct Builder<'a, 'c> {
     holding: Holding,
     leases: &'c [Option<LeaseName>],
     /// Port owners from the first pass, which still win conflicts after fair-share reordering.
-    first_owners: HashMap<TransportAddr, &'a Name>,
-    taken: HashMap<TransportAddr, &'a Name>,
+    first_pass_port_owners: HashMap<TransportAddr, &'a Name>,
+    port_owners: HashMap<TransportAddr, &'a Name>,
     ports: BTreeMap<TransportAddr, Arc<LoadBalancer>>,
     backends: Backends,
-    /// How many of the `taken` ports have no frontend.
-    excess_ports: usize,
+    /// How many of the ports in `port_owners` have no frontend.
+    ports_left_to_proxy: usize,
     /// Source ranges of all ports on all addresses.
-    ranges: usize,
+    source_ranges: usize,
     /// Maglev slots in use beyond the default table size.
-    slots: usize,
+    extra_slots: usize,
     /// Whether a capacity limit was hit.
     is_full: bool,
     /// All VIPs so far. Until the pass ends, `config` has only the control plane's.
     vips: BTreeMap<IpAddr, Arc<Vip>>,
     /// One of each distinct record, for the VIPs to share.
-    records: HashSet<Arc<Vip>>,
+    interned_vips: HashSet<Arc<Vip>>,
     pools: Option<Pools<'c>>,
     draining: &'c BTreeSet<Name>,
     address_rules: BTreeMap<IpAddr, Arc<AddressRule>>,
@@ -187,7 +206,7 @@ struct Builder<'a, 'c> {
     /// The current Service's conditions depend on where its Pods run, so its result is not cached.
     depends_on_pods: bool,
     /// Node names by address.
-    nodes: &'c HashMap<IpAddr, &'c String>,
+    node_by_address: &'c HashMap<IpAddr, &'c String>,
     names: &'c Names,
     /// The Services evaluated so far.
     evaluated: Vec<Arc<config::Service>>,
@@ -210,22 +229,22 @@ impl<'a, 'c> Builder<'a, 'c> {
             rules,
             holding,
             leases,
-            first_owners: HashMap::new(),
-            taken: HashMap::new(),
+            first_pass_port_owners: HashMap::new(),
+            port_owners: HashMap::new(),
             ports: BTreeMap::new(),
             backends: Backends::default(),
-            excess_ports: 0,
-            ranges: 0,
-            slots: 0,
+            ports_left_to_proxy: 0,
+            source_ranges: 0,
+            extra_slots: 0,
             is_full: false,
             vips: vips.collect(),
-            records: HashSet::new(),
+            interned_vips: HashSet::new(),
             pools: snapshot.pools,
             draining: &snapshot.draining,
             address_rules: BTreeMap::new(),
             reaches: BTreeMap::new(),
             depends_on_pods: false,
-            nodes,
+            node_by_address: nodes,
             names: snapshot.names,
             evaluated: Vec::new(),
             config,
@@ -240,17 +259,18 @@ impl<'a, 'c> Builder<'a, 'c> {
         Some(self.backends.spare(capacity::for_pods(&self.config.limits)))
     }
 
-    /// Adds the Services in order, and returns the cache entries that changed.
+    /// Adds the given Services in order, using their results in `cache` where those still apply. Returns the cache
+    /// entries that must be replaced.
     fn add_all(
         &mut self,
-        ours: &[(&'a Name, &'a Arc<Service>)],
+        services: &[(&'a Name, &'a Arc<Service>)],
         slices: &Slices,
         cache: &Cache,
     ) -> Vec<(Name, CacheEntry)> {
-        self.evaluated.reserve_exact(ours.len());
+        self.evaluated.reserve_exact(services.len());
 
         let mut changed = Vec::new();
-        for &(name, service) in ours {
+        for &(name, service) in services {
             if let Some(entry) = self.add(name, service, slices.of(name), cache.get(name)) {
                 changed.push((name.clone(), entry));
             }
@@ -284,8 +304,9 @@ impl<'a, 'c> Builder<'a, 'c> {
         // The evaluation sets this flag if its result depends on where the Pods run. Such a result is not reused.
         let depends_on_pods = std::mem::take(&mut self.depends_on_pods);
 
-        // The same inputs have given the same load balancers, so the entry can stay.
-        if up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers) && !depends_on_pods {
+        // If the same inputs have given the same load balancers, the cache entry can stay.
+        let is_unchanged = up_to_date.is_some() && all_ptr_eq(old_balancers, &balancers);
+        if is_unchanged && !depends_on_pods {
             return None;
         }
 
@@ -299,20 +320,20 @@ impl<'a, 'c> Builder<'a, 'c> {
     }
 
     /// Evaluates and adds one Service. Returns its entry for the configuration, which lists any errors and warnings,
-    /// and its load balancers. Those that are unchanged from `before` are reused.
+    /// and its load balancers. Those that equal one of the `old_balancers` reuse its `Arc`.
     fn add_uncached(
         &mut self,
         name: &'a Name,
         service: &Service,
         slices: &[Arc<Slice>],
-        before: &[Arc<LoadBalancer>],
+        old_balancers: &[Arc<LoadBalancer>],
     ) -> (config::Service, Vec<Arc<LoadBalancer>>) {
         let mut evaluated = without_addresses(name, service);
         evaluated.troubles.extend(quota::excess(service));
         evaluated.troubles.extend(annotations::warnings(service));
         evaluated.troubles.extend(dropped_slice_condition(name, slices));
 
-        let balancers = match self.try_add(&mut evaluated, name, service, slices, before) {
+        let balancers = match self.try_add(&mut evaluated, name, service, slices, old_balancers) {
             Ok(balancers) => balancers,
             Err(condition) => {
                 evaluated.troubles.push(condition);
@@ -320,15 +341,11 @@ impl<'a, 'c> Builder<'a, 'c> {
             }
         };
 
-        // For an unserved Service, note its last owner and the status to write, if that needs to change. A served one
-        // has neither, because every status update by its owner would otherwise change the configuration.
+        // Only an unserved Service records its last owner and the status to write. For a served one, every status
+        // update by its owner would otherwise change the configuration.
         if evaluated.vips.is_empty() {
             evaluated.last_owner = service.annotations.get("vipHost").map(str::to_owned);
-            evaluated.true_status = match evaluated.true_status.take() {
-                Some(status) if addresses::is_published(service, &status) => None,
-                Some(status) => Some(status),
-                None => addresses::corrected_status(service),
-            };
+            evaluated.true_status = status_to_write(service, evaluated.true_status.take());
         }
         (evaluated, balancers)
     }
@@ -341,10 +358,10 @@ impl<'a, 'c> Builder<'a, 'c> {
     /// Returns the other Service that holds this address and port: one that was added earlier in this pass, or one that
     /// won it in the first pass, before the Services were reordered for fairness.
     fn conflicting_service(&self, address: &TransportAddr, name: &Name) -> Option<&'a Name> {
-        if let Some(owner) = self.taken.get(address) {
+        if let Some(owner) = self.port_owners.get(address) {
             return Some(owner);
         }
-        self.first_owners.get(address).copied().filter(|owner| *owner != name)
+        self.first_pass_port_owners.get(address).copied().filter(|owner| *owner != name)
     }
 
     /// Records that a capacity limit was hit, and returns the error.
@@ -357,10 +374,11 @@ impl<'a, 'c> Builder<'a, 'c> {
         ServiceCondition::new("TooMany", why)
     }
 
-    /// Registers each load balancer on all its VIPs.
+    /// Stores each load balancer under its port on each of its VIPs, and counts the Maglev table slots that it needs
+    /// beyond the default size.
     fn register_ports(&mut self, balancers: &[Arc<LoadBalancer>]) {
         for balancer in balancers {
-            self.slots += capacity::slots(balancer);
+            self.extra_slots += capacity::slots(balancer);
 
             for vip in balancer.vips.iter().flatten() {
                 let address = (*vip, balancer.port, balancer.protocol);
@@ -369,8 +387,8 @@ impl<'a, 'c> Builder<'a, 'c> {
         }
     }
 
-    /// Evaluates one Service, adds its VIPs and ports, and returns its load balancers. `before` has those of the last
-    /// evaluation, for reuse.
+    /// Evaluates one Service, adds its VIPs and ports, and returns its load balancers. `old_balancers` are those of the
+    /// last evaluation, for reuse.
     ///
     /// Warnings and the served addresses are recorded in `evaluated`. The error says why the Service is not served.
     fn try_add(
@@ -379,7 +397,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         name: &'a Name,
         service: &Service,
         slices: &[Arc<Slice>],
-        before: &[Arc<LoadBalancer>],
+        old_balancers: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let vips = self.resolve_vips(evaluated, service)?;
 
@@ -400,15 +418,17 @@ impl<'a, 'c> Builder<'a, 'c> {
         let request = Request { name, service, slices, vips: &vips };
         self.check_endpoints(evaluated, &request, &exposures)?;
 
+        // `LEASES` is the number of VIPs that fit into the eBPF maps.
         if !self.has_room_for_vips(&vips) {
             let remedy = "several Services may share one";
             return Err(self.mark_full(LEASES, "addresses", remedy));
         }
 
-        let balancers = self.reserve_ports(evaluated, &request, before)?;
+        let balancers = self.reserve_ports(evaluated, &request, old_balancers)?;
+        // A Service that has got no port needs its VIPs only if a feature such as egress uses them.
         if !balancers.is_empty() || features::needs_no_port(service) {
             self.register_ports(&balancers);
-            self.upsert(name, service, exposures);
+            self.add_or_update_vips(name, service, exposures);
             evaluated.vips = vips;
         }
         Ok(balancers)
@@ -432,12 +452,13 @@ impl<'a, 'c> Builder<'a, 'c> {
             evaluated.true_status = addresses::admitted_status(service, vips);
             return Err(pending::no_endpoints(vips, slices, is_draining));
         } else {
-            evaluated.troubles.extend(self.require_local_pod(service, exposures, slices));
+            evaluated.troubles.extend(self.check_local_pod(service, exposures, slices));
         }
         Ok(())
     }
 
-    /// The Service's VIPs. Fails if it has none, or if a node has one of them.
+    /// Returns the VIPs that the Service requests. Fails if it has none, or if one is a node's address. A DNS name that
+    /// does not resolve only adds a warning to `evaluated`, provided that the Service has other addresses.
     fn resolve_vips(
         &self,
         evaluated: &mut config::Service,
@@ -454,7 +475,7 @@ impl<'a, 'c> Builder<'a, 'c> {
         }
 
         for vip in &vips {
-            if let Some(node) = self.nodes.get(vip) {
+            if let Some(node) = self.node_by_address.get(vip) {
                 let why = format!(
                     "{vip} is the address of node {node}, which would be cut off; set an unused \
                      address (annotation kube-vip.io/loadbalancerIPs), or {NODE_ADDRESS_REMEDY}"
@@ -471,7 +492,19 @@ impl<'a, 'c> Builder<'a, 'c> {
     }
 }
 
-/// A Service's record before it has been given addresses, ports or conditions.
+/// Returns the load balancer status to write for a Service that is not served, or `None` if it needs no change.
+///
+/// `admitted` lists the addresses that the Service has been granted all the same. Without it, the present status only
+/// loses its stale addresses.
+fn status_to_write(service: &Service, admitted: Option<Vec<Ingress>>) -> Option<Vec<Ingress>> {
+    match admitted {
+        Some(status) if addresses::is_published(service, &status) => None,
+        Some(status) => Some(status),
+        None => addresses::corrected_status(service),
+    }
+}
+
+/// Builds the configuration entry for a Service, without any addresses, ports or conditions yet.
 fn without_addresses(name: &Name, service: &Service) -> config::Service {
     config::Service {
         name: name.clone(),

@@ -57,8 +57,11 @@ pub(super) fn no_endpoints(
     ServiceCondition { reason: "NoEndpoints", text, waits: true }
 }
 
-/// A Service that is left to another load balancer.
-pub(super) fn left(name: &Name, service: &Service) -> Option<Arc<config::Service>> {
+/// If a Service is left to another load balancer, returns a configuration entry that only says why.
+pub(super) fn left_to_other_balancer(
+    name: &Name,
+    service: &Service,
+) -> Option<Arc<config::Service>> {
     let troubles = vec![balancers::condition(service)?];
     Some(Arc::new(config::Service { troubles, ..super::without_addresses(name, service) }))
 }
@@ -77,7 +80,8 @@ pub(super) fn wrong_class(
 
     let is_similar = class.to_lowercase().replace('-', "").contains("kubevip")
         || nearest(class, &[&served.name]).is_some();
-    if !is_similar || !service.ingress.is_empty() || service.annotations.is_on("ignore") {
+    let is_served_by_other = !service.ingress.is_empty();
+    if !is_similar || is_served_by_other || service.annotations.is_on("ignore") {
         return None;
     }
 

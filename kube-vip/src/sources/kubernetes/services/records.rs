@@ -15,7 +15,8 @@ use crate::config::{AddressRule, Announce, Holding, Owner, Reach, ServiceConditi
 pub(super) type Exposures = Vec<(IpAddr, Exposure)>;
 
 impl Builder<'_, '_> {
-    /// How each of the Service's addresses is announced. Fails if one cannot be.
+    /// Decides for each of the Service's `vips` how it is announced: by ARP or routes, from which nodes, and on which
+    /// interface. Each result carries its warnings. Fails if some address cannot be announced at all.
     pub(super) fn exposures(
         &self,
         name: &Name,
@@ -47,10 +48,11 @@ impl Builder<'_, '_> {
         address: IpAddr,
         exposure: &Exposure,
     ) -> Option<ServiceCondition> {
-        let applied = self.address_rules.get(&address).map(Arc::as_ref);
-        let differs = exposure.rule != AddressRule::default() && applied != Some(&exposure.rule);
+        let applied_rule = self.address_rules.get(&address).map(Arc::as_ref);
+        let wants_other_rule =
+            exposure.rule != AddressRule::default() && applied_rule != Some(&exposure.rule);
         let is_already_in_use = self.vips.contains_key(&address);
-        if !differs || !is_already_in_use {
+        if !wants_other_rule || !is_already_in_use {
             return None;
         }
 
@@ -61,10 +63,10 @@ impl Builder<'_, '_> {
         Some(ServiceCondition::new("FieldNotApplied", text))
     }
 
-    /// Returns a warning if an address's route can be announced only by certain nodes that run one of the Service's
-    /// Pods, and there is no such node. Also notes that the result depends on where the Pods run, so that it is not
-    /// cached.
-    pub(super) fn require_local_pod(
+    /// Returns a warning if the Service has `externalTrafficPolicy: Local`, only certain nodes may announce its route,
+    /// and none of those runs one of its Pods. Whenever that check applies, sets `depends_on_pods` so that the result
+    /// is not cached.
+    pub(super) fn check_local_pod(
         &mut self,
         service: &Service,
         exposures: &Exposures,
@@ -76,21 +78,28 @@ impl Builder<'_, '_> {
         self.pools?.local_pod_warning(exposure, slices)
     }
 
-    pub(super) fn guards(&self, service: &Service) -> bool {
+    pub(super) fn needs_port_guard(&self, service: &Service) -> bool {
         self.rules.guards && !service.annotations.is_on("ignore-service-security")
     }
 
     /// Creates the VIP for each address of a Service, or updates it if an older Service already uses that address.
     /// `exposures` says how each address is announced.
-    pub(super) fn upsert(&mut self, name: &Name, service: &Service, exposures: Exposures) {
+    pub(super) fn add_or_update_vips(
+        &mut self,
+        name: &Name,
+        service: &Service,
+        exposures: Exposures,
+    ) {
         let service_lease = own_lease(self.rules, name, service);
-        let needs_guard = self.guards(service);
+        let needs_guard = self.needs_port_guard(service);
 
         for (address, mut exposure) in exposures {
+            // A Lease for this Service alone overrides the election that the pool or the settings have chosen.
             if service_lease.is_some() {
                 exposure.is_elected = true;
                 exposure.lease.clone_from(&service_lease);
             }
+
             let mut vip = match self.vips.get(&address) {
                 Some(known) => Vip::clone(known),
                 None => self.register_address(address, service, exposure),
@@ -98,11 +107,11 @@ impl Builder<'_, '_> {
 
             // A shared address stays under the Lease of its first Service. The other Services' Leases are listed too,
             // because Go kube-vip answers for the address under any of them.
-            if let Owner::Lease { name: first_lease, tied } = &mut vip.owner
+            if let Owner::Lease { name: first_lease, tied: other_leases } = &mut vip.owner
                 && *first_lease != service_lease
                 && vip.of_service
             {
-                tied.extend(service_lease.clone());
+                other_leases.extend(service_lease.clone());
             }
 
             // A guard drops traffic to all but the Services' ports, which must not happen on a control-plane VIP.
@@ -111,19 +120,19 @@ impl Builder<'_, '_> {
             }
             vip.flushed |= service.annotations.is_on("flush-conntrack");
 
-            let record = self.intern(vip);
-            self.vips.insert(address, record);
+            let shared_vip = self.intern(vip);
+            self.vips.insert(address, shared_vip);
         }
     }
 
     /// Returns an `Arc` of `vip` that all addresses with equal settings share, to save memory.
     fn intern(&mut self, vip: Vip) -> Arc<Vip> {
-        if let Some(record) = self.records.get(&vip) {
+        if let Some(record) = self.interned_vips.get(&vip) {
             return Arc::clone(record);
         }
 
         let record = Arc::new(vip);
-        self.records.insert(Arc::clone(&record));
+        self.interned_vips.insert(Arc::clone(&record));
         record
     }
 
@@ -150,14 +159,9 @@ impl Builder<'_, '_> {
         } else {
             Owner::Everyone
         };
-        Vip {
-            interface,
-            announce,
-            attributes,
-            holding: if announce == Announce::Link { Holding::Interface } else { self.holding },
-            of_service: true,
-            ..Vip::new(owner)
-        }
+        // A VIP that is announced by ARP is assigned to its interface, and a routed one to the configured device.
+        let holding = if announce == Announce::Link { Holding::Interface } else { self.holding };
+        Vip { interface, announce, attributes, holding, of_service: true, ..Vip::new(owner) }
     }
 }
 

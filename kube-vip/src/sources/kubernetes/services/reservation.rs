@@ -39,11 +39,11 @@ struct FreePort<'r> {
 impl<'a> Builder<'a, '_> {
     /// The number of frontends so far.
     pub(super) fn frontends(&self) -> usize {
-        self.taken.len() - self.excess_ports
+        self.port_owners.len() - self.ports_left_to_proxy
     }
 
-    /// Reserves those ports of a Service that no other Service has taken, and returns their load balancers. One that
-    /// equals an entry of `before` reuses its `Arc`.
+    /// Reserves those ports of a Service that no other Service has taken, lists them in `evaluated`, and returns their
+    /// load balancers. One that equals an entry of `old_balancers` reuses its `Arc`.
     ///
     /// If they do not fit into the eBPF maps, the Service is left to the service proxy where that is possible, and
     /// otherwise this fails.
@@ -51,42 +51,42 @@ impl<'a> Builder<'a, '_> {
         &mut self,
         evaluated: &mut config::Service,
         request: &Request<'a, '_>,
-        before: &[Arc<LoadBalancer>],
+        old_balancers: &[Arc<LoadBalancer>],
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let conditions = &mut evaluated.troubles;
-        let free = self.free_ports(request, conditions)?;
+        let free_ports = self.find_free_ports(request, conditions)?;
 
-        let result = self.build_balancers(request, &free, before, conditions);
+        let result = self.build_balancers(request, &free_ports, old_balancers, conditions);
         self.backends.commit_or_roll_back(result.is_ok());
         let balancers = match result {
             Ok(balancers) => balancers,
-            Err(limit) if self.can_leave_to_proxy(request, &free) => {
-                let text = format!("it is left to the service proxy, because {}", limit.text);
-                conditions.push(ServiceCondition { text, ..limit });
-                self.excess_ports += frontend_count(&free);
-                self.without_frontends(request, &free)
+            Err(limit_error) if self.can_leave_to_proxy(request, &free_ports) => {
+                let text = format!("it is left to the service proxy, because {}", limit_error.text);
+                conditions.push(ServiceCondition { text, ..limit_error });
+                self.ports_left_to_proxy += frontend_count(&free_ports);
+                self.placeholder_balancers(request, &free_ports)
             }
-            Err(limit) => return Err(limit),
+            Err(limit_error) => return Err(limit_error),
         };
 
-        evaluated.ports.reserve_exact(free.len());
-        for FreePort { port, protocol, vips } in free {
+        evaluated.ports.reserve_exact(free_ports.len());
+        for FreePort { port, protocol, vips } in free_ports {
             evaluated.ports.push(IngressPort { port: port.port, protocol: port.protocol });
             for vip in vips {
-                self.taken.insert((vip, port.port, protocol), request.name);
+                self.port_owners.insert((vip, port.port, protocol), request.name);
             }
         }
         Ok(balancers)
     }
 
-    /// The Service's ports with the addresses on which they are free. Conflicts are added to
-    /// `conditions`.
-    fn free_ports<'r>(
+    /// Returns each port of the Service with those of its VIPs on which no other Service has that port. Adds an error
+    /// to `conditions` for each conflict, up to [`MAX_ERRORS`]. Fails if a port has an unknown protocol.
+    fn find_free_ports<'r>(
         &self,
         request: &Request<'_, 'r>,
         conditions: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<FreePort<'r>>, ServiceCondition> {
-        let mut free = Vec::new();
+        let mut free_ports = Vec::new();
         for port in &request.service.ports {
             let protocol = ports::protocol(port)?;
 
@@ -100,69 +100,83 @@ impl<'a> Builder<'a, '_> {
             }
 
             if !vips.is_empty() {
-                free.push(FreePort { port, protocol, vips });
+                free_ports.push(FreePort { port, protocol, vips });
             }
         }
-        Ok(free)
+        Ok(free_ports)
     }
 
-    /// Builds a load balancer for each of a Service's `free` ports, and reserves room for them in the eBPF maps. One
-    /// that equals an entry of `before` reuses its `Arc`.
+    /// Builds a load balancer for each of a Service's `free_ports`, and reserves room for them in the eBPF maps. One
+    /// that equals an entry of `old_balancers` reuses its `Arc`.
     ///
     /// Warnings are added to `conditions`. The error names the capacity limit that is exceeded.
     fn build_balancers(
         &mut self,
         request: &Request<'_, '_>,
-        free: &[FreePort<'_>],
-        before: &[Arc<LoadBalancer>],
+        free_ports: &[FreePort<'_>],
+        old_balancers: &[Arc<LoadBalancer>],
         conditions: &mut Vec<ServiceCondition>,
     ) -> Result<Vec<Arc<LoadBalancer>>, ServiceCondition> {
         let Request { name, service, slices, .. } = *request;
+        let frontends = frontend_count(free_ports);
         let sources = allowed_sources(service, conditions);
-        let ranges = sources.as_ref().map_or(0, Vec::len) * frontend_count(free);
-        self.check_room(frontend_count(free), ranges)?;
-        let table_size = self.table_size(service, frontend_count(free), conditions);
+        let source_range_entries = sources.as_ref().map_or(0, Vec::len) * frontends;
+        self.check_room(frontends, source_range_entries)?;
 
-        // In these cases kube-vip only announces the addresses, and leaves the balancing to the service proxy.
-        let unusable =
-            ports::unusable_endpoints(service, slices).or_else(|| ports::proxy_feature(service));
-        let is_bypassed = unusable.is_some() || ports::is_announce_only(self.rules, service);
-        conditions.extend(unusable);
+        let table_size = self.choose_table_size(service, frontends, conditions);
+        let is_bypassed = self.check_if_proxy_balances(service, slices, conditions);
 
         let max_backends = capacity::for_pods(&self.config.limits);
-        let mut balancers = Vec::with_capacity(free.len());
-        for &FreePort { port, protocol, ref vips } in free {
-            let mut new = ports::balancer(
+        let mut balancers = Vec::with_capacity(free_ports.len());
+        for &FreePort { port, protocol, ref vips } in free_ports {
+            let mut balancer = ports::balancer(
                 (name, service),
                 (port, protocol),
                 vips.clone(),
                 slices,
                 sources.clone(),
             );
-            new.table_size = table_size;
+            balancer.table_size = table_size;
             if is_bypassed {
-                new.forwarding = Forwarding::Bypass;
+                balancer.forwarding = Forwarding::Bypass;
             }
+            // A draining Service has no serving endpoint, and keeps its ports only for its open connections.
             if self.draining.contains(name) {
-                new.all_down = AllDown::Refuse;
+                balancer.all_down = AllDown::Refuse;
             }
 
-            conditions.extend(ports::unsupported(&new));
-            if !self.backends.reserve(&new, &self.ports, max_backends) {
+            conditions.extend(ports::unsupported(&balancer));
+            if !self.backends.reserve(&balancer, &self.ports, max_backends) {
                 return Err(self.mark_full(max_backends, "backends", CAPACITY_HINT));
             }
 
-            let old = before.iter().find(|old| old.port == port.port && old.protocol == protocol);
-            balancers.push(reuse(old, new));
+            let old =
+                old_balancers.iter().find(|old| old.port == port.port && old.protocol == protocol);
+            balancers.push(reuse(old, balancer));
         }
 
-        self.ranges += ranges;
+        self.source_ranges += source_range_entries;
         Ok(balancers)
+    }
+
+    /// Returns whether kube-vip only announces the Service's addresses, and leaves the balancing to the service proxy.
+    /// Adds the reason to `conditions`, unless the user has asked for that with `announce-only`.
+    fn check_if_proxy_balances(
+        &self,
+        service: &Service,
+        slices: &[Arc<Slice>],
+        conditions: &mut Vec<ServiceCondition>,
+    ) -> bool {
+        let reason =
+            ports::unusable_endpoints(service, slices).or_else(|| ports::proxy_feature(service));
+        let is_left_to_proxy = reason.is_some() || ports::is_announce_only(self.rules, service);
+        conditions.extend(reason);
+        is_left_to_proxy
     }
 
     /// Fails if this many more `frontends` or source `ranges` would exceed the capacity of the eBPF maps.
     fn check_room(&mut self, frontends: usize, ranges: usize) -> Result<(), ServiceCondition> {
-        if self.ranges + ranges > RANGES {
+        if self.source_ranges + ranges > RANGES {
             let what = "source ranges (counted per port and address)";
             return Err(self.mark_full(RANGES, what, "use fewer ranges"));
         }
@@ -174,8 +188,10 @@ impl<'a> Builder<'a, '_> {
         Ok(())
     }
 
-    /// The Service's Maglev table size, or the default if the extra slots do not fit.
-    fn table_size(
+    /// Returns the size of the Maglev hash table for each of a Service's `frontends`. Falls back on the default size,
+    /// and adds to `conditions`, if the requested size is invalid or the tables would exceed the budget for extra
+    /// slots.
+    fn choose_table_size(
         &mut self,
         service: &Service,
         frontends: usize,
@@ -183,7 +199,7 @@ impl<'a> Builder<'a, '_> {
     ) -> TableSize {
         let (size, error) = ports::table_size(service);
         conditions.extend(error.map(|why| ServiceCondition::new("TableSizeRefused", why)));
-        if self.slots + capacity::extra_slots(size) * frontends <= MAX_EXTRA_SLOTS {
+        if self.extra_slots + capacity::extra_slots(size) * frontends <= MAX_EXTRA_SLOTS {
             return size;
         }
 
@@ -196,28 +212,33 @@ impl<'a> Builder<'a, '_> {
     ///
     /// The agent must write statuses, because the proxy learns the addresses from them. The addresses must not be
     /// guarded, because a guard drops traffic to every port that is missing from the maps.
-    fn can_leave_to_proxy(&self, request: &Request<'_, '_>, free: &[FreePort<'_>]) -> bool {
+    fn can_leave_to_proxy(&self, request: &Request<'_, '_>, free_ports: &[FreePort<'_>]) -> bool {
         self.rules.writes
-            && !self.guards(request.service)
-            && self.excess_ports + frontend_count(free) <= MAX_EXCESS_PORTS
+            && !self.needs_port_guard(request.service)
+            && self.ports_left_to_proxy + frontend_count(free_ports) <= MAX_EXCESS_PORTS
     }
 
-    /// Placeholder load balancers for a Service that is left to the service proxy.
+    /// Builds load balancers without any eBPF map entries, for a Service that does not fit and is left to the service
+    /// proxy.
     ///
-    /// One port of each address stands for all, so that elections and routes still follow the Service's Pods.
-    fn without_frontends(
+    /// Each VIP gets one, for its first free port. That suffices for elections and routes to follow the Service's Pods.
+    fn placeholder_balancers(
         &self,
         request: &Request<'_, '_>,
-        free: &[FreePort<'_>],
+        free_ports: &[FreePort<'_>],
     ) -> Vec<Arc<LoadBalancer>> {
         let Request { name, service, slices, vips } = *request;
 
         let mut balancers = Vec::new();
         for vip in vips {
-            let Some(first) = free.iter().find(|port| port.vips.contains(vip)) else { continue };
+            let Some(first) = free_ports.iter().find(|port| port.vips.contains(vip)) else {
+                continue;
+            };
             let port = (first.port, first.protocol);
+            let source_ranges = None;
 
-            let mut balancer = ports::balancer((name, service), port, vec![*vip], slices, None);
+            let mut balancer =
+                ports::balancer((name, service), port, vec![*vip], slices, source_ranges);
             balancer.table_size = TABLE_SIZE;
             if self.draining.contains(name) {
                 balancer.all_down = AllDown::Refuse;
@@ -242,8 +263,8 @@ fn allowed_sources(
     if ports::inverts_source_ranges(service) { None } else { sources }
 }
 
-fn frontend_count(free: &[FreePort<'_>]) -> usize {
-    free.iter().map(|port| port.vips.len()).sum()
+fn frontend_count(free_ports: &[FreePort<'_>]) -> usize {
+    free_ports.iter().map(|port| port.vips.len()).sum()
 }
 
 fn port_taken(port: &Port, vip: IpAddr, other: &Name) -> ServiceCondition {

@@ -27,7 +27,8 @@ impl SurveyAnalysis<'_> {
     }
 
     /// Identifies the other load balancer that holds a Lease; `None` if the Lease is our own, or belongs to no load
-    /// balancer. Also returns the `loadBalancerClass` values that the holder serves, as far as the Lease reveals them.
+    /// balancer. Also returns the `loadBalancerClass` values that the holder serves, which are empty if the Lease does
+    /// not reveal them.
     pub(super) fn holder_of(
         &self,
         name: &LeaseName,
@@ -66,7 +67,7 @@ impl SurveyAnalysis<'_> {
     }
 
     /// If a Lease is named after another kube-vip installation, returns that installation and the `loadBalancerClass`
-    /// values that it serves.
+    /// values to leave to it. There are none if it is younger than this installation.
     fn holder_of_installation_lease(
         &self,
         name: &LeaseName,
@@ -89,20 +90,26 @@ impl SurveyAnalysis<'_> {
 
     /// Whether this is a Lease for Services whose last writer was Go kube-vip, the older implementation.
     pub(super) fn is_written_by_go_kube_vip(&self, name: &LeaseName, lease: &Lease) -> bool {
-        // The last test guesses at a Lease with a custom name, from that name and its field manager.
-        let is_for_services = *name == self.identity.lease
+        let is_for_services = self.is_services_lease(name, lease);
+
+        // Go kube-vip writes Leases in the legacy format, but so did the first releases of this program. Those sent no
+        // User-Agent, and their Node's annotation lacks a field (`claims`) that later releases set.
+        let holder = &lease.snapshot.record.holder;
+        let holder_runs_early_release =
+            self.cluster.nodes.get(holder).is_some_and(peer_annotation::sends_no_claims);
+        let is_from_early_release =
+            lease.manager == MANAGER_WITHOUT_USER_AGENT && holder_runs_early_release;
+
+        is_for_services && lease.snapshot.is_legacy && !is_from_early_release
+    }
+
+    /// Whether some kube-vip uses this Lease to elect the node that announces Services. A Lease with a custom name can
+    /// only be guessed, from that name and its field manager.
+    fn is_services_lease(&self, name: &LeaseName, lease: &Lease) -> bool {
+        *name == self.identity.lease
             || name.name == GO_LEASE
             || self.service_with_lease(name).is_some()
-            || (name.name.contains("svc") && lease.manager == "kube-vip");
-
-        // A Lease in the legacy format was written either by Go kube-vip or by one of the first versions of this
-        // program. Those versions sent no User-Agent, and the annotation on their node shows their age.
-        let holder = &lease.snapshot.record.holder;
-        let has_early_agent =
-            self.cluster.nodes.get(holder).is_some_and(peer_annotation::sends_no_claims);
-        let is_early_version = lease.manager == MANAGER_WITHOUT_USER_AGENT && has_early_agent;
-
-        is_for_services && lease.snapshot.is_legacy && !is_early_version
+            || (name.name.contains("svc") && lease.manager == "kube-vip")
     }
 
     /// Whether Go kube-vip, the older implementation, was the last to write the Lease that these agents use for
@@ -120,10 +127,11 @@ impl SurveyAnalysis<'_> {
         name.namespace == self.identity.namespace || *name == self.identity.lease
     }
 
-    /// Infers which `loadBalancerClass` values the holder of a kube-vip Lease serves, from the Services whose `vipHost`
-    /// annotation names the holder's node.
+    /// Infers which `loadBalancerClass` values the holder of another kube-vip's Lease serves, from the Services whose
+    /// `vipHost` annotation names the holder's node. Returns none if the Lease may be forged.
     fn classes_of_holder(&self, name: &LeaseName, lease: &Lease) -> BTreeSet<String> {
-        // A tenant could forge a Lease in its own namespace, so those count only while this installation is new.
+        // A tenant could forge a Lease in its own namespace, so such a Lease counts only while this installation is
+        // new.
         let is_trusted = self.is_among_own_leases(name) || name.namespace == "kube-system";
         if !is_trusted && !self.is_new_installation() {
             return BTreeSet::new();
@@ -144,7 +152,7 @@ impl SurveyAnalysis<'_> {
             }
         }
 
-        // Without a sign of a class of its own, the holder takes both default classes.
+        // Unless the holder serves a custom class, it has kube-vip's defaults: no class, and kube-vip's own class.
         let defaults = BTreeSet::from([NO_CLASS, KUBE_VIP_CLASS].map(str::to_owned));
         if classes.is_subset(&defaults) {
             return defaults;
@@ -173,20 +181,23 @@ impl SurveyAnalysis<'_> {
     ///
     /// Evidence that tenants can forge, such as a Lease in their namespace, is fully trusted only during that time.
     pub(super) fn is_new_installation(&self) -> bool {
-        let allocator = self.identity.installation.allocator_lease();
-        let registry = self.identity.lease_of_store(REGISTRY);
+        let allocator_lease = self.identity.installation.allocator_lease();
+        let registry_lease = self.identity.lease_of_store(REGISTRY);
 
         for (name, (lease, _)) in &self.survey.leases {
-            let is_own = if *name == self.identity.lease {
+            // Go kube-vip, the older implementation, may use the same Lease for Services, in the legacy format.
+            let is_own_election = if *name == self.identity.lease {
                 !lease.snapshot.is_legacy
             } else {
-                name.name == allocator
+                name.name == allocator_lease
             };
-            // Leases that an earlier installation has abandoned do not count. An election's Lease is in use if it was
-            // renewed recently, and the address registry if some address in it is held.
-            let is_recently_renewed = lease.snapshot.age < SETTLING_TIME;
-            let is_registry_in_use = *name == registry && !self.survey.held_addresses.is_empty();
-            let is_in_use = (is_own && is_recently_renewed) || is_registry_in_use;
+
+            // Leases that an earlier installation has abandoned do not count.
+            let is_active_election = is_own_election && lease.snapshot.age < SETTLING_TIME;
+            let is_active_address_registry =
+                *name == registry_lease && !self.survey.held_addresses.is_empty();
+
+            let is_in_use = is_active_election || is_active_address_registry;
             if is_in_use && lease.has_existed_for(SETTLING_TIME) {
                 return false;
             }
@@ -197,11 +208,13 @@ impl SurveyAnalysis<'_> {
     /// Returns the creation time of the older of this installation's two election Leases, for Services and for
     /// allocating addresses. Returns `None` if neither exists yet.
     pub(super) fn installation_created_at(&self) -> Option<&Time> {
-        let allocator = self.identity.installation.allocator_lease();
-        let leases = self.survey.leases.iter();
-        let own_leases =
-            leases.filter(|(name, _)| **name == self.identity.lease || name.name == allocator);
-        own_leases.filter_map(|(_, (lease, _))| lease.created.as_ref()).min()
+        let allocator_lease = self.identity.installation.allocator_lease();
+        self.survey
+            .leases
+            .iter()
+            .filter(|(name, _)| **name == self.identity.lease || name.name == allocator_lease)
+            .filter_map(|(_, (lease, _))| lease.created.as_ref())
+            .min()
     }
 }
 

@@ -52,9 +52,9 @@ impl<'a> SurveyAnalysis<'a> {
     /// Returns every other load balancer that runs or may run in the cluster. The evidence is its Leases and Pods in
     /// the API server, and the replies to ARP or NDP probes for its Services' addresses.
     pub(super) fn detected_balancers(&self) -> OtherBalancers {
-        let mut found = self.seen_in_api();
-        for (balancer, services) in self.foreign_services() {
-            if let Some((state, evidence)) = self.seen_on_link(&balancer, &services) {
+        let mut found = self.balancers_seen_in_api();
+        for (balancer, services) in self.services_by_foreign_writer() {
+            if let Some((state, evidence)) = self.state_from_probes(&balancer, &services) {
                 record_evidence(&mut found, balancer.clone(), state, evidence);
             }
 
@@ -78,48 +78,53 @@ impl<'a> SurveyAnalysis<'a> {
         // Go kube-vip, the older implementation, counts as running for as long as it needs the Lease that we would use.
         if self.would_block_go_kube_vip() {
             let evidence = format!("its Services need the Lease {}", self.identity.lease);
-            let go = record_evidence(&mut found, Balancer::KubeVip, State::Running, evidence);
-            go.has_our_lease = true;
+            let go_kube_vip =
+                record_evidence(&mut found, Balancer::KubeVip, State::Running, evidence);
+            go_kube_vip.has_our_lease = true;
         }
 
         // Drop the signs of Go kube-vip that really come from this installation, or from its rolling update.
-        self.discount_own_classes(&mut found);
-        self.discount_replaced_go_kube_vip(&mut found);
+        self.remove_own_classes_from_go_kube_vip(&mut found);
+        self.remove_go_kube_vip_if_replaced(&mut found);
 
-        let services_by_writer = self.foreign_services();
+        let services_by_writer = self.services_by_foreign_writer();
         found.retain(|balancer, presence| {
             services_by_writer.contains_key(balancer) || self.is_competitor(balancer, presence)
         });
         found
     }
 
-    /// Removes from Go kube-vip's classes those of the Services that this installation holds.
+    /// Corrects the `loadBalancerClass` values that `found` attributes to Go kube-vip, the older implementation, by
+    /// removing those of the Services that this installation holds.
     ///
-    /// An installation without a name writes the same statuses as Go kube-vip, so its own Services may have been
-    /// attributed to that.
-    fn discount_own_classes(&self, found: &mut OtherBalancers) {
-        if !self.identity.has_installation_name()
-            && let Some(go) = found.get_mut(&Balancer::KubeVip)
-            && !go.has_our_lease
-        {
-            for service in self.cluster.services.values() {
-                if self.is_held_by_us(service) {
-                    go.classes.remove(class_of(service));
-                }
+    /// Only an installation without a name needs this, because it writes the same statuses as Go kube-vip.
+    fn remove_own_classes_from_go_kube_vip(&self, found: &mut OtherBalancers) {
+        if self.identity.has_installation_name() {
+            return;
+        }
+        let Some(go_kube_vip) = found.get_mut(&Balancer::KubeVip) else { return };
+        if go_kube_vip.has_our_lease {
+            return;
+        }
+
+        for service in self.cluster.services.values() {
+            if self.is_held_by_us(service) {
+                go_kube_vip.classes.remove(class_of(service));
             }
         }
     }
 
-    /// Removes Go kube-vip from `found` if these agents are replacing it in a rolling update.
+    /// Removes Go kube-vip, the older implementation, from `found` if these agents are replacing it in a rolling
+    /// update.
     ///
-    /// Such an update stops Go kube-vip on a node before it starts this agent there. So Go kube-vip is a separate
-    /// installation only if it still runs on this node.
-    fn discount_replaced_go_kube_vip(&self, found: &mut OtherBalancers) {
-        if let Some(go) = found.get_mut(&Balancer::KubeVip)
-            && self.may_be_replacing_go_kube_vip(go)
+    /// Such an update stops Go kube-vip on a node before it starts this agent there. So if an update is possible, Go
+    /// kube-vip gets the state that it has on this node, and stays in `found` only if that is not `Stopped`.
+    fn remove_go_kube_vip_if_replaced(&self, found: &mut OtherBalancers) {
+        if let Some(go_kube_vip) = found.get_mut(&Balancer::KubeVip)
+            && self.may_be_replacing_go_kube_vip(go_kube_vip)
         {
-            go.state = self.state_of_go_kube_vip_on_this_node();
-            if go.state == State::Stopped {
+            go_kube_vip.state = self.state_of_go_kube_vip_on_this_node();
+            if go_kube_vip.state == State::Stopped {
                 found.remove(&Balancer::KubeVip);
             }
         }
@@ -128,10 +133,10 @@ impl<'a> SurveyAnalysis<'a> {
     /// Returns the Service addresses of each other load balancer that no Lease or Pod shows to be running. Probing
     /// those on the network tells whether it is alive.
     pub(super) fn addresses_to_probe(&self) -> BTreeMap<Balancer, Vec<IpAddr>> {
-        let found = self.seen_in_api();
+        let found = self.balancers_seen_in_api();
 
         let mut candidates = BTreeMap::new();
-        for (balancer, services) in self.foreign_services() {
+        for (balancer, services) in self.services_by_foreign_writer() {
             if found.get(&balancer).is_none_or(|presence| presence.state != State::Running) {
                 candidates.insert(balancer, self.foreign_addresses(&services));
             }
@@ -142,7 +147,7 @@ impl<'a> SurveyAnalysis<'a> {
     /// Whether some load balancer is only suspected to run, because its Lease has not been watched for long enough to
     /// see whether it is still renewed.
     pub(super) fn has_unconfirmed_balancer(&self) -> bool {
-        self.seen_in_api().values().any(|presence| presence.state == State::Suspected)
+        self.balancers_seen_in_api().values().any(|presence| presence.state == State::Suspected)
     }
 
     /// Whether another load `balancer` would contend with this installation: it allocates addresses too, holds our
@@ -190,44 +195,60 @@ impl<'a> SurveyAnalysis<'a> {
     }
 
     /// Whether this agent may be part of a rolling update that replaces Go kube-vip, the older implementation, within
-    /// one DaemonSet or one set of static Pods. `go` is what is known about Go kube-vip.
-    fn may_be_replacing_go_kube_vip(&self, go: &Presence) -> bool {
+    /// one DaemonSet or one set of static Pods. `go_kube_vip` is what is known about it.
+    fn may_be_replacing_go_kube_vip(&self, go_kube_vip: &Presence) -> bool {
         let is_known_as_separate = self.cluster.known.contains(&Balancer::KubeVip);
         if !self.identity.may_have_go_manifest() || is_known_as_separate {
             return false;
         }
 
-        // Two versions with the same settings serve the same classes or Services. A Service does not count if these
-        // agents hold it under the Lease that they use to keep apart from Go kube-vip.
+        // In a rolling update both versions have the same settings, so they serve the same classes or Services. A
+        // Service does not count if it is under the separate Lease that these agents use to run beside Go kube-vip.
         let separate_lease = self.identity.installation.services_lease();
         let has_common_service = self.cluster.services.values().any(|service| {
             self.identity.selects(service)
                 && service.annotations.get("vipHost").is_some()
                 && self.registered_lease(service).is_none_or(|lease| lease.name != separate_lease)
         });
-        self.serves_one_of_our_classes(go) || has_common_service
+        self.serves_one_of_our_classes(go_kube_vip) || has_common_service
     }
 
-    /// Returns the other load balancers that the API server reveals, through Leases that may still be renewed and
-    /// through Pods. Go kube-vip is the older implementation of this program.
-    fn seen_in_api(&self) -> OtherBalancers {
+    /// Returns the other load balancers that the API server reveals, through their Leases and Pods.
+    fn balancers_seen_in_api(&self) -> OtherBalancers {
         let mut found = OtherBalancers::new();
+        self.add_lease_holders(&mut found);
+        self.add_balancers_with_pods(&mut found);
+
+        // Go kube-vip, the older implementation, needs a Lease that it wrote last, even while nobody holds that Lease.
+        if let Some(presence) = found.get_mut(&Balancer::KubeVip) {
+            presence.has_our_lease |= self.is_our_lease_written_by_go_kube_vip();
+        }
+        found
+    }
+
+    /// Adds to `found` each other load balancer that holds a Lease which may still be renewed.
+    fn add_lease_holders(&self, found: &mut OtherBalancers) {
         for (name, lease, state) in self.live_leases() {
             let Some((balancer, classes)) = self.holder_of(name, lease) else { continue };
-            // `KubeVip` stands for both Go kube-vip and this program. Only the former writes the legacy format.
+            // `KubeVip` stands for both this program and its Go predecessor. Only the latter writes the legacy format.
             let is_this_program = balancer == Balancer::KubeVip && !lease.snapshot.is_legacy;
 
-            let presence =
-                record_evidence(&mut found, balancer, state, format!("it holds the Lease {name}"));
+            let evidence = format!("it holds the Lease {name}");
+            let presence = record_evidence(found, balancer, state, evidence);
             presence.classes.extend(classes);
             presence.has_our_lease |= *name == self.identity.lease;
             if is_this_program {
                 presence.name = "another kube-vip installation".to_owned();
             }
         }
+    }
 
-        for pod in self.survey.pods.iter().flatten() {
-            // If we run from a manifest of Go kube-vip, our own Pods look like its Pods.
+    /// Adds to `found`, as running, each other load balancer that has a Pod.
+    fn add_balancers_with_pods(&self, found: &mut OtherBalancers) {
+        let Some(pods) = &self.survey.pods else { return };
+
+        for pod in pods {
+            // If we run from a manifest of Go kube-vip, the older implementation, our own Pods look like its Pods.
             let may_be_own =
                 pod.balancer == Balancer::KubeVip && self.identity.may_have_go_manifest();
             // A Pod that only allocates addresses is no competitor unless we allocate too.
@@ -237,16 +258,9 @@ impl<'a> SurveyAnalysis<'a> {
             }
 
             let evidence = format!("it has the Pod {}", pod.name);
-            let presence =
-                record_evidence(&mut found, pod.balancer.clone(), State::Running, evidence);
+            let presence = record_evidence(found, pod.balancer.clone(), State::Running, evidence);
             presence.classes.extend(pod.classes.iter().cloned());
         }
-
-        // Go kube-vip needs a Lease that it wrote last, even if none of its agents holds it at the moment.
-        if let Some(presence) = found.get_mut(&Balancer::KubeVip) {
-            presence.has_our_lease |= self.is_our_lease_written_by_go_kube_vip();
-        }
-        found
     }
 
     fn is_held_by_us(&self, service: &Service) -> bool {

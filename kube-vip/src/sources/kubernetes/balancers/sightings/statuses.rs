@@ -13,7 +13,7 @@ use crate::sources::kubernetes::addresses::in_status;
 impl SurveyAnalysis<'_> {
     /// Returns the Services whose status another load balancer has written, grouped by that writer. Includes only those
     /// that this installation would serve if it were alone, but does not serve now.
-    pub(super) fn foreign_services(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
+    pub(super) fn services_by_foreign_writer(&self) -> BTreeMap<Balancer, Vec<(&Name, &Service)>> {
         let mut by_writer: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (name, service) in self.cluster.services.iter() {
             if let Some(writer) = self.identity.foreign_status_writer(service)
@@ -42,36 +42,26 @@ impl SurveyAnalysis<'_> {
     }
 
     /// Decides whether another load `balancer` is running, from the replies to ARP or NDP probes for the addresses of
-    /// its `services`. Returns its state and a description of the evidence, or `None` if there is no sign of life.
-    pub(super) fn seen_on_link(
+    /// its `services`, or failing that from their statuses. Returns its state and a description of the evidence, or
+    /// `None` if there is no sign of life.
+    pub(super) fn state_from_probes(
         &self,
         balancer: &Balancer,
         services: &[(&Name, &Service)],
     ) -> Option<(State, String)> {
-        // While these agents may be replacing Go kube-vip, an answer can come from one of its remaining agents, and
-        // does not indicate a separate load balancer.
+        // While these agents may be replacing Go kube-vip, the older implementation, a reply can come from one of its
+        // remaining agents, and does not indicate a separate load balancer.
         if balancer.is_kube_vip() && self.identity.may_have_go_manifest() {
             return None;
         }
 
-        // States are ordered from `Stopped` through `Suspected` to `Running`.
         let addresses = self.foreign_addresses(services);
-        let mut strongest_answer = None;
-        for address in &addresses {
-            if let Some(&state) = self.survey.answers.get(address) {
-                strongest_answer = strongest_answer.max(Some((state, address)));
-            }
-        }
-        if let Some((State::Running, address)) = strongest_answer {
+        let best_result = self.best_probe_result(&addresses);
+        if let Some((State::Running, address)) = best_result {
             return Some((State::Running, format!("it answers for {address}")));
         }
 
-        // If this installation has taken a Service over from another kube-vip, the status needed no change and still
-        // names that one as its writer. It is then no evidence, unless that kube-vip has been seen running.
-        let may_be_own = balancer.is_kube_vip()
-            && self.installation_created_at().is_some()
-            && !self.cluster.known.contains(balancer);
-        if may_be_own {
+        if self.may_have_taken_over_from(balancer) {
             return None;
         }
 
@@ -81,7 +71,7 @@ impl SurveyAnalysis<'_> {
         // except for ServiceLB, which always publishes the nodes' addresses.
         let has_foreign_address =
             !addresses.is_empty() || has_only_dns_name || *balancer == Balancer::Servicelb;
-        let state = match strongest_answer {
+        let state = match best_result {
             Some((State::Suspected, _)) => State::Suspected,
             // None of its addresses could be probed.
             None if has_foreign_address && self.is_presumed_running(balancer) => State::Running,
@@ -90,14 +80,35 @@ impl SurveyAnalysis<'_> {
         Some((state, format!("it has written the status of {name}")))
     }
 
+    /// Returns the strongest sign of life that probing `addresses` has found, and the address that showed it. States
+    /// are ordered from `Stopped` through `Suspected` to `Running`. Returns `None` if no address could be probed.
+    fn best_probe_result(&self, addresses: &[IpAddr]) -> Option<(State, IpAddr)> {
+        let mut best = None;
+        for &address in addresses {
+            if let Some(&state) = self.survey.answers.get(&address) {
+                best = best.max(Some((state, address)));
+            }
+        }
+        best
+    }
+
+    /// Whether `balancer` is another kube-vip that has never been seen running, and whose Services this installation
+    /// may have taken over. Their statuses then needed no change and still name it as their writer, so they are no
+    /// evidence that it runs.
+    fn may_have_taken_over_from(&self, balancer: &Balancer) -> bool {
+        balancer.is_kube_vip()
+            && self.installation_created_at().is_some()
+            && !self.cluster.known.contains(balancer)
+    }
+
     /// Whether a load balancer that has written statuses counts as running, although its addresses cannot be probed.
     fn is_presumed_running(&self, balancer: &Balancer) -> bool {
-        // Agents that may take Services over need real evidence to hold back.
+        // Agents that are allowed to take Services over leave them to another load balancer only on real evidence.
         if self.identity.takeover != Takeover::Never {
             return false;
         }
 
-        // A default installation that allocates no addresses may rely on the other controller to do that.
+        // An installation without a name or address pools may rely on `balancer` to allocate its addresses.
         let may_be_our_allocator =
             !self.identity.allocates() && !self.identity.has_installation_name();
         if may_be_our_allocator {

@@ -127,7 +127,7 @@ impl<'a> Admission<'a> {
             return Some(format!("{address} is in {network}, the {purpose}; {REMEDY}"));
         }
 
-        self.forbidden(namespace, address)
+        self.allowed_networks_error(namespace, address)
     }
 
     /// The reserved network that contains `address`.
@@ -138,14 +138,16 @@ impl<'a> Admission<'a> {
         network.contains(&address).then_some((network, purpose))
     }
 
-    /// The error message if `address` is outside the namespace's allowed networks.
-    pub(super) fn forbidden(&self, namespace: &str, address: IpAddr) -> Option<String> {
-        let annotation = match self.namespaces.get(namespace) {
-            Some(Allowed(text)) if !text.trim().is_empty() => text,
-            _ => {
-                let default_networks = self.allowed?;
-                return outside_error(namespace, address, default_networks, "svc_allowed_networks");
-            }
+    /// Returns an error message if `address` is outside the networks that Services in `namespace` may use. Those come
+    /// from the Namespace's annotation, or else from `svc_allowed_networks`. Without either, any address is allowed.
+    pub(super) fn allowed_networks_error(
+        &self,
+        namespace: &str,
+        address: IpAddr,
+    ) -> Option<String> {
+        let Some(annotation) = self.allowed_networks_annotation(namespace) else {
+            let default_networks = self.allowed?;
+            return outside_error(namespace, address, default_networks, "svc_allowed_networks");
         };
 
         let mut allowed = Vec::new();
@@ -162,6 +164,12 @@ impl<'a> Admission<'a> {
 
         let origin = format!("annotation {ALLOWED} of the Namespace");
         outside_error(namespace, address, &allowed, &origin)
+    }
+
+    /// Returns the text of a Namespace's allowed-networks annotation, unless that is absent or blank.
+    fn allowed_networks_annotation(&self, namespace: &str) -> Option<&str> {
+        let Allowed(text) = self.namespaces.get(namespace)?;
+        if text.trim().is_empty() { None } else { Some(text) }
     }
 }
 
@@ -189,6 +197,8 @@ type AddressOwners<'a> = HashMap<IpAddr, AddressOwner<'a>>;
 /// one that is inserted last is reported.
 fn address_owners<'a>(sources: &AddressSources<'a>) -> AddressOwners<'a> {
     let mut owners = HashMap::new();
+
+    // These are the addresses that nodes have on additional interfaces.
     for (name, addresses) in sources.published {
         add_node(&mut owners, name, addresses);
     }
@@ -233,22 +243,22 @@ fn apply_service_statuses<'a>(owners: &mut AddressOwners<'a>, sources: &AddressS
     let mut own_addresses = Vec::new();
     for (name, service) in sources.services.iter() {
         let addresses = service.ingress.iter().filter_map(Ingress::address);
-        let is_selected = sources.class.serves(service.class.as_deref());
+        let has_our_class = sources.class.serves(service.class.as_deref());
 
         // If we serve only Services with our class, those without any belong to the cluster's default load balancer.
-        let is_for_default_balancer = !is_selected && service.class.is_none();
+        let is_for_default_balancer = !has_our_class && service.class.is_none();
         if is_left_to_other_balancer(service) || is_for_default_balancer {
             for address in claimed_addresses(service) {
                 owners.insert(address, AddressOwner::Foreign(name));
             }
-        } else if is_selected {
+        } else if has_our_class {
             own_addresses.extend(addresses);
         } else {
             owners.extend(addresses.map(|address| (address, AddressOwner::Foreign(name))));
         }
     }
 
-    // A node may report a VIP that a killed agent left on its interface as its own address.
+    // `owners` may list one of our VIPs as a node's address, because a killed agent has left it on an interface.
     for address in own_addresses {
         owners.remove(&address);
     }
@@ -272,7 +282,7 @@ fn add_subnet(owners: &mut AddressOwners<'_>, subnet: &IpNet) {
     }
 }
 
-/// The Pod and Service CIDRs, sorted and non-overlapping.
+/// Returns the Pod and Service CIDRs, in which no Service may request an address. They are sorted and do not overlap.
 fn reserved_networks<'a>(sources: &AddressSources<'a>) -> Vec<(IpNet, Purpose<'a>)> {
     // The sort puts enclosing networks first, so nested ones can be dropped.
     let mut candidates = cluster_networks(sources);

@@ -28,7 +28,7 @@ pub(super) struct ServiceRequest<'a> {
     pub(super) vips: Vec<IpAddr>,
     pub(super) has_pods: bool,
     /// The Service gets no new connections until it has endpoints.
-    pub(super) waits: bool,
+    pub(super) awaits_endpoints: bool,
 }
 
 impl ServiceRequest<'_> {
@@ -57,7 +57,7 @@ impl Reservation {
 }
 
 /// A port that a Service does not get.
-struct Loss<'a> {
+struct LostPort<'a> {
     /// The index of the losing Service.
     index: usize,
     port: IngressPort,
@@ -75,26 +75,26 @@ pub(super) fn decide(
     reservations: &BTreeMap<Name, Reservation>,
     now: Instant,
 ) -> (BTreeMap<Name, Vec<ServiceCondition>>, Option<Instant>) {
-    let mut losses = Vec::new();
-    let mut expiry = None;
+    let mut lost_ports = Vec::new();
+    let mut first_expiry = None;
     for (vip, indices) in shared_addresses(requests) {
-        for (port, rivals) in contested_ports(&indices, requests) {
-            let contest = Contest { vip, port, rivals, requests, reservations };
+        for (port, contenders) in contested_ports(&indices, requests) {
+            let conflict = PortConflict { vip, port, contenders, requests, reservations };
 
             // The port's holder is the Service that serves it now, or else one that has reserved it while it has no
             // endpoints.
-            let mut holder = contest.serving_holder();
+            let mut holder = conflict.serving_holder();
             if holder.is_none()
-                && let Some((index, until)) = contest.reservation_holder(now)
+                && let Some((index, until)) = conflict.reservation_holder(now)
             {
                 holder = Some(index);
-                expiry = earliest(expiry, Some(until));
+                first_expiry = earliest(first_expiry, Some(until));
             }
-            losses.extend(contest.losses(holder));
+            lost_ports.extend(conflict.lost_ports(holder));
         }
     }
 
-    (remove_lost_ports(requests, losses), expiry)
+    (remove_lost_ports(requests, lost_ports), first_expiry)
 }
 
 /// The addresses that several Services use, each with the indices of those Services.
@@ -113,13 +113,14 @@ fn shared_addresses(requests: &[ServiceRequest<'_>]) -> BTreeMap<IpAddr, Vec<usi
     shared
 }
 
-/// Removes each lost port from its Service, and returns an error for it.
+/// Removes from each Service the ports that it has lost in a conflict with another Service. Returns an error condition
+/// for each such port, by Service.
 fn remove_lost_ports(
     requests: &mut [ServiceRequest<'_>],
-    losses: Vec<Loss<'_>>,
+    lost_ports: Vec<LostPort<'_>>,
 ) -> BTreeMap<Name, Vec<ServiceCondition>> {
     let mut conditions: BTreeMap<Name, Vec<ServiceCondition>> = BTreeMap::new();
-    for Loss { index, port, vip, holder } in losses {
+    for LostPort { index, port, vip, holder } in lost_ports {
         let request = &mut requests[index];
         let service = Arc::make_mut(&mut request.service);
         service.ports.retain(|other| ingress_port(other) != port);
@@ -138,7 +139,8 @@ fn ingress_port(port: &Port) -> IngressPort {
     IngressPort { port: port.port, protocol: port.protocol }
 }
 
-/// The ports that several of these Services ask for, each with the indices of those Services.
+/// Returns the ports that more than one of the Services at `indices` in `requests` asks for, each with the indices of
+/// the Services that do.
 fn contested_ports(
     indices: &[usize],
     requests: &[ServiceRequest<'_>],
@@ -150,32 +152,34 @@ fn contested_ports(
         }
     }
 
-    by_port.retain(|_, rivals| rivals.len() > 1);
+    by_port.retain(|_, contenders| contenders.len() > 1);
     by_port
 }
 
 /// A conflict over one port of one address.
-struct Contest<'a, 'r> {
+struct PortConflict<'a, 'r> {
     vip: IpAddr,
     port: IngressPort,
     /// Indices into `requests`, oldest first.
-    rivals: Vec<usize>,
+    contenders: Vec<usize>,
     requests: &'r [ServiceRequest<'a>],
     reservations: &'r BTreeMap<Name, Reservation>,
 }
 
-impl<'a> Contest<'a, '_> {
-    fn oldest(&self, matches: impl Fn(usize) -> bool) -> Option<usize> {
-        self.rivals.iter().copied().find(|index| matches(*index))
+impl<'a> PortConflict<'a, '_> {
+    fn oldest_contender(&self, matches: impl Fn(usize) -> bool) -> Option<usize> {
+        self.contenders.iter().copied().find(|index| matches(*index))
     }
 
-    fn is_listed(&self, index: usize) -> bool {
+    fn has_port_in_status(&self, index: usize) -> bool {
         has_port_in_status(&self.requests[index].service, self.vip, &self.port)
     }
 
     /// The Service that has the port in its status and does not wait for endpoints.
     fn serving_holder(&self) -> Option<usize> {
-        self.oldest(|index| !self.requests[index].waits && self.is_listed(index))
+        self.oldest_contender(|index| {
+            !self.requests[index].awaits_endpoints && self.has_port_in_status(index)
+        })
     }
 
     /// Among the Services that compete for this port, finds the oldest that has lost its endpoints but may keep the
@@ -183,11 +187,11 @@ impl<'a> Contest<'a, '_> {
     ///
     /// Returns the Service's index, and when its reservation expires.
     fn reservation_holder(&self, now: Instant) -> Option<(usize, Instant)> {
-        for &index in &self.rivals {
+        for &index in &self.contenders {
             let reservation = self.reservation(index);
             let was_served =
                 reservation.is_some_and(|reservation| reservation.covers(self.vip, &self.port));
-            if !was_served && !self.is_listed(index) {
+            if !was_served && !self.has_port_in_status(index) {
                 continue;
             }
 
@@ -208,31 +212,34 @@ impl<'a> Contest<'a, '_> {
             .filter(|reservation| reservation.uid == request.service.uid)
     }
 
-    /// Returns the competing Services that must give up this port now, each with the Service that it loses to. `holder`
-    /// is the index of the Service that serves the port or has reserved it.
+    /// Returns the Services that must give up the contested port in this step, each with the Service that it loses to.
+    /// `holder` is the index of the Service that serves the port or has reserved it.
     ///
-    /// A conflict that remains among Services with endpoints is decided later, in favour of the oldest.
-    fn losses(&self, holder: Option<usize>) -> Vec<Loss<'a>> {
+    /// If several Services with endpoints keep the port, a later step gives it to the oldest of them.
+    fn lost_ports(&self, holder: Option<usize>) -> Vec<LostPort<'a>> {
         let winner = self.winner(holder);
 
-        let mut losses = Vec::new();
-        for &index in &self.rivals {
-            // A Service that waits for endpoints takes no part in that later decision. It must lose the port here,
-            // because only one Service's status may list it.
-            let lost_to = if self.requests[index].waits && index != winner {
-                winner
-            } else if let Some(holder) = holder
-                && self.loses_to(index, holder)
-            {
-                holder
-            } else {
-                continue;
-            };
-
-            let holder = self.requests[lost_to].name;
-            losses.push(Loss { index, port: self.port, vip: self.vip, holder });
+        let mut lost_ports = Vec::new();
+        for &index in &self.contenders {
+            if let Some(lost_to) = self.lost_to(index, winner, holder) {
+                let holder = self.requests[lost_to].name;
+                lost_ports.push(LostPort { index, port: self.port, vip: self.vip, holder });
+            }
         }
-        losses
+        lost_ports
+    }
+
+    /// Returns the index of the Service to which the one at `index` loses the contested port in this step, if any.
+    /// `winner` is the Service that finally gets the port, and `holder` the one that serves it or has reserved it.
+    fn lost_to(&self, index: usize, winner: usize, holder: Option<usize>) -> Option<usize> {
+        // Later steps resolve conflicts only among Services with endpoints. One without must lose the port here,
+        // because only one Service's status may list it.
+        if self.requests[index].awaits_endpoints && index != winner {
+            return Some(winner);
+        }
+
+        let holder = holder?;
+        self.must_yield_to(index, holder).then_some(holder)
     }
 
     /// Returns the index of the Service that gets the contested port. `holder` is the one that serves it or has
@@ -241,9 +248,9 @@ impl<'a> Contest<'a, '_> {
     /// The winner is the oldest Service that neither waits for endpoints nor must yield to the holder. Failing that, it
     /// is the holder, then the oldest with the port in its status, and then simply the oldest.
     fn winner(&self, holder: Option<usize>) -> usize {
-        for &index in &self.rivals {
-            let loses = holder.is_some_and(|holder| self.loses_to(index, holder));
-            if !self.requests[index].waits && !loses {
+        for &index in &self.contenders {
+            let must_yield = holder.is_some_and(|holder| self.must_yield_to(index, holder));
+            if !self.requests[index].awaits_endpoints && !must_yield {
                 return index;
             }
         }
@@ -251,17 +258,18 @@ impl<'a> Contest<'a, '_> {
         if let Some(holder) = holder {
             return holder;
         }
-        self.oldest(|index| self.is_listed(index)).unwrap_or(self.rivals[0])
+        let oldest = self.contenders[0];
+        self.oldest_contender(|index| self.has_port_in_status(index)).unwrap_or(oldest)
     }
 
     /// Whether the Service at `index` must be denied the contested port in favour of its current `holder`. Both are
     /// indices into `requests`, which is sorted oldest first.
-    fn loses_to(&self, index: usize, holder: usize) -> bool {
+    fn must_yield_to(&self, index: usize, holder: usize) -> bool {
         if self.requests[holder].has_pods {
             // A later step gives the port to the oldest Service, so only those older than the holder must be removed.
             index < holder
         } else {
-            // A holder without endpoints yields only to its own namespace.
+            // A holder without endpoints keeps the port from other namespaces, but not from its own.
             self.requests[index].name.namespace != self.requests[holder].name.namespace
         }
     }
@@ -271,7 +279,7 @@ impl<'a> Contest<'a, '_> {
 fn has_port_in_status(service: &Service, vip: IpAddr, port: &IngressPort) -> bool {
     let mut entries = service.ingress.iter().filter(|entry| entry.address() == Some(vip));
     entries.any(|entry| {
-        // Other controllers list no ports, which means all ports. But a Service can have its address for egress alone.
+        // Other controllers list no ports, which means all ports. For an egress Service it may really mean none.
         let has_all_ports = entry.ports.is_empty() && !service.annotations.is_on("egress");
         has_all_ports || entry.ports.contains(port)
     })
@@ -287,37 +295,37 @@ pub(super) fn update_reservations(
     served: &ServicesByName,
     current: &ServicesByName,
 ) -> Vec<IpAddr> {
-    let since = Instant::now();
-    let mut addresses = Vec::new();
+    let now = Instant::now();
+    let mut changed_addresses = Vec::new();
 
     for Change { key: name, old, new } in served.changes(current) {
-        let waiting = new.filter(|service| lacks_endpoints(service));
-        let Some(waiting) = waiting else {
+        let Some(new) = new.filter(|service| lacks_endpoints(service)) else {
             if let Some(obsolete) = reservations.remove(name) {
-                addresses.extend(obsolete.vips);
+                changed_addresses.extend(obsolete.vips);
             }
             continue;
         };
 
-        let previous = old.filter(|old| old.uid == waiting.uid);
-        let was_waiting = previous.is_some_and(|service| lacks_endpoints(service));
-        if was_waiting {
+        // A Service that was recreated under the same name inherits nothing.
+        let old = old.filter(|old| old.uid == new.uid);
+        let already_lacked_endpoints = old.is_some_and(|service| lacks_endpoints(service));
+        if already_lacked_endpoints {
             continue;
         }
 
         if let Some(obsolete) = reservations.remove(name) {
-            addresses.extend(obsolete.vips);
+            changed_addresses.extend(obsolete.vips);
         }
         let reservation = Reservation {
-            uid: Arc::clone(&waiting.uid),
-            since,
-            vips: previous.map(|service| service.vips.clone()).unwrap_or_default(),
-            ports: previous.map(|service| service.ports.clone()).unwrap_or_default(),
+            uid: Arc::clone(&new.uid),
+            since: now,
+            vips: old.map(|service| service.vips.clone()).unwrap_or_default(),
+            ports: old.map(|service| service.ports.clone()).unwrap_or_default(),
         };
-        addresses.extend(&reservation.vips);
+        changed_addresses.extend(&reservation.vips);
         reservations.insert(name.clone(), reservation);
     }
-    addresses
+    changed_addresses
 }
 
 fn lacks_endpoints(service: &config::Service) -> bool {

@@ -23,7 +23,7 @@ fn request<'a>((_, ports, served, has_pods): &Case<'_>, name: &'a Name) -> Servi
     let ingress = if served.is_empty() { Vec::new() } else { vec![entry] };
     let service = Arc::new(Service { ports, ingress, ..Service::default() });
     let vips = vec![VIP.parse().unwrap()];
-    ServiceRequest { name, service, vips, has_pods: *has_pods, waits: !has_pods }
+    ServiceRequest { name, service, vips, has_pods: *has_pods, awaits_endpoints: !has_pods }
 }
 
 /// Describes each lost port. `cases` are ordered oldest first.
