@@ -22,12 +22,13 @@ pub(super) enum Arrival {
 /// Decodes the reserved TTL with which a peer marks the packets that it forwards. Returns the offset in that TTL range,
 /// which counts the forwarding attempts, or `None` if the mark is absent or untrusted.
 #[inline(always)]
-pub(super) fn position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
+pub(super) fn trusted_position<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> Option<u8> {
     let position = mark::position(F::ttl(ip))?;
 
-    // Every host but the VIP's owner trusts the last position from any sender, which prevents loops.
+    // A mark that allows no further forwarding (`LAST`) is trusted from any sender, which prevents loops. Only a host
+    // that gets the clients' own packets for this address must distrust it.
     let is_trusted = is_from_peer::<F>(ethernet, ip)
-        || (position == mark::LAST && !owned::<F>(F::destination(ip)));
+        || (position == mark::LAST && !receives_traffic_for::<F>(F::destination(ip)));
     is_trusted.then_some(position)
 }
 
@@ -44,8 +45,8 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
         return false;
     }
 
-    // Clients on the peer's host share its MAC address, so exclude its source IP. Tunnel packets always come from its
-    // data plane.
+    // A client on the peer's host has the peer's MAC address too, and is recognised by the peer's IP address. A
+    // decapsulated frame has a pseudo MAC address instead, and always comes from the peer's data plane.
     F::source(ip) != F::of_node(node)
         || is_same_mac(&node::tunnelled(node_index).octets, &ethernet.src_addr)
 }
@@ -53,11 +54,11 @@ pub(super) fn is_from_peer<F: Family>(ethernet: &EthHdr, ip: &F::Header) -> bool
 /// Whether clients send packets for `destination` to this host. Rarely called, and not inlined to keep callers' stack
 /// frames small.
 #[inline(never)]
-pub(super) fn owned<F: Family>(destination: F::Bytes) -> bool {
-    let vip = maps::vip(&F::address(destination));
+pub(super) fn receives_traffic_for<F: Family>(destination: F::Bytes) -> bool {
+    let Some(vip) = maps::vip(&F::address(destination)) else {
+        return false;
+    };
+
     // An ordinary address must be assigned to this host. A VIP, which moves between hosts, must be owned or routed.
-    vip.is_some_and(|vip| match vip.flags & VIRTUAL {
-        0 => vip.flags & HELD != 0,
-        _ => ownership::receives(vip),
-    })
+    if vip.flags & VIRTUAL == 0 { vip.flags & HELD != 0 } else { ownership::receives(vip) }
 }

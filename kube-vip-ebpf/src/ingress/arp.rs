@@ -37,12 +37,13 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     }
 
-    // Called for every ARP packet, because it also updates the agent liveness state that other paths read.
-    let accepts_all = abandoned::accepts_all_claims();
+    // While the agent is gone, other hosts may claim our VIPs. This is asked for every ARP packet, because it also
+    // updates the agent liveness state that other paths read.
+    let accepts_all_claims = abandoned::accepts_all_claims();
 
     // Any ARP packet with a VIP as sender address claims it: a reply, an announcement (RFC 5227 §1.1) or a request.
     if let Some(vip) = maps::vip(&V4::address(arp.spa)).filter(|vip| vip.flags & VIRTUAL != 0) {
-        if accepts_all || nd::is_legitimate(vip, arp.sha) {
+        if accepts_all_claims || nd::may_claim(vip, arp.sha) {
             return Action::Next;
         }
         event::conflict(ctx, ARP_CONFLICT, Address::from_v4(arp.spa), arp.sha);
@@ -60,23 +61,32 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     }
 
     let own_mac = maps::vip_mac(&V4::address(arp.tpa), ctx.ifindex());
-    let (true, Some(own_mac)) = (ownership::owned(vip), own_mac) else {
-        count::reason(Reason::ArpSwallowed);
-        return Action::Drop;
-    };
-
+    let is_owner = ownership::owned(vip);
     // ARP probes (sender 0.0.0.0, RFC 5227 §2.1.1) are answered too, so that other hosts' duplicate address detection
     // works.
+    if is_owner && let Some(own_mac) = own_mac {
+        turn_into_reply(ethernet, arp, &own_mac);
+        count::reason(Reason::ArpAnswered);
+        ctx.mark_as_own();
+        return Action::Transmit;
+    }
+
+    count::reason(Reason::ArpSwallowed);
+    Action::Drop
+}
+
+/// Rewrites an ARP request in place into the reply that the requested address is at `own_mac`.
+#[inline(always)]
+fn turn_into_reply(ethernet: &mut EthHdr, arp: &mut ArpHdr, own_mac: &[u8; 6]) {
     arp.oper = REPLY;
-    let requested = arp.tpa;
+
+    // The sender's hardware and protocol addresses (`sha`, `spa`) become the target's (`tha`, `tpa`).
+    let address = arp.tpa;
     arp.tha = arp.sha;
     arp.tpa = arp.spa;
-    arp.sha = own_mac;
-    arp.spa = requested;
-    ethernet.dst_addr = arp.tha;
-    ethernet.src_addr = own_mac;
+    arp.sha = *own_mac;
+    arp.spa = address;
 
-    count::reason(Reason::ArpAnswered);
-    ctx.mark_as_own();
-    Action::Transmit
+    ethernet.dst_addr = arp.tha;
+    ethernet.src_addr = *own_mac;
 }

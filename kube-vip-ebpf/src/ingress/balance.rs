@@ -3,6 +3,7 @@
 use kube_vip_common::frontend::{CLIENT_AFFINITY, Frontend, HOST_ADDRESS};
 use kube_vip_common::hash::FlowHash;
 use kube_vip_common::mark::{self, PROBE_TTL};
+use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
 use super::transport::Transport;
@@ -30,7 +31,7 @@ pub(super) fn handle<F: Family>(
         return Verdict::UNBALANCED;
     };
 
-    // A peer's health check must reach the exact backend.
+    // A peer's health check, which has a reserved TTL, must reach the backend that it is addressed to.
     if frontend.flags & HOST_ADDRESS != 0 && F::ttl(ip) == PROBE_TTL {
         return Verdict::done(Action::Pass);
     }
@@ -38,42 +39,57 @@ pub(super) fn handle<F: Family>(
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
 
-    let hash = hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
-    let mut slot = pick::slot(frontend, hash);
-    if frontend.flags & CLIENT_AFFINITY != 0 {
-        slot = maps::affinity(F::address(F::source(ip)), frontend.id, slot);
-    }
-
+    let slot = select_slot::<F>(&frontend, ip, &ports);
     // A peer marks the packets that it forwards in their TTL. `position` is `None` for a client's own packet.
     let position = match arrival {
-        Arrival::Link => agent::position::<F>(ethernet, ip),
+        Arrival::Link => agent::trusted_position::<F>(ethernet, ip),
         Arrival::Tunnel => mark::position(F::ttl(ip)),
     };
-    // `merged` changes nothing, but makes the verifier walk the rest of this function only once.
-    let chosen = Chosen::new(frontend.flags, slot, position).merged();
-    let is_ours = chosen.is_ours();
+
+    let chosen = Chosen::new(frontend.flags, slot, position).hidden_from_verifier();
+    let is_handled_here = chosen.is_handled_here();
     // Any TCP segment may have a NAT entry. Even a SYN must remove that of an earlier connection from the same port.
     let may_be_translated = transport.is_tcp();
 
-    // The flow may be here if the slot is or was on this host. It continues even if the frontend has no backends.
-    if is_ours || chosen.slot.was_here() {
-        let is_mid_connection = transport.has_connections() && !transport.opens;
-        if let Some(verdict) = deliver::known::<F>(ctx, ip, transport, bytes, chosen) {
+    // The flow may have a record here if its slot is or was on this host. A recorded flow continues even if the
+    // frontend has no backends left.
+    if is_handled_here || chosen.slot.was_here() {
+        let is_mid_connection = transport.has_connections() && !transport.opens_connection;
+        if let Some(verdict) = deliver::established::<F>(ctx, ip, transport, bytes, chosen) {
             return verdict;
         }
+
+        // No established flow matches, so later stages look in the other tables or start a new flow.
         if ports.protocol == protocol::UDP {
             return Verdict::resume(chosen);
         }
-        if is_ours {
-            return if is_mid_connection { Verdict::stray(chosen) } else { Verdict::open(chosen) };
+        if is_handled_here {
+            return if is_mid_connection {
+                Verdict::no_flow_record(chosen)
+            } else {
+                Verdict::open(chosen)
+            };
         }
     }
 
-    // If the slot has moved, a third host may have reported that it has this UDP session. The `resume` stage checks.
+    // If the slot has moved, a third host may have reported that it has this UDP session. The `resume` stage looks for
+    // such a report.
     if chosen.slot.has_history() && ports.protocol == protocol::UDP && maps::replicates() {
         return Verdict::resume(chosen);
     }
     forward::handle::<F>(ctx, ethernet, ip, chosen, may_be_translated)
+}
+
+/// Returns the packet's slot in the frontend's Maglev table, or the one to which session affinity has pinned its
+/// client.
+#[inline(always)]
+fn select_slot<F: Family>(frontend: &Frontend, ip: &F::Header, ports: &Ports) -> Slot {
+    let hash = hash::<F>(*frontend, F::source(ip), F::destination(ip), *ports);
+    let mut slot = pick::slot(*frontend, hash);
+    if frontend.flags & CLIENT_AFFINITY != 0 {
+        slot = maps::affinity(F::address(F::source(ip)), frontend.id, slot);
+    }
+    slot
 }
 
 /// The hash that selects the slot: of the 5-tuple, or of the client address with session affinity.

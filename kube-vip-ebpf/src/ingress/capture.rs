@@ -10,11 +10,12 @@ use crate::hook::Hook;
 use crate::maps::{CAPTURE_DRAFT, CAPTURED, STATS};
 use crate::packet::Packet;
 
-/// The switch. A global variable is read without a map lookup.
+/// Switches capturing on. It is a global variable, because that is read without a map lookup.
 #[unsafe(no_mangle)]
 #[unsafe(link_section = ".data.capture")]
 static mut CAPTURE: CaptureControl = CaptureControl { until: 0, pattern: 0, pad: 0 };
 
+/// The moments at which a frame is copied, which are also the indices of the copies in `CapturedPacket::frames`.
 const ARRIVED: u64 = 0;
 const REWRITTEN: u64 = 1;
 
@@ -56,8 +57,9 @@ fn draft() -> Option<&'static mut CapturedPacket> {
     CAPTURE_DRAFT.get_ptr_mut(0).map(|draft| unsafe { &mut *draft })
 }
 
-/// Copies the start of the frame into this CPU's draft of a capture record. `moment` says whether the frame has just
-/// [`ARRIVED`] or has been [`REWRITTEN`]. Switches capturing off once its deadline has passed.
+/// Copies the start of the frame into this CPU's draft of a capture record, and notes which event counters the frame
+/// has incremented. `moment` says whether the frame has just [`ARRIVED`] or has been [`REWRITTEN`]. Switches capturing
+/// off once its deadline has passed.
 #[inline(always)]
 fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
     // Comparing the lowest bit of each counter before and after shows which counters the packet has incremented.
@@ -71,18 +73,20 @@ fn copy(packet: &mut Packet<'_, impl Hook>, moment: u64) -> Option<()> {
             // SAFETY: as in `deadline`. A renewal that this overwrites is repeated.
             unsafe { (&raw mut CAPTURE.until).write_volatile(0) };
         }
-        &mut draft.frames[0]
+        &mut draft.frames[ARRIVED as usize]
     } else {
         // This leaves the bits of the counters that have changed since the arrival.
         draft.reasons ^= parities;
-        &mut draft.frames[1]
+        &mut draft.frames[REWRITTEN as usize]
     };
 
     frame.length = packet.context().received() as u32;
     frame.captured = 0;
+
     let mut cursor = Cursor::new(packet);
-    // Copy overlapping pairs of bytes until the frame ends. LLVM compiles a check for one byte to `data < end`, from
-    // which Linux 5.10 learns no range (kernel/bpf/verifier.c, `find_good_pkt_pointers`).
+    // Copy overlapping pairs of bytes; `peek` ends the function at the end of the frame. Single bytes would not verify:
+    // LLVM compiles their bounds check to `data < end`, from which Linux 5.10 learns no range (kernel/bpf/verifier.c,
+    // `find_good_pkt_pointers`).
     for offset in 0..SNAP_LENGTH - 1 {
         *frame.bytes.get_mut(offset..)?.first_chunk_mut()? = cursor.peek::<[u8; 2]>()?;
         frame.captured = offset as u32 + 2;
@@ -102,8 +106,8 @@ fn counter_parities() -> Option<u64> {
     Some(bits)
 }
 
-/// Completes this CPU's draft of a capture record, and sends it to `kube-vip capture`. If a filter pattern is set, the
-/// frame must contain it before or after rewriting.
+/// Completes this CPU's draft of a capture record, and sends it to `kube-vip capture`, or counts it as lost if the ring
+/// buffer is full. If a filter pattern is set, the frame must contain it before or after rewriting.
 #[inline(always)]
 fn send(ctx: impl Hook, action: u64) -> Option<()> {
     // SAFETY: as in `deadline`.
@@ -112,9 +116,10 @@ fn send(ctx: impl Hook, action: u64) -> Option<()> {
     draft.ifindex = ctx.ifindex();
     draft.action = action as u32;
 
-    let is_wanted =
-        pattern == 0 || contains(&draft.frames[0], pattern) || contains(&draft.frames[1], pattern);
-    // By value, the record would be copied to the stack.
+    let is_wanted = pattern == 0
+        || contains(&draft.frames[ARRIVED as usize], pattern)
+        || contains(&draft.frames[REWRITTEN as usize], pattern);
+    // `output` gets a reference, because a value would be copied to the stack.
     let record: &CapturedPacket = draft;
     if is_wanted && CAPTURED.output(record, 0).is_err() {
         draft.lost += 1;

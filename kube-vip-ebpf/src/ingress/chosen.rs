@@ -13,9 +13,9 @@ pub struct Chosen {
     /// The position in a trusted TTL mark; `None` if the packet comes directly from a client.
     pub position: Option<u8>,
     /// The frontend is on a host address, so packets pass to the kernel instead of being rejected.
-    pub host_address: bool,
+    pub is_host_address: bool,
     /// The frontend has source ranges.
-    pub restricted: bool,
+    pub has_source_ranges: bool,
 }
 
 const POSITION_SHIFT: u32 = 32;
@@ -31,8 +31,8 @@ impl Chosen {
         Self {
             slot,
             position,
-            host_address: flags & frontend::HOST_ADDRESS != 0,
-            restricted: flags & frontend::RESTRICTED != 0,
+            is_host_address: flags & frontend::HOST_ADDRESS != 0,
+            has_source_ranges: flags & frontend::RESTRICTED != 0,
         }
     }
 
@@ -44,8 +44,8 @@ impl Chosen {
             Some(position) => position as u64 + 1,
             None => 0,
         };
-        let host_address = if self.host_address { HOST_ADDRESS } else { 0 };
-        let restricted = if self.restricted { RESTRICTED } else { 0 };
+        let host_address = if self.is_host_address { HOST_ADDRESS } else { 0 };
+        let restricted = if self.has_source_ranges { RESTRICTED } else { 0 };
 
         self.slot.to_bits() as u64 | position << POSITION_SHIFT | host_address | restricted
     }
@@ -62,29 +62,29 @@ impl Chosen {
         Self {
             slot,
             position,
-            host_address: word & HOST_ADDRESS != 0,
-            restricted: word & RESTRICTED != 0,
+            is_host_address: word & HOST_ADDRESS != 0,
+            has_source_ranges: word & RESTRICTED != 0,
         }
     }
 
-    /// The same value, of which the verifier knows nothing. It then walks the following code once, instead of once for
-    /// each path that has led here.
+    /// Returns the same value, but hides it from the verifier. The verifier then walks the following code once, instead
+    /// of once for each path that has led here.
     #[inline(always)]
-    pub(super) fn merged(self) -> Self {
+    pub(super) fn hidden_from_verifier(self) -> Self {
         Self::unpack(merge_paths(self.pack()))
     }
 
-    /// Whether another agent sent the packet here.
+    /// Whether a peer has forwarded the packet to this host.
     #[inline(always)]
-    pub const fn from_agent(self) -> bool {
+    pub const fn is_from_peer(self) -> bool {
         self.position.is_some()
     }
 
-    /// Whether this host handles a new connection: the slot is local or empty, or a peer forwarded the packet. The
-    /// peer's table may briefly differ.
+    /// Whether this host handles a new connection: the slot is local or empty, or a peer has forwarded the packet. A
+    /// peer is followed even if its table briefly differs from this host's.
     #[inline(always)]
-    pub(super) const fn is_ours(self) -> bool {
-        self.from_agent() || self.slot.node() == THIS_NODE || !self.slot.is_some()
+    pub(super) const fn is_handled_here(self) -> bool {
+        self.is_from_peer() || self.slot.node() == THIS_NODE || !self.slot.is_some()
     }
 
     /// Whether the connection may be on another host despite a local record: the slot has moved, or this is a
@@ -104,7 +104,7 @@ impl Chosen {
     /// kernel instead, because a local process may listen on that port.
     #[inline(always)]
     pub(super) const fn refuse(self, refusal: Refusal) -> Verdict {
-        if self.host_address && !self.from_agent() {
+        if self.is_host_address && !self.is_from_peer() {
             Verdict::done(Action::Pass)
         } else {
             Verdict::refuse(refusal)
@@ -112,7 +112,8 @@ impl Chosen {
     }
 }
 
-/// The verifier assumes that a global function may return any number.
+/// Returns `word`. The verifier assumes that a global function may return any number, and so forgets what it knew of
+/// it.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn merge_paths(word: u64) -> u64 {

@@ -35,8 +35,9 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, argument: u64) -> u64 {
 /// Sentinel outside the range of IP protocol numbers.
 const NO_PROTOCOL: u32 = 1 << 8;
 
-/// Checks an IP packet against the bitmaps of hashed addresses and ports that kube-vip handles. An unrelated packet
-/// passes unchanged; for any other, the verdict names the next processing stage.
+/// Checks an IP packet against the bitmaps of hashed addresses and ports that kube-vip handles, and returns the verdict
+/// that names its next stage. An unrelated packet passes unchanged, and so does a new flow that shows that another
+/// program has replaced kube-vip.
 #[inline(always)]
 fn handle<F: Family>(
     arrival: Arrival,
@@ -45,12 +46,14 @@ fn handle<F: Family>(
     mut cursor: Cursor<'_>,
 ) -> Verdict {
     const NOT_OURS: Verdict = Verdict::done(Action::Next);
+
     let Some(ip) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
 
-    let bit = F::bit(F::destination(ip));
-    // Avoids `Option`: kernels before 6.3 reject reading the uninitialised payload of `None`.
+    let address_bit = F::bit(F::destination(ip));
+    // `NO_PROTOCOL` replaces `None`, because kernels before 6.3 reject reading the uninitialised payload of an
+    // `Option`.
     let protocol_number = F::plain(ip, &mut cursor).map_or(NO_PROTOCOL, u32::from);
     let protocol = protocol_number as u8;
     let offset = TransportOffset::of::<F>(protocol, &cursor, ctx);
@@ -61,16 +64,18 @@ fn handle<F: Family>(
         && let Some(transport) = transport::parse(&mut cursor, protocol)
         && let Some(filter) = FILTER.get(TRANSPORT)
     {
-        if !bit.is_set(filter) && !bit.with_port(transport.ports.destination).is_set(filter) {
+        if !address_bit.is_set(filter)
+            && !address_bit.with_port(transport.ports.destination).is_set(filter)
+        {
             return NOT_OURS;
         }
-        if arrival == Arrival::Link && follows_successor::<F>(ctx, ethernet, ip, &transport) {
+        if arrival == Arrival::Link && yield_if_replaced::<F>(ctx, ethernet, ip, &transport) {
             return NOT_OURS;
         }
         return Verdict::located(offset);
     }
 
-    if !FILTER.get(ADDRESSES).is_some_and(|filter| bit.is_set(filter)) {
+    if !FILTER.get(ADDRESSES).is_some_and(|filter| address_bit.is_set(filter)) {
         return NOT_OURS;
     }
     if protocol_number == F::ENCAPSULATED.into() {
@@ -80,16 +85,16 @@ fn handle<F: Family>(
     }
 }
 
-/// Whether a client's new flow to a VIP has arrived although the agent is gone and routers have dropped its routes.
-/// Another program must then have announced the VIP, so this also stops balancing.
+/// Stops all balancing and returns true if this packet shows that another program has taken over a VIP. That is so if a
+/// client's new flow still arrives although the agent is gone, and routers no longer have its routes.
 #[inline(always)]
-fn follows_successor<F: Family>(
+fn yield_if_replaced<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     ip: &F::Header,
     transport: &Transport<'_>,
 ) -> bool {
-    if !transport.begins() || !abandoned::watches_routes(transport.opens) {
+    if !transport.may_begin_flow() || !abandoned::watches_routes(transport.opens_connection) {
         return false;
     }
     // Packets that a peer has forwarded, or a switch has flooded, say nothing about routes.
@@ -97,6 +102,7 @@ fn follows_successor<F: Family>(
         return false;
     }
 
+    // A host address is reachable without those routes. `yield_routes` checks the agent, and stops the balancing.
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), transport.ports));
     frontend.is_some_and(|frontend| frontend.flags & HOST_ADDRESS == 0)
         && abandoned::yield_routes() != 0

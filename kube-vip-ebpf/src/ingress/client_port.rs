@@ -4,7 +4,7 @@
 use kube_vip_common::flow::{has_ended, is_forgotten};
 use kube_vip_common::stats::Reason;
 
-use super::deliver::is_over;
+use super::deliver::has_udp_timed_out;
 use super::{Action, Chosen, Verdict, transport};
 use crate::family::{Family, Ports, Record as _, protocol};
 use crate::hook::Hook;
@@ -46,15 +46,20 @@ fn handle<F: Family>(
 
     let attempt = u32::from(round) % PORT_ATTEMPTS;
     let seed = port_seed::<F>(ip, ports);
-    let port = if attempt == 0 { ports.source } else { candidate_port(seed, attempt) };
+    let is_own_port = attempt == 0;
+    let port = if is_own_port { ports.source } else { candidate_port(seed, attempt) };
 
-    // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8). Port 0 is reserved (RFC 6335 §6).
-    if (attempt == 0 || ports.protocol != protocol::SCTP) && port != 0 {
+    // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8). Port 0 is reserved (RFC 6335
+    // §6).
+    if (is_own_port || ports.protocol != protocol::SCTP) && port != 0 {
         let reply_ports = Ports { source: backend.port, destination: port, ..ports };
         let reply = F::tuple(F::bytes(&backend.address), F::source(ip), reply_ports);
-        // The second pass over the same ports also takes them from half-open flows and those in TIME-WAIT.
-        if reclaim::<F>(&reply, u32::from(round) >= PORT_ATTEMPTS) {
-            return Some(Verdict::begin(chosen, port));
+
+        // The rounds go through the same ports twice. The second pass also takes them from half-open flows and those in
+        // TIME-WAIT.
+        let is_second_pass = u32::from(round) >= PORT_ATTEMPTS;
+        if reclaim::<F>(&reply, is_second_pass) {
+            return Some(Verdict::create_flow(chosen, port));
         }
     }
 
@@ -65,7 +70,8 @@ fn handle<F: Family>(
     None
 }
 
-/// Covers the destination, so that a socket that talks to many VIPs has other candidates for each.
+/// Returns the seed for a flow's substitute ports. It covers the destination, so that a socket that talks to many VIPs
+/// has other candidates for each.
 #[inline(always)]
 pub(super) fn port_seed<F: Family>(ip: &F::Header, ports: Ports) -> u32 {
     let host = u32::from_be_bytes(F::address(F::destination(ip)).v4());
@@ -83,8 +89,8 @@ pub(super) const fn candidate_port(seed: u32, attempt: u32) -> u16 {
     (FIRST + (mixed >> 16) % (65536 - FIRST)) as u16
 }
 
-/// Whether the reply tuple is available; deletes stale records. `force` also reclaims it from half-open flows and
-/// those in TIME-WAIT.
+/// Tries to free the 5-tuple of a backend's replies for a new flow, and returns whether it is free. A direct connection
+/// to the backend always keeps it. With `force`, half-open flows and those in TIME-WAIT give it up too.
 #[inline(always)]
 pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     !direct_flows::has_reply::<F>(reply) && reclaim_from_balanced::<F>(reply, force)
@@ -97,38 +103,25 @@ pub(super) fn reclaim<F: Family>(reply: &F::Tuple, force: bool) -> bool {
 #[inline(never)]
 fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
     let (server, client, ports) = F::tuple_parts(reply);
-    if let Some(origin) = maps::in_place(F::half(), reply) {
+    // A half-open flow may have the tuple.
+    if let Some(reply_record) = maps::in_place(F::half(), reply) {
         if !force {
             return false;
         }
         // Removal fails only if the entry is already gone.
-        let _ = F::half().remove(record::flow_tuple::<F>(client, ports, origin));
+        let _ = F::half().remove(record::flow_tuple::<F>(client, ports, reply_record));
         let _ = F::half().remove(reply);
     }
 
-    let Some(origin) = maps::in_place(F::replies(), reply) else {
+    let Some(reply_record) = maps::in_place(F::replies(), reply) else {
         return true;
     };
 
-    // An established flow has the tuple. Its reply record, `origin`, leads to the record of the client's direction.
-    let flow = record::flow_tuple::<F>(client, ports, origin);
+    // An established flow has the tuple. Its reply record leads to the record of the client's direction.
+    let flow = record::flow_tuple::<F>(client, ports, reply_record);
     let now = maps::clock();
-    let is_ongoing = maps::read(F::flows(), &flow, |backend| {
-        let (backend_address, backend_port, _) = F::parts(backend);
-        if backend_address != server || backend_port != ports.source {
-            // The client's tuple now belongs to a flow to another backend.
-            return false;
-        }
-
-        let flags = backend.marks();
-        let last_seen = backend.seen();
-        // UDP is ongoing until both directions are idle. A closed connection lasts through TIME-WAIT, or with `force`
-        // only for its short linger time.
-        match ports.protocol {
-            protocol::UDP => !is_over(now, last_seen) || !is_over(now, origin.seen()),
-            _ if force => !has_ended(flags, last_seen, now),
-            _ => !is_forgotten(flags, last_seen, now),
-        }
+    let is_ongoing = maps::read(F::flows(), &flow, |flow_record| {
+        is_using_tuple::<F>(flow_record, reply_record, &server, &ports, now, force)
     });
     if is_ongoing == Some(true) {
         return false;
@@ -136,4 +129,33 @@ fn reclaim_from_balanced<F: Family>(reply: &F::Tuple, force: bool) -> bool {
 
     let _ = F::replies().remove(reply);
     true
+}
+
+/// Whether the flow with these two records is still alive, and still goes to the backend at `server` that sends replies
+/// with `reply_ports`. A closed connection is alive through TIME-WAIT, or with `force` only for its short linger time.
+#[inline(always)]
+fn is_using_tuple<F: Family>(
+    flow_record: &F::Endpoint,
+    reply_record: &F::Endpoint,
+    server: &F::Bytes,
+    reply_ports: &Ports,
+    now: u32,
+    force: bool,
+) -> bool {
+    let (backend_address, backend_port, _) = F::parts(flow_record);
+    if backend_address != *server || backend_port != reply_ports.source {
+        // The client's tuple has been reused by a flow to another backend.
+        return false;
+    }
+
+    let flags = flow_record.marks();
+    let last_seen = flow_record.seen();
+    if reply_ports.protocol == protocol::UDP {
+        // A UDP flow is alive until both directions are idle.
+        !has_udp_timed_out(now, last_seen) || !has_udp_timed_out(now, reply_record.seen())
+    } else if force {
+        !has_ended(flags, last_seen, now)
+    } else {
+        !is_forgotten(flags, last_seen, now)
+    }
 }

@@ -9,7 +9,7 @@ use kube_vip_common::mark::REFUSED_TTL;
 use kube_vip_common::node::THIS_NODE;
 use network_types::eth::EthHdr;
 
-use super::{Action, transport};
+use super::{Action, OVERWRITE, transport};
 use crate::budget;
 use crate::family::{Family, Payload, Ports, protocol};
 use crate::frame::Cursor;
@@ -22,6 +22,7 @@ use crate::packet::Packet;
 /// as its source. Returns `None` if that is not possible.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Action> {
+    // The record counts against the room that the flow tables have left.
     if !budget::spend(F::FLOW_GROUP) {
         return None;
     }
@@ -47,8 +48,9 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let reply_ports =
         Ports { source: closed_port, destination: ports.source, protocol: ports.protocol };
     let reply = F::tuple(host_address, client, reply_ports);
-    // The source may be spoofed, so the record goes into the half-open table.
-    F::half().insert(&reply, F::endpoint(vip, ports.destination, NO_BACKEND), 0).ok()?;
+    // The client's address may be spoofed, so the record goes into the half-open table, where it evicts no connection.
+    let reply_record = F::endpoint(vip, ports.destination, NO_BACKEND);
+    F::half().insert(&reply, reply_record, OVERWRITE).ok()?;
 
     transport.set_destination(ctx, closed_port, F::change(vip, host_address));
     F::set_destination(ctx, ip, host_address);

@@ -12,7 +12,9 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Chosen, Verdict, deliver, flooded, is_for_other_host, transport};
+use super::{
+    Action, Chosen, OVERWRITE, Verdict, deliver, drop_flooded, is_for_other_host, transport,
+};
 use crate::family::{Family, Record as _, protocol};
 use crate::frame::is_same_mac;
 use crate::hook::Hook;
@@ -29,7 +31,10 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 }
 
 /// Records a new flow to the `chosen` local backend, and delivers its first packet. `port` is the client's source port
-/// as the backend will see it; 0 keeps the recorded or original one. Returns `None` if parsing fails.
+/// as the backend will see it, or [`Verdict::KEEP_PORT`] for the recorded or original one.
+///
+/// If the flow cannot be recorded, the verdict starts the search for a substitute port, or drops the packet if that
+/// search has already supplied `port`. Returns `None` if parsing or the backend lookup fails.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -41,7 +46,7 @@ fn handle<F: Family>(
 
     // The kernel would discard a frame for another host's MAC address, and the backend would seem not to answer.
     if !is_for_main_uplink::<F>(ctx, ethernet) && is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(flooded()));
+        return Some(Verdict::done(drop_flooded()));
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
@@ -51,11 +56,13 @@ fn handle<F: Family>(
 
     if record_flow::<F>(&flow, &mut endpoint, port).is_some() {
         let bytes = length(ctx, F::length(ip));
-        return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
+        return Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
-    // Another flow may have the reply tuple, so look for a substitute port.
-    if port == 0 {
-        return Some(Verdict::client_port(chosen, 0));
+
+    // Another flow may have the same 5-tuple for its replies.
+    if port == Verdict::KEEP_PORT {
+        const FIRST_ROUND: u8 = 0;
+        return Some(Verdict::client_port(chosen, FIRST_ROUND));
     }
 
     count::reason(Reason::FlowTableFull);
@@ -75,11 +82,12 @@ fn is_for_main_uplink<F: Family>(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 const OTHER_BACKEND: u32 = 1 << 16;
 const NO_RECORD: u32 = 2 << 16;
 
-/// Records both directions of a new `flow` to the backend in `endpoint`, as half-open. Returns `None` if an insert
-/// fails, or another flow already has the 5-tuple of the replies.
+/// Records both directions of a new `flow` to the backend in `endpoint` as half-open, or reuses the records of an
+/// established connection to that backend. Returns `None` if an insert fails, or another flow already has the 5-tuple
+/// of the replies.
 ///
-/// The backend sees a substitute for the client's port if that collides with another flow; this sets it in `endpoint`.
-/// `requested_port` is the port to use, or 0 to keep the recorded or original one.
+/// This also sets the client port that the backend sees in `endpoint`: `requested_port`, or with [`Verdict::KEEP_PORT`]
+/// that of the flow's earlier record.
 #[inline(always)]
 fn record_flow<F: Family>(
     flow: &F::Tuple,
@@ -88,59 +96,89 @@ fn record_flow<F: Family>(
 ) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
 
-    let is_first_attempt = flow_cache::is_new_handshake::<F>(flow);
+    // A handshake that the flow cache knows to be new has no half-open record yet.
+    let is_new_to_cache = flow_cache::is_new_handshake::<F>(flow);
     let established = maps::inlined(F::flows(), flow);
     // This is a port only if the record has the same backend, and otherwise `OTHER_BACKEND` or `NO_RECORD`.
     let established_port = recorded_port::<F>(established.as_deref(), endpoint);
     let has_reusable_record = established_port < OTHER_BACKEND && ports.protocol != protocol::UDP;
 
-    let is_substituted = requested_port != 0 && requested_port != ports.source;
-    // Without a given port, keep that of an earlier record for the same backend.
-    if requested_port != 0 {
+    // A client port of 0 in a record leaves the client's own unchanged.
+    let is_substituted = requested_port != Verdict::KEEP_PORT && requested_port != ports.source;
+    if requested_port != Verdict::KEEP_PORT {
         *endpoint.client_port() = if is_substituted { requested_port } else { 0 };
     } else if has_reusable_record {
         *endpoint.client_port() = established_port as u16;
-    } else if !is_first_attempt {
-        let half_open_port =
-            recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
-        if half_open_port < OTHER_BACKEND {
-            *endpoint.client_port() = half_open_port as u16;
-        }
+    } else if !is_new_to_cache {
+        keep_half_open_port::<F>(flow, endpoint);
     }
 
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
     // `owns_reply` is `None` if no established flow has the reply tuple, and otherwise says whether it is this flow.
-    let owns_reply =
-        maps::inlined(F::replies(), &reply).map(|origin| reclaim_if_own::<F>(origin, flow, &reply));
+    let owns_reply = maps::inlined(F::replies(), &reply)
+        .map(|reply_record| reclaim_if_own::<F>(reply_record, flow, &reply));
     if has_reusable_record
         && owns_reply == Some(true)
         && let Some(established) = established
     {
         // An unexpected SYN must not break the established connection; the backend decides which is valid (RFC 5961
         // §4).
-        *established.flags() &= !STATE;
-        *established.stamp() = 0;
+        reopen::<F>(established);
         *endpoint.client_port() = established_port as u16;
         handshake::count(backend_id::<F>(endpoint), handshake::OPENED);
         return Some(());
     }
 
-    // The new flow replaces the established one.
+    // Otherwise the new flow replaces the established one, if there is any.
     if established_port != NO_RECORD {
         record::remove_flow::<F>(flow);
     }
     match owns_reply {
         Some(false) => return None,
         Some(true) if ports.protocol == protocol::UDP => {
-            // The flow must be confirmed again by a new reply.
+            // The UDP flow becomes half-open again, until the backend sends a new reply.
             let _ = F::replies().remove(&reply);
         }
         _ => {}
     }
 
+    record_half_open::<F>(flow, &reply, endpoint, ports.protocol, is_new_to_cache, is_substituted)
+}
+
+/// Copies the substitute client port from the half-open record of `flow` into `endpoint`, if both have the same
+/// backend.
+#[inline(always)]
+fn keep_half_open_port<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) {
+    let half_open_port = recorded_port::<F>(maps::inlined(F::half(), flow).as_deref(), endpoint);
+    if half_open_port < OTHER_BACKEND {
+        *endpoint.client_port() = half_open_port as u16;
+    }
+}
+
+/// Clears the closing and idle state of a connection's record, and its timestamp, for a new SYN with the same 5-tuple.
+#[inline(always)]
+pub(super) fn reopen<F: Family>(record: &mut F::Endpoint) {
+    *record.flags() &= !STATE;
+    *record.stamp() = 0;
+}
+
+/// Inserts the half-open records of a new `flow` to the backend in `endpoint`, whose replies have the 5-tuple `reply`.
+/// Returns `None` if another flow has that tuple, or an insert fails.
+///
+/// `is_new_to_cache` says that the flow cache takes handshakes and has not seen this one. `is_substituted` says that
+/// the backend sees another port than the client's own.
+#[inline(always)]
+fn record_half_open<F: Family>(
+    flow: &F::Tuple,
+    reply: &F::Tuple,
+    endpoint: &mut F::Endpoint,
+    protocol: u8,
+    is_new_to_cache: bool,
+    is_substituted: bool,
+) -> Option<()> {
     // The reply tuple must not belong to a connection that goes directly to the backend, or to a half-open flow.
-    if direct_flows::has_reply::<F>(&reply)
-        || !reserve::<F>(flow, &reply, backend_id::<F>(endpoint))
+    if direct_flows::has_reply::<F>(reply)
+        || !reserve_reply_tuple::<F>(flow, reply, backend_id::<F>(endpoint))
     {
         return None;
     }
@@ -148,7 +186,7 @@ fn record_flow<F: Family>(
         count::reason(Reason::PortChanged);
     }
 
-    if ports.protocol == protocol::UDP {
+    if protocol == protocol::UDP {
         *endpoint.stamp() = maps::clock();
     } else if F::translation(flow).is_some() {
         // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
@@ -156,11 +194,11 @@ fn record_flow<F: Family>(
     }
 
     // The flow cache can hold a handshake in place of the half-open table.
-    if is_first_attempt && flow_cache::add_handshake::<F>(flow, endpoint) {
+    if is_new_to_cache && flow_cache::add_handshake::<F>(flow, endpoint) {
         return Some(());
     }
     flow_cache::refer_to_table::<F>(flow);
-    F::half().insert(flow, endpoint, 0).ok()
+    F::half().insert(flow, endpoint, OVERWRITE).ok()
 }
 
 /// Returns the port that an existing flow `record` substitutes for the client's (0 for none), if it has the same
@@ -174,7 +212,7 @@ fn recorded_port<F: Family>(record: Option<&F::Endpoint>, endpoint: &F::Endpoint
 }
 
 #[inline(always)]
-fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
+pub(super) fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
     let (_, _, id) = F::parts(record);
     id
 }
@@ -182,50 +220,61 @@ fn backend_id<F: Family>(record: &F::Endpoint) -> u32 {
 /// Reserves the 5-tuple of the backend's replies for `flow`, by inserting their record into the half-open table, and
 /// counts the handshake. Returns false if another flow has that tuple.
 #[inline(always)]
-fn reserve<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
+fn reserve_reply_tuple<F: Family>(flow: &F::Tuple, reply: &F::Tuple, backend: u32) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
     // The reply record holds what replies are rewritten to: the VIP, its port and the client's original port.
-    let mut origin = F::endpoint(vip, ports.destination, backend);
-    *origin.client_port() = original_port::<F>(flow, reply);
-    let origin = &origin;
+    let mut reply_record = F::endpoint(vip, ports.destination, backend);
+    *reply_record.client_port() = original_port::<F>(flow, reply);
+    let reply_record = &reply_record;
 
-    if F::half().insert(reply, origin, maps::NO_EXIST).is_ok() {
-        handshake::count(backend_id::<F>(origin), handshake::OPENED);
+    if F::half().insert(reply, reply_record, maps::NO_EXIST).is_ok() {
+        handshake::count(backend_id::<F>(reply_record), handshake::OPENED);
         return true;
     }
 
     // The tuple is taken, but perhaps by an earlier attempt of the same flow.
-    let is_reused = maps::change(F::half(), reply, |origin| {
-        let is_ours = reclaim_if_own::<F>(origin, flow, reply);
-        if is_ours {
-            handshake::count(backend_id::<F>(origin), handshake::of_repeated_syn(origin.marks()));
+    let is_reused = maps::change(F::half(), reply, |existing| {
+        let is_same_flow = reclaim_if_own::<F>(existing, flow, reply);
+        if is_same_flow {
+            handshake::count(
+                backend_id::<F>(existing),
+                handshake::of_repeated_syn(existing.marks()),
+            );
         }
-        is_ours
+        is_same_flow
     });
     is_reused == Some(true)
 }
 
-/// Whether the reply record `origin` belongs to `flow`. If so, this clears its flag [`DIRECT`], which says that the
-/// client has since connected directly to the backend, because it now connects to the VIP again.
+/// Returns whether the record for the backend's `reply` tuple belongs to `flow`. If so, this clears its flag
+/// [`DIRECT`]: the client had connected directly to the backend in between, but is connecting to the VIP again.
 #[inline(always)]
-fn reclaim_if_own<F: Family>(origin: &mut F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
-    let is_ours = is_origin::<F>(origin, flow, reply);
-    if is_ours {
-        *origin.flags() &= !DIRECT;
+fn reclaim_if_own<F: Family>(
+    reply_record: &mut F::Endpoint,
+    flow: &F::Tuple,
+    reply: &F::Tuple,
+) -> bool {
+    let is_same_flow = is_reply_record_of::<F>(reply_record, flow, reply);
+    if is_same_flow {
+        *reply_record.flags() &= !DIRECT;
     }
-    is_ours
+    is_same_flow
 }
 
-/// Whether `origin`, the record for the backend's `reply` tuple, belongs to `flow`: it restores that flow's VIP, port
-/// and client port.
+/// Whether the record for the backend's `reply` tuple belongs to `flow`: it restores that flow's VIP, port and client
+/// port.
 #[inline(always)]
-fn is_origin<F: Family>(origin: &F::Endpoint, flow: &F::Tuple, reply: &F::Tuple) -> bool {
+fn is_reply_record_of<F: Family>(
+    reply_record: &F::Endpoint,
+    flow: &F::Tuple,
+    reply: &F::Tuple,
+) -> bool {
     let (_, vip, ports) = F::tuple_parts(flow);
-    let (address, port, _) = F::parts(origin);
+    let (address, port, _) = F::parts(reply_record);
 
     address == vip
         && port == ports.destination
-        && origin.substitute_port() == original_port::<F>(flow, reply)
+        && reply_record.substitute_port() == original_port::<F>(flow, reply)
 }
 
 /// The client's original port if it was substituted, otherwise 0.

@@ -27,8 +27,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 }
 
 /// Removes the outer IP header if the packet comes from a peer's IP-in-IP tunnel, and returns the verdict that
-/// classifies the inner packet. Other tunnels' packets pass unchanged. Returns `None` if parsing or resizing the frame
-/// fails.
+/// classifies the inner packet. Other tunnels' packets are left unchanged, and one that only imitates a peer's is
+/// rejected. Returns `None` if parsing or resizing the frame fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NOT_OURS: Option<Verdict> = Some(Verdict::done(Action::Next));
@@ -38,8 +38,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ethernet = cursor.take::<EthHdr>()?;
     let outer = cursor.take::<F::Header>()?;
 
-    // The outer destination must be this host's tunnel address. This and the next checks try an array first, which
-    // costs a third of a hash map lookup.
+    // The outer destination must be an address on which this host accepts tunnels (`OWN`). Its main address is tried
+    // first, because an array lookup costs a third of a hash map lookup.
     if F::destination(outer) != F::of_node(NODES.get(THIS_NODE.into())?) {
         let Some(vip) = maps::vip(&F::address(F::destination(outer))) else {
             return NOT_OURS;
@@ -52,31 +52,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let Some(inner) = cursor.take::<F::Header>() else {
         return NOT_OURS;
     };
-    // A peer's packet has no outer options or extension headers, a marked inner TTL, and one of our addresses as its
-    // inner destination.
-    let is_ours = F::bare(outer) == Some(F::ENCAPSULATED)
-        && mark::position(F::ttl(inner)).is_some()
-        && (is_for_frontend::<F>(inner, &cursor)
-            || maps::vip(&F::address(F::destination(inner))).is_some());
-    if !is_ours {
+    if !looks_forwarded::<F>(outer, inner, &cursor) {
         return NOT_OURS;
     }
 
     // `sender` is the peer's node index. Its flag `LINKED` marks a peer on a shared link, which may not use a tunnel.
     // An unknown sender is treated the same.
     let sender = maps::peer_at_inlined(&F::address(F::source(outer))).unwrap_or(LINKED);
+    // The first test only spares the usual frame the hash map lookup of the second.
     if !matches_reverse_path::<F>(ctx, ethernet, sender) && is_for_other_host(ctx, ethernet) {
         return NOT_OURS;
     }
 
     if sender & LINKED != 0 {
-        // A host without peers is not a tunnel endpoint, so it does not reject tunnel packets.
-        if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
-            return Some(Verdict::UNBALANCED);
-        }
-        count::reason(Reason::TunnelRefused);
-        log::rare(ctx, Reason::TunnelRefused, ethernet.src_addr);
-        return Some(Verdict::done(Action::Drop));
+        return Some(reject_sender::<F>(ctx, ethernet, outer));
     }
 
     let destination_mac = ethernet.dst_addr;
@@ -85,13 +74,37 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let mut cursor = Cursor::new(packet);
     let stripped = cursor.take::<EthHdr>()?;
 
-    // Replace the router's MAC with the pseudo MAC that identifies the sender in `PEERS`.
+    // The source was the router's MAC address. Later stages identify the sending peer by this pseudo address instead.
     stripped.dst_addr = destination_mac;
     stripped.src_addr = node::tunnelled(sender).octets;
     stripped.ether_type = ether_type;
     count::reason(Reason::Decapsulated);
 
     Some(Verdict::CLASSIFY)
+}
+
+/// Whether an IP-in-IP packet has the form of a peer's: no outer options or extension headers, an inner TTL in the
+/// range that peers reserve, and one of our addresses as its inner destination. The cursor is behind the inner header.
+#[inline(always)]
+fn looks_forwarded<F: Family>(outer: &F::Header, inner: &F::Header, cursor: &Cursor<'_>) -> bool {
+    // The frontend lookup comes first only because it tries an array before a hash map.
+    F::bare(outer) == Some(F::ENCAPSULATED)
+        && mark::position(F::ttl(inner)).is_some()
+        && (is_for_frontend::<F>(inner, cursor)
+            || maps::vip(&F::address(F::destination(inner))).is_some())
+}
+
+/// Drops, counts and logs a tunnel packet whose sender may not use a tunnel to this host. If its `outer` destination is
+/// not a tunnel endpoint (`OWN`), as on a host without peers, it is handled like any packet without a frontend instead.
+#[inline(always)]
+fn reject_sender<F: Family>(ctx: impl Hook, ethernet: &EthHdr, outer: &F::Header) -> Verdict {
+    if maps::vip(&F::address(F::destination(outer))).is_none_or(|vip| vip.flags & OWN == 0) {
+        return Verdict::UNBALANCED;
+    }
+
+    count::reason(Reason::TunnelRefused);
+    log::rare(ctx, Reason::TunnelRefused, ethernet.src_addr);
+    Verdict::done(Action::Drop)
 }
 
 /// Whether a packet without options, whose ports are at the cursor, is for a frontend.

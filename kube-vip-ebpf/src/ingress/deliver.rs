@@ -13,10 +13,13 @@ use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, SETTINGS};
 use crate::{count, record};
 
-/// Delivers a packet of an established flow to its local backend, and tracks the flow's state. Returns `None` for a
-/// SYN, and if the flow has no live record. `length` is the frame's size, for the counters.
+/// Delivers a packet of an established flow to its local backend, and tracks the flow's state. `length` is the frame's
+/// size, for the counters.
+///
+/// Returns `None` if the flow has no live record. It does so for a SYN too, after removing the record of an earlier
+/// connection that could capture the new one's segments.
 #[inline(always)]
-pub(super) fn known<F: Family>(
+pub(super) fn established<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     transport: Transport<'_>,
@@ -26,25 +29,19 @@ pub(super) fn known<F: Family>(
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
 
     // Ports are reused, so a SYN always goes through flow creation, here or on another host.
-    if transport.opens {
-        if !chosen.is_ours() {
-            // The new connection goes to another host. Its later segments must not match the old record, whose
-            // connection may have died without a FIN or RST.
-            record::remove_flow::<F>(&flow);
-        } else if chosen.may_be_elsewhere() {
-            record::remove_if_closed::<F>(&flow);
-        }
+    if transport.opens_connection {
+        remove_earlier_record::<F>(&flow, &chosen);
         return None;
     }
 
     let endpoint = maps::in_place(F::flows(), &flow)?;
     if transport.is_udp() {
         // UDP flows end only by timeout or backend removal.
-        if !is_ongoing::<F>(&flow, endpoint) {
+        if !refresh_if_alive::<F>(&flow, endpoint) {
             return None;
         }
     } else {
-        let tcp_flags = transport.signs;
+        let tcp_flags = transport.tcp_flags;
         let record_flags = endpoint.marks();
         // Only a closing segment, or a record with a closing or idle state, needs an update.
         if tcp_flags.fin || tcp_flags.rst || record_flags & STATE != 0 {
@@ -57,12 +54,25 @@ pub(super) fn known<F: Family>(
         }
     }
 
-    Some(to::<F>(ctx, ip, transport, endpoint, length, chosen))
+    Some(to_backend::<F>(ctx, ip, transport, endpoint, length, chosen))
+}
+
+/// For a SYN, removes the record of an earlier connection with the same 5-tuple, if the new connection's later segments
+/// must not match that record.
+#[inline(always)]
+fn remove_earlier_record<F: Family>(flow: &F::Tuple, chosen: &Chosen) {
+    if !chosen.is_handled_here() {
+        // The new connection goes to another host. The earlier one may have died without a FIN or RST, so even an open
+        // record must go.
+        record::remove_flow::<F>(flow);
+    } else if chosen.may_be_elsewhere() {
+        record::remove_if_closed::<F>(flow);
+    }
 }
 
 /// Readdresses a packet to the local backend in `endpoint`, counts it, and passes it to the kernel.
 #[inline(always)]
-pub(super) fn to<F: Family>(
+pub(super) fn to_backend<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     transport: Transport<'_>,
@@ -70,56 +80,56 @@ pub(super) fn to<F: Family>(
     length: u64,
     chosen: Chosen,
 ) -> Verdict {
-    let backend = rewrite::<F>(ctx, ip, transport, endpoint, chosen.from_agent());
+    let backend = rewrite::<F>(ctx, ip, transport, endpoint, chosen.is_from_peer());
     count::sent(ctx, backend, length);
     Verdict::done(Action::Pass)
 }
 
 /// Readdresses the packet to the backend in `endpoint` (DNAT), and returns that backend's id. If a peer has forwarded
-/// the packet (`from_agent`), this also replaces the reserved TTL with which the peer marked it.
+/// the packet (`is_from_peer`), this also replaces the reserved TTL with which the peer marked it.
 #[inline(always)]
 pub(super) fn rewrite<F: Family>(
     ctx: impl Hook,
     ip: &mut F::Header,
     mut transport: Transport<'_>,
     endpoint: &F::Endpoint,
-    from_agent: bool,
+    is_from_peer: bool,
 ) -> u32 {
     let (address, port, backend) = F::parts(endpoint);
-    let change = F::change(F::destination(ip), address);
+    let address_delta = F::change(F::destination(ip), address);
 
     F::set_destination(ctx, ip, address);
-    transport.set_destination(ctx, port, change);
+    transport.set_destination(ctx, port, address_delta);
     if endpoint.substitute_port() != 0 {
         transport.set_source(ctx, endpoint.substitute_port());
     }
 
-    if from_agent {
+    if is_from_peer {
         F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
         count::reason(Reason::DeliveredForPeer);
     }
     backend
 }
 
-/// Whether a UDP flow's backend is still in service, and its client has sent within the idle timeout. If so, refreshes
-/// the flow's timestamp. A flow that only the backend keeps alive is found later, in `ingress/resume.rs`.
+/// Refreshes a UDP flow's timestamp and returns true, if its backend is still in service and its client has sent within
+/// the idle timeout. A flow that only the backend keeps alive is found later, in `ingress/resume.rs`.
 #[inline(always)]
-fn is_ongoing<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
+fn refresh_if_alive<F: Family>(flow: &F::Tuple, endpoint: &F::Endpoint) -> bool {
     if !is_in_service::<F>(endpoint) {
         return false;
     }
 
     let now = maps::clock();
-    let alive = !is_over(now, endpoint.seen());
-    if alive && endpoint.seen() != now {
-        maps::change(F::flows(), flow, |flow| record::touch(flow, now));
+    let is_alive = !has_udp_timed_out(now, endpoint.seen());
+    if is_alive && endpoint.seen() != now {
+        maps::change(F::flows(), flow, |flow_record| record::touch(flow_record, now));
     }
-    alive
+    is_alive
 }
 
 /// Whether the UDP idle timeout has passed since `seen`.
 #[inline(always)]
-pub(super) fn is_over(now: u32, seen: u32) -> bool {
+pub(super) fn has_udp_timed_out(now: u32, seen: u32) -> bool {
     let limit = SETTINGS.get(0).map_or(0, |settings| settings.udp_idle);
     now.wrapping_sub(seen) > limit
 }
@@ -128,12 +138,12 @@ pub(super) fn is_over(now: u32, seen: u32) -> bool {
 #[inline(always)]
 pub(super) fn is_in_service<F: Family>(endpoint: &F::Endpoint) -> bool {
     let (address, port, id) = F::parts(endpoint);
-    is_backend::<F>(id, address, port)
+    is_healthy_backend::<F>(id, address, port)
 }
 
 /// Whether `id` still refers to a healthy backend with this address and port.
 #[inline(always)]
-pub(super) fn is_backend<F: Family>(id: u32, address: F::Bytes, port: u16) -> bool {
+pub(super) fn is_healthy_backend<F: Family>(id: u32, address: F::Bytes, port: u16) -> bool {
     BACKENDS.get(id).is_some_and(|backend| {
         backend.flags & (IN_USE | DOWN) == IN_USE
             && backend.port == port

@@ -26,29 +26,30 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Handles a packet that goes directly to a local backend's own address. The backend could not tell such a connection
 /// from a balanced one with the same client port, so the newer one gets a substitute port.
 ///
-/// This applies a substitute that the connection already has. Otherwise it checks a new connection for a collision, and
-/// remembers its ports. Returns `None` if the packet passes unchanged.
+/// This applies a substitute that the connection already has, or asks for one if a new connection collides. Otherwise
+/// it remembers the connection's ports, so that balanced flows avoid them, and returns `None` to pass the packet
+/// unchanged.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, mut transport) = transport::headers::<F>(packet)?;
 
-    let port = substitute_port::<F>(ip, &transport);
+    let port = track_substituted::<F>(ip, &transport);
     if port != 0 {
         transport.set_source(ctx, port);
         return Some(Verdict::done(Action::Pass));
     }
 
-    if transport.begins() {
+    if transport.may_begin_flow() {
         let reply = F::tuple(F::destination(ip), F::source(ip), transport.ports.reversed());
         match take_reply_tuple::<F>(&reply) {
-            Tuple::Free => {}
-            Tuple::Closing | Tuple::SameFlow => return None,
-            Tuple::InUse => return Some(Verdict::DIRECT_PORT),
+            ReplyTuple::Free => {}
+            ReplyTuple::Closing | ReplyTuple::SameFlow => return None,
+            ReplyTuple::InUse => return Some(Verdict::DIRECT_PORT),
         }
     }
 
-    // A balanced SCTP association could not move to another port.
+    // SCTP ports cannot be rewritten, so a balanced association could not avoid this one anyway.
     if !transport.is_sctp() {
         direct_flows::note::<F>(
             F::source(ip),
@@ -63,22 +64,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 /// Classifies a client's packet by what it does to its connection. Every UDP datagram counts as opening one.
 #[inline(always)]
 fn event(transport: &Transport<'_>) -> Event {
-    if transport.begins() {
+    if transport.may_begin_flow() {
         Event::Opens
-    } else if transport.signs.rst {
+    } else if transport.tcp_flags.rst {
         Event::Resets
-    } else if transport.signs.fin {
+    } else if transport.tcp_flags.fin {
         Event::Closes
     } else {
         Event::Continues
     }
 }
 
-/// Returns the source port that replaces the client's own in this direct connection to a backend, or 0 if there is
-/// none. [`direct_port`](super::direct_port) assigns one after a collision with a balanced flow. Also updates the
-/// timestamp or TCP state of the connection's record.
+/// Updates the timestamp or TCP state of a direct connection to a backend that has been given a substitute source port,
+/// and returns that port. Returns 0 if the connection has none, or if another flow has taken it, in which case the
+/// record is removed.
+///
+/// [`direct_port`](super::direct_port) assigns such a port after a collision with a balanced flow.
 #[inline(always)]
-fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 {
+fn track_substituted<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let Some(record) = maps::in_place_mut(F::flows(), &flow) else { return 0 };
     if record.marks() & DIRECT == 0 {
@@ -91,10 +94,15 @@ fn substitute_port<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> u16 
 
     if transport.is_udp() {
         record::touch(record, maps::clock());
-    } else if transport.opens {
+    } else if transport.opens_connection {
         *record.flags() &= !STATE;
     } else {
-        record::apply_close(record, record::flag_bits(transport.signs), CLIENT_DONE, maps::clock());
+        record::apply_close(
+            record,
+            record::flag_bits(transport.tcp_flags),
+            CLIENT_DONE,
+            maps::clock(),
+        );
     }
     record.substitute_port()
 }
@@ -106,15 +114,15 @@ fn has_reply_record<F: Family>(flow: &F::Tuple, record: &F::Endpoint) -> bool {
     let (client, backend, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, record);
 
-    maps::in_place(F::replies(), &reply).is_some_and(|origin| {
-        let (address, ..) = F::parts(origin);
-        address == backend && origin.substitute_port() == ports.source
+    maps::in_place(F::replies(), &reply).is_some_and(|reply_record| {
+        let (address, ..) = F::parts(reply_record);
+        address == backend && reply_record.substitute_port() == ports.source
     })
 }
 
-/// What balanced flows do with a reply tuple.
+/// Whether a balanced flow has the 5-tuple that a direct connection needs for its replies.
 #[repr(u32)]
-enum Tuple {
+enum ReplyTuple {
     Free,
     /// The backend's SYN-ACK will tell when the balanced connection is gone.
     Closing,
@@ -124,48 +132,54 @@ enum Tuple {
 }
 
 /// Tries to free the 5-tuple of a backend's replies for a new direct connection, by removing the records of a balanced
-/// flow that has finished with it. If that TCP connection may still be alive, its records are only marked, and the
-/// backend's SYN-ACK removes them.
+/// flow that has finished with it. The result says whether the tuple is free, or why not.
+///
+/// If the balanced TCP connection may still be alive, its records are only marked, and the backend's SYN-ACK removes
+/// them.
 #[inline(never)]
-fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> Tuple {
-    let origin = maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
-    let Some(origin) = origin else { return Tuple::Free };
+fn take_reply_tuple<F: Family>(reply: &F::Tuple) -> ReplyTuple {
+    let reply_record =
+        maps::in_place(F::replies(), reply).or_else(|| maps::in_place(F::half(), reply));
+    let Some(reply_record) = reply_record else { return ReplyTuple::Free };
 
     let (backend, client, ports) = F::tuple_parts(reply);
-    let (vip, vip_port, _) = F::parts(origin);
-    if vip == backend && vip_port == ports.source && origin.substitute_port() == 0 {
-        return Tuple::SameFlow;
+    let (vip, vip_port, _) = F::parts(reply_record);
+    // A record that rewrites nothing belongs to this very connection.
+    if vip == backend && vip_port == ports.source && reply_record.substitute_port() == 0 {
+        return ReplyTuple::SameFlow;
     }
 
-    let balanced_flow = record::flow_tuple::<F>(client, ports, origin);
-    let state = balanced_state::<F>(&balanced_flow, reply, origin);
-    if state == State::Open {
-        return Tuple::InUse;
+    let balanced_flow = record::flow_tuple::<F>(client, ports, reply_record);
+    let state = balanced_state::<F>(&balanced_flow, reply, reply_record);
+    if state == BalancedState::Open {
+        return ReplyTuple::InUse;
     }
 
-    // A reset or half-open connection waits for the SYN-ACK, because a reset may be forged. A closed one cannot wait: a
-    // backend in TIME-WAIT may answer with an ACK, which the client must see and reset (RFC 9293 §3.5.1).
+    // A reset or half-open connection keeps its records until the backend's SYN-ACK proves that it is gone, because a
+    // reset may be forged. A closed one cannot wait: a backend in TIME-WAIT may answer with an ACK, which the client
+    // must see and reset (RFC 9293 §3.5.1).
     if ports.protocol == protocol::TCP
-        && (state == State::Reset || maps::in_place(F::half(), reply).is_some())
+        && (state == BalancedState::Reset || maps::in_place(F::half(), reply).is_some())
     {
         record::mark_direct::<F>(reply);
-        return Tuple::Closing;
+        return ReplyTuple::Closing;
     }
 
-    // Only the reply records must go. An idle UDP flow's own record needs no removal, and one that has moved to another
-    // backend must stay.
+    // Removing the reply records frees the tuple. The record of the client's direction goes too if the connection is
+    // closed, or is SCTP. That of an idle UDP flow needs no removal, and one that has moved to another backend must
+    // stay.
     let _ = F::replies().remove(reply);
     let _ = F::half().remove(reply);
-    if state == State::Closed || ports.protocol == protocol::SCTP {
+    if state == BalancedState::Closed || ports.protocol == protocol::SCTP {
         record::forget::<F>(&balanced_flow, reply);
     }
     count::reason(Reason::FlowReplaced);
-    Tuple::Free
+    ReplyTuple::Free
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
-enum State {
+enum BalancedState {
     Open,
     Reset,
     /// Both ends have sent a FIN.
@@ -174,33 +188,40 @@ enum State {
     Absent,
 }
 
-/// Returns whether the balanced `flow` still uses the backend's `reply` tuple, whose record is `origin`. A flow that is
-/// idle, unconfirmed or with another backend counts as `Absent`.
+/// Returns the state of the balanced `flow` that holds a backend's `reply` tuple. A flow that is idle, is half-open
+/// TCP, or has moved to another backend counts as `Absent`.
 #[inline(always)]
-fn balanced_state<F: Family>(flow: &F::Tuple, reply: &F::Tuple, origin: &F::Endpoint) -> State {
+fn balanced_state<F: Family>(
+    flow: &F::Tuple,
+    reply: &F::Tuple,
+    reply_record: &F::Endpoint,
+) -> BalancedState {
     let (backend, _, ports) = F::tuple_parts(reply);
     let mut record = maps::in_place(F::flows(), flow);
     if record.is_none() && ports.protocol == protocol::UDP {
         record = maps::in_place(F::half(), flow);
     }
-    let Some(record) = record else { return State::Absent };
+    let Some(record) = record else { return BalancedState::Absent };
 
     let (address, port, _) = F::parts(record);
     // The client's tuple now belongs to a flow to another backend.
     if address != backend || port != ports.source {
-        return State::Absent;
+        return BalancedState::Absent;
     }
 
     let now = maps::clock();
     match ports.protocol {
         // Without the reset flag, `is_over` means that both sides have sent a FIN.
-        protocol::TCP if flow::is_over(record.marks() & !RESET) => State::Closed,
-        protocol::TCP if record.marks() & RESET != 0 => State::Reset,
-        protocol::TCP => State::Open,
+        protocol::TCP if flow::is_over(record.marks() & !RESET) => BalancedState::Closed,
+        protocol::TCP if record.marks() & RESET != 0 => BalancedState::Reset,
+        protocol::TCP => BalancedState::Open,
         // A UDP flow is open until both directions have been idle for the timeout.
-        protocol::UDP if !deliver::is_over(now, record.seen()) => State::Open,
-        protocol::UDP if !deliver::is_over(now, origin.seen()) => State::Open,
-        // SCTP ports cannot be rewritten, because its checksum covers them (RFC 9260 §6.8).
-        _ => State::Absent,
+        protocol::UDP if !deliver::has_udp_timed_out(now, record.seen()) => BalancedState::Open,
+        protocol::UDP if !deliver::has_udp_timed_out(now, reply_record.seen()) => {
+            BalancedState::Open
+        }
+        // An SCTP association never keeps the tuple: the direct one could get no substitute port, because the checksum
+        // covers the ports (RFC 9260 §6.8).
+        _ => BalancedState::Absent,
     }
 }

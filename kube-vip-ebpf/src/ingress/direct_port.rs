@@ -5,7 +5,7 @@ use kube_vip_common::flow::DIRECT;
 use kube_vip_common::stats::Reason;
 
 use super::client_port::{PORT_ATTEMPTS, candidate_port, port_seed, reclaim};
-use super::{Action, Verdict, locate};
+use super::{Action, OVERWRITE, Verdict, locate};
 use crate::family::{Family, Ports, Record as _};
 use crate::hook::Hook;
 use crate::maps::{self, Entries as _};
@@ -18,7 +18,7 @@ stage!(run[direct_port4, direct_port6, tc_direct_port4, tc_direct_port6] = raw(s
 /// packet if that fails. Returns a packed [`Verdict`].
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    if renumber::<F>(packet).is_none() {
+    if assign_substitute_port::<F>(packet).is_none() {
         count::reason(Reason::FlowTableFull);
         return Verdict::done(Action::Drop).pack();
     }
@@ -30,7 +30,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 /// Finds a free source port for a direct connection whose own collides with a balanced flow, records it, and rewrites
 /// the packet. Returns `None` if there is no port, or no room for the records.
 #[inline(always)]
-fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
+fn assign_substitute_port<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     /// Half-open flows and those in TIME-WAIT keep their ports.
     const FORCE: bool = false;
 
@@ -48,7 +48,7 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
         let reply = F::tuple(F::destination(ip), F::source(ip), ports);
 
         if reclaim::<F>(&reply, FORCE) {
-            if !insert::<F>(&reply, transport.ports.source) {
+            if !insert_records::<F>(&reply, transport.ports.source) {
                 return None;
             }
             transport.set_source(ctx, port);
@@ -66,11 +66,12 @@ fn renumber<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<()> {
     reason = "a copy would cause misaligned stack access, which the verifier rejects"
 )]
 #[inline(never)]
-fn insert<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
+fn insert_records<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
     let (backend, client, ports) = F::tuple_parts(reply);
     let mut record = F::endpoint(backend, ports.source, NO_BACKEND);
     *record.stamp() = maps::clock();
 
+    // The reply's record restores the client's original port.
     *record.client_port() = original_port;
     if F::replies().insert(reply, &record, maps::NO_EXIST).is_err() {
         return false;
@@ -80,5 +81,5 @@ fn insert<F: Family>(reply: &F::Tuple, original_port: u16) -> bool {
     let flow = F::tuple(client, backend, Ports { source: original_port, ..ports.reversed() });
     *record.client_port() = ports.destination;
     *record.flags() = DIRECT;
-    F::flows().insert(&flow, &record, 0).is_ok()
+    F::flows().insert(&flow, &record, OVERWRITE).is_ok()
 }

@@ -5,15 +5,16 @@
 use kube_vip_common::stats::Reason;
 
 use super::verdict::{
-    BEGIN, CLASSIFY, CLIENT_PORT, DECAPSULATE, DIRECT, DIRECT_PORT, ERROR, FIRST_FRAGMENT, FOLLOW,
-    GUARDED, KIND, LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT, OPEN, PROBE, PROXY,
-    REDIRECT, REFUSE, RESUME, SLOW_PATH, STRAY, TUNNEL, UNBALANCED, UNESTABLISHED, UNKNOWN,
+    CLASSIFY, CLIENT_PORT, CREATE_FLOW, DECAPSULATE, DIRECT, DIRECT_PORT, FIRST_FRAGMENT, GUARDED,
+    ICMP_ERROR, KIND, LATER_FRAGMENT, LOCATED, MAYBE_NAT, NAT, NAT_BEGIN, NAT_OPEN, NAT_PORT,
+    NO_FLOW_RECORD, OPEN, PROBE, PROXY, REDIRECT, REFUSE, RESUME, SLOW_PATH, TUNNEL, UNBALANCED,
+    UNESTABLISHED, UNKNOWN,
 };
 use super::{
-    Action, Verdict, classify, client_port, create_flow, decapsulate, direct, direct_port,
-    egress_reply, error, fragments, guarded, located, loops, nat, nat_begin, nat_error, nat_miss,
-    nat_open, nat_port, nat_reply, netfilter, open, probe, refuse, resume, second_chance,
-    slow_path, stray, tunnel, unbalanced, uncopied, unrecorded, unrouted, visit,
+    Action, NO_ARGUMENT, Verdict, classify, client_port, create_flow, decapsulate, direct,
+    direct_port, egress_reply, error, fragments, guarded, located, loops, nat, nat_begin,
+    nat_error, nat_miss, nat_open, nat_port, nat_reply, netfilter, open, probe, refuse, resume,
+    second_chance, slow_path, stray, tunnel, unbalanced, uncopied, unrecorded, unrouted, visit,
 };
 use crate::family::Family;
 use crate::hook::Hook;
@@ -23,220 +24,256 @@ use crate::{budget, count, helpers};
 /// Runs the stages from the one that the packed verdict `word` names, and returns the final action.
 #[inline(always)]
 pub(super) fn finish<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Action {
-    let word = stages::<F>(packet, word);
-    if word & KIND == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
+    let word = run_stages::<F>(packet, word);
+    if next_stage(word) == REDIRECT { redirect(word as u32) } else { Action::from_number(word) }
 }
 
 /// Runs the slow path for an IP packet, and returns the final packed [`Verdict`].
 ///
-/// The slow path consists of stages, which are separate eBPF functions. Each returns a verdict packed into one word:
-/// `verdict & KIND` names the next stage, and the other bits are its arguments. The stages are listed in the order in
-/// which they can follow each other.
+/// The slow path consists of stages, which are separate eBPF functions. Each returns a verdict packed into one word,
+/// which names the next stage and holds its arguments. The stages are listed in the order in which they can follow each
+/// other.
 #[inline(always)]
-fn stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    // The fast path may have admitted a new flow already, which then skips this group.
-    if verdict & KIND != BEGIN {
+fn run_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // A new flow that the fast path has admitted skips these stages.
+    if next_stage(verdict) != CREATE_FLOW {
         // Drop packets in a routing loop, and pass unrelated ones.
-        if verdict & KIND == CLASSIFY {
+        if next_stage(verdict) == CLASSIFY {
             verdict = loops::run::<F>(packet, verdict);
             if Verdict::is_final(verdict) {
                 return verdict;
             }
-            verdict = classify::run::<F>(packet, 0);
+            verdict = classify::run::<F>(packet, NO_ARGUMENT);
             if Verdict::is_final(verdict) {
                 return verdict;
             }
         }
 
-        // Find the transport header, and then select a backend.
-        if verdict & KIND == DECAPSULATE {
-            verdict = tunnelled::<F>(packet);
+        // Remove a tunnel header, find the transport header, and then select a backend.
+        if next_stage(verdict) == DECAPSULATE {
+            verdict = run_tunnel_stages::<F>(packet);
             if Verdict::is_final(verdict) {
                 return verdict;
             }
         }
-        if verdict & KIND == SLOW_PATH {
-            verdict = unusual::<F>(packet);
+        if next_stage(verdict) == SLOW_PATH {
+            verdict = run_parsing_stages::<F>(packet);
         }
-        if verdict & KIND == LOCATED {
-            verdict = located::run::<F>(packet, verdict & !KIND);
+        if next_stage(verdict) == LOCATED {
+            verdict = located::run::<F>(packet, arguments(verdict));
             if Verdict::is_final(verdict) {
                 return verdict;
             }
         }
 
-        // Before a flow starts here, it returns to the VIP's owner if this host has no route to the client. A datagram
-        // also looks for its session, first here and then on other hosts.
-        if verdict & KIND == RESUME {
-            verdict = resume::run::<F>(packet, verdict & !KIND);
-            if verdict & KIND == OPEN {
-                verdict = unrouted::steer::<F>(packet, verdict);
-            }
-            if verdict & KIND == OPEN {
-                verdict = visit::run::<F>(packet, verdict);
-            }
-        } else if verdict & KIND == OPEN {
-            verdict = unrouted::steer::<F>(packet, verdict);
-        }
-
-        // Leave a returned flow to the service proxy, or admit a new one.
-        if verdict & KIND == PROXY {
-            verdict = unrouted::proxy::<F>(packet, verdict & !KIND);
-        }
-        if verdict & KIND == OPEN {
-            verdict = open::run::<F>(packet, verdict & !KIND);
-        }
+        verdict = run_admission_stages::<F>(packet, verdict);
     }
 
     // Record and deliver a new flow to a local backend.
-    if verdict & KIND == BEGIN {
-        verdict = begin::<F>(packet, verdict);
+    if next_stage(verdict) == CREATE_FLOW {
+        verdict = run_flow_creation_stages::<F>(packet, verdict);
         if Verdict::is_final(verdict) {
             return verdict;
         }
     }
 
-    let maybe_nat = verdict & KIND == MAYBE_NAT;
-    // A connection without a flow record may have used NAT before its slot moved.
-    if verdict & KIND == NAT || verdict & KIND == STRAY || maybe_nat {
+    run_remaining_stages::<F>(packet, verdict)
+}
+
+/// Runs the stages that decide whether a packet starts a new flow on this host. Each runs only if the packed `verdict`
+/// of the one before names it. Returns the last packed [`Verdict`].
+#[inline(always)]
+fn run_admission_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // A datagram looks for its session on this host (`resume`) and then on others (`visit`). Any new flow returns to
+    // the VIP's owner if this host has no route to the client (`unrouted::steer`).
+    if next_stage(verdict) == RESUME {
+        verdict = resume::run::<F>(packet, arguments(verdict));
+        if next_stage(verdict) == OPEN {
+            verdict = unrouted::steer::<F>(packet, verdict);
+        }
+        if next_stage(verdict) == OPEN {
+            verdict = visit::run::<F>(packet, verdict);
+        }
+    } else if next_stage(verdict) == OPEN {
+        verdict = unrouted::steer::<F>(packet, verdict);
+    }
+
+    // The owner leaves a flow that was returned to it to its service proxy, such as kube-proxy.
+    if next_stage(verdict) == PROXY {
+        verdict = unrouted::proxy::<F>(packet, arguments(verdict));
+    }
+
+    // Select the local backend, and check the source ranges and the rate limit.
+    if next_stage(verdict) == OPEN {
+        verdict = open::run::<F>(packet, arguments(verdict));
+    }
+    verdict
+}
+
+/// Runs the stages for a packet that no local flow has taken: those for NAT, for unknown connections, and for packets
+/// without a frontend. Each runs only if the packed `verdict` of the one before names it. Returns the final packed
+/// [`Verdict`].
+#[inline(always)]
+fn run_remaining_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    let is_slot_on_peer = next_stage(verdict) == MAYBE_NAT;
+    // A connection without a flow record may use NAT too, if it began before its Maglev slot moved.
+    if next_stage(verdict) == NAT || next_stage(verdict) == NO_FLOW_RECORD || is_slot_on_peer {
         verdict = nat::run::<F>(packet, verdict);
         if Verdict::is_final(verdict) {
             return verdict;
         }
-        if maybe_nat && verdict & KIND == UNESTABLISHED {
-            verdict = nat_miss::run::<F>(packet, verdict & !KIND);
+        // There is no NAT flow, so the packet can go to the slot's peer.
+        if is_slot_on_peer && next_stage(verdict) == UNESTABLISHED {
+            verdict = nat_miss::run::<F>(packet, arguments(verdict));
         }
     }
 
-    if verdict & KIND == NAT_OPEN {
-        verdict = nat_open::<F>(packet, verdict);
+    if next_stage(verdict) == NAT_OPEN {
+        verdict = run_new_nat_flow_stages::<F>(packet, verdict);
     }
-    if verdict & KIND == UNESTABLISHED {
-        verdict = unknown_connection::<F>(packet, verdict);
+    if next_stage(verdict) == UNESTABLISHED {
+        verdict = run_unknown_connection_stages::<F>(packet, verdict);
     }
 
     // A packet without a frontend may be the reply of a NAT flow.
-    if verdict & KIND == UNBALANCED {
+    if next_stage(verdict) == UNBALANCED {
         verdict = nat_reply::run::<F>(packet, verdict);
         if Verdict::is_final(verdict) {
             return verdict;
         }
-        verdict = unbalanced::<F>(packet, verdict);
+        verdict = run_no_frontend_stages::<F>(packet, verdict);
     }
 
-    // Later fragments repeat the first one's verdict, so it is recorded before a tunnel header is added.
+    run_output_stages::<F>(packet, verdict)
+}
+
+/// Runs the stages that come last: they record a first fragment's verdict, and then encapsulate or reject the packet if
+/// its packed `verdict` asks for that. Returns the final packed [`Verdict`].
+#[inline(always)]
+fn run_output_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    // Later fragments repeat this verdict, so it is recorded before a tunnel header is added.
     if verdict & FIRST_FRAGMENT != 0 {
         verdict = fragments::remember::<F>(packet, verdict);
     }
-    if verdict & KIND == TUNNEL {
-        verdict = tunnel::run::<F>(packet, verdict & !KIND);
+    if next_stage(verdict) == TUNNEL {
+        verdict = tunnel::run::<F>(packet, arguments(verdict));
     }
-    if verdict & KIND == REFUSE {
-        verdict = refuse::run::<F>(packet, verdict & !KIND);
+    if next_stage(verdict) == REFUSE {
+        verdict = refuse::run::<F>(packet, arguments(verdict));
     }
     verdict
 }
 
 /// Runs the stages for a packet that a peer may have encapsulated: removes the outer header, and classifies the inner
-/// packet. Returns a packed [`Verdict`], whose `KIND` bits name the next stage.
+/// packet. Returns a packed [`Verdict`], which names the next stage.
 #[inline(always)]
-fn tunnelled<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
-    let verdict = decapsulate::run::<F>(packet, 0);
-    if verdict & KIND != CLASSIFY {
+fn run_tunnel_stages<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
+    let verdict = decapsulate::run::<F>(packet, NO_ARGUMENT);
+    if next_stage(verdict) != CLASSIFY {
         return verdict;
     }
 
-    // Peers never nest tunnels, and a packet that misses the filter must not reach this host's own ports.
     let verdict = classify::run::<F>(packet, classify::FROM_TUNNEL);
-    if verdict & KIND == DECAPSULATE || verdict == Verdict::done(Action::Next).pack() {
+    // Peers never nest tunnels, and an unrelated inner packet must not pass to this host's own ports. Both are handled
+    // as packets without a frontend.
+    if next_stage(verdict) == DECAPSULATE || verdict == Verdict::done(Action::Next).pack() {
         return Verdict::UNBALANCED.pack();
     }
-    if verdict & KIND == LOCATED { verdict | located::FROM_TUNNEL } else { verdict }
+    if next_stage(verdict) == LOCATED { verdict | located::FROM_TUNNEL } else { verdict }
 }
 
-/// Runs the stages for fragments, extension headers, SCTP and ICMP errors. Each returns a packed [`Verdict`], whose
-/// `KIND` bits name the next stage.
+/// Runs the stages for fragments, extension headers, SCTP and ICMP errors. Returns a packed [`Verdict`], which names
+/// the next stage.
 #[inline(always)]
-fn unusual<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
-    let mut verdict = slow_path::run::<F>(packet, 0);
+fn run_parsing_stages<F: Family>(packet: &mut Packet<'_, impl Hook>) -> u64 {
+    let mut verdict = slow_path::run::<F>(packet, NO_ARGUMENT);
     // A non-first fragment is treated as its first one was.
-    if verdict & KIND == FOLLOW {
-        verdict = fragments::follow::<F>(packet, 0);
+    if next_stage(verdict) == LATER_FRAGMENT {
+        verdict = fragments::follow::<F>(packet, NO_ARGUMENT);
     }
 
-    // An ICMP error may be about a NAT flow, or else about a balanced one.
-    if verdict & KIND == ERROR {
-        verdict = nat_error::run::<F>(packet, 0);
+    // An ICMP error may be about a NAT flow. If it is not, `nat_error` repeats the verdict, and `error` tries the
+    // balanced flows.
+    if next_stage(verdict) == ICMP_ERROR {
+        verdict = nat_error::run::<F>(packet, NO_ARGUMENT);
     }
-    if verdict & KIND == ERROR {
-        verdict = error::run::<F>(packet, 0);
+    if next_stage(verdict) == ICMP_ERROR {
+        verdict = error::run::<F>(packet, NO_ARGUMENT);
     }
     verdict
 }
 
 /// Runs the stages that record a new flow to a local backend and deliver its first packet. They take and return a
-/// packed [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
+/// packed [`Verdict`], which names the next stage and holds its arguments.
 #[inline(always)]
-fn begin<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    // The flow tables have no room until the agent enlarges them.
+fn run_flow_creation_stages<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    mut verdict: u64,
+) -> u64 {
+    // Each new flow uses up some of the room in the flow tables. If none is left, it cannot be recorded until the agent
+    // enlarges them.
     if !budget::spend(F::FLOW_GROUP) {
-        return unrecorded::run::<F>(packet, verdict & !KIND);
+        return unrecorded::run::<F>(packet, arguments(verdict));
     }
 
     // Some frontends leave the address translation to netfilter.
     if netfilter::is_in_use() {
-        verdict = netfilter::run::<F>(packet, verdict & !KIND);
-        if verdict & KIND != BEGIN {
+        verdict = netfilter::run::<F>(packet, arguments(verdict));
+        if next_stage(verdict) != CREATE_FLOW {
             return verdict;
         }
     }
 
-    verdict = create_flow::run::<F>(packet, verdict & !KIND);
-    if verdict & KIND != CLIENT_PORT {
+    verdict = create_flow::run::<F>(packet, arguments(verdict));
+    if next_stage(verdict) != CLIENT_PORT {
         return verdict;
     }
 
     // The client's port collides with another flow. Search for a substitute, and then record the flow again.
     for _ in 0..client_port::ROUNDS {
-        verdict = client_port::run::<F>(packet, verdict & !KIND);
-        if verdict & KIND != CLIENT_PORT {
+        verdict = client_port::run::<F>(packet, arguments(verdict));
+        if next_stage(verdict) != CLIENT_PORT {
             break;
         }
     }
-    if verdict & KIND == BEGIN {
-        verdict = create_flow::run::<F>(packet, verdict & !KIND);
+    if next_stage(verdict) == CREATE_FLOW {
+        verdict = create_flow::run::<F>(packet, arguments(verdict));
     }
     verdict
 }
 
 /// Runs the stages that admit a new NAT flow, search for its source port and record it. They take and return a packed
-/// [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
+/// [`Verdict`], which names the next stage and holds its arguments.
 #[inline(always)]
-fn nat_open<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+fn run_new_nat_flow_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
     // A datagram may belong to a session on another host.
     verdict = visit::run::<F>(packet, verdict);
-    if verdict & KIND != NAT_OPEN {
+    if next_stage(verdict) != NAT_OPEN {
         return verdict;
     }
 
-    verdict = nat_open::run::<F>(packet, verdict & !KIND);
-    if verdict & KIND == NAT_PORT && !budget::spend(F::NAT_GROUP) {
+    verdict = nat_open::run::<F>(packet, arguments(verdict));
+    // An admitted flow needs room in the NAT table.
+    if next_stage(verdict) == NAT_PORT && !budget::spend(F::NAT_GROUP) {
         return drop_over_budget(verdict);
     }
 
+    // Each round tries a few source ports.
     for _ in 0..nat_port::MAX_ROUNDS {
-        if verdict & KIND != NAT_PORT {
+        if next_stage(verdict) != NAT_PORT {
             break;
         }
-        verdict = nat_port::run::<F>(packet, verdict & !KIND);
+        verdict = nat_port::run::<F>(packet, arguments(verdict));
     }
 
-    if verdict & KIND == NAT_BEGIN {
-        verdict = nat_begin::run::<F>(packet, verdict & !KIND);
+    if next_stage(verdict) == NAT_BEGIN {
+        verdict = nat_begin::run::<F>(packet, arguments(verdict));
     }
     verdict
 }
 
+/// Counts a new flow for which the table has no room yet, and returns the packed verdict that drops it. That keeps the
+/// first-fragment flag of the packed verdict `word`.
 #[inline(always)]
 fn drop_over_budget(word: u64) -> u64 {
     count::reason(Reason::FlowTableGrowing);
@@ -244,51 +281,54 @@ fn drop_over_budget(word: u64) -> u64 {
 }
 
 /// Runs the stages for a mid-connection packet that has no established flow here, until one of them handles it. They
-/// take and return a packed [`Verdict`]: `verdict & KIND` names the next stage, and the other bits are its arguments.
+/// take and return a packed [`Verdict`], which names the next stage and holds its arguments.
 #[inline(always)]
-fn unknown_connection<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+fn run_unknown_connection_stages<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    mut verdict: u64,
+) -> u64 {
     // The connection may be half-open.
-    verdict = stray::run::<F>(packet, verdict & !KIND);
-    if verdict & KIND == UNKNOWN {
+    verdict = stray::run::<F>(packet, arguments(verdict));
+    if next_stage(verdict) == UNKNOWN {
         // An upgrade may not have copied its record yet.
-        verdict = uncopied::run::<F>(packet, verdict & !KIND);
+        verdict = uncopied::run::<F>(packet, arguments(verdict));
     }
-    if verdict & KIND == UNKNOWN {
+    if next_stage(verdict) == UNKNOWN {
         // It may have gone back to the VIP's owner, for lack of a route to the client.
         verdict = unrouted::steer::<F>(packet, verdict);
     }
-    if verdict & KIND == UNKNOWN {
+    if next_stage(verdict) == UNKNOWN {
         // It may be on a host that had its slot before.
-        verdict = second_chance::run::<F>(packet, verdict & !KIND);
+        verdict = second_chance::run::<F>(packet, arguments(verdict));
     }
     verdict
 }
 
-/// Runs the stages for a packet to one of our addresses that matches no frontend, starting from the result of
-/// `nat_reply`. They take and return a packed [`Verdict`], whose `KIND` bits name the next stage.
+/// Runs the stages for a packet to one of our addresses that matches no frontend and no NAT flow. Each runs only if the
+/// packed `verdict` of the one before names it. Returns the last packed [`Verdict`].
 #[inline(always)]
-fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
-    if verdict & KIND == UNBALANCED {
-        // It may be a reply to a connection that a Pod has opened from a VIP.
+fn run_no_frontend_stages<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -> u64 {
+    if next_stage(verdict) == UNBALANCED {
+        // The packet may be a reply to a connection that a Pod has opened from a VIP.
         verdict = egress_reply::run::<F>(packet, verdict);
     }
-    if verdict & KIND == UNBALANCED {
+    if next_stage(verdict) == UNBALANCED {
         verdict = unbalanced::run::<F>(packet, verdict);
     }
 
-    // It is for a local backend's own address, and its port may collide with a balanced flow.
-    if verdict & KIND == DIRECT {
+    // A packet for a local backend's own address may have the same client port as a balanced flow.
+    if next_stage(verdict) == DIRECT {
         verdict = direct::run::<F>(packet, verdict);
-        if verdict & KIND == DIRECT_PORT {
+        if next_stage(verdict) == DIRECT_PORT {
             verdict = direct_port::run::<F>(packet, verdict);
         }
     }
 
     // At a Service address, only replies may reach the kernel.
-    if verdict & KIND == GUARDED {
+    if next_stage(verdict) == GUARDED {
         verdict = guarded::run::<F>(packet, verdict);
     }
-    if verdict & KIND == PROBE {
+    if next_stage(verdict) == PROBE {
         verdict = probe::run::<F>(packet, verdict);
     }
     verdict
@@ -298,4 +338,16 @@ fn unbalanced<F: Family>(packet: &mut Packet<'_, impl Hook>, mut verdict: u64) -
 fn redirect(ifindex: u32) -> Action {
     helpers::redirect(ifindex);
     Action::Redirect
+}
+
+/// The bits of a packed verdict that name the next stage.
+#[inline(always)]
+const fn next_stage(verdict: u64) -> u64 {
+    verdict & KIND
+}
+
+/// The other bits of a packed verdict, which the next stage takes as its argument.
+#[inline(always)]
+const fn arguments(verdict: u64) -> u64 {
+    verdict & !KIND
 }

@@ -7,14 +7,17 @@ use kube_vip_common::vip::Vip;
 use network_types::eth::EthHdr;
 
 use super::{Action, is_unicast, swap_macs};
-use crate::family::{Family, protocol};
+use crate::family::Family;
 use crate::frame::Cursor;
 use crate::hook::Hook;
 use crate::{count, ownership};
 
-/// Type and code of a request and the type of its reply, for IPv4 and IPv6.
-const V4: ([u8; 2], u8) = ([8, 0], 0);
-const V6: ([u8; 2], u8) = ([128, 0], 129);
+/// Type and code of an echo request.
+const REQUEST_V4: [u8; 2] = [8, 0];
+const REQUEST_V6: [u8; 2] = [128, 0];
+/// Type of an echo reply.
+const REPLY_V4: u8 = 0;
+const REPLY_V6: u8 = 129;
 
 /// Turns an ICMP echo request for a VIP into its reply, or drops it if this host must not answer. Returns `None` if the
 /// packet is not an echo request.
@@ -26,24 +29,24 @@ pub(super) fn handle<F: Family>(
     cursor: &mut Cursor<'_>,
     vip: &Vip,
 ) -> Option<Action> {
-    // `request` is an ICMP type and code, and `reply` is a type.
-    let (request, reply) = if F::ICMP == protocol::ICMP { V4 } else { V6 };
+    let request = if F::IS_V4 { REQUEST_V4 } else { REQUEST_V6 };
+    let reply_type = if F::IS_V4 { REPLY_V4 } else { REPLY_V6 };
     if cursor.peek::<[u8; 2]>()? != request {
         return None;
     }
 
-    let [kind, code, check @ ..] = cursor.take::<[u8; 4]>()?;
+    let [icmp_type, code, checksum @ ..] = cursor.take::<[u8; 4]>()?;
     if !is_unicast(ethernet) || !ownership::receives(vip) {
         count::reason(Reason::EchoSwallowed);
         return Some(Action::Drop);
     }
 
     // Swapping the addresses does not affect the checksum; only the type does.
-    let change = Sum::default()
-        .remove(u16::from_ne_bytes([*kind, *code]).into())
-        .add(u16::from_ne_bytes([reply, *code]).into());
-    *check = change.update(u16::from_ne_bytes(*check)).to_ne_bytes();
-    *kind = reply;
+    let type_delta = Sum::default()
+        .remove(u16::from_ne_bytes([*icmp_type, *code]).into())
+        .add(u16::from_ne_bytes([reply_type, *code]).into());
+    *checksum = type_delta.update(u16::from_ne_bytes(*checksum)).to_ne_bytes();
+    *icmp_type = reply_type;
 
     F::turn(ip);
     F::set_ttl(ctx, ip, DEFAULT_TTL);

@@ -44,6 +44,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     if !node::is_tunnelled(&ethernet.src_addr)
         && let Some(node) = maps::egress_tunnel(&address, block)
     {
+        // The reply is for a node, not for a backend, so it has no slot.
         let target = Target::via(node, Slot::NONE);
         let position = mark::entry(F::ttl(ip));
         return Some(Verdict::tunnel(TunnelTarget { target, position }));
@@ -62,41 +63,53 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 fn reply_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>, protocol: u8) -> Option<u8> {
     /// Ports below this are system ports (RFC 6335 §6).
     const FIRST_USER_PORT: u16 = 1024;
-    const ICMP_HEADER_BYTES: usize = 8;
     const ECHO_REPLY_V4: u8 = 0;
     const ECHO_REPLY_V6: u8 = 129;
 
     if has_ports(protocol) {
         let transport = transport::parse(cursor, protocol)?;
         let port = transport.ports.destination;
-        let is_reserved = egress::is_usable(egress::block(port))
+        // A reply may be for a port in a block that a node can own, or with UDP for a system port.
+        let is_egress_port = egress::is_usable(egress::block(port))
             || (protocol == protocol::UDP && port < FIRST_USER_PORT);
-        return (is_reserved && !transport.opens).then_some(egress::block(port));
+        return (is_egress_port && !transport.opens_connection).then_some(egress::block(port));
     }
     if protocol != F::ICMP {
         return Some(egress::PORTLESS);
     }
 
     if error::is_icmp_error::<F>(cursor) {
-        cursor.skip(ICMP_HEADER_BYTES);
-        let quoted = cursor.take::<F::Header>()?;
-        let protocol = F::payload(ctx, quoted, cursor).protocol()?;
-        // The quoted packet was sent from the VIP, so its source port counts.
-        let [port_block, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
-
-        let block = if protocol == F::ICMP {
-            *identifier_block
-        } else if has_ports(protocol) {
-            *port_block
-        } else {
-            return Some(egress::PORTLESS);
-        };
-        return (block != egress::PORTLESS).then_some(block);
+        return quoted_block::<F>(ctx, cursor);
     }
 
-    let [kind, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
+    // Any other ICMP message must be an echo reply, whose identifier takes the place of a port.
+    let [icmp_type, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
     let echo_reply = if F::IS_V4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 };
-    (*kind == echo_reply && egress::is_usable(*identifier_block)).then_some(*identifier_block)
+    (*icmp_type == echo_reply && egress::is_usable(*identifier_block)).then_some(*identifier_block)
+}
+
+/// Returns the port block of the packet that the ICMP error at the cursor quotes: the high byte of its source port or
+/// echo identifier, or `PORTLESS` for a protocol that has neither. Returns `None` if the quotation is truncated, or its
+/// port or identifier is in the block `PORTLESS`.
+#[inline(always)]
+fn quoted_block<F: Family>(ctx: impl Hook, cursor: &mut Cursor<'_>) -> Option<u8> {
+    const ICMP_HEADER_BYTES: usize = 8;
+
+    cursor.skip(ICMP_HEADER_BYTES);
+    let quoted = cursor.take::<F::Header>()?;
+    let protocol = F::payload(ctx, quoted, cursor).protocol()?;
+
+    // The quoted packet was sent from the VIP, so the Pod's port is its source port, in the first two bytes.
+    let [port_block, _, _, _, identifier_block, ..] = cursor.take::<[u8; 8]>()?;
+
+    let block = if protocol == F::ICMP {
+        *identifier_block
+    } else if has_ports(protocol) {
+        *port_block
+    } else {
+        return Some(egress::PORTLESS);
+    };
+    (block != egress::PORTLESS).then_some(block)
 }
 
 #[inline(always)]

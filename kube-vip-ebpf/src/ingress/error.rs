@@ -4,14 +4,18 @@
 //! flow rewrites the quoted packet to match the one that the backend sent.
 
 use kube_vip_common::checksum::{self, Sum};
-use kube_vip_common::frontend::HOST_ADDRESS;
+use kube_vip_common::frontend::{Frontend, HOST_ADDRESS};
 use kube_vip_common::mark;
 use kube_vip_common::node::{NAT, THIS_NODE};
 use kube_vip_common::stats::Reason;
+use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
 use super::forward::Target;
-use super::{Action, Verdict, agent, balance, forward, is_for_other_host, pick, second_chance};
+use super::{
+    Action, FIRST_POSITION, Verdict, agent, balance, forward, is_for_other_host, pick,
+    second_chance,
+};
 use crate::family::{Family, Payload, Ports, Record as _, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -34,14 +38,14 @@ pub(super) struct IcmpError<'a, F: Family> {
     pub(super) ethernet: &'a mut EthHdr,
     pub(super) ip: &'a mut F::Header,
     pub(super) type_and_code: &'a [u8; 2],
-    /// The error's checksum.
-    pub(super) error: &'a mut [u8; 2],
+    /// The checksum of the ICMP message.
+    pub(super) checksum: &'a mut [u8; 2],
     pub(super) quoted: &'a mut F::Header,
-    /// Ports of the quoted packet.
-    pub(super) source: &'a mut [u8; 2],
-    pub(super) destination: &'a mut [u8; 2],
-    /// The quoted checksum; meaningful for UDP only.
-    pub(super) check: &'a mut [u8; 2],
+    pub(super) quoted_source_port: &'a mut [u8; 2],
+    pub(super) quoted_destination_port: &'a mut [u8; 2],
+    /// Meaningful for UDP only.
+    pub(super) quoted_checksum: &'a mut [u8; 2],
+    /// The protocol of the quoted packet.
     pub(super) protocol: u8,
 }
 
@@ -58,20 +62,22 @@ pub(super) fn parse<'a, F: Family>(
         return None;
     }
 
-    // Each `Head` is four 16-bit fields. `error` is the ICMP checksum.
-    let [type_and_code, error, _, _] = cursor.take::<Head>()?;
+    // A `Head` is four 16-bit fields.
+    let [type_and_code, checksum, _, _] = cursor.take::<Head>()?;
     let quoted = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, quoted, &mut cursor).protocol()?;
     if !matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP) {
         return None;
     }
-    // The quoted transport header begins with the ports. For UDP, the length and the checksum follow.
-    let [source, destination, _, check] = cursor.take::<Head>()?;
 
-    // The error must be addressed to the quoted packet's sender. Bytes beyond the IP length are not covered by the
-    // checksum.
-    let end = cursor.offset(ctx) - size_of::<EthHdr>();
-    if F::source(quoted) != F::destination(ip) || end as u64 > F::length(ip).into() {
+    // The quoted transport header begins with the ports. For UDP, the length and the checksum follow.
+    let [quoted_source_port, quoted_destination_port, _, quoted_checksum] =
+        cursor.take::<Head>()?;
+
+    // The error must be addressed to the quoted packet's sender. The parsed fields must also lie within the IP length,
+    // because the checksum covers no bytes beyond it.
+    let parsed_length = cursor.offset(ctx) - size_of::<EthHdr>();
+    if F::source(quoted) != F::destination(ip) || parsed_length as u64 > F::length(ip).into() {
         return None;
     }
 
@@ -79,11 +85,11 @@ pub(super) fn parse<'a, F: Family>(
         ethernet,
         ip,
         type_and_code,
-        error,
+        checksum,
         quoted,
-        source,
-        destination,
-        check,
+        quoted_source_port,
+        quoted_destination_port,
+        quoted_checksum,
         protocol,
     })
 }
@@ -94,107 +100,153 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 }
 
 /// Routes an ICMP error about a backend's reply, which arrives at the VIP, to that backend. If the flow is on this
-/// host, the error is rewritten and delivered; otherwise it is forwarded to the host that should have the flow. Returns
-/// `None` if the quoted packet belongs to no frontend.
+/// host, the error is rewritten and delivered; otherwise it is forwarded to the host that should have the flow, or
+/// dropped. Returns `None` if the error is invalid, or the quoted packet belongs to no frontend.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
-    // `error` is the ICMP checksum. `source`, `destination` and `check` are in the quoted transport header.
-    let IcmpError { ethernet, ip, error, quoted, source, destination, check, protocol, .. } =
-        parse::<F>(packet)?;
-    let client = F::destination(quoted);
-    let vip = F::source(quoted);
+    let mut icmp = parse::<F>(packet)?;
+    let client = F::destination(icmp.quoted);
+    let vip = F::source(icmp.quoted);
 
-    // Ports in the client → VIP direction.
+    // The quoted packet is a reply, so the ports of the client's packets are the reverse of its own.
     let ports = Ports {
-        source: u16::from_be_bytes(*destination),
-        destination: u16::from_be_bytes(*source),
-        protocol,
+        source: u16::from_be_bytes(*icmp.quoted_destination_port),
+        destination: u16::from_be_bytes(*icmp.quoted_source_port),
+        protocol: icmp.protocol,
     };
     let frontend = maps::frontend(F::frontend_key(vip, ports))?;
-    let bytes = length(ctx, F::length(ip));
+    let bytes = length(ctx, F::length(icmp.ip));
     count::frontend(ctx, frontend.id, bytes);
 
-    // The error selects the same Maglev slot as the client's packets. It is ours if a peer has forwarded it here, or
-    // the slot is local or empty.
+    // The error selects the same Maglev slot as the client's packets.
     let slot = pick::slot(frontend, balance::hash::<F>(frontend, client, vip, ports));
-    let from_agent = agent::position::<F>(ethernet, ip).is_some();
-    let is_ours = from_agent || slot.node() == THIS_NODE || !slot.is_some();
+    let is_from_peer = agent::trusted_position::<F>(icmp.ethernet, icmp.ip).is_some();
+    let is_handled_here = is_from_peer || slot.node() == THIS_NODE || !slot.is_some();
 
-    if is_ours || slot.was_here() {
+    if is_handled_here || slot.was_here() {
         let flow = F::tuple(client, vip, ports);
         if let Some(endpoint) =
             record::flow::<F>(&flow).or_else(|| record::half_open_flow::<F>(&flow))
         {
-            // The flow is here: make the error quote the reply as the backend has sent it.
-            let (backend_address, backend_port, backend_id) = F::parts(&endpoint);
-            let backend_port = backend_port.to_be_bytes();
-            let client_port = match endpoint.substitute_port() {
-                0 => *destination,
-                substitute => substitute.to_be_bytes(),
-            };
-
-            let ports_delta =
-                port_delta(*source, backend_port).join(port_delta(*destination, client_port));
-            let check_delta = update_quoted_checksum(
-                protocol,
-                check,
-                F::change(vip, backend_address).join(ports_delta),
-            );
-            // The address changes twice: in the quoted header and in the outer header.
-            let address_delta =
-                F::error_change(vip, backend_address).join(F::error_change(vip, backend_address));
-            // The error's checksum cancels out the changes of address below.
-            ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
-            let total_delta = address_delta.join(ports_delta).join(check_delta);
-            *error = total_delta.update(u16::from_ne_bytes(*error)).to_ne_bytes();
-
-            *source = backend_port;
-            *destination = client_port;
-            F::set_source(ctx, quoted, backend_address);
-            F::set_destination(ctx, ip, backend_address);
-            if from_agent {
-                F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
+            let backend_id = rewrite_for_backend::<F>(ctx, &mut icmp, &vip, &endpoint);
+            if is_from_peer {
+                // Replace the reserved TTL with which the peer has marked the packet.
+                F::set_ttl(ctx, icmp.ip, mark::delivered(F::ttl(icmp.ip)));
                 count::reason(Reason::DeliveredForPeer);
             }
-
             count::sent(ctx, backend_id, bytes);
             return Some(Verdict::done(Action::Pass));
         }
 
-        if is_ours {
-            // Another host may have reported that it has this connection, although the slot has moved. Forward the
-            // error there, or that connection could not discover its path MTU.
-            let is_first_attempt = F::ttl(ip) == mark::ttl(0) || mark::entry(F::ttl(ip)) == 0;
-            if is_first_attempt
-                && !is_for_other_host(ctx, ethernet)
-                && let Some(stray) = maps::in_place(F::strays(), &flow)
-                && let Some(verdict) =
-                    second_chance::send::<F>(ctx, ethernet, ip, stray.node as u16, mark::LAST)
-            {
-                count::reason(Reason::StrayLed);
-                return Some(verdict);
-            }
-
-            let is_left_to_kernel = frontend.flags & HOST_ADDRESS != 0 && !from_agent;
-            if is_left_to_kernel || is_for_other_host(ctx, ethernet) {
-                return Some(Verdict::done(Action::Pass));
-            }
-            count::reason(Reason::ErrorUnmatched);
-            return Some(Verdict::done(Action::Drop));
+        if is_handled_here {
+            return Some(handle_unknown_flow::<F>(
+                ctx,
+                icmp.ethernet,
+                icmp.ip,
+                &flow,
+                &frontend,
+                is_from_peer,
+            ));
         }
     }
 
-    // The slot is on another host.
+    Some(forward_to_slot::<F>(ctx, icmp.ethernet, icmp.ip, slot))
+}
+
+/// Readdresses an ICMP error from `vip` to the backend in the flow record `endpoint`, and makes it quote the reply as
+/// that backend has sent it. Updates the checksums, and returns the backend's id.
+#[inline(always)]
+fn rewrite_for_backend<F: Family>(
+    ctx: impl Hook,
+    icmp: &mut IcmpError<'_, F>,
+    vip: &F::Bytes,
+    endpoint: &F::Endpoint,
+) -> u32 {
+    let (backend_address, backend_port, backend_id) = F::parts(endpoint);
+    let backend_port = backend_port.to_be_bytes();
+    // The backend sees a substitute for the client's port if that has collided with another flow.
+    let client_port = match endpoint.substitute_port() {
+        0 => *icmp.quoted_destination_port,
+        substitute => substitute.to_be_bytes(),
+    };
+
+    let ports_delta = port_delta(*icmp.quoted_source_port, backend_port)
+        .join(port_delta(*icmp.quoted_destination_port, client_port));
+    let quoted_checksum_delta = update_quoted_checksum(
+        icmp.protocol,
+        icmp.quoted_checksum,
+        F::change(*vip, backend_address).join(ports_delta),
+    );
+
+    // The address changes twice: in the quoted header and in the outer header.
+    let address_delta =
+        F::error_change(*vip, backend_address).join(F::error_change(*vip, backend_address));
+    // In the kernel's sum of the whole packet, the new ICMP checksum cancels out the changes of address below.
+    ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
+    let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
+    *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();
+
+    *icmp.quoted_source_port = backend_port;
+    *icmp.quoted_destination_port = client_port;
+    F::set_source(ctx, icmp.quoted, backend_address);
+    F::set_destination(ctx, icmp.ip, backend_address);
+    backend_id
+}
+
+/// Handles an ICMP error about a `flow` that should be on this host, but has no record here. The error is forwarded if
+/// a peer has reported that it has the flow. Otherwise it is dropped, unless it may be for one of the host's own
+/// sockets or for another host.
+#[inline(always)]
+fn handle_unknown_flow<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    flow: &F::Tuple,
+    frontend: &Frontend,
+    is_from_peer: bool,
+) -> Verdict {
+    // Without the error, a connection on the reporting peer could not discover its path MTU. To prevent loops, the TTL
+    // must show that the error has been forwarded at most once, and `LAST` forbids that peer to forward it again.
+    let is_first_attempt =
+        F::ttl(ip) == mark::ttl(FIRST_POSITION) || mark::entry(F::ttl(ip)) == FIRST_POSITION;
+    if is_first_attempt
+        && !is_for_other_host(ctx, ethernet)
+        && let Some(report) = maps::in_place(F::strays(), flow)
+        && let Some(verdict) =
+            second_chance::send_to_peer::<F>(ctx, ethernet, ip, report.node as u16, mark::LAST)
+    {
+        count::reason(Reason::StrayLed);
+        return verdict;
+    }
+
+    let is_left_to_kernel = frontend.flags & HOST_ADDRESS != 0 && !is_from_peer;
+    if is_left_to_kernel || is_for_other_host(ctx, ethernet) {
+        return Verdict::done(Action::Pass);
+    }
+
+    count::reason(Reason::ErrorUnmatched);
+    Verdict::done(Action::Drop)
+}
+
+/// Forwards an ICMP error to the peer that the Maglev `slot` names. Drops it if that peer is unreachable or has no
+/// agent.
+#[inline(always)]
+fn forward_to_slot<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    slot: Slot,
+) -> Verdict {
     let hop = maps::node(slot).map(F::hop).filter(|hop| hop.ifindex != 0);
-    Some(match hop {
-        None => forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr),
-        // The backend's host has no agent to look up the flow.
+    match hop {
+        None => forward::drop_and_log(ctx, Reason::NoNextHop, ethernet.src_addr),
+        // A host that is reached by NAT has no agent to look up the flow.
         Some(hop) if hop.way == NAT => {
-            forward::dropped(ctx, Reason::ErrorUnmatched, ethernet.src_addr)
+            forward::drop_and_log(ctx, Reason::ErrorUnmatched, ethernet.src_addr)
         }
-        Some(hop) => forward::to::<F>(ctx, ethernet, ip, hop, Target::of(slot)),
-    })
+        Some(hop) => forward::to_next_hop::<F>(ctx, ethernet, ip, hop, Target::of(slot)),
+    }
 }
 
 /// The checksum delta for a changed port.
@@ -203,16 +255,17 @@ pub(super) fn port_delta(old: [u8; 2], new: [u8; 2]) -> Sum {
     Sum::default().remove(u16::from_ne_bytes(old).into()).add(u16::from_ne_bytes(new).into())
 }
 
-/// Applies `change` to a quoted UDP checksum and returns the resulting ICMP checksum delta. The TCP checksum is
-/// beyond the eight quoted bytes, and receivers ignore it.
+/// Applies `change` to the checksum `field` of a quoted UDP header, unless that is 0 for none, and returns the
+/// resulting delta for the ICMP checksum. A TCP checksum is left alone: it is beyond the eight quoted bytes, and
+/// receivers ignore it.
 #[inline(always)]
-pub(super) fn update_quoted_checksum(protocol: u8, check: &mut [u8; 2], change: Sum) -> Sum {
-    let before = u16::from_ne_bytes(*check);
+pub(super) fn update_quoted_checksum(protocol: u8, field: &mut [u8; 2], change: Sum) -> Sum {
+    let before = u16::from_ne_bytes(*field);
     if protocol != protocol::UDP || before == 0 {
         return Sum::default();
     }
 
     let after = checksum::udp(change.update(before));
-    *check = after.to_ne_bytes();
+    *field = after.to_ne_bytes();
     Sum::default().remove(before.into()).add(after.into())
 }

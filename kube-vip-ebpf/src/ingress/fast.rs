@@ -18,8 +18,8 @@ use network_types::eth::EthHdr;
 use super::forward::Target;
 use super::transport::Transport;
 use super::{
-    Action, Chosen, TransportOffset, TunnelTarget, Verdict, agent, capture, deliver, forward,
-    loops, pick, trace, visit,
+    Action, Chosen, FIRST_POSITION, TransportOffset, TunnelTarget, Verdict, agent, capture,
+    deliver, forward, loops, pick, trace, visit,
 };
 use crate::family::{self, Family, Ports, Record, V4, V6, protocol};
 use crate::frame::{self, Both, Cursor, is_same_mac};
@@ -60,10 +60,13 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
 
     // A bitmap of hashed addresses and ports rules out most unrelated packets.
     let filter = expected!(FILTER.get(TRANSPORT));
-    let bit = F::bit(F::destination(ip));
-    if !bit.is_set(filter) && !bit.with_port(ports::<F>(ip, transport).destination).is_set(filter) {
+    let address_bit = F::bit(F::destination(ip));
+    if !address_bit.is_set(filter)
+        && !address_bit.with_port(ports::<F>(ip, transport).destination).is_set(filter)
+    {
         return Some(Verdict::done(Action::Next));
     }
+    // Only the general path captures and traces packets.
     if capture::is_on() || trace::is_on() {
         return decline();
     }
@@ -83,20 +86,21 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
     // Peers mark the packets that they forward with a reserved TTL. Of all TTLs in or near that range, only a peer's
     // first forwarding is handled here.
     let slot = if loops::is_near_mark(F::ttl(ip)) {
-        if !is_marked::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
+        if !is_first_forwarding::<F>(ip) || !agent::is_from_peer::<F>(ethernet, ip) {
             return decline();
         }
         // The peer has selected this host, so an established flow needs no slot.
         Slot::NONE
     } else {
-        // The general path checks whether the agent is gone, and another program's route has brought a new flow.
+        // If the agent may be gone, the general path checks each new flow, which may show that another program has
+        // taken over the VIP's route.
         if (is_udp::<F>(ip) || transport[FLAGS] & SYN != 0)
             && abandoned::watches_routes(!is_udp::<F>(ip))
         {
             return decline();
         }
 
-        let slot = pick::inlined(frontend, hash::<F>(frontend, ip, transport))?;
+        let slot = pick::slot_inlined(frontend, hash::<F>(frontend, ip, transport))?;
         // Peers have higher indices than this host, and an empty slot has 0.
         if slot.node() > THIS_NODE {
             return forward::<F>(ctx, ethernet, ip, frontend, slot);
@@ -104,15 +108,15 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
         slot
     };
 
+    // Look for an established flow: first in the cache, which has only open TCP connections, and then in the table.
     let flow = F::tuple(F::source(ip), F::destination(ip), ports::<F>(ip, transport));
-    // Look for an established flow: first in the cache, then in the table.
     if transport[FLAGS] & (SYN | FIN | RST) == 0
         && let Some(endpoint) = flow_cache::connection::<F>(&flow)
     {
         let backend = rewrite::<F>(ctx, ip, transport, protocol::TCP, &endpoint);
-        return Some(delivered::<F>(ctx, ip, frontend, backend));
+        return Some(count_and_pass::<F>(ctx, ip, frontend, backend));
     }
-    if !opens::<F>(ip, transport)
+    if !is_syn::<F>(ip, transport)
         && let Some(endpoint) = maps::inlined(F::flows(), &flow)
     {
         return deliver::<F>(ctx, ip, transport, frontend, &flow, endpoint);
@@ -120,36 +124,55 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
 
     cold_path();
     count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
-    // No established flow matches. The next stage needs the slot, which a peer's packet has skipped above.
-    let chosen = if is_marked::<F>(ip) {
+    Some(verdict_without_flow::<F>(ip, transport, frontend, &flow, slot))
+}
+
+/// Returns the verdict for a fast-path packet that this host must handle, but that matches no established flow. A SYN
+/// goes on to create its flow, and any other packet to the stages that search the other tables.
+///
+/// `slot` is the Maglev slot of a client's packet. That of a peer's packet has not been looked up yet.
+#[inline(always)]
+fn verdict_without_flow<F: Family>(
+    ip: &F::Header,
+    transport: &plain::Transport,
+    frontend: &Frontend,
+    flow: &F::Tuple,
+    slot: Slot,
+) -> Verdict {
+    let chosen = if is_first_forwarding::<F>(ip) {
         Chosen::new(
             frontend.flags,
             pick::slot(*frontend, hash::<F>(frontend, ip, transport)),
-            Some(0),
+            Some(FIRST_POSITION),
         )
     } else {
         Chosen::new(frontend.flags, slot, None)
     };
 
-    if !opens::<F>(ip, transport) {
-        // These stages look for a flow that is not established here.
-        return Some(if is_udp::<F>(ip) {
+    if !is_syn::<F>(ip, transport) {
+        return if is_udp::<F>(ip) {
             Verdict::resume(chosen)
         } else {
-            Verdict::stray(chosen)
-        });
+            Verdict::no_flow_record(chosen)
+        };
     }
 
-    // A local backend without source ranges, rate limit or missing routes needs no further checks.
+    // A local backend without source ranges, rate limit (`interval`) or missing routes needs no admission stage.
     let is_admitted = chosen.slot.node() == THIS_NODE
-        && !chosen.restricted
+        && !chosen.has_source_ranges
         && frontend.interval == 0
         && !maps::lacks_routes();
-    let verdict = if is_admitted { Verdict::begin(chosen, 0) } else { Verdict::open(chosen) };
+    let verdict = if is_admitted {
+        Verdict::create_flow(chosen, Verdict::KEEP_PORT)
+    } else {
+        Verdict::open(chosen)
+    };
+
+    // The slot has moved, so the record of an earlier, closed connection may name another backend.
     if chosen.slot.has_history() {
-        record::remove_if_closed::<F>(&flow);
+        record::remove_if_closed::<F>(flow);
     }
-    Some(verdict)
+    verdict
 }
 
 /// Sends a packet for a frontend with session affinity straight to the stage that selects its backend,
@@ -157,7 +180,10 @@ fn balance<F: Family>(ctx: impl Hook, headers: &mut Headers<F>) -> Option<Verdic
 /// peer's mark, or the agent's routes must be watched.
 #[inline(always)]
 fn with_affinity<F: Family>(ip: &F::Header, transport: &plain::Transport) -> Option<Verdict> {
-    if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(true) {
+    /// Any packet is treated like a SYN, for which the routes are watched most strictly.
+    const IS_SYN: bool = true;
+
+    if loops::is_near_mark(F::ttl(ip)) || abandoned::watches_routes(IS_SYN) {
         return None;
     }
     Some(Verdict::located(TransportOffset::plain(ports::<F>(ip, transport).protocol)))
@@ -169,14 +195,14 @@ fn hash<F: Family>(frontend: &Frontend, ip: &F::Header, transport: &plain::Trans
 }
 
 #[inline(always)]
-fn opens<F: Family>(ip: &F::Header, transport: &plain::Transport) -> bool {
+fn is_syn<F: Family>(ip: &F::Header, transport: &plain::Transport) -> bool {
     transport[FLAGS] & (SYN | ACK | RST) == SYN && !is_udp::<F>(ip)
 }
 
-/// Whether the TTL is the mark of a first forwarding.
+/// Whether the TTL is the one with which a peer marks a packet that it forwards for the first time.
 #[inline(always)]
-fn is_marked<F: Family>(ip: &F::Header) -> bool {
-    F::ttl(ip) == mark::ttl(0)
+fn is_first_forwarding<F: Family>(ip: &F::Header) -> bool {
+    F::ttl(ip) == mark::ttl(FIRST_POSITION)
 }
 
 /// Forwards a client's packet on the fast path to the peer that `slot` names. On the same link, this rewrites the MAC
@@ -197,7 +223,7 @@ fn forward<F: Family>(
             return decline();
         }
     }
-    // A low TTL needs a special mark, so that delivery does not raise it.
+    // Delivery must not raise a low TTL, so the general path gives such a packet a special mark.
     if F::ttl(ip) <= DELIVERED_TTL {
         return decline();
     }
@@ -217,16 +243,20 @@ fn forward<F: Family>(
         count::frontend(ctx, frontend.id, length(ctx, F::length(ip)));
         return match hop.way {
             NAT => Some(Verdict::nat(Chosen::new(frontend.flags, slot, None))),
-            _ => Some(Verdict::tunnel(TunnelTarget { target: Target::of(slot), position: 0 })),
+            _ => Some(Verdict::tunnel(TunnelTarget {
+                target: Target::of(slot),
+                position: FIRST_POSITION,
+            })),
         };
     }
+
     // The frame would go back to its sender.
     if is_same_mac(&ethernet.src_addr, &hop.mac.octets) {
         return decline();
     }
 
     frame::set_addresses(ethernet, frame::addresses_of(hop));
-    F::set_ttl(ctx, ip, mark::ttl(0));
+    F::set_ttl(ctx, ip, mark::ttl(FIRST_POSITION));
 
     let bytes = length(ctx, F::length(ip));
     count::frontend(ctx, frontend.id, bytes);
@@ -234,8 +264,9 @@ fn forward<F: Family>(
     Some(Verdict::done(Action::Transmit))
 }
 
-/// Delivers a packet of the established flow whose record is `endpoint`, and tracks how a TCP connection closes. `None`
-/// leaves it to the general path.
+/// Delivers a packet of the established flow whose record is `endpoint`, and tracks how a TCP connection closes. The
+/// flow cache keeps a copy of the record while that connection is open. Returns `None` (`decline`) to leave the packet
+/// to the general path.
 #[inline(always)]
 fn deliver<F: Family>(
     ctx: impl Hook,
@@ -246,12 +277,14 @@ fn deliver<F: Family>(
     endpoint: &mut F::Endpoint,
 ) -> Option<Verdict> {
     let backend = if is_udp::<F>(ip) {
-        // The general path refreshes the timestamp, once a second.
+        // The general path handles a backend that is out of service, and refreshes the record's timestamp once a
+        // second.
         if maps::clock() != endpoint.seen() || !deliver::is_in_service::<F>(endpoint) {
             return decline();
         }
         rewrite::<F>(ctx, ip, transport, protocol::UDP, endpoint)
     } else {
+        // A closing segment, or a record with a closing or idle state, needs an update.
         if transport[FLAGS] & (FIN | RST) != 0 || endpoint.marks() & STATE != 0 {
             cold_path();
             track_close(endpoint, transport[FLAGS])?;
@@ -261,12 +294,12 @@ fn deliver<F: Family>(
         }
         rewrite::<F>(ctx, ip, transport, protocol::TCP, endpoint)
     };
-    Some(delivered::<F>(ctx, ip, frontend, backend))
+    Some(count_and_pass::<F>(ctx, ip, frontend, backend))
 }
 
 /// Counts a packet that was rewritten for a local backend, and passes it to the kernel.
 #[inline(always)]
-fn delivered<F: Family>(
+fn count_and_pass<F: Family>(
     ctx: impl Hook,
     ip: &F::Header,
     frontend: &Frontend,
@@ -312,5 +345,5 @@ fn rewrite<F: Family>(
 
     let ports = Ports { protocol, ..ports::<F>(ip, transport) };
     let transport = Transport::plain(ctx, pseudo_header, ports, transport);
-    deliver::rewrite::<F>(ctx, ip, transport, endpoint, is_marked::<F>(ip))
+    deliver::rewrite::<F>(ctx, ip, transport, endpoint, is_first_forwarding::<F>(ip))
 }

@@ -7,7 +7,7 @@ use kube_vip_common::stats::Reason;
 use kube_vip_common::table::Slot;
 use network_types::eth::EthHdr;
 
-use super::{Action, Chosen, Verdict, flooded, is_for_other_host};
+use super::{Action, Chosen, Verdict, drop_flooded, is_for_other_host};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::packet::length;
@@ -67,8 +67,8 @@ impl TunnelTarget {
     }
 }
 
-/// Forwards the packet to the peer that has its chosen backend. If the backend's replies would bypass our eBPF programs
-/// there, the verdict names the NAT stage instead.
+/// Forwards the packet to the peer that has its chosen backend, or drops it if that peer is unreachable or has routed
+/// it back. If the backend's replies would bypass our eBPF programs there, the verdict names the NAT stage instead.
 ///
 /// `may_be_translated` says that an older NAT flow may exist, which is checked first if the slot was on this host
 /// before.
@@ -82,16 +82,16 @@ pub(super) fn handle<F: Family>(
 ) -> Verdict {
     let node = maps::node(chosen.slot);
     let Some(node) = node.filter(|node| F::hop(node).ifindex != 0) else {
-        return dropped(ctx, Reason::NoNextHop, ethernet.src_addr);
+        return drop_and_log(ctx, Reason::NoNextHop, ethernet.src_addr);
     };
 
     let hop = F::hop(node);
-    // A client with the node's source MAC runs on that node, whatever its IP address.
+    // A frame from the node's MAC address normally comes from a client on that node, whatever its IP address.
     let is_from_node = hop.way == LINK && hop.mac.octets == ethernet.src_addr;
-    // The node does not know the VIP yet and routed the packet back. Drop it rather than mistake it for a client on
-    // that node; the client retries.
+    // This TTL shows instead that the node does not know the VIP yet, and has routed our own packet back. The packet is
+    // dropped, and the client retries.
     if is_from_node && F::ttl(ip) == mark::RETURNED_TTL {
-        return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
+        return drop_and_log(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
     // NAT is needed if the node has no agent, if the client runs on that node, or if the client came through a
@@ -102,7 +102,7 @@ pub(super) fn handle<F: Family>(
     if may_be_translated && chosen.slot.was_here() {
         return Verdict::maybe_nat(chosen);
     }
-    to::<F>(ctx, ethernet, ip, hop, Target::of(chosen.slot))
+    to_next_hop::<F>(ctx, ethernet, ip, hop, Target::of(chosen.slot))
 }
 
 /// Whether the client runs on `node`, so that a backend's reply there would bypass the egress program.
@@ -111,6 +111,7 @@ pub(super) fn is_client_of<F: Family>(ip: &F::Header, node: &Node) -> bool {
     is_address_of::<F>(F::source(ip), node)
 }
 
+/// Whether `client` is the node's own address, or that of one of its Pods.
 #[inline(always)]
 pub(super) fn is_address_of<F: Family>(client: F::Bytes, node: &Node) -> bool {
     client == F::of_node(node) || F::is_pod_of(node, client)
@@ -119,7 +120,7 @@ pub(super) fn is_address_of<F: Family>(client: F::Bytes, node: &Node) -> bool {
 /// Forwards the packet to a peer through the next hop `hop`: directly on the same link, or by a verdict for the tunnel
 /// stage. Drops it if it is for another host, has no TTL left, or would return to its sender.
 #[inline(always)]
-pub(super) fn to<F: Family>(
+pub(super) fn to_next_hop<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -127,34 +128,34 @@ pub(super) fn to<F: Family>(
     target: Target,
 ) -> Verdict {
     let is_same_interface = hop.ifindex == ctx.ifindex();
-    // A frame flooded by the switch is forwarded by the host that it is addressed to.
+    // A switch may flood a frame to all hosts. Only the host that it is addressed to forwards it.
     let is_flooded = if is_same_interface {
         ethernet.dst_addr != hop.source_mac.octets && !ctx.is_for_host()
     } else {
         is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
-        return Verdict::done(flooded());
+        return Verdict::done(drop_flooded());
     }
 
     if mark::is_spent(F::ttl(ip)) {
-        return dropped(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
+        return drop_and_log(ctx, Reason::NatTtlExceeded, ethernet.src_addr);
     }
     if hop.way != LINK {
         return Verdict::tunnel(TunnelTarget { target, position: mark::entry(F::ttl(ip)) });
     }
     if hop.mac.octets == ethernet.src_addr {
-        return dropped(ctx, Reason::BackToSender, ethernet.src_addr);
+        return drop_and_log(ctx, Reason::BackToSender, ethernet.src_addr);
     }
 
     count::sent(ctx, target.backend(), length(ctx, F::length(ip)));
-    towards::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
+    over_link::<F>(ctx, ethernet, ip, hop, mark::entry(F::ttl(ip)))
 }
 
 /// Sends the packet to a peer on the same link: rewrites the MAC addresses for `hop`, and sets the reserved TTL that
 /// marks it as forwarded. `position` is the attempt number in that mark.
 #[inline(always)]
-pub(super) fn towards<F: Family>(
+pub(super) fn over_link<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -164,12 +165,12 @@ pub(super) fn towards<F: Family>(
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
     F::set_ttl(ctx, ip, mark::ttl(position));
-    out(ctx, hop)
+    transmit(ctx, hop)
 }
 
 /// The verdict that transmits on the next hop's interface.
 #[inline(always)]
-pub(super) fn out(ctx: impl Hook, hop: &Hop) -> Verdict {
+pub(super) fn transmit(ctx: impl Hook, hop: &Hop) -> Verdict {
     if hop.ifindex == ctx.ifindex() {
         return Verdict::done(Action::Transmit);
     }
@@ -178,7 +179,7 @@ pub(super) fn out(ctx: impl Hook, hop: &Hop) -> Verdict {
 
 /// Counts and logs the drop of a frame from the source address `mac`, and returns the verdict for it.
 #[inline(always)]
-pub(super) fn dropped(ctx: impl Hook, reason: Reason, mac: [u8; 6]) -> Verdict {
+pub(super) fn drop_and_log(ctx: impl Hook, reason: Reason, mac: [u8; 6]) -> Verdict {
     count::reason(reason);
     log::rare(ctx, reason, mac);
     Verdict::done(Action::Drop)

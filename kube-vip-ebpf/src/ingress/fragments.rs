@@ -6,12 +6,14 @@
 use kube_vip_common::fragment::{ARRIVED, Fate, FragmentKey};
 use kube_vip_common::growth::Group;
 use kube_vip_common::stats::Reason;
-use kube_vip_common::vip::{PROXIED, VIRTUAL};
+use kube_vip_common::vip::{PROXIED, VIRTUAL, Vip};
 use kube_vip_common::{mark, node};
 use network_types::eth::EthHdr;
 
 use super::verdict::{KIND, TUNNEL};
-use super::{Action, TunnelTarget, Verdict, is_for_other_host, unrouted, visit};
+use super::{
+    Action, FIRST_POSITION, OVERWRITE, TunnelTarget, Verdict, is_for_other_host, unrouted, visit,
+};
 use crate::budget;
 use crate::count;
 use crate::family::{Family, Payload};
@@ -25,7 +27,7 @@ stage!(follow[follow4, follow6, tc_follow4, tc_follow6] = raw(later_fragment));
 
 /// Saves the fragment key before the first fragment is rewritten.
 #[inline(always)]
-pub(super) fn begin<F: Family>(ip: &F::Header, id: u32) {
+pub(super) fn save_key<F: Family>(ip: &F::Header, id: u32) {
     maps::keep_fragment(F::fragment_key(F::source(ip), F::destination(ip), id, ARRIVED));
 }
 
@@ -33,7 +35,7 @@ pub(super) fn begin<F: Family>(ip: &F::Header, id: u32) {
 /// same. Returns the packed `verdict` unchanged.
 #[inline(always)]
 fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
-    if record_fate::<F>(packet, verdict).is_none()
+    if record_first_fragment::<F>(packet, verdict).is_none()
         && let Some(key) = maps::kept_fragment()
     {
         // Remove any stale entry, so that later fragments do not follow an earlier packet with the same id.
@@ -48,19 +50,21 @@ fn first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -
 /// Stores a first fragment's packed `verdict` and its rewritten addresses and TTL, for the packet's later fragments.
 /// Returns `None` if nothing was stored.
 #[inline(always)]
-fn record_fate<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Option<()> {
+fn record_first_fragment<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    verdict: u64,
+) -> Option<()> {
     // The key was saved before the fragment was rewritten.
     let key = maps::kept_fragment()?;
     let mut cursor = Cursor::new(packet);
-    // These twelve bytes are the destination and source MAC addresses.
-    let link = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
-    // Skip the EtherType.
-    cursor.take::<[u8; 2]>()?;
+    let mac_addresses = cursor.take::<[Word; 3]>()?.map(u32::from_ne_bytes);
+    let _ether_type = cursor.take::<[u8; 2]>()?;
     let ip = cursor.take::<F::Header>()?;
 
     // Record nothing for dropped, unrelated or rejected packets: later fragments must not trigger more errors.
-    let unrecorded = [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
-    if unrecorded.contains(&verdict) || Verdict::is_refusal(verdict) {
+    let unrecorded_verdicts =
+        [Action::Drop, Action::Next].map(|action| Verdict::done(action).pack());
+    if unrecorded_verdicts.contains(&verdict) || Verdict::is_refusal(verdict) {
         return None;
     }
 
@@ -76,22 +80,25 @@ fn record_fate<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> O
         verdict,
         source: F::address(F::source(ip)),
         destination: F::address(F::destination(ip)),
-        link,
+        link: mac_addresses,
         ttl: F::ttl(ip).into(),
     };
-    FRAGS_REF.insert(key, fate, 0).ok()
+    FRAGS_REF.insert(key, fate, OVERWRITE).ok()
 }
 
 /// Applies the first fragment's rewrite and verdict to a later fragment.
 #[inline(always)]
 fn later_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    apply_fate::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
+    follow_first_fragment::<F>(packet).unwrap_or(Verdict::done(Action::Drop).pack())
 }
 
-/// Rewrites a non-first fragment as its packet's first fragment was rewritten, and returns the same packed verdict.
-/// `None` drops it.
+/// Rewrites a non-first fragment as its packet's first fragment was rewritten, and returns the same packed verdict. A
+/// fragment that does not concern this host is passed on unchanged.
+///
+/// Returns `None` to drop the fragment: if it is for a VIP and its first fragment is unknown, or if it could enter a
+/// loop.
 #[inline(always)]
-fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
+fn follow_first_fragment<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     const PASS: u64 = Verdict::done(Action::Pass).pack();
     const NOT_OURS: u64 = Verdict::done(Action::Next).pack();
 
@@ -121,21 +128,17 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
         return None;
     };
 
-    // A fragment may go from one tunnel into another only if that cannot form a loop.
-    if fate.verdict & KIND == TUNNEL && node::is_tunnelled(&ethernet.src_addr) {
-        let next_ttl = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
-        if mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == BACKWARD {
-            count::reason(Reason::BackToSender);
-            return None;
-        }
+    if could_loop_between_tunnels::<F>(ethernet, ip, &fate, vip) {
+        count::reason(Reason::BackToSender);
+        return None;
     }
 
-    // The first fragment was sent on, so use the same MAC addresses.
+    // If the first fragment was forwarded, this one gets the same MAC addresses.
     if fate.verdict != PASS {
         // `link` holds the destination and the source MAC address in three words.
         let [[a, b, c, d], [e, f, g, h], [i, j, k, l]] = fate.link.map(u32::to_ne_bytes);
         let next_mac = [a, b, c, d, e, f];
-        // Sending the fragment back to its sender must not form a loop either.
+        // The fragment may go back to its sender only if that certainly forms no loop.
         if next_mac == ethernet.src_addr
             && mark_progress(F::ttl(ip).into(), fate.ttl, vip.owner) != FORWARD
         {
@@ -146,6 +149,31 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
         ethernet.src_addr = [g, h, i, j, k, l];
     }
 
+    rewrite_ip_header::<F>(ctx, ip, &fate);
+    count::reason(Reason::FragmentFollowed);
+    Some(fate.verdict)
+}
+
+/// Whether a fragment has come out of a peer's tunnel, and could bounce between two hosts forever if it followed the
+/// first fragment of its packet into another tunnel.
+#[inline(always)]
+fn could_loop_between_tunnels<F: Family>(
+    ethernet: &EthHdr,
+    ip: &F::Header,
+    fate: &Fate,
+    vip: &Vip,
+) -> bool {
+    if fate.verdict & KIND != TUNNEL || !node::is_tunnelled(&ethernet.src_addr) {
+        return false;
+    }
+
+    let next_ttl = mark::ttl(TunnelTarget::unpack(fate.verdict).position);
+    mark_progress(F::ttl(ip).into(), next_ttl.into(), vip.owner) == BACKWARD
+}
+
+/// Gives a fragment the addresses and the TTL that the first fragment of its packet had after rewriting.
+#[inline(always)]
+fn rewrite_ip_header<F: Family>(ctx: impl Hook, ip: &mut F::Header, fate: &Fate) {
     let source = F::bytes(&fate.source);
     let destination = F::bytes(&fate.destination);
     if source != F::source(ip) {
@@ -154,13 +182,11 @@ fn apply_fate<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<u64> {
     if destination != F::destination(ip) {
         F::set_destination(ctx, ip, destination);
     }
+
     let ttl = fate.ttl as u8;
     if ttl != F::ttl(ip) {
         F::set_ttl(ctx, ip, ttl);
     }
-
-    count::reason(Reason::FragmentFollowed);
-    Some(fate.verdict)
 }
 
 /// Two hosts could bounce the fragment forever.
@@ -181,12 +207,13 @@ extern "C" fn mark_progress(arrived: u32, next: u32, owner: u32) -> u32 {
     let Some(arrived) = mark::position(arrived as u8) else { return UNCERTAIN };
     let Some(next) = mark::position(next as u8) else { return UNCERTAIN };
 
-    // A host without a route to the client returns its packets to the owner.
-    let returns_to_owner = (arrived, next) == (0, unrouted::RETURNED)
+    // Two kinds of packets go back on purpose. First, a host without a route to the client returns them to the VIP's
+    // owner.
+    let returns_to_owner = (arrived, next) == (FIRST_POSITION, unrouted::RETURNED)
         && owner != node::THIS_NODE.into()
         && maps::lacks_routes();
-    // A UDP datagram that has looked for its session on this host also goes back on purpose. An advance by only one is
-    // uncertain, because a peer's kernel lowers the TTL by one when it routes a packet back.
+    // Second, a datagram returns after it has looked for its UDP session here. Otherwise the count must advance by two
+    // to be certain, because a peer's kernel lowers the TTL by one when it routes a packet back.
     if returns_to_owner || visit::is_return(arrived, next) || next > arrived + 1 {
         FORWARD
     } else if next > arrived && !visit::is_visit(next) {

@@ -19,7 +19,8 @@ stage!(run[guarded4, guarded6, tc_guarded4, tc_guarded6] = raw(stage));
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     let (reason, action) = match opens_flow::<F>(packet) {
         Some(false) => (Reason::PassedUp, Action::Pass),
-        _ => (Reason::NotServed, Action::Drop),
+        // A packet without a readable transport header is dropped too.
+        Some(true) | None => (Reason::NotServed, Action::Drop),
     };
 
     count::reason(reason);
@@ -35,13 +36,13 @@ fn opens_flow<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<bool> {
     let ip = cursor.take::<F::Header>()?;
 
     match F::payload(ctx, ip, &mut cursor).protocol()? {
-        protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens),
+        protocol::TCP => Some(transport::parse(&mut cursor, protocol::TCP)?.opens_connection),
         // A datagram is a reply only if a connected socket matches it.
         protocol::UDP => {
             let ports = transport::parse(&mut cursor, protocol::UDP)?.ports;
             Some(!F::has_connected_socket(ctx, ip, ports))
         }
-        // SCTP without a frontend is left to the kernel, and ICMP has no ports.
+        // SCTP and ICMP are left to the kernel. A packet of any other protocol counts as a new flow.
         protocol => Some(protocol != protocol::SCTP && protocol != F::ICMP),
     }
 }

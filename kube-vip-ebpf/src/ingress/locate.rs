@@ -2,6 +2,7 @@
 
 use network_types::eth::EthHdr;
 
+use super::NO_ARGUMENT;
 use super::transport::{self, Headers};
 use crate::family::{Family, protocol};
 use crate::frame::Cursor;
@@ -22,7 +23,8 @@ pub struct TransportOffset {
 /// Exclusive upper bound of the offsets that [`Family::payload`] can reach.
 const OFFSET_LIMIT: u64 = 1 << 14;
 
-const PROTOCOL: u32 = 32;
+/// Bit offset of the protocol in a packed [`TransportOffset`].
+const PROTOCOL_SHIFT: u32 = 32;
 
 impl TransportOffset {
     /// The location of the header at the cursor.
@@ -41,12 +43,12 @@ impl TransportOffset {
     /// Packs the location into a non-zero word.
     #[inline(always)]
     pub const fn to_bits(self) -> u64 {
-        (self.protocol as u64) << PROTOCOL | self.offset
+        (self.protocol as u64) << PROTOCOL_SHIFT | self.offset
     }
 
     #[inline(always)]
     pub const fn from_bits(word: u64) -> Self {
-        Self { protocol: (word >> PROTOCOL) as u8, offset: word & (OFFSET_LIMIT - 1) }
+        Self { protocol: (word >> PROTOCOL_SHIFT) as u8, offset: word & (OFFSET_LIMIT - 1) }
     }
 
     #[inline(always)]
@@ -109,14 +111,14 @@ fn find<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<TransportOffset
 pub(super) fn headers<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
 ) -> Option<Headers<'a, F>> {
-    let packed_offset = run::<F>(packet, 0);
-    located::<F>(packet, packed_offset)
+    let packed_offset = run::<F>(packet, NO_ARGUMENT);
+    headers_at::<F>(packet, packed_offset)
 }
 
 /// Parses the headers of a TCP or UDP packet. `packed_offset` is the location of its transport header as [`run`]
 /// returns it, or 0 if there is none.
 #[inline(always)]
-pub(super) fn located<'a, F: Family>(
+pub(super) fn headers_at<'a, F: Family>(
     packet: &'a mut Packet<'_, impl Hook>,
     packed_offset: u64,
 ) -> Option<Headers<'a, F>> {

@@ -3,7 +3,7 @@
 
 use kube_vip_common::stats::Reason;
 
-use super::verdict::{KIND, NAT, NAT_OPEN, STRAY};
+use super::verdict::{KIND, NAT, NAT_OPEN, NO_FLOW_RECORD};
 use super::{Arrival, Chosen, Refusal, TransportOffset, Verdict, balance};
 use crate::family::Family;
 use crate::hook::Hook;
@@ -49,7 +49,7 @@ fn without_nat(verdict: u64) -> u64 {
             let refusal = Refusal::Unreachable(Reason::NoBackendUnreachable);
             Chosen::unpack(verdict).refuse(refusal).pack()
         }
-        STRAY => Verdict::unestablished(Chosen::unpack(verdict)).pack(),
+        NO_FLOW_RECORD => Verdict::unestablished(Chosen::unpack(verdict)).pack(),
         _ => verdict,
     }
 }

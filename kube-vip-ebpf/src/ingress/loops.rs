@@ -41,7 +41,7 @@ pub struct Repeats {
     arrivals: u32,
 }
 
-/// Whether the TTL is a mark, or was one before some routers.
+/// Whether the TTL is in the range with which peers mark forwarded packets, or was before it passed some routers.
 #[inline(always)]
 pub(super) fn is_near_mark(ttl: u8) -> bool {
     (mark::ttl(0) - MAX_ROUTERS..=mark::ttl(mark::POSITIONS - 1)).contains(&ttl)
@@ -65,7 +65,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
         return verdict;
     }
 
-    if count_arrival(hash_payload(&mut cursor)) == 0 {
+    let is_looping = count_arrival(hash_payload(&mut cursor)) != 0;
+    if !is_looping {
         return verdict;
     }
     count::reason(Reason::BackToSender);
@@ -86,7 +87,8 @@ fn hash_payload(cursor: &mut Cursor<'_>) -> u64 {
     hash
 }
 
-/// Counts an arrival of the packet with this `hash`. Returns 1 if it has arrived too often in the current period.
+/// Counts an arrival of the packet with this `hash`. Returns 1 and restarts the count if it has arrived too often in
+/// the current period, and otherwise 0.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn count_arrival(hash: u64) -> u32 {
@@ -97,6 +99,7 @@ extern "C" fn count_arrival(hash: u64) -> u32 {
 
     let fingerprint = hash as u32;
     let period = (helpers::boot_time() >> PERIOD_BITS) as u32;
+    // The first packet of a period takes the entry, and so does the first one after a drop.
     if entry.period != period || entry.arrivals == 0 {
         *entry = Repeats { fingerprint, period, arrivals: 0 };
     }

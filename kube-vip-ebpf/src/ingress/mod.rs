@@ -115,6 +115,18 @@ pub use self::refuse::Refusal;
 pub(crate) use self::verdict::FIRST_FRAGMENT;
 pub use self::verdict::{Action, Verdict};
 
+/// The position in the TTL mark of a packet that is forwarded to a peer for the first time.
+const FIRST_POSITION: u8 = 0;
+
+/// The argument for a stage that needs none.
+const NO_ARGUMENT: u64 = 0;
+
+/// `BPF_ANY`: an insert replaces the key's value if it has one.
+const OVERWRITE: u64 = 0;
+
+/// The value of `Vip::owner` while this host does not know the owner.
+const UNKNOWN_OWNER: u32 = 0;
+
 /// Entry point: processes one incoming frame. It tries the fast path, and continues on the general path unless that has
 /// reached a final verdict.
 #[inline(always)]
@@ -123,17 +135,19 @@ pub fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         Some(verdict) if Verdict::is_final(verdict) => return Action::from_number(verdict),
         Some(verdict) => verdict,
         None => {
-            // LLVM would reserve a register for this constant throughout the fast path.
+            // The fast path has declined the frame. Without `black_box`, LLVM would reserve a register for this
+            // constant throughout the fast path.
             core::hint::black_box(Verdict::CLASSIFY.pack())
         }
     };
-    general(packet, verdict)
+    general_path(packet, verdict)
 }
 
-/// The general path: removes VLAN tags, runs the stages for the frame's protocol, and restores the tags. The packed
-/// `verdict` names the first stage for an IP packet.
+/// Handles a frame that the fast path has not finished: removes its VLAN tags, runs the stages for its protocol,
+/// reports the result to tracing and `kube-vip capture`, and restores the tags. For an IP packet, the packed `verdict`
+/// names the first stage.
 #[inline(always)]
-fn general(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
+fn general_path(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     capture::arrival(packet);
     let mut cursor = Cursor::new(packet);
     let Some(mut ethernet) = cursor.take::<EthHdr>() else {
@@ -143,9 +157,11 @@ fn general(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     let mut tags = 0;
     if ethertype::is_tag(ethernet.ether_type) {
         tags = vlan::pop(packet);
+        // The tags stay on a frame that does not concern us, and on every frame at TC.
         if tags == 0 {
             return Action::Next;
         }
+
         // Popping the tags invalidated the packet pointers.
         cursor = Cursor::new(packet);
         let Some(untagged) = cursor.take::<EthHdr>() else {
@@ -157,7 +173,7 @@ fn general(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     let action = match ethernet.ether_type {
         ethertype::IPV4 => finish::<V4>(packet, verdict),
         ethertype::IPV6 if !family::has_v6() => Action::Next,
-        // Solicitations go to a multicast address, which the filter would not match.
+        // Neighbour solicitations go to a multicast address, which the filter of our addresses would not match.
         ethertype::IPV6 if nd::is_solicitation_or_advertisement(&cursor) => {
             Action::from_number(nd::run(packet))
         }
@@ -174,7 +190,7 @@ fn general(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> Action {
     action
 }
 
-/// Errors may be sent only in response to unicast frames (RFC 1122 §3.2.2).
+/// Whether the frame has a unicast destination. Only such frames may be answered with an error (RFC 1122 §3.2.2).
 #[inline(always)]
 fn is_unicast(ethernet: &EthHdr) -> bool {
     ethernet.dst_addr[0] & 1 == 0
@@ -193,7 +209,7 @@ fn is_for_other_host(ctx: impl Hook, ethernet: &EthHdr) -> bool {
 /// Drops another host's frame for a balanced port. The kernel would ignore it, but a later TC load balancer might
 /// send it to a backend of its own, which would reset the connection.
 #[inline(always)]
-fn flooded() -> Action {
+fn drop_flooded() -> Action {
     count::reason(Reason::Flooded);
     Action::Drop
 }

@@ -12,7 +12,7 @@ use network_types::eth::EthHdr;
 
 use super::transport::Transport;
 use super::{
-    Action, Chosen, Refusal, Verdict, agent, deliver, flooded, is_for_other_host, is_unicast,
+    Action, Chosen, Refusal, Verdict, agent, deliver, drop_flooded, is_for_other_host, is_unicast,
     locate,
 };
 use crate::family::{Family, Link, NatEntry as _, NatState};
@@ -23,43 +23,50 @@ use crate::{count, event, handshake, maps, record};
 
 stage!(run[nat4, nat6, tc_nat4, tc_nat6] = raw(stage));
 
+/// The argument of `NatEntry::ports` where only the port numbers are used.
+const ANY_PROTOCOL: u8 = 0;
+
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let verdict = handle::<F>(packet, word);
     verdict.unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Translates a client's packet of an existing NAT flow. If there is none, the verdict opens one, or continues the
-/// search for the connection in other tables. `packed_verdict` has led here, and holds the chosen backend. Returns
-/// `None` if the headers cannot be parsed.
+/// Translates a client's packet of an existing NAT flow, or refuses it if the backend's replies can no longer reach the
+/// client. A stale flow is deleted. Without a flow, the verdict opens one, or continues the search for the connection
+/// in other tables.
+///
+/// `packed_verdict` has led here, and holds the chosen backend. Returns `None` if the headers cannot be parsed.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_verdict: u64) -> Option<Verdict> {
     let ctx = packet.context();
-    // Unpacked lazily to save stack.
+    // The chosen backend is unpacked anew at each use, to save stack.
     let chosen = || Chosen::unpack(core::hint::black_box(packed_verdict));
+
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
-    let is_mid_connection = transport.is_tcp() && !transport.opens;
+    let is_mid_connection = transport.is_tcp() && !transport.opens_connection;
 
     let mut former_port = 0;
     if let Some(entry) = F::translation(&flow) {
-        if is_over::<F>(entry, &transport) {
+        if is_stale::<F>(entry, &transport) {
             // The new connection tries the old one's NAT port first.
-            if transport.opens {
-                former_port = entry.ports(0).source;
+            if transport.opens_connection {
+                former_port = entry.ports(ANY_PROTOCOL).source;
             }
-            forget::<F>(&flow, entry);
+            remove_flow::<F>(&flow, entry);
         } else if is_mid_connection && is_cut_off_from_replies::<F>(ethernet, ip, chosen(), entry) {
             return Some(chosen().refuse(Refusal::Closed(Reason::NoFlowReset)));
         } else if let Some(verdict) =
-            known::<F>(ctx, ethernet, ip, transport, &flow, entry, Some(chosen()))
+            translate_existing::<F>(ctx, ethernet, ip, transport, &flow, entry, Some(chosen()))
         {
             return Some(verdict);
         }
     }
 
-    // Some packets only came here to check for an existing NAT flow.
-    let cannot_open = Verdict::is_stray(packed_verdict)
+    // Only a first packet whose backend needs NAT may open a flow. The others came here just to look for an existing
+    // one.
+    let cannot_open = Verdict::is_no_flow_record(packed_verdict)
         || Verdict::is_maybe_nat(packed_verdict)
         || is_mid_connection;
     Some(if cannot_open {
@@ -69,8 +76,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_verdict: u64) ->
     })
 }
 
-/// Whether the VIP has moved to a host that has sent the packet here in search of its connection, and the backend's
-/// replies cannot reach the client any more.
+/// Whether the replies of the NAT flow in `entry` can no longer reach the client, because the VIP has moved to another
+/// host. That is checked only for a packet that a peer has sent here in search of its connection (a second chance).
 #[inline(always)]
 fn is_cut_off_from_replies<F: Family>(
     ethernet: &EthHdr,
@@ -82,39 +89,40 @@ fn is_cut_off_from_replies<F: Family>(
         return false;
     }
 
-    // The kernel of the backend's host drops packets from the VIP, which is now a local address there.
+    // If the packet comes from the backend's next hop, the backend's host is the new owner. Its kernel drops our
+    // translated packets, whose source is the VIP, a local address there.
     let is_backend_on_new_owner = is_for(entry.link().addresses, addresses(ethernet));
     // Replies to the VIP arrive at its new owner, which can translate them only with a copy of the flow.
     let lacks_copy = entry.source() == F::destination(ip) && !maps::replicates();
-    (is_backend_on_new_owner || lacks_copy) && !agent::owned::<F>(F::destination(ip))
+    (is_backend_on_new_owner || lacks_copy) && !agent::receives_traffic_for::<F>(F::destination(ip))
 }
 
 /// Whether the NAT entry is stale, so that this packet starts a new flow: its connection has ended or timed out, or its
-/// backend is no longer in service.
+/// backend is no longer in service. For TCP, only a SYN finds it stale.
 #[inline(always)]
-pub(super) fn is_over<F: Family>(entry: &F::Nat, transport: &Transport<'_>) -> bool {
+pub(super) fn is_stale<F: Family>(entry: &F::Nat, transport: &Transport<'_>) -> bool {
     let NatState { state, seen } = entry.tracking();
     let is_tcp = transport.is_tcp();
-
-    // Only a SYN replaces a TCP entry. UDP is checked on every packet.
-    if is_tcp && !transport.opens {
+    if is_tcp && !transport.opens_connection {
         return false;
     }
 
     (is_tcp && nat::has_ended(state))
         || nat::is_idle(seen, maps::clock(), state, is_tcp)
-        || !deliver::is_backend::<F>(
+        || !deliver::is_healthy_backend::<F>(
             entry.backend(),
             entry.destination(),
-            entry.ports(0).destination,
+            entry.ports(ANY_PROTOCOL).destination,
         )
 }
 
 /// Translates and sends a packet of an existing NAT flow, whose `entry` has the key `flow`, and updates its connection
-/// state. `chosen` is the backend selection for a client's packet, and `None` for a reply. Returns `None` if the entry
-/// for the opposite direction is gone.
+/// state. A packet that must not be forwarded is dropped.
+///
+/// `chosen` is the backend selection for a client's packet, and `None` for a reply. Returns `None` if the entry for the
+/// opposite direction is gone.
 #[inline(always)]
-pub(super) fn known<F: Family>(
+pub(super) fn translate_existing<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -123,14 +131,14 @@ pub(super) fn known<F: Family>(
     entry: &F::Nat,
     chosen: Option<Chosen>,
 ) -> Option<Verdict> {
-    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &entry.link()) {
+    if let Some(verdict) = drop_if_unforwardable::<F>(ctx, ethernet, ip, &entry.link()) {
         return Some(verdict);
     }
 
-    let state = nat::next(entry.tracking().state, entry.is_reply(), transport.signs);
+    let state = nat::next(entry.tracking().state, entry.is_reply(), transport.tcp_flags);
     // The entries are renewed only if the state has changed, or the clock has advanced.
     if (NatState { state, seen: maps::clock() }) != entry.tracking() {
-        let packed_chosen = chosen.map_or(NOT_BALANCED, Chosen::pack);
+        let packed_chosen = chosen.map_or(FOR_REPLY, Chosen::pack);
         if chosen.is_some() {
             check_client_hop::<F>(ctx, ethernet, flow, packed_chosen);
         }
@@ -139,15 +147,16 @@ pub(super) fn known<F: Family>(
         }
     }
 
-    Some(send::<F>(ctx, ethernet, ip, transport, entry))
+    Some(translate_and_send::<F>(ctx, ethernet, ip, transport, entry))
 }
 
 /// Sentinel passed instead of a packed [`Chosen`] for replies.
-const NOT_BALANCED: u64 = u64::MAX;
+const FOR_REPLY: u64 = u64::MAX;
 
-/// Refreshes both entries of a flow, once a second and on state changes. If the opposite entry is gone, deletes the
-/// flow and returns false. `packed_chosen` is a client packet's [`Chosen`], or [`NOT_BALANCED`] for a reply. Not
-/// inlined, to save the caller's stack.
+/// Stores the connection `state` and the current time in both entries of a NAT flow; a client's packet also refreshes
+/// their next hops. If the opposite entry is gone, deletes the flow and returns false.
+///
+/// `packed_chosen` is a client packet's [`Chosen`], or [`FOR_REPLY`]. Not inlined, to save the caller's stack.
 #[inline(never)]
 fn renew<F: Family>(
     ctx: impl Hook,
@@ -165,15 +174,12 @@ fn renew<F: Family>(
 
     let tracking = NatState { state: state as u16, seen: maps::clock() };
     let has_new_state = tracking.state != entry.tracking().state;
-    if entry.tracking().state & nat::ESTABLISHED == 0 {
-        let events = handshake::of_nat(entry.tracking().state, tracking.state, entry.is_reply());
-        handshake::count(entry.backend(), events);
-    }
+    count_handshake::<F>(entry, tracking.state);
 
-    // A client's packet also refreshes the next hops. `UNKNOWN` leaves an entry's next hop as it is.
+    // `Link::UNKNOWN` leaves an entry's next hop as it is.
     let mut to_backend = Link::UNKNOWN;
     let mut to_client = Link::UNKNOWN;
-    if packed_chosen != NOT_BALANCED {
+    if packed_chosen != FOR_REPLY {
         let chosen = Chosen::unpack(packed_chosen);
         to_backend = link_to_backend::<F>(chosen, entry);
         to_client = client_link(ctx, ethernet, chosen);
@@ -183,10 +189,10 @@ fn renew<F: Family>(
         }
     }
 
-    // Only a client's packet checks the next hops, and only if its entry's timestamp is old. So a reply sets that
-    // timestamp one second back.
+    // A client's packet gets here only if its entry's timestamp is old. A reply therefore leaves that timestamp one
+    // second behind, or steady replies would keep the next hops from ever being refreshed.
     let lag_seconds =
-        u32::from(packed_chosen == NOT_BALANCED && tracking.seen != entry.tracking().seen);
+        u32::from(packed_chosen == FOR_REPLY && tracking.seen != entry.tracking().seen);
     F::nat_update(flow, tracking, to_backend);
     F::nat_update(
         &reverse,
@@ -201,8 +207,17 @@ fn renew<F: Family>(
     true
 }
 
-/// Notifies the agent if the client's packet came from a different next hop than replies use. The agent verifies
-/// which is correct.
+/// Counts the steps of the handshake that a NAT flow takes by moving to `new_state`, unless it is established already.
+#[inline(always)]
+fn count_handshake<F: Family>(entry: &F::Nat, new_state: u16) {
+    if entry.tracking().state & nat::ESTABLISHED == 0 {
+        let events = handshake::of_nat(entry.tracking().state, new_state, entry.is_reply());
+        handshake::count(entry.backend(), events);
+    }
+}
+
+/// Notifies the agent if a client's packet of the NAT `flow` came from another next hop than the one to which the
+/// replies are sent. The agent verifies which of them is correct.
 #[inline(never)]
 fn check_client_hop<F: Family>(
     ctx: impl Hook,
@@ -212,30 +227,33 @@ fn check_client_hop<F: Family>(
 ) {
     let Some(entry) = F::translation(flow) else { return };
     let Some(reverse) = F::translation(&reverse_tuple::<F>(entry, flow)) else { return };
-    let known = reverse.link();
+    let recorded = reverse.link();
     let current = client_link(ctx, ethernet, Chosen::unpack(packed_chosen));
 
-    if known.ifindex != 0 && current.ifindex != 0 && known != current {
+    // An interface index of 0 means that the next hop is unknown.
+    if recorded.ifindex != 0 && current.ifindex != 0 && recorded != current {
         let (client, ..) = F::tuple_parts(flow);
         event::client_elsewhere(ctx, F::address(client));
     }
 }
 
-/// Returns a drop verdict if the frame is addressed to another host or its TTL has expired.
+/// Counts a drop and returns its verdict if the packet must not be sent on to the next hop `link`: the switch has
+/// flooded a frame for another host, or the TTL has expired. Otherwise returns `None`.
 #[inline(always)]
-pub(super) fn drop_verdict<F: Family>(
+pub(super) fn drop_if_unforwardable<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     ip: &F::Header,
     link: &Link,
 ) -> Option<Verdict> {
+    // On the outgoing interface, `link` already has this host's MAC address, which saves a map lookup.
     let is_flooded = if link.ifindex == ctx.ifindex() {
         !is_for(addresses(ethernet), link.addresses) && !ctx.is_for_host()
     } else {
         is_for_other_host(ctx, ethernet)
     };
     if is_flooded {
-        return Some(Verdict::done(flooded()));
+        return Some(Verdict::done(drop_flooded()));
     }
 
     // Enforce the TTL like a router, to prevent loops (RFC 1812 §5.3.1).
@@ -248,7 +266,7 @@ pub(super) fn drop_verdict<F: Family>(
 
 /// Rewrites the packet's addresses and ports as the NAT `entry` says, decrements its TTL, and sends it to the next hop.
 #[inline(always)]
-pub(super) fn send<F: Family>(
+pub(super) fn translate_and_send<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -262,12 +280,12 @@ pub(super) fn send<F: Family>(
 
     let bytes = length(ctx, F::length(ip));
     F::translate(ctx, ip, entry.source(), entry.destination(), next_ttl(F::ttl(ip)), address_delta);
-    out::<F>(ctx, ethernet, entry, bytes)
+    transmit::<F>(ctx, ethernet, entry, bytes)
 }
 
 /// Counts a translated packet and sends it to its next hop.
 #[inline(always)]
-pub(super) fn out<F: Family>(
+pub(super) fn transmit<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     entry: &F::Nat,
@@ -304,7 +322,7 @@ fn reverse_tuple<F: Family>(entry: &F::Nat, flow: &F::Tuple) -> F::Tuple {
 
 /// Deletes both entries of a NAT flow.
 #[inline(always)]
-pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
+pub(super) fn remove_flow<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
     F::nat_remove(&reverse_tuple::<F>(entry, flow));
     F::nat_remove(flow);
 }
@@ -314,9 +332,9 @@ pub(super) fn forget<F: Family>(flow: &F::Tuple, entry: &F::Nat) {
 #[inline(always)]
 fn link_to_backend<F: Family>(chosen: Chosen, entry: &F::Nat) -> Link {
     // The key is only built for its first two words, which are the backend's address.
-    let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(0));
+    let [high, low, _] = F::frontend_key(entry.destination(), entry.ports(ANY_PROTOCOL));
     let node = maps::NODES.get(node_of_address(chosen.slot.to_bits(), high, low));
-    node.map_or(Link::UNKNOWN, |node| link(F::hop(node)))
+    node.map_or(Link::UNKNOWN, |node| link_of(F::hop(node)))
 }
 
 /// Returns the index into `NODES` of the host or next hop in the packed `slot`, if the slot's backend has the address
@@ -332,7 +350,7 @@ extern "C" fn node_of_address(slot: u32, high: u64, low: u64) -> u32 {
 }
 
 #[inline(always)]
-pub(super) fn link(hop: &Hop) -> Link {
+pub(super) fn link_of(hop: &Hop) -> Link {
     Link { ifindex: hop.ifindex, addresses: addresses_of(hop) }
 }
 
@@ -341,7 +359,7 @@ pub(super) fn link(hop: &Hop) -> Link {
 #[inline(always)]
 pub(super) fn client_link(ctx: impl Hook, ethernet: &EthHdr, chosen: Chosen) -> Link {
     let addresses = reversed(addresses(ethernet));
-    let is_direct = !chosen.from_agent() && is_unicast(ethernet);
+    let is_direct = !chosen.is_from_peer() && is_unicast(ethernet);
     let ifindex = if is_direct { maps::bond_or_self(ctx.ifindex()) } else { 0 };
     Link { ifindex, addresses }
 }

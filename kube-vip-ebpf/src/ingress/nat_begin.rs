@@ -6,8 +6,8 @@ use kube_vip_common::nat::{self, PortRange};
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 
-use super::nat::{forget, link, send};
-use super::{Action, Chosen, Verdict, locate};
+use super::nat::{link_of, remove_flow, translate_and_send};
+use super::{Action, Chosen, NO_ARGUMENT, Verdict, locate};
 use crate::family::{Family, NatEntry as _, NatState, Ports, Translation};
 use crate::hook::Hook;
 use crate::maps::{self, BACKENDS, NODES, SETTINGS};
@@ -23,7 +23,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 }
 
 /// Completes a new NAT flow for which the source port `port` has been reserved: inserts the entry for the client's
-/// direction, and translates and sends the first packet. Returns `None` if parsing or a map lookup fails.
+/// direction, and translates and sends the first packet. Drops the packet if the insert fails, and returns `None` if
+/// parsing or a map lookup does.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -34,16 +35,16 @@ fn handle<F: Family>(
     const IS_REPLY: bool = false;
 
     let ctx = packet.context();
-    let offset = locate::run::<F>(packet, 0);
-    let (_, ip, transport) = locate::located::<F>(packet, offset)?;
+    let packed_offset = locate::run::<F>(packet, NO_ARGUMENT);
+    let (_, ip, transport) = locate::headers_at::<F>(packet, packed_offset)?;
     let ports = transport.ports;
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
 
-    let state = nat::next(INITIAL_STATE, IS_REPLY, transport.signs);
+    let state = nat::next(INITIAL_STATE, IS_REPLY, transport.tcp_flags);
     let forward_entry = forward_entry::<F>(F::destination(ip), ports, chosen, port, state)?;
     if !F::nat_insert(&flow, &forward_entry) {
         // This releases the reply entry, with which the port was reserved.
-        forget::<F>(&flow, &forward_entry);
+        remove_flow::<F>(&flow, &forward_entry);
         count::reason(Reason::FlowTableFull);
         return Some(Verdict::done(Action::Drop));
     }
@@ -52,12 +53,13 @@ fn handle<F: Family>(
     record::replicate::<F>(&flow);
 
     // Parsing again avoids keeping the header pointers on the stack.
-    let (ethernet, ip, transport) = locate::located::<F>(packet, core::hint::black_box(offset))?;
-    Some(send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
+    let (ethernet, ip, transport) =
+        locate::headers_at::<F>(packet, core::hint::black_box(packed_offset))?;
+    Some(translate_and_send::<F>(ctx, ethernet, ip, transport, F::translation(&flow)?))
 }
 
-/// Builds the NAT entry for a client's packets to `vip`. It rewrites their destination to the `chosen` backend, and
-/// their source to the frontend's SNAT address and `port`.
+/// Builds the NAT entry for a client's packets to `vip`, with the connection `state`. It rewrites their destination to
+/// the `chosen` backend, and their source to the frontend's SNAT address and `port`.
 #[inline(always)]
 fn forward_entry<F: Family>(
     vip: F::Bytes,
@@ -68,7 +70,7 @@ fn forward_entry<F: Family>(
 ) -> Option<F::Nat> {
     let id = chosen.slot.backend();
     let backend = BACKENDS.get(id)?;
-    let (source, _) = source::<F>(vip, ports, chosen)?;
+    let (source, _) = snat_source::<F>(vip, ports, chosen)?;
 
     Some(F::nat_value(&Translation {
         source,
@@ -76,7 +78,7 @@ fn forward_entry<F: Family>(
         ports: Ports { source: port, destination: backend.port, protocol: ports.protocol },
         backend: id,
         reply: false,
-        link: link(F::hop(maps::node(chosen.slot)?)),
+        link: link_of(F::hop(maps::node(chosen.slot)?)),
         tracking: NatState { state, seen: maps::clock() },
     }))
 }
@@ -84,7 +86,7 @@ fn forward_entry<F: Family>(
 /// Returns the source address and the range of source ports for NAT flows of the frontend at `vip`. The address is the
 /// VIP itself, unless the frontend asks for this host's address.
 #[inline(always)]
-pub(super) fn source<F: Family>(
+pub(super) fn snat_source<F: Family>(
     vip: F::Bytes,
     ports: Ports,
     chosen: Chosen,
@@ -94,7 +96,8 @@ pub(super) fn source<F: Family>(
         return Some((vip, PortRange::OF_VIP));
     }
 
-    // The address in a NAT next hop's entry, if set, is this host's source address towards that hop.
+    // The `NODES` entry of the backend's next hop may name this host's source address towards that hop. Otherwise this
+    // host's main address is used.
     let hop_index = maps::node_index(chosen.slot);
     let has_source = F::of_node(NODES.get(hop_index)?) != F::bytes(&Address::default());
     let node = if has_source { hop_index } else { THIS_NODE.into() };

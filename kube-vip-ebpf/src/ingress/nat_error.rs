@@ -19,11 +19,11 @@ stage!(run[nat_error4, nat_error6, tc_nat_error4, tc_nat_error6] = raw(stage));
 
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
-    handle::<F>(packet).unwrap_or(Verdict::ERROR).pack()
+    handle::<F>(packet).unwrap_or(Verdict::ICMP_ERROR).pack()
 }
 
-/// Translates an ICMP error about a NAT flow, and sends it to the flow's other end. `None` if the quoted packet belongs
-/// to no NAT flow.
+/// Translates an ICMP error about a NAT flow, including the packet that it quotes, and sends it to the flow's other
+/// end. Drops it if it cannot be forwarded there. Returns `None` if the quoted packet belongs to no NAT flow.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -31,29 +31,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         return None;
     }
 
-    // `error` is the ICMP checksum. `source`, `destination` and `check` are in the quoted transport header.
-    let IcmpError {
-        ethernet,
-        ip,
-        type_and_code,
-        error,
-        quoted,
-        source,
-        destination,
-        check,
-        protocol,
-    } = error::parse::<F>(packet)?;
+    let mut icmp = error::parse::<F>(packet)?;
 
     // The error travels in the opposite direction to the quoted packet.
     let ports = Ports {
-        source: u16::from_be_bytes(*destination),
-        destination: u16::from_be_bytes(*source),
-        protocol,
+        source: u16::from_be_bytes(*icmp.quoted_destination_port),
+        destination: u16::from_be_bytes(*icmp.quoted_source_port),
+        protocol: icmp.protocol,
     };
-    let quoted_destination = F::destination(quoted);
-    let quoted_source = F::source(quoted);
+    let quoted_destination = F::destination(icmp.quoted);
+    let quoted_source = F::source(icmp.quoted);
     let entry = F::translation(&F::tuple(quoted_destination, quoted_source, ports))?;
-    if entry.is_reply() && handshake::is_unreachable::<F>(*type_and_code) {
+
+    // An unreachable error on its way to the client counts as the backend's refusal.
+    if entry.is_reply() && handshake::is_unreachable::<F>(*icmp.type_and_code) {
         handshake::count(entry.backend(), handshake::REFUSED);
     }
 
@@ -62,37 +53,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
-    if let Some(verdict) = nat::drop_verdict::<F>(ctx, ethernet, ip, &link) {
+    if let Some(verdict) = nat::drop_if_unforwardable::<F>(ctx, icmp.ethernet, icmp.ip, &link) {
         return Some(verdict);
     }
 
-    // The quoted packet travels against the entry's direction, so it gets the entry's ports and addresses swapped.
-    let new_ports = entry.ports(protocol);
-    let quoted_ports = [new_ports.destination, new_ports.source].map(u16::to_be_bytes);
-    let quoted_address_delta = F::change(quoted_source, entry.destination())
-        .join(F::change(quoted_destination, entry.source()));
-    let ports_delta = error::port_delta(*source, quoted_ports[0])
-        .join(error::port_delta(*destination, quoted_ports[1]));
-    let check_delta =
-        error::update_quoted_checksum(protocol, check, quoted_address_delta.join(ports_delta));
+    translate_quoted_packet::<F>(ctx, &mut icmp, entry, &quoted_source, &quoted_destination);
 
-    // Both addresses change twice: in the outer header and in the quoted header.
-    let address_delta = F::error_change(quoted_source, entry.destination())
-        .join(F::error_change(quoted_destination, entry.source()))
-        .join(F::error_change(quoted_source, entry.destination()))
-        .join(F::error_change(F::source(ip), entry.source()));
-
-    // The error's checksum cancels out the changes of address below.
-    ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
-    let total_delta = address_delta.join(ports_delta).join(check_delta);
-    *error = total_delta.update(u16::from_ne_bytes(*error)).to_ne_bytes();
-
-    *source = quoted_ports[0];
-    *destination = quoted_ports[1];
-    F::set_source(ctx, quoted, entry.destination());
-    F::set_destination(ctx, quoted, entry.source());
-
-    // Replace the source too: a router's address may be unroutable or filtered on the other side.
+    // The outer source is replaced too, because a router's address may be unroutable or filtered on the other side. The
+    // outer destination is the same as the quoted source.
+    let IcmpError { ethernet, ip, .. } = icmp;
     let outer_delta = F::change(F::source(ip), entry.source())
         .join(F::change(quoted_source, entry.destination()));
     F::translate(
@@ -103,5 +72,47 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         nat::next_ttl(F::ttl(ip)),
         outer_delta,
     );
-    Some(nat::out::<F>(ctx, ethernet, entry, length(ctx, F::length(ip))))
+    Some(nat::transmit::<F>(ctx, ethernet, entry, length(ctx, F::length(ip))))
+}
+
+/// Rewrites the addresses and ports of the packet that an ICMP error quotes, and updates the checksums. That packet
+/// travelled against the direction of the NAT `entry`, so it gets the entry's source and destination swapped.
+///
+/// The new ICMP checksum already covers the translation of the outer header, which is left to the caller.
+#[inline(always)]
+fn translate_quoted_packet<F: Family>(
+    ctx: impl Hook,
+    icmp: &mut IcmpError<'_, F>,
+    entry: &F::Nat,
+    old_source: &F::Bytes,
+    old_destination: &F::Bytes,
+) {
+    let ports = entry.ports(icmp.protocol);
+    let new_source_port = ports.destination.to_be_bytes();
+    let new_destination_port = ports.source.to_be_bytes();
+
+    let quoted_address_delta = F::change(*old_source, entry.destination())
+        .join(F::change(*old_destination, entry.source()));
+    let ports_delta = error::port_delta(*icmp.quoted_source_port, new_source_port)
+        .join(error::port_delta(*icmp.quoted_destination_port, new_destination_port));
+    let quoted_checksum_delta = error::update_quoted_checksum(
+        icmp.protocol,
+        icmp.quoted_checksum,
+        quoted_address_delta.join(ports_delta),
+    );
+
+    // Four addresses change: the quoted source and destination, and the outer destination and source.
+    let address_delta = F::error_change(*old_source, entry.destination())
+        .join(F::error_change(*old_destination, entry.source()))
+        .join(F::error_change(*old_source, entry.destination()))
+        .join(F::error_change(F::source(icmp.ip), entry.source()));
+    // In the kernel's sum of the whole packet, the new ICMP checksum cancels out those changes.
+    ctx.update_packet_sum(Sum::default().add(address_delta.checksum().into()));
+    let total_delta = address_delta.join(ports_delta).join(quoted_checksum_delta);
+    *icmp.checksum = total_delta.update(u16::from_ne_bytes(*icmp.checksum)).to_ne_bytes();
+
+    *icmp.quoted_source_port = new_source_port;
+    *icmp.quoted_destination_port = new_destination_port;
+    F::set_source(ctx, icmp.quoted, entry.destination());
+    F::set_destination(ctx, icmp.quoted, entry.source());
 }

@@ -17,31 +17,35 @@ stage!(run[left4, left6, tc_left4, tc_left6] = chosen(handle));
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
-    if !transport.opens && completes_local_handshake::<F>(ip, &transport) {
+    if !transport.opens_connection && completes_local_handshake::<F>(ip, &transport) {
         return Some(Verdict::unestablished(chosen));
     }
 
     let hop = F::hop(maps::node(chosen.slot)?);
-    Some(forward::to::<F>(ctx, ethernet, ip, hop, forward::Target::of(chosen.slot)))
+    Some(forward::to_next_hop::<F>(ctx, ethernet, ip, hop, forward::Target::of(chosen.slot)))
 }
 
-/// Whether the segment is the last ACK of a handshake that began here just before the table changed. The slot's new
-/// host would not send it back. A half-open record alone proves nothing, because a refused connection leaves one.
+/// Whether the segment is the last ACK of a handshake that began on this host just before the Maglev table changed.
+/// Such a segment must stay here, because the slot's new host would not send it back.
 #[inline(always)]
 fn completes_local_handshake<F: Family>(ip: &F::Header, transport: &Transport<'_>) -> bool {
-    let (client, vip, ports) = (F::source(ip), F::destination(ip), transport.ports);
+    let client = F::source(ip);
+    let vip = F::destination(ip);
+    let ports = transport.ports;
+
     let has_just_changed = maps::frontend(F::frontend_key(vip, ports))
         .is_some_and(|frontend| pick::is_settling(frontend, maps::clock()));
-    if !has_just_changed || transport.acknowledges == 0 {
+    if !has_just_changed || transport.ack_number == 0 {
         return false;
     }
 
-    let Some(backend) = record::half_open_flow::<F>(&F::tuple(client, vip, ports)) else {
+    let Some(flow_record) = record::half_open_flow::<F>(&F::tuple(client, vip, ports)) else {
         return false;
     };
 
-    // The segment must acknowledge the backend's SYN-ACK.
-    let reply = record::reply_tuple::<F>(F::source(ip), ports, &backend);
+    // The segment must acknowledge the backend's SYN-ACK. A half-open record alone proves nothing, because a refused
+    // connection leaves one too.
+    let reply = record::reply_tuple::<F>(F::source(ip), ports, &flow_record);
     maps::in_place(F::half(), &reply)
-        .is_some_and(|reply_record| reply_record.answer() == transport.acknowledges)
+        .is_some_and(|reply_record| reply_record.answer() == transport.ack_number)
 }

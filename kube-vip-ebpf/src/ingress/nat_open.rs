@@ -7,8 +7,10 @@ use kube_vip_common::vip::ROUTED;
 use network_types::eth::EthHdr;
 
 use super::forward::Target;
-use super::nat::{drop_verdict, link};
-use super::{Action, Chosen, Verdict, flooded, forward, is_for_other_host, locate, source_ranges};
+use super::nat::{drop_if_unforwardable, link_of};
+use super::{
+    Action, Chosen, Verdict, drop_flooded, forward, is_for_other_host, locate, source_ranges,
+};
 use crate::family::Family;
 use crate::hook::Hook;
 use crate::maps::{self, NODES};
@@ -22,65 +24,72 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     handle::<F>(packet, word).unwrap_or(Verdict::done(Action::Drop)).pack()
 }
 
-/// Admits a new NAT flow, and returns the verdict that starts the search for its source port. Only the VIP's owner may
-/// translate, unless the VIP is routed to all hosts. `packed_chosen` holds the selected backend. Returns `None` if
-/// parsing or a map lookup fails.
+/// Admits a new NAT flow, and returns the verdict that starts the search for its source port. Unless the VIP is routed
+/// to all hosts, only its owner may translate, so other hosts forward the packet there. The packet is dropped if it
+/// cannot be sent to the backend, or the client is outside the source ranges.
+///
+/// `packed_chosen` holds the selected backend. Returns `None` if parsing or a map lookup fails.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, packed_chosen: u64) -> Option<Verdict> {
     let ctx = packet.context();
     let chosen = Chosen::unpack(packed_chosen);
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(flooded()));
+        return Some(Verdict::done(drop_flooded()));
     }
 
     let vip = maps::vip(&F::address(F::destination(ip)))?;
     if vip.owner != THIS_NODE.into() && vip.flags & ROUTED == 0 {
-        return Some(hand_over::<F>(ctx, ethernet, ip, chosen, vip.owner));
+        return Some(forward_to_owner::<F>(ctx, ethernet, ip, chosen, vip.owner));
     }
 
-    let to_backend = link(F::hop(maps::node(chosen.slot)?));
+    let to_backend = link_of(F::hop(maps::node(chosen.slot)?));
     if to_backend.ifindex == 0 {
-        return Some(dropped(ctx, Reason::NoNextHop, ethernet));
+        return Some(drop_and_log(ctx, Reason::NoNextHop, ethernet));
     }
-    if let Some(verdict) = drop_verdict::<F>(ctx, ethernet, ip, &to_backend) {
+    if let Some(verdict) = drop_if_unforwardable::<F>(ctx, ethernet, ip, &to_backend) {
         return Some(verdict);
     }
 
-    if chosen.restricted
-        && let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
+    if chosen.has_source_ranges
+        && let Some(verdict) =
+            source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, transport.ports)
     {
-        return Some(refusal);
+        return Some(verdict);
     }
 
     Some(Verdict::first_nat_port(packed_chosen))
 }
 
-/// Forwards the packet to the VIP's owner. Only the owner gets the replies, so only it may translate.
+/// Forwards the packet to the VIP's `owner`, which alone gets the replies and so may translate. Drops it if the owner
+/// is unreachable, or a peer has forwarded it already.
 #[inline(always)]
-fn hand_over<F: Family>(
+fn forward_to_owner<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
     chosen: Chosen,
     owner: u32,
 ) -> Verdict {
-    // A packet that a peer has forwarded here is not passed on again.
-    if chosen.from_agent() {
-        return dropped(ctx, Reason::NatNotOwner, ethernet);
+    if chosen.is_from_peer() {
+        return drop_and_log(ctx, Reason::NatNotOwner, ethernet);
     }
 
     match NODES.get(owner).map(F::hop).filter(|hop| hop.ifindex != 0) {
-        Some(hop) => {
-            forward::to::<F>(ctx, ethernet, ip, hop, Target::via(owner as u16, chosen.slot))
-        }
-        None => dropped(ctx, Reason::NatNoOwner, ethernet),
+        Some(hop) => forward::to_next_hop::<F>(
+            ctx,
+            ethernet,
+            ip,
+            hop,
+            Target::via(owner as u16, chosen.slot),
+        ),
+        None => drop_and_log(ctx, Reason::NatNoOwner, ethernet),
     }
 }
 
 /// Counts and logs the drop of a frame, and returns the verdict for it.
 #[inline(always)]
-fn dropped(ctx: impl Hook, reason: Reason, ethernet: &EthHdr) -> Verdict {
+fn drop_and_log(ctx: impl Hook, reason: Reason, ethernet: &EthHdr) -> Verdict {
     count::reason(reason);
     log::rare(ctx, reason, ethernet.src_addr);
     Verdict::done(Action::Drop)

@@ -7,7 +7,7 @@
 use kube_vip_common::nat::{self, PORT_TRIES, PortRange};
 
 use super::nat::client_link;
-use super::nat_begin::source;
+use super::nat_begin::snat_source;
 use super::{Action, Chosen, Verdict, locate};
 use crate::event;
 use crate::family::{Family, NatState, Ports, Translation, protocol};
@@ -16,6 +16,9 @@ use crate::maps::{self, BACKENDS};
 use crate::packet::Packet;
 
 stage!(run[nat_seek4, nat_seek6, tc_nat_seek4, tc_nat_seek6] = raw(stage));
+
+/// The result of a round that has found no free port.
+const NO_PORT: u16 = 0;
 
 /// Runs one round of the search for a new NAT flow's source port. `word` packs the chosen backend and the round's
 /// number. If no port is free, the packed verdict asks for another round, up to [`MAX_ROUNDS`].
@@ -31,8 +34,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let chosen = Chosen::unpack(word);
     let round = Verdict::round(word);
     let verdict = match reserved_port {
-        0 if u32::from(round) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, round + 1),
-        0 => exhausted(ctx, chosen),
+        NO_PORT if u32::from(round) + 1 < MAX_ROUNDS => Verdict::nat_port(chosen, round + 1),
+        NO_PORT => report_exhaustion(ctx, chosen),
         reserved_port => Verdict::nat_begin(chosen, reserved_port),
     };
     verdict.pack()
@@ -40,7 +43,7 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
 
 /// Reports port exhaustion and drops the packet.
 #[inline(always)]
-fn exhausted(ctx: impl Hook, chosen: Chosen) -> Verdict {
+fn report_exhaustion(ctx: impl Hook, chosen: Chosen) -> Verdict {
     if let Some(backend) = BACKENDS.get(chosen.slot.backend()) {
         event::ports_exhausted(ctx, backend.address);
     }
@@ -55,7 +58,7 @@ pub(super) const MAX_ROUNDS: u32 = PORT_TRIES / TRIES_PER_ROUND;
 const SCARCE_ROUND: u32 = MAX_ROUNDS / 2;
 
 /// Tries a few source ports for a new NAT flow, and reserves a free one by inserting the flow's reply entry. Returns
-/// that port, 0 if none was free, or `None` if parsing or a map lookup fails.
+/// that port, [`NO_PORT`] if none was free, or `None` if parsing or a map lookup fails.
 ///
 /// `word` packs the chosen backend with either the round of the search or the port of the connection that is replaced.
 #[inline(always)]
@@ -69,6 +72,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     let vip = F::destination(ip);
     let ports = transport.ports;
 
+    // The reply entry rewrites the backend's replies so that they come from the VIP and go to the client.
     let reply_entry = F::nat_value(&Translation {
         source: vip,
         destination: F::source(ip),
@@ -81,13 +85,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
         reply: true,
         link: client_link(ctx, ethernet, chosen),
         tracking: NatState {
-            state: nat::next(INITIAL_STATE, IS_REPLY, transport.signs),
+            state: nat::next(INITIAL_STATE, IS_REPLY, transport.tcp_flags),
             seen: maps::clock(),
         },
     });
 
     let backend = BACKENDS.get(chosen.slot.backend())?;
-    let (source, port_range) = source::<F>(vip, ports, chosen)?;
+    let (snat_address, port_range) = snat_source::<F>(vip, ports, chosen)?;
+
+    // The search starts with the port of the replaced connection, or else with the client's own.
     let first_port = Verdict::former_port_or(word, ports.source);
     let reply_ports =
         Ports { source: backend.port, destination: first_port, protocol: ports.protocol };
@@ -98,7 +104,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     Some(reserve_port::<F>(
         ctx,
         backend_address,
-        source,
+        snat_address,
         reply_ports,
         port_range,
         &reply_entry,
@@ -106,16 +112,17 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> Option<u1
     ))
 }
 
-/// Tries a few SNAT ports in `range`, and reserves a free one by inserting `reply_entry`. Returns that port, or 0.
+/// Tries a few SNAT ports in `range`, and reserves a free one by inserting `reply_entry`. Returns that port, or
+/// [`NO_PORT`]. With `is_scarce`, recently closed connections give up their ports too.
 ///
-/// `ports` are those of a reply: the source is the server's port, and the destination is the first port to try. That is
+/// `ports` are those of a reply from `server` to `snat_address`, so the destination is the first port to try. That is
 /// normally the client's, since it is random (RFC 6056) and usually free. Only the reply tuple must be unique, so each
-/// server has the full range. With `is_scarce`, recently closed connections give up their ports too.
+/// server has the full range.
 #[inline(always)]
 fn reserve_port<F: Family>(
     ctx: impl Hook,
     server: F::Bytes,
-    source: F::Bytes,
+    snat_address: F::Bytes,
     mut ports: Ports,
     range: PortRange,
     reply_entry: &F::Nat,
@@ -123,15 +130,17 @@ fn reserve_port<F: Family>(
 ) -> u16 {
     for _ in 0..TRIES_PER_ROUND {
         // Skip frontend ports, where replies would be balanced as client traffic.
-        if range.contains(ports.destination) && !maps::is_frontend(F::frontend_key(source, ports)) {
-            let reply = F::tuple(server, source, ports);
+        if range.contains(ports.destination)
+            && !maps::is_frontend(F::frontend_key(snat_address, ports))
+        {
+            let reply = F::tuple(server, snat_address, ports);
             if reclaim::<F>(ctx, &reply, is_scarce) && F::nat_insert(&reply, reply_entry) {
                 return ports.destination;
             }
         }
         ports.destination = range.nth(maps::next_try());
     }
-    0
+    NO_PORT
 }
 
 /// Whether a new NAT flow can use this 5-tuple for its replies. Deletes an expired flow that holds it; if ports are
@@ -139,7 +148,8 @@ fn reserve_port<F: Family>(
 #[inline(never)]
 fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool {
     let Some(NatState { state, seen }) = F::nat_state(reply) else {
-        // A socket of this host may have taken the port before the NAT ports were reserved.
+        // No NAT flow has the tuple, but a socket of this host may have taken the port before the agent reserved the
+        // NAT ports.
         return !F::has_connection(ctx, reply);
     };
 
@@ -151,8 +161,8 @@ fn reclaim<F: Family>(ctx: impl Hook, reply: &F::Tuple, is_scarce: bool) -> bool
         return false;
     }
 
-    if let Some(flow) = F::nat_other(reply) {
-        F::nat_remove(&flow);
+    if let Some(client_tuple) = F::nat_other(reply) {
+        F::nat_remove(&client_tuple);
     }
     F::nat_remove(reply)
 }

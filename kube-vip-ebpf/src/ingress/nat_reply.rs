@@ -8,6 +8,7 @@ use kube_vip_common::nat::{FIRST_PORT, REPLIED};
 use kube_vip_common::settings::TRANSLATES;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::EGRESS;
+use network_types::eth::EthHdr;
 
 use super::{Action, Verdict, is_for_other_host, locate, nat};
 use crate::family::{Family, NatEntry as _, protocol};
@@ -23,8 +24,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::UNBALANCED).pack()
 }
 
-/// Translates a backend's reply and sends it to the client, or drops one that cannot be translated yet. `None` if the
-/// packet is not a NAT reply.
+/// Translates a backend's reply to a NAT flow and sends it to the client. Drops it if its entry or the client's next
+/// hop is not known yet, or to hide a refusal from the client. Returns `None` if the packet is not a NAT reply.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let ctx = packet.context();
@@ -35,25 +36,10 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let Some(entry) = F::translation(&flow).filter(|entry| entry.is_reply()) else {
-        let vip = maps::vip(&F::address(F::destination(ip)));
-        // Ports that Pods use for outgoing connections are left to nftables. It drops unknown packets to them, so no
-        // RST can follow.
-        if vip.is_some_and(|vip| vip.flags & EGRESS != 0)
-            && egress::is_usable(egress::block(transport.ports.destination))
-        {
+        if !may_await_entry::<F>(ctx, ethernet, ip, transport.ports.destination) {
             return None;
         }
-
-        // The entry may be missing only because an upgrade, or the VIP's previous owner, is still copying flows.
-        let may_be_pending = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
-        if !may_be_pending
-            || transport.ports.destination < FIRST_PORT
-            || is_for_other_host(ctx, ethernet)
-        {
-            return None;
-        }
-
-        // The entry may still be in replication. Drop, because the kernel would send an RST.
+        // The kernel would answer with an RST, whereas a dropped reply is retransmitted.
         count::reason(Reason::Unsettled);
         return Some(Verdict::done(Action::Drop));
     };
@@ -62,15 +48,36 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         count::reason(Reason::NatClientUnknown);
         return Some(Verdict::done(Action::Drop));
     }
+
     // A backend's refusal of a connection may be hidden from the client, so that it retries.
-    if transport.signs.rst
+    if transport.tcp_flags.rst
         && !is_for_other_host(ctx, ethernet)
-        && withhold_refusal::<F>(&flow, transport.acknowledges)
+        && withhold_refusal::<F>(&flow, transport.ack_number)
     {
         return Some(Verdict::done(Action::Drop));
     }
 
-    nat::known::<F>(ctx, ethernet, ip, transport, &flow, entry, None)
+    nat::translate_existing::<F>(ctx, ethernet, ip, transport, &flow, entry, None)
+}
+
+/// Whether a packet to `port` may be the reply of a NAT flow whose entry has not arrived yet, because an upgrade or the
+/// VIP's previous owner is still copying flows.
+#[inline(always)]
+fn may_await_entry<F: Family>(
+    ctx: impl Hook,
+    ethernet: &EthHdr,
+    ip: &F::Header,
+    port: u16,
+) -> bool {
+    let vip = maps::vip(&F::address(F::destination(ip)));
+    // Ports that Pods use for outgoing connections are left to nftables. It drops unknown packets to them, so no RST
+    // can follow.
+    if vip.is_some_and(|vip| vip.flags & EGRESS != 0) && egress::is_usable(egress::block(port)) {
+        return false;
+    }
+
+    let is_copying_flows = maps::takes_over() || vip.is_some_and(ownership::awaits_replication);
+    is_copying_flows && port >= FIRST_PORT && !is_for_other_host(ctx, ethernet)
 }
 
 /// Decides whether to drop the RST with which a NAT backend refuses a connection, so that the client repeats its SYN.
@@ -89,6 +96,6 @@ fn withhold_refusal<F: Family>(reply: &F::Tuple, acknowledgement: u64) -> bool {
     }
 
     handshake::count(entry.backend(), handshake::REFUSED);
-    nat::forget::<F>(reply, entry);
+    nat::remove_flow::<F>(reply, entry);
     true
 }

@@ -1,13 +1,14 @@
 //! Neighbour discovery (RFC 4861) for VIPs. The kernel's own responder never sees a solicitation
 //! for one.
 
+use kube_vip_common::checksum::Sum;
 use kube_vip_common::event::ND_CONFLICT;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::vip::{ANYONE, VIRTUAL, Vip};
 use network_types::eth::EthHdr;
 use network_types::ip::Ipv6Hdr;
 
-use super::Action;
+use super::{Action, UNKNOWN_OWNER};
 use crate::family::{Family as _, Halves, V6, protocol};
 use crate::frame::{Both, Cursor, Word};
 use crate::hook::Hook;
@@ -30,6 +31,8 @@ const OVERRIDE: u8 = 0x20;
 
 /// Bytes of a solicitation or advertisement before its options.
 const FIXED_LENGTH: u16 = 24;
+/// Bytes of an advertisement with one option.
+const ADVERTISEMENT_LENGTH: usize = 32;
 /// The hop limit that proves that a message has passed no router (RFC 4861 §7.1.1).
 const HOP_LIMIT: u8 = 255;
 
@@ -66,19 +69,29 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
         return Action::Next;
     };
 
-    let kind = icmp_header[0][0];
-    // Called for every message, because it also updates the agent liveness state that other paths read.
-    let accepts_all = abandoned::accepts_all_claims();
-    // The link-layer address that the neighbours' caches would take. An option begins with its kind and length.
+    let [[kind, ..], _] = *icmp_header;
+    // While the agent is gone, other hosts may claim our VIPs. This is asked for every message, because it also updates
+    // the agent liveness state that other paths read.
+    let accepts_all_claims = abandoned::accepts_all_claims();
+
+    // Neighbours learn an address from both kinds of message: the target of an advertisement, or the source of a
+    // solicitation. The MAC address for it is in the first option, if that has the right type, or else in the frame.
     let claimed_mac = match cursor.peek::<[u8; 8]>() {
-        Some([a, b, mac @ ..]) if kind == ADVERTISEMENT && [a, b] == TARGET_LINK_LAYER => mac,
-        Some([a, b, mac @ ..]) if kind == SOLICITATION && [a, b] == SOURCE_LINK_LAYER => mac,
+        Some([option_type, units, mac @ ..])
+            if kind == ADVERTISEMENT && [option_type, units] == TARGET_LINK_LAYER =>
+        {
+            mac
+        }
+        Some([option_type, units, mac @ ..])
+            if kind == SOLICITATION && [option_type, units] == SOURCE_LINK_LAYER =>
+        {
+            mac
+        }
         _ => ethernet.src_addr,
     };
-
     let claimed_address = if kind == ADVERTISEMENT { Halves::of(target) } else { V6::source(ip) };
     if let Some(vip) = virtual_ip(claimed_address) {
-        if accepts_all || is_legitimate(vip, claimed_mac) {
+        if accepts_all_claims || may_claim(vip, claimed_mac) {
             return Action::Next;
         }
         event::conflict(ctx, ND_CONFLICT, V6::address(claimed_address), claimed_mac);
@@ -96,15 +109,14 @@ fn handle(packet: &mut Packet<'_, impl Hook>) -> Action {
     }
 
     let own_mac = maps::vip_mac(&V6::address(Halves::of(target)), ctx.ifindex());
-    let owned = ownership::owned(vip);
-    let requester = requester(packet.reborrow());
+    let is_owner = ownership::owned(vip);
+    let requester = requester_mac(packet.reborrow());
     let answered = match own_mac {
-        Some(own_mac) if owned && requester != INVALID => {
+        Some(own_mac) if is_owner && requester != INVALID => {
             advertise(packet.reborrow(), PackedMac::new(own_mac), requester)
         }
         _ => None,
     };
-
     if answered.is_none() {
         count::reason(Reason::NdSwallowed);
         return Action::Drop;
@@ -122,48 +134,38 @@ fn virtual_ip(address: Halves) -> Option<&'static Vip> {
 
 /// Whether `mac` may claim the VIP: the owner's, any peer's while the owner is unknown, or any at all for [`ANYONE`].
 #[inline(always)]
-pub(super) fn is_legitimate(vip: &Vip, mac: [u8; 6]) -> bool {
-    vip.owner == ANYONE || maps::peer(mac).is_some_and(|node| vip.owner == 0 || vip.owner == node)
+pub(super) fn may_claim(vip: &Vip, mac: [u8; 6]) -> bool {
+    vip.owner == ANYONE
+        || maps::peer(mac).is_some_and(|node| vip.owner == UNKNOWN_OWNER || vip.owner == node)
 }
 
 /// The MAC address to reply to, or [`INVALID`] if the solicitation is invalid (RFC 4861 §7.1.1).
 #[inline(never)]
-fn requester(mut packet: Packet<'_, impl Hook>) -> PackedMac {
+fn requester_mac(mut packet: Packet<'_, impl Hook>) -> PackedMac {
     let mut cursor = Cursor::new(&mut packet);
-    valid_requester(&mut cursor).unwrap_or(INVALID)
+    validate_solicitation(&mut cursor).unwrap_or(INVALID)
 }
 
-/// Validates a solicitation, and returns the MAC address for the reply: that of its link-layer option, or else the
-/// frame's source, or all nodes for duplicate address detection.
+/// Validates a neighbour solicitation (RFC 4861 §7.1.1), and returns the MAC address for the reply: that of its
+/// link-layer option, or else the frame's source, or all nodes for duplicate address detection. Returns `None` if it is
+/// invalid.
 #[inline(always)]
-fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
+fn validate_solicitation(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     let sender = cursor.take::<EthHdr>()?.src_addr;
     let ip = cursor.take::<Ipv6Hdr>()?;
     let icmp_header = *cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
     let length = u16::from_be_bytes(ip.payload_len);
-    // `icmp_header[0][1]` is the ICMP code.
-    if ip.hop_limit != HOP_LIMIT
-        || icmp_header[0][1] != 0
-        || length < FIXED_LENGTH
-        || length % 8 != 0
-    {
+    let [[_, code, ..], _] = icmp_header;
+    if ip.hop_limit != HOP_LIMIT || code != 0 || length < FIXED_LENGTH || length % 8 != 0 {
         return None;
     }
 
-    // Start the ICMPv6 checksum with the pseudo-header, the ICMP header and the target address.
-    let [t0, t1, t2, t3] = target.numbers();
-    let mut sum = V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
-        .add(u32::from_ne_bytes(icmp_header[0]))
-        .add(u32::from_ne_bytes(icmp_header[1]))
-        .add(t0)
-        .add(t1)
-        .add(t2)
-        .add(t3);
+    let mut sum = sum_before_options(ip, &icmp_header, &target, length);
 
-    // Options are read in units of eight bytes. All count for the checksum, but only an option's first has its kind and
-    // length.
+    // Options are read in units of eight bytes. Every unit counts for the checksum, but only the first of an option is
+    // parsed; `remaining_units` counts its others.
     let mut link_layer = None;
     let mut remaining_units = 0;
     for unit in 0..MAX_OPTION_UNITS {
@@ -171,8 +173,8 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
             break;
         }
 
-        let option = *cursor.take::<[u8; 8]>()?;
-        let option = u64::from_ne_bytes(option);
+        let unit_bytes = *cursor.take::<[u8; 8]>()?;
+        let option = u64::from_ne_bytes(unit_bytes);
         sum = sum.add(option as u32).add((option >> 32) as u32);
         if remaining_units > 0 {
             remaining_units -= 1;
@@ -182,7 +184,7 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
         // The first two bytes are the option's type, and its length in units.
         let [kind, units] = ((option.to_be() >> 48) as u16).to_be_bytes();
         if [kind, units] == SOURCE_LINK_LAYER {
-            // The MAC address follows those two bytes.
+            // The MAC address follows, so the shifts clear those two bytes.
             link_layer = Some(PackedMac(option.to_be() << 16 >> 16));
         }
         // An option of length 0 is invalid.
@@ -207,6 +209,22 @@ fn valid_requester(cursor: &mut Cursor<'_>) -> Option<PackedMac> {
     })
 }
 
+/// Sums up what the ICMPv6 checksum of a solicitation of `length` bytes covers before its options: the pseudo-header,
+/// the ICMP header with its reserved word, and the target address.
+#[inline(always)]
+fn sum_before_options(ip: &Ipv6Hdr, icmp_header: &[Word; 2], target: &Halves, length: u16) -> Sum {
+    let [type_code_checksum, reserved] = *icmp_header;
+    let [target0, target1, target2, target3] = target.numbers();
+
+    V6::pseudo(V6::source(ip), V6::destination(ip), protocol::ICMPV6, length)
+        .add(u32::from_ne_bytes(type_code_checksum))
+        .add(u32::from_ne_bytes(reserved))
+        .add(target0)
+        .add(target1)
+        .add(target2)
+        .add(target3)
+}
+
 /// A MAC address in the low 48 bits of a register. Six bytes on the stack would cause misaligned access, which the
 /// verifier rejects.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -228,20 +246,21 @@ impl PackedMac {
     }
 }
 
-/// Rewrites the solicitation into its advertisement (RFC 4861 §7.2.4).
+/// Rewrites a neighbour solicitation into the advertisement that its target is at `own_mac`, and addresses it to
+/// `requester` (RFC 4861 §7.2.4). Returns `None` if the frame is truncated or cannot be resized.
 #[inline(never)]
 fn advertise(
     mut packet: Packet<'_, impl Hook>,
     own_mac: PackedMac,
     requester: PackedMac,
 ) -> Option<()> {
-    /// Length of an advertisement with one option.
-    const LENGTH: usize = 32;
+    /// Skips the check that the frame is as long as its IP header claims; validation has read all of it.
+    const NO_CLAIMED_LENGTH: u32 = 0;
 
     let mut cursor = Cursor::new(&mut packet);
     let _ethernet = cursor.take::<EthHdr>()?;
     let source = V6::source(cursor.take::<Ipv6Hdr>()?);
-    let _head = cursor.take::<[Word; 2]>()?;
+    let _icmp_header = cursor.take::<[Word; 2]>()?;
     let target = Halves::of(cursor.take::<[u8; 16]>()?);
 
     // A solicitation from the unspecified address is duplicate address detection, whose answer goes to all nodes.
@@ -249,35 +268,53 @@ fn advertise(
     let destination = if is_unspecified { Halves::of(&ALL_NODES) } else { source };
     let flags = if is_unspecified { OVERRIDE } else { SOLICITED | OVERRIDE };
 
-    packet.resize_for_reply(0, (size_of::<EthHdr>() + size_of::<Ipv6Hdr>() + LENGTH) as u64)?;
+    let frame_length = size_of::<EthHdr>() + size_of::<Ipv6Hdr>() + ADVERTISEMENT_LENGTH;
+    packet.resize_for_reply(NO_CLAIMED_LENGTH, frame_length as u64)?;
     let mut cursor = Cursor::new(&mut packet);
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<Ipv6Hdr>()?;
-    let message = cursor.take::<[Word; LENGTH / 4]>()?;
+    let message = cursor.take::<[Word; ADVERTISEMENT_LENGTH / 4]>()?;
 
     ethernet.dst_addr = requester.bytes();
     ethernet.src_addr = own_mac.bytes();
-    V6::write(ip, target, destination, protocol::ICMPV6, LENGTH as u16);
+    V6::write(ip, target, destination, protocol::ICMPV6, ADVERTISEMENT_LENGTH as u16);
     ip.hop_limit = HOP_LIMIT;
 
-    // The message is the ICMP header, the flags, the target address, and an option with this host's MAC address.
-    let [t0, t1, t2, t3] = target.numbers();
-    let [kind, units] = TARGET_LINK_LAYER;
-    let [a, b, c, d, e, f] = own_mac.bytes();
+    write_advertisement(message, &target, &destination, flags, own_mac);
+    Some(())
+}
+
+/// Writes a neighbour advertisement from `target` to `destination`: the ICMPv6 header with its checksum, the `flags`,
+/// the target address, and an option with this host's MAC address.
+#[inline(always)]
+fn write_advertisement(
+    message: &mut [Word; ADVERTISEMENT_LENGTH / 4],
+    target: &Halves,
+    destination: &Halves,
+    flags: u8,
+    own_mac: PackedMac,
+) {
+    let [target0, target1, target2, target3] = target.numbers();
+    let [option_type, units] = TARGET_LINK_LAYER;
+    let [mac0, mac1, mac2, mac3, mac4, mac5] = own_mac.bytes();
     let flags_word = [flags, 0, 0, 0];
-    let option = [[kind, units, a, b], [c, d, e, f]];
-    let sum = V6::pseudo(target, destination, protocol::ICMPV6, LENGTH as u16)
+    let option_start = [option_type, units, mac0, mac1];
+    let option_end = [mac2, mac3, mac4, mac5];
+
+    let sum = V6::pseudo(*target, *destination, protocol::ICMPV6, ADVERTISEMENT_LENGTH as u16)
         .add(u32::from_ne_bytes([ADVERTISEMENT, 0, 0, 0]))
         .add(u32::from_ne_bytes(flags_word))
-        .add(t0)
-        .add(t1)
-        .add(t2)
-        .add(t3)
-        .add(u32::from_ne_bytes(option[0]))
-        .add(u32::from_ne_bytes(option[1]));
+        .add(target0)
+        .add(target1)
+        .add(target2)
+        .add(target3)
+        .add(u32::from_ne_bytes(option_start))
+        .add(u32::from_ne_bytes(option_end));
+    let [checksum0, checksum1] = sum.checksum().to_ne_bytes();
 
-    let [c0, c1] = sum.checksum().to_ne_bytes();
-    let [t0, t1, t2, t3] = [t0, t1, t2, t3].map(u32::to_ne_bytes);
-    *message = [[ADVERTISEMENT, 0, c0, c1], flags_word, t0, t1, t2, t3, option[0], option[1]];
-    Some(())
+    let icmp_header = [ADVERTISEMENT, 0, checksum0, checksum1];
+    let [target0, target1, target2, target3] =
+        [target0, target1, target2, target3].map(u32::to_ne_bytes);
+    *message =
+        [icmp_header, flags_word, target0, target1, target2, target3, option_start, option_end];
 }

@@ -1,17 +1,17 @@
-//! Leaves the translation of a flow to netfilter, so that the host's firewall sees the address that the client has used.
+//! Leaves the translation of a flow to netfilter, so that the host's firewall sees the address that the client used.
 //!
 //! The backend is selected as usual. A packet that may start a conntrack entry gets its [`label`], which the agent's
 //! DNAT rule looks up.
 
 use kube_vip_common::backend::{DOWN, IN_USE};
-use kube_vip_common::flow::STATE;
 use kube_vip_common::frontend::THROUGH_NETFILTER;
 use kube_vip_common::settings::USES_NETFILTER;
 use kube_vip_common::stats::Reason;
 use kube_vip_common::{label, mark};
 use network_types::eth::EthHdr;
 
-use super::{Action, Chosen, Verdict, is_for_other_host, transport};
+use super::create_flow::{backend_id, reopen};
+use super::{Action, Chosen, OVERWRITE, Verdict, is_for_other_host, transport};
 use crate::family::{Family, Record as _, protocol};
 use crate::hook::{Hook, Raw};
 use crate::maps::{self, BACKENDS, Entries as _, SETTINGS};
@@ -37,55 +37,59 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     let id = chosen.slot.backend();
     let label = label_for::<F>(&flow, id);
+    // A label of 0 means that the frontend does not use netfilter. The usual stage also drops other hosts' frames.
     if label == 0 || is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::begin(chosen, 0));
+        return Some(Verdict::create_flow(chosen, Verdict::KEEP_PORT));
     }
 
-    attach(ctx, ethernet, label);
-    if chosen.from_agent() {
+    attach_label(ctx, ethernet, label);
+    if chosen.is_from_peer() {
+        // Replace the reserved TTL with which the peer has marked the packet.
         F::set_ttl(ctx, ip, mark::delivered(F::ttl(ip)));
         count::reason(Reason::DeliveredForPeer);
     }
     count::sent(ctx, id, length(ctx, F::length(ip)));
 
-    if begin::<F>(&flow, &mut endpoint::<F>(&flow, id, label)).is_none() {
+    let mut flow_record = endpoint::<F>(&flow, id, label);
+    if record_flow::<F>(&flow, &mut flow_record).is_none() {
         count::reason(Reason::FlowTableFull);
         return None;
     }
     Some(Verdict::done(Action::Pass))
 }
 
-/// Records a new flow as half-open and counts its handshake, for a flow whose addresses netfilter translates instead of
-/// these programs. Returns `None` if an insert fails.
+/// Records a new flow whose addresses netfilter translates as half-open, and counts its handshake. An established
+/// connection to the same backend keeps its records instead. Returns `None` if an insert fails.
 ///
-/// Its replies come from the frontend's address, so both directions have the same record, `endpoint`, and no other flow
+/// The replies come from the frontend's address, so both directions have the same record, `endpoint`, and no other flow
 /// can have their tuple.
 #[inline(always)]
-pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
+pub(super) fn record_flow<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> Option<()> {
     let (client, _, ports) = F::tuple_parts(flow);
-    let (_, _, id) = F::parts(endpoint);
+    let id = backend_id::<F>(endpoint);
     let reply = &record::reply_tuple::<F>(client, ports, endpoint);
 
     if let Some(established) = maps::in_place_mut(F::flows(), flow) {
         // An unexpected SYN must not break the connection; the backend decides which is valid (RFC 5961 §4).
         if ports.protocol != protocol::UDP && F::parts(established) == F::parts(endpoint) {
-            *established.flags() &= !STATE;
-            *established.stamp() = 0;
+            reopen::<F>(established);
             handshake::count(id, handshake::OPENED);
             return Some(());
         }
+
+        // Otherwise the new flow replaces the established one.
         record::remove_flow::<F>(flow);
     }
     let _ = F::replies().remove(reply);
 
     match maps::in_place(F::half(), reply) {
         // A half-open record for the same backend means that the client has repeated its first packet.
-        Some(earlier) if F::parts(earlier).2 == id => {
+        Some(earlier) if backend_id::<F>(earlier) == id => {
             handshake::count(id, handshake::of_repeated_syn(earlier.marks()));
         }
         _ => {
-            let origin = &*endpoint;
-            F::half().insert(reply, origin, 0).ok()?;
+            let reply_record = &*endpoint;
+            F::half().insert(reply, reply_record, OVERWRITE).ok()?;
             handshake::count(id, handshake::OPENED);
         }
     }
@@ -96,8 +100,10 @@ pub(super) fn begin<F: Family>(flow: &F::Tuple, endpoint: &mut F::Endpoint) -> O
         // The NAT entry of an earlier connection from the same port would capture the handshake's last ACK.
         F::nat_remove(flow);
     }
+
+    // Tell the flow cache that this handshake's record is in the half-open table.
     flow_cache::refer_to_table::<F>(flow);
-    F::half().insert(flow, endpoint, 0).ok()
+    F::half().insert(flow, endpoint, OVERWRITE).ok()
 }
 
 /// Returns the label, a hash of backend `id`, that tells netfilter's DNAT rule where to send a new flow. Returns 0 if
@@ -119,7 +125,7 @@ pub(crate) fn endpoint<F: Family>(flow: &F::Tuple, id: u32, label: u32) -> F::En
     endpoint
 }
 
-/// The label of such a record; 0 if its backend is no longer in service.
+/// Returns the label of a flow that netfilter translates, given its record. Returns 0 if its backend is out of service.
 #[inline(always)]
 pub(super) fn label_of<F: Family>(endpoint: &F::Endpoint) -> u32 {
     let (_, _, id) = F::parts(endpoint);
@@ -129,7 +135,7 @@ pub(super) fn label_of<F: Family>(endpoint: &F::Endpoint) -> u32 {
 /// Puts a backend's `label` where netfilter's DNAT rule reads it: into the packet's priority at TC, and into the source
 /// MAC address at XDP, which has no such field.
 #[inline(always)]
-pub(super) fn attach(ctx: impl Hook, ethernet: &mut EthHdr, label: u32) {
+pub(super) fn attach_label(ctx: impl Hook, ethernet: &mut EthHdr, label: u32) {
     match ctx.raw() {
         Raw::Xdp(_) => ethernet.src_addr = label::to_mac(label),
         // SAFETY: the context is valid for the program's whole run, and TC may write this field.

@@ -23,14 +23,14 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
 
     let mut slot = chosen.slot;
-    // Such a datagram has already been to other hosts, in search of an existing session.
+    // Such a datagram has already visited other hosts, in search of an existing session.
     let has_visited = transport.is_udp() && chosen.is_second_chance();
-    // A peer has sent the flow here although this host's slot is not local, so choose among the local backends. The
-    // exception is a datagram that merely returns from its search to an empty slot.
-    if chosen.from_agent() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
+    // If a peer has sent the flow here although this host's table names another host or none, choose among the local
+    // backends. The exception is a datagram that merely returns from its visits to an empty slot.
+    if chosen.is_from_peer() && slot.node() != THIS_NODE && (slot.is_some() || !has_visited) {
         slot = local_slot::<F>(ip, transport.ports);
 
-        // SCTP is not translated.
+        // SCTP cannot use NAT, and a datagram that has visited other hosts takes a local backend if there is one.
         let stays_local = transport.is_sctp() || (has_visited && slot.is_some());
         if !stays_local && needs_nat::<F>(ip, chosen.slot) {
             // The peer forwarded this packet to the VIP's owner for NAT.
@@ -38,24 +38,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         }
     }
 
-    if chosen.restricted
-        && let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, transport.ports)
+    if chosen.has_source_ranges
+        && let Some(verdict) =
+            source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, transport.ports)
     {
-        return Some(refusal);
+        return Some(verdict);
     }
 
     if !slot.is_some() {
-        // The peer's table differs, and this host's may be the newer one.
-        if chosen.from_agent() && chosen.slot.is_some() {
+        // There is no local backend, but this host's table names another host, and may be newer than the peer's. This
+        // verdict lets a later stage forward the packet there.
+        if chosen.is_from_peer() && chosen.slot.is_some() {
             return Some(Verdict::unestablished(chosen));
         }
-        return Some(chosen.refuse(no_backend::<F>(ip, &transport, chosen)));
+        return Some(chosen.refuse(refusal_without_backend::<F>(ip, &transport, chosen)));
     }
 
-    if rate_limit::exceeded::<F>(ip, transport.ports) {
+    if !rate_limit::take_token::<F>(ip, transport.ports) {
         return Some(Verdict::done(Action::Drop));
     }
-    Some(Verdict::begin(Chosen { slot, ..chosen }, 0))
+    Some(Verdict::create_flow(Chosen { slot, ..chosen }, Verdict::KEEP_PORT))
 }
 
 /// Whether the slot's backend can only be reached by NAT: its host has no agent, or the client runs on that host.
@@ -73,20 +75,28 @@ fn local_slot<F: Family>(ip: &F::Header, ports: Ports) -> Slot {
     let Some(frontend) = maps::frontend(F::frontend_key(F::destination(ip), ports)) else {
         return Slot::NONE;
     };
-    pick::local(frontend, balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports))
+    pick::local_slot(
+        frontend,
+        balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports),
+    )
 }
 
-/// How to reject a packet when the frontend has no backend.
+/// Chooses how to reject a packet whose frontend has no backend: silently if the frontend asks for that, with an RST
+/// for TCP, and otherwise with an ICMP error.
 #[inline(always)]
-fn no_backend<F: Family>(ip: &F::Header, transport: &Transport<'_>, chosen: Chosen) -> Refusal {
+fn refusal_without_backend<F: Family>(
+    ip: &F::Header,
+    transport: &Transport<'_>,
+    chosen: Chosen,
+) -> Refusal {
     let key = F::frontend_key(F::destination(ip), transport.ports);
-    let silent = maps::frontend(key).is_some_and(|frontend| frontend.flags & SILENT != 0);
+    let drops_silently = maps::frontend(key).is_some_and(|frontend| frontend.flags & SILENT != 0);
 
-    if silent {
+    if drops_silently {
         Refusal::Dropped(Reason::NoBackendDropped)
     } else if !transport.is_tcp() {
         Refusal::Unreachable(Reason::NoBackendUnreachable)
-    } else if chosen.from_agent() {
+    } else if chosen.is_from_peer() {
         // A forwarded frame does not show the route to the client, so the kernel must send the RST.
         Refusal::Closed(Reason::NoBackendReset)
     } else {

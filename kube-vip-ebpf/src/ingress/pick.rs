@@ -9,6 +9,10 @@ use kube_vip_common::table::{self, DEFAULT_TABLE_SLOTS, Geometry, Line, SLOTS_PE
 use crate::maps::{self, POOL, POOL_CELLS, TABLES, TABLES_SIZED, line};
 use crate::plain::expected;
 
+/// A table's own array consists of lines. The first is its header, and the slots follow, `SLOTS_PER_LINE` in each.
+const HEADER_LINE: u32 = 0;
+const FIRST_SLOT_LINE: u32 = 1;
+
 /// The packet's slot.
 #[inline(always)]
 pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
@@ -21,26 +25,28 @@ pub(crate) fn slot(frontend: Frontend, hash: FlowHash) -> Slot {
 /// A table is stored in one of three ways: in an array of the default size, in a pool that small tables share, or in an
 /// array of another size.
 #[inline(always)]
-pub(super) fn inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
-    // An array consists of lines of `SLOTS_PER_LINE` slots. They begin at line 1, after the table's header.
+pub(super) fn slot_inlined(frontend: &Frontend, hash: FlowHash) -> Option<Slot> {
     if frontend.slots == DEFAULT_TABLE_SLOTS {
         let index = hash.slot(DEFAULT_TABLE_SLOTS);
         let table = expected!(TABLES.get(frontend.id));
-        return Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index));
+        return Some(line::slot(
+            expected!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)),
+            index,
+        ));
     }
 
     let index = hash.slot(frontend.slots);
     if let Some(pooled) = (Table { id: frontend.id, slots: frontend.slots }).pooled() {
-        return Some(expected!(entry(pooled, index)).slot);
+        return Some(expected!(pooled_entry(pooled, index)).slot);
     }
 
     let table = expected!(TABLES_SIZED.get(frontend.id));
-    Some(line::slot(expected!(table.get(1 + index / SLOTS_PER_LINE)), index))
+    Some(line::slot(expected!(table.get(FIRST_SLOT_LINE + index / SLOTS_PER_LINE)), index))
 }
 
 /// Selects among the local backends only.
 #[inline(always)]
-pub(super) fn local(frontend: Frontend, hash: FlowHash) -> Slot {
+pub(super) fn local_slot(frontend: Frontend, hash: FlowHash) -> Slot {
     Slot::from_bits(table_local(frontend.id, frontend.slots, hash.value()))
 }
 
@@ -76,13 +82,10 @@ pub(super) fn node(frontend: Frontend, hash: FlowHash) -> u16 {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_slot(id: u32, slots: u32, hash: u64) -> u32 {
-    /// Line 0 of an array is the table's header.
-    const FIRST_SLOT_LINE: u32 = 1;
-
     let table = Table { id, slots };
     let index = FlowHash::new(hash).slot(slots);
     match table.pooled() {
-        Some(pooled) => entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
+        Some(pooled) => pooled_entry(pooled, index).map_or(0, |entry| entry.slot.to_bits()),
         None => table.word(FIRST_SLOT_LINE, index),
     }
 }
@@ -99,8 +102,8 @@ extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
         return pooled.locals.get(index).map_or(0, |slot| slot.to_bits());
     }
 
-    // The table is not in the shared pool. Its header, in line 0, says where the list of local backends is.
-    match table.line(0).map(|first| Geometry::of(line::header(first))) {
+    // The table has an array of its own, whose header says where the list of local backends is.
+    match table.line(HEADER_LINE).map(|header_line| Geometry::of(line::header(header_line))) {
         Some(geometry) if geometry.locals != 0 => {
             table.word(geometry.locals_start(), hash.slot(geometry.locals))
         }
@@ -109,14 +112,14 @@ extern "C" fn table_local(id: u32, slots: u32, hash: u64) -> u32 {
 }
 
 /// Returns the time of a Maglev table's last change in `CLOCK` seconds, or 0. The table is that of frontend `id`, and
-/// has `slots` slots. It is either in the shared pool, or in an array with a header in line 0.
+/// has `slots` slots. It is either in the shared pool, or in an array of its own with a header.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
     let table = Table { id, slots };
     match table.pooled() {
         Some(pooled) => pooled.changed,
-        None => table.line(0).map_or(0, |first| line::header(first).changed),
+        None => table.line(HEADER_LINE).map_or(0, |header_line| line::header(header_line).changed),
     }
 }
 
@@ -127,20 +130,24 @@ extern "C" fn table_changed(id: u32, slots: u32) -> u32 {
 extern "C" fn table_history(id: u32, slots: u32, hash: u64) -> u64 {
     let table = Table { id, slots };
     let index = FlowHash::new(hash).slot(slots);
-    let packed_past = match table.pooled() {
+    let stored_history = match table.pooled() {
         Some(pooled) => {
-            entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
+            pooled_entry(pooled, index).map_or(0, |entry| u32::from_ne_bytes(entry.past.nodes))
         }
-        // The table is not in the shared pool. Its header, in line 0, says at which line the histories start.
-        None => match table.line(0).map_or(0, |first| line::header(first).histories) {
-            // No slot of this table has a history.
-            0 => 0,
-            start => table.word(start, index),
-        },
+        // The table has an array of its own, whose header says at which line the histories start.
+        None => {
+            let start = table
+                .line(HEADER_LINE)
+                .map_or(0, |header_line| line::header(header_line).histories);
+            // A start of 0 means that no slot of this table has a history.
+            if start == 0 { 0 } else { table.word(start, index) }
+        }
     };
 
-    let History([a, b, c, d]) = Past { nodes: packed_past.to_ne_bytes() }.into();
-    u64::from(a) | u64::from(b) << 16 | u64::from(c) << 32 | u64::from(d) << 48
+    // The table stores the history in four bytes. Widen each node index to 16 bits.
+    let History([newest, second, third, oldest]) =
+        Past { nodes: stored_history.to_ne_bytes() }.into();
+    u64::from(newest) | u64::from(second) << 16 | u64::from(third) << 32 | u64::from(oldest) << 48
 }
 
 #[unsafe(no_mangle)]
@@ -156,8 +163,10 @@ struct Table {
 }
 
 impl Table {
+    /// Returns the table if it is in the pool that small tables share, and `None` if it has an array of its own.
     #[inline(always)]
     fn pooled(self) -> Option<&'static PooledTable> {
+        // The map holds the table's number in the pool plus one, or 0.
         let cell = POOL_CELLS.get(self.id)?.checked_sub(1)?;
         POOL.get(cell / CHUNK_CELLS)?.get(cell % CHUNK_CELLS)
     }
@@ -180,11 +189,12 @@ impl Table {
 }
 
 #[inline(always)]
-fn entry(pooled: &PooledTable, index: u32) -> Option<&Entry> {
+fn pooled_entry(pooled: &PooledTable, index: u32) -> Option<&Entry> {
     pooled.entry(widened(index))
 }
 
-/// LLVM would check the bounds of the product that the index is derived from, which tells the verifier nothing.
+/// Converts an array index to `usize`, and hides its origin from LLVM. That would otherwise check the bounds of the
+/// product from which the index is derived, which tells the verifier nothing about the index.
 #[inline(always)]
 fn widened(index: u32) -> usize {
     core::hint::black_box(index as usize)

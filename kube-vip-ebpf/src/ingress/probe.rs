@@ -6,7 +6,7 @@
 use kube_vip_common::address::Address;
 use kube_vip_common::checksum::{self, Sum};
 use kube_vip_common::hash::HASH_VERSION;
-use kube_vip_common::node::LINKED;
+use kube_vip_common::node::{Hop, LINKED};
 use kube_vip_common::probe::{Kind, Message, SEND_SYN_ACK, VERSION, WORDS};
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
@@ -32,16 +32,15 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
     handle::<F>(packet).unwrap_or(Verdict::done(Action::Next)).pack()
 }
 
-/// Answers a peer's liveness probe without involving the agent, by rewriting the packet into a UDP reply. Returns
-/// `None` if the packet is not a valid request from a peer.
+/// Answers a peer's liveness probe without involving the agent, normally by rewriting the packet into a UDP reply.
+/// Returns `None` if the packet is not a valid request from a peer.
 ///
-/// A plain probe comes by UDP or in a TCP segment. A path probe has a foreign source address, so it names its sender in
-/// the payload.
+/// A plain probe (`Question`) comes by UDP or in a TCP segment. A path probe has a foreign source address, so it names
+/// its sender in the payload.
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-    let ctx = packet.context();
     // Make the headers, the message and a trailing address directly accessible.
     packet.pull(size_of::<(EthHdr, F::Header, UdpHdr, [Word; WORDS], [u8; 16])>());
 
@@ -79,17 +78,24 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         Kind::Question => F::source(ip),
         // A path probe names its sender after the message. It must know the cluster's digest, or any client could have
         // answers sent to a peer.
-        Kind::PathProbe if request.digest == settings.digest => F::bytes(&match F::ICMP {
-            protocol::ICMP => Address::from_v4(cursor.peek()?),
-            _ => Address::from_v6(cursor.peek()?),
-        }),
+        Kind::PathProbe if request.digest == settings.digest => {
+            let sender = if F::IS_V4 {
+                Address::from_v4(cursor.peek()?)
+            } else {
+                Address::from_v6(cursor.peek()?)
+            };
+            F::bytes(&sender)
+        }
         _ => return None,
     };
 
+    // Only peers get an answer. `LINKED` is a flag beside the node index.
     let peer_index = maps::peer_at(&F::address(requester))? & !LINKED;
     // The peer asks for a SYN-ACK that a firewall between the hosts sees, but that never arrives.
     if is_tcp && request.age == SEND_SYN_ACK {
-        return Some(Verdict::done(syn_ack::send_astray::<F>(packet).unwrap_or(Action::Drop)));
+        return Some(Verdict::done(
+            syn_ack::send_undeliverable::<F>(packet).unwrap_or(Action::Drop),
+        ));
     }
 
     // A path probe's answer takes the peer's next hop. Any other goes back the way that the request came.
@@ -109,6 +115,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
         version: VERSION,
     };
 
+    send_answer::<F>(packet, &answer, &request_udp, &own_address, &requester, claimed_length, hop)
+}
+
+/// Overwrites a peer's probe with a UDP datagram that carries `answer`, and sends it to the next `hop`, or without one
+/// back the way that the probe came. `request_udp` has the probe's ports, and `claimed_length` is the length in its IP
+/// header.
+///
+/// Drops a probe that is shorter than it claims. Returns `None` if the resized frame cannot be parsed.
+#[inline(always)]
+fn send_answer<F: Family>(
+    packet: &mut Packet<'_, impl Hook>,
+    answer: &Message,
+    request_udp: &UdpHdr,
+    own_address: &F::Bytes,
+    requester: &F::Bytes,
+    claimed_length: u32,
+    hop: Option<&Hop>,
+) -> Option<Verdict> {
+    let ctx = packet.context();
+
     // Requests may be padded to test the path MTU; replies are not.
     let udp_length = (size_of::<UdpHdr>() + WORDS * 4) as u16;
     let frame_length = size_of::<EthHdr>() + size_of::<F::Header>() + usize::from(udp_length);
@@ -124,20 +150,11 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
     let udp_header = cursor.take::<[Word; 2]>()?;
     let body = cursor.take::<[Word; WORDS]>()?;
 
-    F::write(ip, own_address, requester, protocol::UDP, udp_length);
+    F::write(ip, *own_address, *requester, protocol::UDP, udp_length);
     *body = answer.words();
 
-    // Write the UDP header with swapped ports, first with a zero checksum and then with the computed one.
-    let [s0, s1] = request_udp.dst;
-    let [d0, d1] = request_udp.src;
-    let [l0, l1] = udp_length.to_be_bytes();
-    *udp_header = [[s0, s1, d0, d1], [l0, l1, 0, 0]];
-
-    let pseudo = F::pseudo(own_address, requester, protocol::UDP, udp_length);
-    let sum = udp_header.iter().fold(pseudo, add_word);
-    let sum = body.iter().fold(sum, add_word);
-    let [c0, c1] = checksum::udp(sum.checksum()).to_ne_bytes();
-    *udp_header = [[s0, s1, d0, d1], [l0, l1, c0, c1]];
+    let pseudo_header = F::pseudo(*own_address, *requester, protocol::UDP, udp_length);
+    write_udp_header(udp_header, request_udp, udp_length, pseudo_header, body);
     count::reason(Reason::ProbeAnswered);
 
     let Some(hop) = hop else {
@@ -147,7 +164,31 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Verdict> {
 
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
-    Some(forward::out(ctx, hop))
+    Some(forward::transmit(ctx, hop))
+}
+
+/// Writes the UDP header for the reply `body` to a request with the header `request`: the ports swapped, the `length`,
+/// and the checksum.
+#[inline(always)]
+fn write_udp_header(
+    header: &mut [Word; 2],
+    request: &UdpHdr,
+    length: u16,
+    pseudo_header: Sum,
+    body: &[Word; WORDS],
+) {
+    let [source_high, source_low] = request.dst;
+    let [destination_high, destination_low] = request.src;
+    let ports = [source_high, source_low, destination_high, destination_low];
+    let [length_high, length_low] = length.to_be_bytes();
+
+    // The checksum field counts as zero in its own sum.
+    *header = [ports, [length_high, length_low, 0, 0]];
+    let sum = header.iter().fold(pseudo_header, add_word);
+    let sum = body.iter().fold(sum, add_word);
+
+    let [checksum0, checksum1] = checksum::udp(sum.checksum()).to_ne_bytes();
+    *header = [ports, [length_high, length_low, checksum0, checksum1]];
 }
 
 #[inline(always)]

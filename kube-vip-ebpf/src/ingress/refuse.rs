@@ -6,7 +6,7 @@ use kube_vip_common::settings::LIMITS_ERRORS;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, closed, flooded, is_for_other_host, reset, unreachable};
+use super::{Action, Verdict, closed, drop_flooded, is_for_other_host, reset, unreachable};
 use crate::family::Family;
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -56,10 +56,11 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> u64 {
     Verdict::done(answer::<F>(packet, refusal)).pack()
 }
 
-/// Whether an ICMP error may be sent now. Errors are rate-limited against reflection by spoofed sources (RFC 1812
-/// §4.3.2.8, RFC 4443 §2.4 (f)). MTU errors are exempt, as in Linux (`icmpv4_mask_allow`, net/ipv4/icmp.c).
+/// Takes a token from the bucket that limits ICMP errors, and returns whether one may be sent now. The limit prevents
+/// reflection by spoofed sources (RFC 1812 §4.3.2.8, RFC 4443 §2.4 (f)). MTU errors are exempt, as in Linux
+/// (`icmpv4_mask_allow`, net/ipv4/icmp.c).
 #[inline(always)]
-fn may_send_error() -> bool {
+fn take_error_token() -> bool {
     // The Linux default for `icmp_msgs_per_sec`.
     const INTERVAL: u32 = rate::interval(1000);
 
@@ -70,7 +71,8 @@ fn may_send_error() -> bool {
 }
 
 /// Rejects the packet with a TCP RST, an ICMP error or a silent drop, as the packed [`Refusal`] says, and counts the
-/// reason.
+/// reason. The packet is dropped without an answer if it is for another host, cannot be answered, or exceeds the rate
+/// limit of ICMP errors.
 #[inline(always)]
 fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action {
     // The layout of `Refusal::pack`.
@@ -84,18 +86,19 @@ fn answer<F: Family>(packet: &mut Packet<'_, impl Hook>, refusal: u64) -> Action
     let ctx = packet.context();
     let ethernet = Cursor::new(packet).peek::<EthHdr>();
     if ethernet.is_none_or(|ethernet| is_for_other_host(ctx, &ethernet)) {
-        return flooded();
+        return drop_flooded();
     }
 
     let answer = match refusal & KIND_MASK {
         RESET => reset::answer::<F>(packet.reborrow()),
-        UNREACHABLE if !may_send_error() => {
+        UNREACHABLE if !take_error_token() => {
             count::reason(Reason::ErrorLimited);
             return Action::Drop;
         }
         UNREACHABLE => unreachable::answer::<F>(packet.reborrow(), NO_MTU),
         TOO_BIG => unreachable::answer::<F>(packet.reborrow(), (refusal >> MTU_SHIFT) as u16),
         DROPPED => Some(Action::Drop),
+        // The remaining kind is `CLOSED`: the kernel sends the RST.
         _ => closed::answer::<F>(packet.reborrow()),
     };
 

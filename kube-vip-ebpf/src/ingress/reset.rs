@@ -1,5 +1,6 @@
 //! Answers a TCP segment with RST (RFC 9293 §3.10.7.1), as a host without the connection would.
 
+use kube_vip_common::checksum::Sum;
 use network_types::eth::EthHdr;
 use network_types::tcp::TcpHdr;
 
@@ -42,11 +43,7 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     let (sequence, acknowledgement, flags) = if tcp.ack() != 0 {
         (tcp.ack_seq, [0; 4], RST)
     } else {
-        let headers_length = ip_headers_length as u32 + u32::from(tcp.doff()) * 4;
-        let payload_length = claimed_length.wrapping_sub(headers_length);
-        let control_bits = u32::from(tcp.syn()) + u32::from(tcp.fin());
-        let segment_end =
-            u32::from_be_bytes(tcp.seq).wrapping_add(payload_length).wrapping_add(control_bits);
+        let segment_end = segment_end(&tcp, ip_headers_length, claimed_length);
         ([0; 4], segment_end.to_be_bytes(), RST | ACK)
     };
 
@@ -60,18 +57,41 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>) -> Option<Act
     swap_macs(ethernet);
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, vip, client, protocol::TCP, length);
-
-    let [dst0, dst1] = tcp.dest;
-    let [src0, src1] = tcp.source;
-    // Five words of header, no window, no urgent pointer.
-    let offset_and_flags = [5 << 4, flags, 0, 0];
-    let words = [[dst0, dst1, src0, src1], sequence, acknowledgement, offset_and_flags];
-
-    let sum = words.into_iter().fold(F::pseudo(vip, client, protocol::TCP, length), |sum, word| {
-        sum.add(u32::from_ne_bytes(word))
-    });
-    let [check0, check1] = sum.checksum().to_ne_bytes();
-    let [ports, sequence, acknowledgement, offset_and_flags] = words;
-    *segment = [ports, sequence, acknowledgement, offset_and_flags, [check0, check1, 0, 0]];
+    let pseudo_header = F::pseudo(vip, client, protocol::TCP, length);
+    write_header(segment, &tcp, &sequence, &acknowledgement, flags, pseudo_header);
     Some(Action::Transmit)
+}
+
+/// Returns the sequence number that follows a TCP segment. Its payload counts, and so do SYN and FIN. `ip_length` is
+/// that of the whole IP packet.
+#[inline(always)]
+fn segment_end(tcp: &TcpHdr, ip_headers_length: usize, ip_length: u32) -> u32 {
+    let headers_length = ip_headers_length as u32 + u32::from(tcp.doff()) * 4;
+    let payload_length = ip_length.wrapping_sub(headers_length);
+    let control_bits = u32::from(tcp.syn()) + u32::from(tcp.fin());
+    u32::from_be_bytes(tcp.seq).wrapping_add(payload_length).wrapping_add(control_bits)
+}
+
+/// Writes the `header` of a TCP segment without options or data that answers `request`, including its checksum.
+#[inline(always)]
+fn write_header(
+    header: &mut [Word; 5],
+    request: &TcpHdr,
+    sequence: &Word,
+    acknowledgement: &Word,
+    flags: u8,
+    pseudo_header: Sum,
+) {
+    let [source_high, source_low] = request.dest;
+    let [destination_high, destination_low] = request.source;
+    let ports = [source_high, source_low, destination_high, destination_low];
+    // The header has five words, and the window is 0.
+    let offset_and_flags = [5 << 4, flags, 0, 0];
+
+    let words = [ports, *sequence, *acknowledgement, offset_and_flags];
+    let sum = words.into_iter().fold(pseudo_header, |sum, word| sum.add(u32::from_ne_bytes(word)));
+    let [checksum0, checksum1] = sum.checksum().to_ne_bytes();
+
+    // The last word has the checksum, and no urgent pointer.
+    *header = [ports, *sequence, *acknowledgement, offset_and_flags, [checksum0, checksum1, 0, 0]];
 }

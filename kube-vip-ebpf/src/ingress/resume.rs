@@ -32,26 +32,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     // Ignore a local session if this host has no route to the client, because the VIP's owner may be able to answer.
     if !unrouted::lacks_route::<F>(ip)
-        && let Some(endpoint) = local_session::<F>(&flow)
+        && let Some(endpoint) = refresh_local_session::<F>(&flow)
     {
         // If netfilter translates this flow, label the datagram with its backend. Conntrack may have forgotten it.
         if endpoint.marks() & UNTRANSLATED != 0 {
-            netfilter::attach(ctx, ethernet, netfilter::label_of::<F>(&endpoint));
+            netfilter::attach_label(ctx, ethernet, netfilter::label_of::<F>(&endpoint));
         }
 
         let bytes = length(ctx, F::length(ip));
-        return Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
+        return Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen));
     }
 
     // Look for a live NAT flow. If a peer has sent the datagram, an entry here is only a replica of that peer's.
-    if !chosen.from_agent()
-        && F::translation(&flow).is_some_and(|entry| !nat::is_over::<F>(entry, &transport))
+    if !chosen.is_from_peer()
+        && F::translation(&flow).is_some_and(|entry| !nat::is_stale::<F>(entry, &transport))
     {
-        // This verdict leads to the NAT stage.
-        return Some(Verdict::stray(chosen));
+        // The stage for this verdict looks up the NAT flow again, and translates the datagram.
+        return Some(Verdict::no_flow_record(chosen));
     }
 
-    if chosen.is_ours() {
+    if chosen.is_handled_here() {
         return Some(Verdict::open(chosen));
     }
 
@@ -68,7 +68,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 /// An established session is refreshed. A half-open one becomes established once the backend has answered, or the
 /// client has kept sending for [`ONE_WAY_SECONDS`].
 #[inline(always)]
-fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
+fn refresh_local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
     let established = record::flow::<F>(flow);
     let is_established = established.is_some();
     let mut endpoint = established.or_else(|| record::half::<F>(flow))?;
@@ -82,23 +82,26 @@ fn local_session<F: Family>(flow: &F::Tuple) -> Option<F::Endpoint> {
 
     if is_established {
         let last_reply = maps::read(F::replies(), &reply, F::Endpoint::seen)?;
-        if deliver::is_over(now, endpoint.seen()) && deliver::is_over(now, last_reply) {
+        if deliver::has_udp_timed_out(now, endpoint.seen())
+            && deliver::has_udp_timed_out(now, last_reply)
+        {
             return None;
         }
-        maps::change(F::flows(), flow, |flow| record::touch(flow, now));
+        maps::change(F::flows(), flow, |flow_record| record::touch(flow_record, now));
         return Some(endpoint);
     }
 
-    // The session is half-open. It has timed out if both directions are idle; a start time of 0 is unknown.
+    // The session is half-open, and has timed out if both directions are idle. A start time of 0 is unknown.
     let reply_record = maps::in_place(F::half(), &reply)?;
     let start_time = endpoint.seen();
     if start_time != 0
-        && deliver::is_over(now, start_time)
-        && deliver::is_over(now, reply_record.seen())
+        && deliver::has_udp_timed_out(now, start_time)
+        && deliver::has_udp_timed_out(now, reply_record.seen())
     {
         return None;
     }
 
+    // `answer` is not 0 once the backend has replied. The table of established flows must also have room.
     let is_confirmed =
         reply_record.answer() != 0 || now.wrapping_sub(start_time) >= ONE_WAY_SECONDS;
     if is_confirmed && budget::spend_confirmed(F::FLOW_GROUP) {

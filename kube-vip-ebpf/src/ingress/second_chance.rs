@@ -15,8 +15,8 @@ use network_types::eth::EthHdr;
 
 use super::forward::{Target, is_address_of};
 use super::{
-    Action, Chosen, Refusal, TunnelTarget, Verdict, balance, flooded, forward, is_for_other_host,
-    is_unicast, pick, swap_macs, transport,
+    Action, Chosen, FIRST_POSITION, Refusal, TunnelTarget, Verdict, balance, drop_flooded, forward,
+    is_for_other_host, is_unicast, pick, swap_macs, transport,
 };
 use crate::family::{Family, Ports, V4, V6};
 use crate::frame::numbers;
@@ -45,7 +45,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     let ctx = packet.context();
     let (ethernet, ip, transport) = transport::headers::<F>(packet)?;
     let ports = transport.ports;
-    let begins = transport.begins();
+    // A SYN, an SCTP INIT or any datagram may begin a flow.
+    let begins = transport.may_begin_flow();
 
     if let Some(verdict) = forward_to_next::<F>(ctx, ethernet, ip, ports, chosen, begins) {
         return Some(verdict);
@@ -54,24 +55,27 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
         return Some(verdict);
     }
 
-    // No host is left to try. The match is on whether a peer has forwarded the packet.
-    Some(chosen.refuse(match chosen.from_agent() {
-        // Drop instead of resetting, since a retransmission may succeed. A new flow gets here only while tables
-        // differ.
-        _ if begins || is_settling::<F>(ip, ports) => Refusal::Dropped(Reason::Unsettled),
+    // No host is left to try.
+    let refusal = if begins || is_settling::<F>(ip, ports) {
+        // A retransmission may succeed, whereas a reset is final. A new flow gets here only while hosts' tables differ.
+        Refusal::Dropped(Reason::Unsettled)
+    } else if !chosen.is_from_peer() {
+        Refusal::Reset(Reason::NoFlowReset)
+    } else if chosen.is_second_chance() && abandoned::may_be_restarting() {
         // This host's agent is away, so its tables may lack the host that the sender would try next.
-        true if chosen.is_second_chance() && abandoned::may_be_restarting() => {
-            Refusal::Dropped(Reason::Unsettled)
-        }
+        Refusal::Dropped(Reason::Unsettled)
+    } else {
         // A forwarded frame does not show the route to the client, so the kernel must send the RST.
-        true => Refusal::Closed(Reason::NoFlowReset),
-        false => Refusal::Reset(Reason::NoFlowReset),
-    }))
+        Refusal::Closed(Reason::NoFlowReset)
+    };
+    Some(chosen.refuse(refusal))
 }
 
-/// Sends a segment of an unknown connection back to the peer that has forwarded it, unless it has been passed on more
-/// than once since its first forwarding (`position` counts that). Either host may have missed a table change, so the
-/// sender may have the connection or know its host.
+/// Sends a segment of an unknown connection back to the peer that has forwarded it. Either host may have missed a table
+/// change, so the sender may have the connection or know its host.
+///
+/// Returns `None` if no peer has sent the segment to this host, if it has been passed on more than once since its first
+/// forwarding (`position` counts that), or while an upgrade is copying flow records.
 #[inline(always)]
 fn return_to_sender<F: Family>(
     ctx: impl Hook,
@@ -122,7 +126,7 @@ fn forward_to_next<F: Family>(
     begins: bool,
 ) -> Option<Verdict> {
     // New flows ignore reports and previous hosts.
-    let stray_node = if begins { NO_NODE } else { stray_node::<F>(ip, ports) };
+    let stray_node = if begins { NO_NODE } else { reporter::<F>(ip, ports) };
     // Without a report or a history, a local slot has no other candidate.
     if stray_node == NO_NODE && chosen.slot.node() == THIS_NODE && !chosen.slot.has_history() {
         return None;
@@ -132,7 +136,7 @@ fn forward_to_next<F: Family>(
         return None;
     }
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(flooded()));
+        return Some(Verdict::done(drop_flooded()));
     }
 
     // Compare by rank, because one peer may have two `NODES` entries with different paths.
@@ -144,10 +148,11 @@ fn forward_to_next<F: Family>(
     let candidate_rank =
         |node: u16| reachable_rank::<F>(ip, node).filter(|rank| *rank != sender_rank);
 
-    // A packet directly from a client starts at the initial position.
+    // A packet directly from a client has no TTL mark yet, and gets its initial position.
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
     let stray_node = if candidate_rank(stray_node).is_some() { stray_node } else { NO_NODE };
 
+    // Prefer the host that has reported the connection, and otherwise take the next of the slot's hosts.
     let (node, position) = match history::to_reporter(position, stray_node) {
         Some(next) => {
             count::reason(Reason::StrayLed);
@@ -158,25 +163,32 @@ fn forward_to_next<F: Family>(
             let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
             let history = if begins { History::default() } else { pick::history(frontend, hash) };
             let own_rank = NODES.get(THIS_NODE.into())?.rank;
-            // Ignore the affinity override: the client may have opened connections on its hashed slot.
+            // Take the hashed slot's host even if session affinity overrides it, because the client may have opened
+            // connections there.
             let slot_node = pick::node(frontend, hash);
 
-            // The tables differ, so the sender may still have a backend. Return the packet to it once.
-            let to_sender = || {
-                let is_reachable = begins && position == 0 && hop::<F>(ip, slot_node).is_some();
-                is_reachable.then_some((slot_node, mark::LAST))
+            let next = match history.next(position, own_rank, slot_node, candidate_rank) {
+                Some(next) => next,
+                // The slot's host is no candidate because it has sent this new flow. Its table differs, so it may still
+                // have a backend, and gets the packet back once.
+                None if begins
+                    && position == FIRST_POSITION
+                    && hop_and_rank::<F>(ip, slot_node).is_some() =>
+                {
+                    (slot_node, mark::LAST)
+                }
+                None => return None,
             };
-            let next =
-                history.next(position, own_rank, slot_node, candidate_rank).or_else(to_sender)?;
             count::reason(Reason::SecondChance);
             next
         }
     };
 
-    // The VIP's owner may have got the packet from a host that merely routed it back, and must correct the count.
-    let may_be_routed = chosen.from_agent() && is_owner::<F>(ip);
+    // A host that does not know the VIP routes packets back to its owner, which lowers the TTL and so the position. The
+    // owner must correct that.
+    let may_be_routed = chosen.is_from_peer() && is_owner::<F>(ip);
     let position = skip_position(position.into(), sender_rank, node.into(), may_be_routed.into());
-    send::<F>(ctx, ethernet, ip, node, position as u8)
+    send_to_peer::<F>(ctx, ethernet, ip, node, position as u8)
 }
 
 /// Returns the attempt number `position`, plus one if the step from this host to `node`, in the cyclic order of ranks,
@@ -197,6 +209,7 @@ extern "C" fn skip_position(position: u32, sender_rank: u32, node: u32, may_be_r
     position + u32::from(may_be_routed != 0 && skips_sender)
 }
 
+/// Whether this host owns the VIP to which the packet is addressed.
 #[inline(always)]
 pub(super) fn is_owner<F: Family>(ip: &F::Header) -> bool {
     maps::vip(&F::address(F::destination(ip))).is_some_and(|vip| vip.owner == THIS_NODE.into())
@@ -205,7 +218,7 @@ pub(super) fn is_owner<F: Family>(ip: &F::Header) -> bool {
 /// Forwards the packet to the peer `node`, directly or through a tunnel, with `position` as the attempt number in its
 /// TTL mark. Returns `None` if there is no path.
 #[inline(always)]
-pub(super) fn send<F: Family>(
+pub(super) fn send_to_peer<F: Family>(
     ctx: impl Hook,
     ethernet: &mut EthHdr,
     ip: &mut F::Header,
@@ -217,15 +230,15 @@ pub(super) fn send<F: Family>(
         return None;
     }
 
-    let (hop, _) = hop::<F>(ip, node)?;
+    let (hop, _) = hop_and_rank::<F>(ip, node)?;
     Some(match hop.way {
-        LINK => forward::towards::<F>(ctx, ethernet, ip, hop, position),
+        LINK => forward::over_link::<F>(ctx, ethernet, ip, hop, position),
         _ => Verdict::tunnel(TunnelTarget { target: Target::via(node, Slot::NONE), position }),
     })
 }
 
 /// Returns the packet to the peer `sender`, with `position` as the attempt number in its TTL mark. On a shared link, it
-/// goes back the way it came; otherwise it is forwarded by [`send`].
+/// goes back the way it came; otherwise it is forwarded by [`send_to_peer`].
 #[inline(always)]
 pub(super) fn send_back<F: Family>(
     ctx: impl Hook,
@@ -236,9 +249,9 @@ pub(super) fn send_back<F: Family>(
 ) -> Option<Verdict> {
     let shares_link = is_unicast(ethernet)
         && !is_tunnelled(&ethernet.src_addr)
-        && hop::<F>(ip, sender).is_some_and(|(hop, _)| hop.way == LINK);
+        && hop_and_rank::<F>(ip, sender).is_some_and(|(hop, _)| hop.way == LINK);
     if !shares_link {
-        return send::<F>(ctx, ethernet, ip, sender, position);
+        return send_to_peer::<F>(ctx, ethernet, ip, sender, position);
     }
 
     // Do not use the configured next hop: it may be on another link, where the sender's reverse path filter would
@@ -248,17 +261,17 @@ pub(super) fn send_back<F: Family>(
     Some(Verdict::done(Action::Transmit))
 }
 
-/// The host that reported the connection as a stray, or [`NO_NODE`]. Not an `Option`, whose uninitialised payload
-/// the verifier would reject.
+/// Returns the host that has reported that it has this connection, or [`NO_NODE`]. The result is not an `Option`, whose
+/// uninitialised payload the verifier would reject.
 #[inline(always)]
-pub(super) fn stray_node<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
+pub(super) fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    maps::in_place(F::strays(), &flow).map_or(NO_NODE, |stray| stray.node as u16)
+    maps::in_place(F::strays(), &flow).map_or(NO_NODE, |report| report.node as u16)
 }
 
 /// A node's next hop and rank. `None` if it is unreachable or needs NAT, as the client's own host does.
 #[inline(always)]
-pub(super) fn hop<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop, u32)> {
+pub(super) fn hop_and_rank<F: Family>(ip: &F::Header, node: u16) -> Option<(&'static Hop, u32)> {
     hop_for_client::<F>(F::source(ip), node)
 }
 

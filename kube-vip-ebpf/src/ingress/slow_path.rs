@@ -36,15 +36,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, fragment_flag: &mut u64
 
     let payload = F::payload(ctx, ip, &mut cursor);
     match payload {
-        Payload::LaterFragment => return Verdict::FOLLOW,
+        Payload::LaterFragment => return Verdict::LATER_FRAGMENT,
         Payload::Protocol(protocol)
             if protocol == F::ICMP && error::is_icmp_error::<F>(&cursor) =>
         {
-            return Verdict::ERROR;
+            return Verdict::ICMP_ERROR;
         }
         // Fragments addressed to another host are not tracked.
         Payload::FirstFragment(_) if !is_for_other_host(ctx, ethernet) => {
-            fragments::begin::<F>(ip, cursor.fragment);
+            fragments::save_key::<F>(ip, cursor.fragment);
             *fragment_flag = FIRST_FRAGMENT;
         }
         _ => {}

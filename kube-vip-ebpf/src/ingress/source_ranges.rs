@@ -8,16 +8,19 @@ use kube_vip_common::source;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::{Action, Verdict, flooded, is_for_other_host};
+use super::{Action, Verdict, drop_flooded, is_for_other_host};
 use crate::family::{Family, Ports};
 use crate::frame::numbers;
 use crate::hook::Hook;
 use crate::{count, maps};
 
+/// The prefix length that looks up one client in `SOURCE_RANGES`. It is a /128, because IPv4 addresses are mapped.
+pub(super) const SINGLE_CLIENT: u32 = source::bits(false, 128);
+
 /// Enforces the frontend's allowed source ranges. Returns a drop verdict if the client is outside all of them, and
 /// otherwise `None`.
 #[inline(always)]
-pub(super) fn refusal<F: Family>(
+pub(super) fn drop_if_excluded<F: Family>(
     ctx: impl Hook,
     ethernet: &EthHdr,
     ip: &F::Header,
@@ -26,16 +29,13 @@ pub(super) fn refusal<F: Family>(
     let frontend = maps::frontend(F::frontend_key(F::destination(ip), ports))?;
     let client = numbers(&F::address(F::source(ip)).octets);
 
-    // Recheck the flag, because the agent clears it before deleting the ranges. The client is looked up as a /128,
-    // since an IPv4 address is in mapped form.
-    if frontend.flags & RESTRICTED == 0
-        || maps::may_use(frontend.id, client, source::bits(false, 128))
-    {
+    // Check the flag even if the caller has, because the agent clears it before it deletes the ranges.
+    if frontend.flags & RESTRICTED == 0 || maps::may_use(frontend.id, client, SINGLE_CLIENT) {
         return None;
     }
 
     if is_for_other_host(ctx, ethernet) {
-        return Some(Verdict::done(flooded()));
+        return Some(Verdict::done(drop_flooded()));
     }
     count::reason(Reason::SourceExcluded);
     Some(Verdict::done(Action::Drop))

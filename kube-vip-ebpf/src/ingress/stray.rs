@@ -18,13 +18,13 @@ stage!(run[stray4, stray6, tc_stray4, tc_stray6] = chosen(handle));
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Option<Verdict> {
     let ctx = packet.context();
     let (_, ip, transport) = transport::headers::<F>(packet)?;
-    if transport.begins() {
+    if transport.may_begin_flow() {
         return Some(Verdict::unknown(chosen));
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let recorded = record::half_open_flow::<F>(&flow);
-    let Some(mut endpoint) = recorded.or_else(|| answered_by_slot::<F>(&flow, &transport, chosen))
+    let Some(mut endpoint) = recorded.or_else(|| recover_handshake::<F>(&flow, &transport, chosen))
     else {
         return Some(Verdict::unknown(chosen));
     };
@@ -33,18 +33,18 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
 
     let bytes = length(ctx, F::length(ip));
-    Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+    Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
 }
 
-/// Returns the backend that the table selects for this segment, if the segment acknowledges that backend's SYN-ACK.
-/// This recovers a handshake that the IPv4 flow cache has lost to a race or a flood.
+/// Rebuilds the record of a handshake that the IPv4 flow cache has lost to a race or a flood. Returns a record for the
+/// backend that the Maglev table selects, if the segment acknowledges that backend's SYN-ACK.
 #[inline(always)]
-fn answered_by_slot<F: Family>(
+fn recover_handshake<F: Family>(
     flow: &F::Tuple,
     transport: &Transport<'_>,
     chosen: Chosen,
 ) -> Option<F::Endpoint> {
-    if !F::IS_V4 || transport.acknowledges == 0 {
+    if !F::IS_V4 || transport.ack_number == 0 {
         return None;
     }
 
@@ -53,7 +53,7 @@ fn answered_by_slot<F: Family>(
     let endpoint = F::endpoint(F::bytes(&backend.address), backend.port, id);
 
     let reply_record = record::half_open_reply::<F>(flow, &endpoint)?;
-    (reply_record.answer() == transport.acknowledges).then_some(endpoint)
+    (reply_record.answer() == transport.ack_number).then_some(endpoint)
 }
 
 /// Makes a half-open flow established if the packet acknowledges the backend's sequence number, which a spoofing client
@@ -72,16 +72,17 @@ fn promote_or_admit<F: Family>(
     let (client, _, ports) = F::tuple_parts(flow);
     let reply = record::reply_tuple::<F>(client, ports, endpoint);
     let reply_record = maps::in_place(F::half(), &reply);
-    // This and `transport.acknowledges` are 0 if there is no such number.
+    // This number and the packet's are both 0 if absent.
     let expected_ack = reply_record.map_or(0, F::Endpoint::answer);
 
-    // During an upgrade, the expected number may still be only in the old maps.
+    // During an upgrade, the expected number may not have been copied from the old maps yet, so any number is accepted.
     let is_uncopied = expected_ack == 0 && maps::takes_over();
-    let is_bare_reset = transport.signs.rst && !transport.signs.ack;
+    let is_bare_reset = transport.tcp_flags.rst && !transport.tcp_flags.ack;
     let is_confirmed =
-        transport.acknowledges != 0 && (transport.acknowledges == expected_ack || is_uncopied);
+        transport.ack_number != 0 && (transport.ack_number == expected_ack || is_uncopied);
 
     if is_confirmed {
+        // The table of established flows may have no room until the agent enlarges it.
         if !budget::spend_confirmed(F::FLOW_GROUP) {
             count::reason(Reason::FlowTableGrowing);
             return Err(Verdict::done(Action::Drop));

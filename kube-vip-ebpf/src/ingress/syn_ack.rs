@@ -2,6 +2,7 @@
 //!
 //! A firewall that serves both hosts does see it, and then passes the probe as it passes clients.
 
+use kube_vip_common::checksum::Sum;
 use kube_vip_common::mark::DEFAULT_TTL;
 use kube_vip_common::probe::WORDS;
 use network_types::eth::EthHdr;
@@ -16,7 +17,7 @@ use crate::packet::Packet;
 /// Five words of header, SYN and ACK, and the largest window (RFC 9293 §3.1).
 const SYN_ACK: Word = [5 << 4, 0x12, 0xff, 0xff];
 
-/// The SYN and its message.
+/// The sequence numbers that the SYN and its message take up.
 const ACKNOWLEDGED: u32 = 1 + WORDS as u32 * 4;
 
 /// Shortest frame without its check sequence (IEEE 802.3 §3.2.8).
@@ -26,7 +27,7 @@ const MIN_FRAME: usize = 60;
 /// thus sees what it sees of a client's forwarded connection, whose replies bypass the peer. The SYN-ACK has the SYN's
 /// sequence number, so that the peer can acknowledge it.
 #[inline(always)]
-pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
+pub(super) fn send_undeliverable<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Option<Action> {
     let ctx = packet.context();
     let mut cursor = Cursor::new(packet);
     let _ethernet = cursor.take::<EthHdr>()?;
@@ -53,17 +54,25 @@ pub(super) fn send_astray<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Opti
     let length = size_of::<TcpHdr>() as u16;
     F::write(ip, own_address, peer, protocol::TCP, length);
     F::set_ttl(ctx, ip, router_count.max(1));
+    rewrite_tcp_header(segment, F::pseudo(own_address, peer, protocol::TCP, length));
+    Some(Action::Transmit)
+}
 
-    // Write the TCP header with swapped ports. Its last word gets the checksum below.
-    let [[s0, s1, d0, d1], sequence, ..] = *segment;
+/// Rewrites the TCP `header` of a probe's SYN into that of its SYN-ACK, which keeps the SYN's sequence number.
+#[inline(always)]
+fn rewrite_tcp_header(header: &mut [Word; 5], pseudo_header: Sum) {
+    /// The index of the word with the checksum and the urgent pointer.
+    const CHECKSUM_WORD: usize = 4;
+
+    let [[source_high, source_low, destination_high, destination_low], sequence, ..] = *header;
+    let swapped_ports = [destination_high, destination_low, source_high, source_low];
     let acknowledgement = u32::from_be_bytes(sequence).wrapping_add(ACKNOWLEDGED);
-    *segment = [[d0, d1, s0, s1], sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];
+    *header = [swapped_ports, sequence, acknowledgement.to_be_bytes(), SYN_ACK, [0; 4]];
 
-    let mut sum = F::pseudo(own_address, peer, protocol::TCP, length);
-    for word in *segment {
+    let mut sum = pseudo_header;
+    for word in *header {
         sum = sum.add(u32::from_ne_bytes(word));
     }
-    let [c0, c1] = sum.checksum().to_ne_bytes();
-    segment[4] = [c0, c1, 0, 0];
-    Some(Action::Transmit)
+    let [checksum0, checksum1] = sum.checksum().to_ne_bytes();
+    header[CHECKSUM_WORD] = [checksum0, checksum1, 0, 0];
 }

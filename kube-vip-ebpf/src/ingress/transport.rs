@@ -27,17 +27,17 @@ pub(crate) struct Transport<'a> {
     /// See [`Hook::may_be_partial`]. Only the fast path tests it.
     may_be_partial: bool,
     /// A SYN without ACK, or an SCTP INIT. Always false for UDP.
-    pub(super) opens: bool,
+    pub(super) opens_connection: bool,
     /// TCP flags; all false for other protocols.
-    pub(super) signs: TcpFlags,
+    pub(super) tcp_flags: TcpFlags,
     /// The TCP acknowledgement number or SCTP verification tag, encoded by [`sequence`]; 0 if absent.
-    pub(super) acknowledges: u64,
+    pub(super) ack_number: u64,
 }
 
 /// The headers of a packet with ports.
 pub(super) type Headers<'a, F> = (&'a mut EthHdr, &'a mut <F as Family>::Header, Transport<'a>);
 
-/// A segment's flags.
+/// Reads a TCP segment's SYN, ACK, FIN and RST flags.
 #[inline(always)]
 pub(crate) fn signs(tcp: &TcpHdr) -> TcpFlags {
     TcpFlags { syn: tcp.syn() != 0, ack: tcp.ack() != 0, fin: tcp.fin() != 0, rst: tcp.rst() != 0 }
@@ -65,10 +65,8 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
         let tcp = cursor.take::<TcpHdr>()?;
         let signs = signs(tcp);
         let opens = signs.syn && !signs.ack && !signs.rst;
-        let acknowledges = match signs.ack && !signs.syn {
-            true => sequence(u32::from_be_bytes(tcp.ack_seq)),
-            false => 0,
-        };
+        let ack_number =
+            if signs.ack && !signs.syn { sequence(u32::from_be_bytes(tcp.ack_seq)) } else { 0 };
 
         let TcpHdr { source, dest, check, .. } = tcp;
         Some(Transport {
@@ -77,18 +75,17 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             destination: dest,
             check,
             may_be_partial: true,
-            opens,
-            signs,
-            acknowledges,
+            opens_connection: opens,
+            tcp_flags: signs,
+            ack_number,
         })
     } else if protocol == protocol::SCTP {
         // The common header has the ports, the verification tag and the checksum. The first chunk's type follows it.
         // The tag plays the role of TCP's acknowledgement number.
         let Both(Both(source, destination), Both(tag, Both(check, _))) = cursor.take::<Sctp>()?;
         let opens = cursor.peek::<u8>() == Some(INIT);
-        let acknowledges = sequence(u32::from_be_bytes(*tag));
+        let ack_number = sequence(u32::from_be_bytes(*tag));
         let ports = ports(*source, *destination, protocol);
-        let signs = TcpFlags::default();
 
         Some(Transport {
             ports,
@@ -96,9 +93,9 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             destination,
             check,
             may_be_partial: true,
-            opens,
-            signs,
-            acknowledges,
+            opens_connection: opens,
+            tcp_flags: TcpFlags::default(),
+            ack_number,
         })
     } else {
         let UdpHdr { src, dst, check, .. } = cursor.take::<UdpHdr>()?;
@@ -108,9 +105,9 @@ pub(super) fn parse<'a>(cursor: &mut Cursor<'a>, protocol: u8) -> Option<Transpo
             destination: dst,
             check,
             may_be_partial: true,
-            opens: false,
-            signs: TcpFlags::default(),
-            acknowledges: 0,
+            opens_connection: false,
+            tcp_flags: TcpFlags::default(),
+            ack_number: 0,
         })
     }
 }
@@ -143,7 +140,6 @@ impl<'a> Transport<'a> {
 
         let check = if ports.protocol == protocol::UDP { udp_check } else { tcp_check };
         let may_be_partial = ctx.may_be_partial(*check, pseudo_header);
-        let signs = TcpFlags::default();
 
         Self {
             ports,
@@ -151,9 +147,9 @@ impl<'a> Transport<'a> {
             destination,
             check,
             may_be_partial,
-            opens: false,
-            signs,
-            acknowledges: 0,
+            opens_connection: false,
+            tcp_flags: TcpFlags::default(),
+            ack_number: 0,
         }
     }
 
@@ -173,10 +169,10 @@ impl<'a> Transport<'a> {
         self.ports.protocol == protocol::UDP
     }
 
-    /// Whether it may be a flow's first packet.
+    /// Whether this may be a flow's first packet: it opens a connection, or is any datagram.
     #[inline(always)]
-    pub(super) fn begins(&self) -> bool {
-        self.opens || self.is_udp()
+    pub(super) fn may_begin_flow(&self) -> bool {
+        self.opens_connection || self.is_udp()
     }
 
     #[inline(always)]
@@ -184,9 +180,9 @@ impl<'a> Transport<'a> {
         self.ports.protocol == protocol::TCP
     }
 
-    /// Sets the destination port. `change` is the checksum delta of the addresses.
+    /// Sets the destination port and updates the checksum. `address_delta` is the checksum delta of the addresses.
     #[inline(always)]
-    pub(super) fn set_destination(&mut self, ctx: impl Hook, port: u16, change: Sum) {
+    pub(super) fn set_destination(&mut self, ctx: impl Hook, port: u16, address_delta: Sum) {
         if self.is_sctp() {
             // SCTP ports are never rewritten, and its checksum does not cover addresses (RFC 9260 §6.8).
             return;
@@ -194,12 +190,22 @@ impl<'a> Transport<'a> {
 
         let new = port.to_be_bytes();
         let old = core::mem::replace(self.destination, new);
-        self.update(ctx, change, Sum::default().remove(checksum_word(old)).add(checksum_word(new)));
+        self.update_checksum(
+            ctx,
+            address_delta,
+            Sum::default().remove(checksum_word(old)).add(checksum_word(new)),
+        );
     }
 
-    /// Sets both ports. `change` is the checksum delta of the addresses.
+    /// Sets both ports and updates the checksum. `address_delta` is the checksum delta of the addresses.
     #[inline(always)]
-    pub(super) fn translate(&mut self, ctx: impl Hook, source: u16, destination: u16, change: Sum) {
+    pub(super) fn translate(
+        &mut self,
+        ctx: impl Hook,
+        source: u16,
+        destination: u16,
+        address_delta: Sum,
+    ) {
         let source = source.to_be_bytes();
         let destination = destination.to_be_bytes();
 
@@ -208,7 +214,7 @@ impl<'a> Transport<'a> {
             .add(checksum_word(source))
             .remove(checksum_word(*self.destination))
             .add(checksum_word(destination));
-        self.update(ctx, change, ports_delta);
+        self.update_checksum(ctx, address_delta, ports_delta);
 
         *self.source = source;
         *self.destination = destination;
@@ -219,7 +225,7 @@ impl<'a> Transport<'a> {
     pub(super) fn set_source(&mut self, ctx: impl Hook, port: u16) {
         let new = port.to_be_bytes();
         let old = core::mem::replace(self.source, new);
-        self.update(
+        self.update_checksum(
             ctx,
             Sum::default(),
             Sum::default().remove(checksum_word(old)).add(checksum_word(new)),
@@ -228,10 +234,11 @@ impl<'a> Transport<'a> {
 
     /// Applies the address and port deltas to the checksum.
     #[inline(always)]
-    fn update(&mut self, ctx: impl Hook, addresses: Sum, ports: Sum) {
+    fn update_checksum(&mut self, ctx: impl Hook, addresses: Sum, ports: Sum) {
         let is_udp = !self.is_tcp();
         // A zero UDP checksum means "none" (RFC 768) and must stay zero.
         if is_udp && u16::from_ne_bytes(*self.check) == 0 {
+            // No checksum cancels out the new ports, so the kernel's sum of the whole packet changes.
             ctx.update_packet_sum(ports);
         } else {
             let may_be_partial = self.may_be_partial;

@@ -27,14 +27,19 @@ stage!(run[tunnel4, tunnel6, tc_tunnel4, tc_tunnel6] = raw(stage));
 /// and the result a packed [`Verdict`]. A failure drops the packet.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
+    /// The frame's source is no longer known when the drop is logged.
+    const NO_MAC: [u8; 6] = [0; 6];
+
     let ctx = packet.context();
     let verdict = handle::<F>(packet, TunnelTarget::unpack(word));
-    verdict.unwrap_or_else(|| forward::dropped(ctx, Reason::TunnelFailed, [0; 6])).pack()
+    verdict.unwrap_or_else(|| forward::drop_and_log(ctx, Reason::TunnelFailed, NO_MAC)).pack()
 }
 
 /// Encapsulates the packet in IP-in-IP and sends it to the target's node. The inner packet gets the reserved TTL that
-/// marks it as forwarded, with `position` as its attempt number. Returns `None` if parsing fails, or there is no
-/// headroom for the outer header.
+/// marks it as forwarded, with `position` as its attempt number.
+///
+/// A packet that is too large is refused, and one for a node without a tunnel is dropped. Returns `None` if parsing
+/// fails, or there is no headroom for the outer header.
 #[inline(always)]
 fn handle<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -45,12 +50,12 @@ fn handle<F: Family>(
     let ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
 
-    let here = NODES.get(THIS_NODE.into())?;
+    let this_node = NODES.get(THIS_NODE.into())?;
     let peer = NODES.get(target.node())?;
     let hop = F::hop(peer);
     // Later fragments reuse the first one's verdict, but the path may have changed since.
     if hop.way == LINK || hop.ifindex == 0 {
-        return Some(forward::dropped(ctx, Reason::NoNextHop, ethernet.src_addr));
+        return Some(forward::drop_and_log(ctx, Reason::NoNextHop, ethernet.src_addr));
     }
 
     let inner_length = F::length(ip);
@@ -73,10 +78,10 @@ fn handle<F: Family>(
     ethernet.dst_addr = hop.mac.octets;
     ethernet.src_addr = hop.source_mac.octets;
     ethernet.ether_type = ether_type;
-    F::write(outer, F::of_node(here), F::of_node(peer), F::ENCAPSULATED, inner_length as u16);
+    F::write(outer, F::of_node(this_node), F::of_node(peer), F::ENCAPSULATED, inner_length as u16);
 
     count::reason(Reason::Tunnelled);
-    Some(forward::out(ctx, hop))
+    Some(forward::transmit(ctx, hop))
 }
 
 /// The length of the IP packet, or of its longest segment if it is a GSO packet.

@@ -8,7 +8,7 @@ use kube_vip_common::{filter, node};
 use network_types::eth::EthHdr;
 
 use super::transport;
-use super::{Action, Refusal, Verdict, agent, echo, is_for_other_host, is_unicast};
+use super::{Action, Refusal, UNKNOWN_OWNER, Verdict, agent, echo, is_for_other_host, is_unicast};
 use crate::family::{Family, PackedPayload, Payload, protocol};
 use crate::frame::Cursor;
 use crate::hook::Hook;
@@ -25,8 +25,8 @@ fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, _: u64) -> u64 {
 
 /// Decides on a packet to one of our addresses that matches no frontend.
 ///
-/// At one of the host's own addresses, it may be a peer's probe, or a direct connection to a local backend. At a VIP,
-/// echo requests are answered, and the rest reaches the kernel only if the address is assigned to this host (`HELD`).
+/// One that a peer has forwarded is usually dropped. At one of the host's own addresses, the packet may be a peer's
+/// probe, or a direct connection to a local backend. Packets to a VIP or Service address continue in [`handle_at_vip`].
 #[inline(always)]
 fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     let ctx = packet.context();
@@ -43,7 +43,8 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         return Verdict::done(Action::Pass);
     }
 
-    // Read the ports, if there are any. The payload kind is kept in packed form for the sake of older verifiers.
+    // Look at the ports, if there are any. The kind of payload is kept packed, because older verifiers reject the
+    // enum's uninitialised byte.
     let payload = PackedPayload::from(F::payload(ctx, ip, &mut cursor));
     let mut is_for_backend = false;
     let mut may_be_tcp_probe = false;
@@ -52,20 +53,20 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         payload.payload().protocol()
         && let Some(transport) = transport::parse(&mut cursor, protocol)
     {
-        if vip.flags & OWN != 0 && is_probe(transport.ports.destination) {
+        if vip.flags & OWN != 0 && is_probe_port(transport.ports.destination) {
             if transport.is_udp() {
                 return Verdict::PROBE;
             }
             may_be_tcp_probe = true;
         }
-        opens_connection = transport.opens;
+        opens_connection = transport.opens_connection;
         is_for_backend =
-            vip.flags & SERVED != 0 && is_backend::<F>(ip, transport.ports.destination);
+            vip.flags & SERVED != 0 && may_be_local_backend::<F>(ip, transport.ports.destination);
     }
 
-    let from_agent = agent::position::<F>(ethernet, ip).is_some();
+    let is_from_peer = agent::trusted_position::<F>(ethernet, ip).is_some();
     let is_host_address = vip.flags & VIRTUAL == 0 && vip.flags & HELD != 0;
-    if from_agent && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
+    if is_from_peer && (!is_host_address || node::is_tunnelled(&ethernet.src_addr)) {
         // A peer has forwarded this for a frontend that is not known here yet. The kernel would route the packet in a
         // loop, and an RST would kill a valid connection. Dropping also keeps tunnels from reaching the host's own
         // ports.
@@ -81,8 +82,26 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         }
         return if may_be_tcp_probe { Verdict::PROBE } else { Verdict::done(Action::Next) };
     }
+
+    handle_at_vip::<F>(ctx, ethernet, ip, &mut cursor, vip, payload, opens_connection)
+}
+
+/// Decides on a packet to a VIP or Service address that matches no frontend. Echo requests are answered, and the rest
+/// reaches the kernel only if the address is assigned to this host (`HELD`).
+///
+/// The cursor is at the payload of an ICMP packet. `opens_connection` says that the packet is a SYN or an SCTP INIT.
+#[inline(always)]
+fn handle_at_vip<F: Family>(
+    ctx: impl Hook,
+    ethernet: &mut EthHdr,
+    ip: &mut F::Header,
+    cursor: &mut Cursor<'_>,
+    vip: &Vip,
+    payload: PackedPayload,
+    opens_connection: bool,
+) -> Verdict {
     if payload.payload() == Payload::Protocol(F::ICMP)
-        && let Some(action) = echo::handle::<F>(ctx, ethernet, ip, &mut cursor, vip)
+        && let Some(action) = echo::handle::<F>(ctx, ethernet, ip, cursor, vip)
     {
         return Verdict::done(action);
     }
@@ -95,6 +114,7 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
         }
         return reject_not_held::<F>(ethernet, payload.payload());
     }
+
     // At a Service address, only replies may reach the kernel.
     if vip.flags & GUARDED != 0 {
         return Verdict::GUARDED;
@@ -105,14 +125,15 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>) -> Verdict {
     Verdict::done(Action::Pass)
 }
 
+/// Whether the bitmap of hashed backend addresses and ports has the packet's destination and `port`.
 #[inline(always)]
-fn is_backend<F: Family>(ip: &F::Header, port: u16) -> bool {
+fn may_be_local_backend<F: Family>(ip: &F::Header, port: u16) -> bool {
     let bit = F::bit(F::destination(ip)).with_port(port);
     FILTER.get(filter::BACKENDS).is_some_and(|filter| bit.is_set(filter))
 }
 
 #[inline(always)]
-fn is_probe(port: u16) -> bool {
+fn is_probe_port(port: u16) -> bool {
     port != 0 && SETTINGS.get(0).is_some_and(|settings| settings.probe_port == port)
 }
 
@@ -121,10 +142,12 @@ fn is_probe(port: u16) -> bool {
 #[inline(always)]
 fn may_regain_address(vip: &Vip) -> bool {
     let has_other_owner = match vip.owner {
-        // The owner is unknown. Without an election it always is, and is then assumed to be another host.
-        0 => SETTINGS
+        // Without an election, neither flag is set and the owner is always unknown. It is then assumed to be another
+        // host.
+        UNKNOWN_OWNER => SETTINGS
             .get(0)
             .is_none_or(|settings| settings.flags & (ADDRESSES_EXPIRE | REPLICATES) == 0),
+        // The owner cannot be identified, because it may be missing from `NODES`.
         ANYONE => false,
         owner => owner != THIS_NODE.into(),
     };
@@ -136,11 +159,13 @@ fn may_regain_address(vip: &Vip) -> bool {
 /// Whether another host owns the address. It may accept a connection that is retried after its announcement.
 #[inline(always)]
 fn has_moved(vip: &Vip) -> bool {
-    let is_named = vip.owner != 0 && vip.owner != ANYONE && vip.owner != THIS_NODE.into();
+    let is_named =
+        vip.owner != UNKNOWN_OWNER && vip.owner != ANYONE && vip.owner != THIS_NODE.into();
     is_named && vip.flags & (VIRTUAL | ROUTED) == VIRTUAL
 }
 
-/// Rejects a packet for a VIP that is not a local address, which the kernel would route out again.
+/// Rejects a packet for a VIP that is not a local address, which the kernel would route out again. Unicast TCP gets an
+/// RST, and other unicast protocols but ICMP get an ICMP error. Everything else is dropped and counted.
 #[inline(always)]
 fn reject_not_held<F: Family>(ethernet: &EthHdr, payload: Payload) -> Verdict {
     let reason = match payload {

@@ -30,12 +30,12 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
     }
 
     let (_, ip, transport) = transport::headers::<F>(packet)?;
-    if transport.begins() {
+    if transport.may_begin_flow() {
         return None;
     }
 
     let flow = F::tuple(F::source(ip), F::destination(ip), transport.ports);
     let endpoint = record::insert_established::<F>(&flow, chosen.slot.backend())?;
     let bytes = length(ctx, F::length(ip));
-    Some(deliver::to::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
+    Some(deliver::to_backend::<F>(ctx, ip, transport, &endpoint, bytes, chosen))
 }

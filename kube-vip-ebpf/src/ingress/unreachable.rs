@@ -1,6 +1,7 @@
 //! Sends ICMP destination unreachable and MTU errors (RFC 792, RFC 4443 §3.1). They quote the IP headers and eight
 //! more bytes, enough for the receiver to find the socket.
 
+use kube_vip_common::checksum::Sum;
 use network_types::eth::EthHdr;
 
 use super::{Action, agent, is_unicast};
@@ -21,14 +22,18 @@ const TOO_BIG_V4: [u8; 2] = [3, 4];
 const TOO_BIG_V6: [u8; 2] = [2, 0];
 
 /// Words of the ICMP header.
-const HEADER: usize = 2;
+const ICMP_HEADER_WORDS: usize = 2;
+
+/// Words that an error quotes after the IP headers.
+const QUOTED_TRANSPORT_WORDS: usize = 2;
 
 /// Maximum quoted words: an IPv6 header, 88 bytes of extension headers and eight transport bytes. Any IPv4 header
 /// fits. Packets with longer headers are not answered.
 const MAX_QUOTED_WORDS: usize = 34;
 
-/// Turns the packet into an ICMP error that quotes it. A non-zero `mtu` selects "packet too big". `None` if the packet
-/// must not or cannot be answered.
+/// Turns the packet into an ICMP error that quotes it, and returns the action that transmits it. A non-zero `mtu`
+/// selects "packet too big", and otherwise the error is "port unreachable" for UDP and "host unreachable" for the rest.
+/// Returns `None` if the packet must not or cannot be answered.
 #[inline(never)]
 pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> Option<Action> {
     let ctx = packet.context();
@@ -36,60 +41,63 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
     let ethernet = *cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
     let protocol = F::payload(ctx, ip, &mut cursor).protocol()?;
+
     // The error quotes the IP headers and eight more bytes. Lengths here are in words of four bytes.
-    let quoted_words = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + 2;
+    let quoted_words = (cursor.offset(ctx) - size_of::<EthHdr>()) / 4 + QUOTED_TRANSPORT_WORDS;
     let client = F::source(ip);
     let vip = F::destination(ip);
     let claimed_length = F::length(ip);
 
-    // A forwarded frame does not reveal the next hop to the client.
-    let from_agent = agent::position::<F>(&ethernet, ip).is_some();
+    // A frame that a peer has forwarded cannot be answered, because it does not reveal the next hop to the client.
+    let is_from_peer = agent::trusted_position::<F>(&ethernet, ip).is_some();
     if !is_unicast(&ethernet)
         || !F::is_answerable(client)
-        || from_agent
+        || is_from_peer
         || quoted_words > MAX_QUOTED_WORDS
     {
         return None;
     }
 
-    let type_and_code = match (F::ICMP, protocol) {
-        (protocol::ICMP, _) if mtu != 0 => TOO_BIG_V4,
-        _ if mtu != 0 => TOO_BIG_V6,
-        (protocol::ICMP, protocol::UDP) => PORT_V4,
-        (protocol::ICMP, _) => HOST_V4,
-        (_, protocol::UDP) => PORT_V6,
-        _ => HOST_V6,
+    let type_and_code = if mtu != 0 {
+        if F::IS_V4 { TOO_BIG_V4 } else { TOO_BIG_V6 }
+    } else if protocol == protocol::UDP {
+        if F::IS_V4 { PORT_V4 } else { PORT_V6 }
+    } else if F::IS_V4 {
+        HOST_V4
+    } else {
+        HOST_V6
     };
 
-    // The old IP header stays where it is and becomes the quotation.
-    let new_headers_length = size_of::<F::Header>() + HEADER * 4;
+    // Cut the frame behind the quotation, and make room for the new headers in front. The old IP header stays where it
+    // is.
+    let new_headers_length = size_of::<F::Header>() + ICMP_HEADER_WORDS * 4;
     packet.resize_for_reply(claimed_length, (size_of::<EthHdr>() + quoted_words * 4) as u64)?;
     packet.adjust_head(Headroom::Bytes(new_headers_length as i32))?;
 
     let mut cursor = Cursor::new(&mut packet);
-    let reply = cursor.take::<EthHdr>()?;
+    let reply_ethernet = cursor.take::<EthHdr>()?;
     let ip = cursor.take::<F::Header>()?;
-    let icmp = cursor.take::<[Word; HEADER]>()?;
+    let icmp = cursor.take::<[Word; ICMP_HEADER_WORDS]>()?;
 
-    *reply = EthHdr {
+    *reply_ethernet = EthHdr {
         dst_addr: ethernet.src_addr,
         src_addr: ethernet.dst_addr,
         ether_type: ethernet.ether_type,
     };
-    let icmp_length = ((HEADER + quoted_words) * 4) as u16;
+    let icmp_length = ((ICMP_HEADER_WORDS + quoted_words) * 4) as u16;
     F::write(ip, vip, client, F::ICMP, icmp_length);
 
-    // ICMPv6 covers the pseudo-header (RFC 4443 §2.3), ICMP does not.
+    // The checksum covers the ICMP header and the quotation, and for ICMPv6 also the pseudo-header (RFC 4443 §2.3).
     let mut sum = if F::ICMP == protocol::ICMPV6 {
         F::pseudo(vip, client, F::ICMP, icmp_length)
     } else {
-        Default::default()
+        Sum::default()
     };
     let [mtu_high, mtu_low] = mtu.to_be_bytes();
     sum = sum
         .add(u16::from_ne_bytes(type_and_code).into())
         .add(u16::from_ne_bytes([mtu_high, mtu_low]).into());
-    // The verifier needs a constant bound.
+    // The cursor is at the quotation. The verifier needs a constant bound for the loop.
     for index in 0..MAX_QUOTED_WORDS {
         if index == quoted_words {
             break;
@@ -97,8 +105,9 @@ pub(super) fn answer<F: Family>(mut packet: Packet<'_, impl Hook>, mtu: u16) -> 
         sum = sum.add(u32::from_ne_bytes(*cursor.take::<Word>()?));
     }
 
-    let [c0, c1] = sum.checksum().to_ne_bytes();
+    let [icmp_type, code] = type_and_code;
+    let [checksum0, checksum1] = sum.checksum().to_ne_bytes();
     // The 16-bit MTU field of ICMP coincides with the low half of the 32-bit field of ICMPv6.
-    *icmp = [[type_and_code[0], type_and_code[1], c0, c1], [0, 0, mtu_high, mtu_low]];
+    *icmp = [[icmp_type, code, checksum0, checksum1], [0, 0, mtu_high, mtu_low]];
     Some(Action::Transmit)
 }

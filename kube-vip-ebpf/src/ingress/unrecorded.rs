@@ -20,9 +20,9 @@ fn handle<F: Family>(packet: &mut Packet<'_, impl Hook>, chosen: Chosen) -> Opti
 
     // The proxy appears as a backend with the frontend's own address and port.
     let id = chosen.slot.backend();
-    let is_for_proxy = chosen.host_address
-        && !chosen.from_agent()
-        && deliver::is_backend::<F>(id, F::destination(ip), transport.ports.destination);
+    let is_for_proxy = chosen.is_host_address
+        && !chosen.is_from_peer()
+        && deliver::is_healthy_backend::<F>(id, F::destination(ip), transport.ports.destination);
 
     // If the slot has previous hosts, the later segments of an unrecorded TCP connection would be sent to them.
     if is_for_proxy && (transport.is_udp() || !chosen.slot.has_history()) {

@@ -21,10 +21,11 @@ use kube_vip_common::source;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::second_chance::{self, NO_NODE, is_owner, send, send_back, stray_node};
+use super::second_chance::{self, NO_NODE, is_owner, reporter, send_back, send_to_peer};
 use super::verdict::{KIND, OPEN};
 use super::{
-    Action, Chosen, Verdict, is_for_other_host, locate, netfilter, pick, source_ranges, visit,
+    Action, Chosen, FIRST_POSITION, Verdict, is_for_other_host, locate, netfilter, pick,
+    source_ranges, visit,
 };
 use crate::family::{Family, Ports};
 use crate::frame::{Key as _, numbers, octets};
@@ -52,7 +53,7 @@ const LOCAL_BACKEND: u32 = 2;
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, verdict: u64) -> u64 {
     let chosen = Chosen::unpack(verdict);
-    if !chosen.from_agent() || !maps::has_service_proxy() {
+    if !chosen.is_from_peer() || !maps::has_service_proxy() {
         return verdict;
     }
     handle::<F>(packet, chosen, verdict & KIND == OPEN).map_or(verdict, Verdict::pack)
@@ -78,22 +79,24 @@ fn handle<F: Family>(
         return None;
     }
 
-    let sender = visit::sender(ethernet);
-    // With a local slot, this is the backend's host. Otherwise only a new flow that was returned matters.
+    let sender = visit::sender_node(ethernet);
     let position = if chosen.slot.node() == THIS_NODE {
+        // This is the backend's host.
         return_position::<F>(ip, ports, chosen, sender, is_new)?
-    } else if !is_new || !is_returned(ethernet, chosen) {
-        return None;
-    } else {
+    } else if is_new && is_returned(ethernet, chosen) {
+        // This is the owner, and the backend's host has returned a new flow.
         let [key_high, key_low, key_port] = F::frontend_key(F::destination(ip), ports);
         let server =
             if lacks_route::<F>(ip) { NO_SERVER } else { own_server(key_high, key_low, key_port) };
         match server {
             SERVICE_PROXY => return Some(Verdict::proxy(chosen)),
+            // The usual stages select a local backend.
             LOCAL_BACKEND => return None,
-            // The backend's host then counts the client's failure, and reports it.
+            // The backend's host gets the flow after all, and counts and reports the client's failure.
             _ => LAST,
         }
+    } else {
+        return None;
     };
 
     let verdict = send_back::<F>(ctx, ethernet, ip, sender, position)?;
@@ -119,29 +122,30 @@ fn return_position<F: Family>(
     }
 
     let position = chosen.position?;
-    // This host is not the first that the owner has tried.
-    if position != 0 {
-        // The owner does not know the connection either, and only it can reset the client.
+    // The packet has been to another host before, so it normally stays here.
+    if position != FIRST_POSITION {
+        // The exception is a segment whose connection the owner has not found either. Without a route, this host cannot
+        // reset the client, so the owner must.
         let needs_reset = !is_new && position == second_chance::RETURNED && lacks_route::<F>(ip);
         return needs_reset.then_some(LAST);
     }
 
     // If a host has reported that it has this connection, a later stage forwards the packet there. That stage skips the
     // sender, so the packet is returned here if the sender is that host.
-    let reporter = if is_new { NO_NODE } else { stray_node::<F>(ip, ports) };
+    let reporter = if is_new { NO_NODE } else { reporter::<F>(ip, ports) };
     if reporter != NO_NODE {
-        return (visit::rank(reporter) == visit::rank(sender)).then_some(RETURNED);
+        return (visit::rank_of(reporter) == visit::rank_of(sender)).then_some(RETURNED);
     }
 
     let [key_high, key_low, key_port] = F::frontend_key(F::destination(ip), ports);
     if !lacks_route::<F>(ip) {
-        // The connection may have begun before this host got its route.
+        // A connection that began before this host got its route may be with the owner's service proxy.
         let may_be_proxied = !is_new && has_returned_flows(key_high, key_low, key_port) != 0;
         return may_be_proxied.then_some(RETURNED);
     }
 
     let [client_high, client_low] = numbers(&F::address(F::source(ip)).octets);
-    // Tell the agent, and `has_returned_flows`, that this frontend has such a client.
+    // Record that this frontend has a client without a route, for the agent and for `has_returned_flows`.
     core::hint::black_box(note_unrouted(key_high, key_low, key_port, client_high, client_low));
     Some(RETURNED)
 }
@@ -150,14 +154,17 @@ fn return_position<F: Family>(
 /// compared by rank, because one host may have several entries in `NODES`.
 #[inline(always)]
 fn is_returned(ethernet: &EthHdr, chosen: Chosen) -> bool {
-    let sender_rank = visit::rank(visit::sender(ethernet));
+    let sender_rank = visit::rank_of(visit::sender_node(ethernet));
     chosen.position == Some(RETURNED)
         && maps::node(chosen.slot).is_some_and(|node| node.rank == sender_rank)
 }
 
 /// Gives a flow to this host's service proxy, such as kube-proxy, after the backend's host has returned it for lack of
 /// a route to the client. The flow is recorded with its destination unchanged, and its first packet passes to the
-/// kernel. `None` drops the packet.
+/// kernel.
+///
+/// A datagram whose session is on another host goes there instead, and the source ranges still apply. `None` drops the
+/// packet.
 #[inline(always)]
 fn leave_to_proxy<F: Family>(
     packet: &mut Packet<'_, impl Hook>,
@@ -169,15 +176,16 @@ fn leave_to_proxy<F: Family>(
 
     // If the slot has moved, a previous host may have reported that it has this UDP session.
     if transport.is_udp() && chosen.slot.has_history() {
-        let reporter = stray_node::<F>(ip, ports);
-        if visit::can_visit::<F>(ip, reporter, visit::rank(visit::sender(ethernet))) {
+        let reporter = reporter::<F>(ip, ports);
+        let sender_rank = visit::rank_of(visit::sender_node(ethernet));
+        if visit::can_visit::<F>(ip, reporter, sender_rank) {
             count::reason(Reason::StrayLed);
-            return send::<F>(ctx, ethernet, ip, reporter, LAST);
+            return send_to_peer::<F>(ctx, ethernet, ip, reporter, LAST);
         }
     }
 
-    if let Some(refusal) = source_ranges::refusal::<F>(ctx, ethernet, ip, ports) {
-        return Some(refusal);
+    if let Some(verdict) = source_ranges::drop_if_excluded::<F>(ctx, ethernet, ip, ports) {
+        return Some(verdict);
     }
     if !budget::spend(F::FLOW_GROUP) {
         count::reason(Reason::FlowTableGrowing);
@@ -188,13 +196,14 @@ fn leave_to_proxy<F: Family>(
     F::set_ttl(ctx, ip, DELIVERED_TTL);
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
     let mut proxy_endpoint = F::endpoint(F::destination(ip), ports.destination, NO_BACKEND);
-    if netfilter::begin::<F>(&flow, &mut proxy_endpoint).is_none() {
+    if netfilter::record_flow::<F>(&flow, &mut proxy_endpoint).is_none() {
         count::reason(Reason::FlowTableFull);
         return None;
     }
     Some(Verdict::done(Action::Pass))
 }
 
+/// Whether this host has no route to the packet's source.
 #[inline(always)]
 pub(super) fn lacks_route<F: Family>(ip: &F::Header) -> bool {
     let [high, low] = numbers(&F::address(F::source(ip)).octets);
@@ -210,22 +219,24 @@ pub(super) fn lacks_route<F: Family>(ip: &F::Header) -> bool {
 extern "C" fn own_server(key_high: u64, key_low: u64, key_port: u64) -> u32 {
     match maps::frontend([key_high, key_low, key_port]) {
         Some(frontend) if frontend.flags & PROXY_CAN_SERVE != 0 => SERVICE_PROXY,
-        Some(frontend) if pick::local(frontend, FlowHash::new(0)).is_some() => LOCAL_BACKEND,
+        Some(frontend) if pick::local_slot(frontend, FlowHash::new(0)).is_some() => LOCAL_BACKEND,
         _ => NO_SERVER,
     }
 }
 
-/// `bpf_fib_lookup` would need no list, but is only for GPL programs.
+/// Returns 1 if the address with the halves `high` and `low` is in one of the networks without a route, which the agent
+/// lists in `SOURCE_RANGES` under `id`. `bpf_fib_lookup` would need no list, but is only for GPL programs.
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn is_unrouted(id: u32, high: u64, low: u64) -> u32 {
-    u32::from(maps::lacks_routes() && maps::may_use(id, [high, low], source::bits(false, 128)))
+    u32::from(maps::lacks_routes() && maps::may_use(id, [high, low], source_ranges::SINGLE_CLIENT))
 }
 
+/// Returns 1 if this host has returned flows of a frontend for lack of a route. The arguments are the frontend's key.
 #[unsafe(no_mangle)]
 #[inline(never)]
-extern "C" fn has_returned_flows(high: u64, low: u64, rest: u64) -> u32 {
-    UNROUTED.get_ptr(FrontendKey::from_words([high, low, rest])).is_some().into()
+extern "C" fn has_returned_flows(key_high: u64, key_low: u64, key_port: u64) -> u32 {
+    UNROUTED.get_ptr(FrontendKey::from_words([key_high, key_low, key_port])).is_some().into()
 }
 
 /// Records in `UNROUTED` that a frontend has a client to which this host has no route. The frontend's key and the

@@ -47,7 +47,7 @@ pub struct Verdict(NonZeroU64);
 /// Kinds of packed verdicts, in the upper byte.
 const DONE: u64 = 0;
 pub(super) const OPEN: u64 = 1 << 56;
-pub(super) const STRAY: u64 = 2 << 56;
+pub(super) const NO_FLOW_RECORD: u64 = 2 << 56;
 pub(super) const UNBALANCED: u64 = 3 << 56;
 pub(super) const REFUSE: u64 = 4 << 56;
 pub(super) const SLOW_PATH: u64 = 5 << 56;
@@ -58,10 +58,10 @@ pub(super) const NAT: u64 = 9 << 56;
 pub(super) const NAT_OPEN: u64 = 10 << 56;
 pub(super) const NAT_PORT: u64 = 11 << 56;
 pub(super) const NAT_BEGIN: u64 = 12 << 56;
-pub(super) const FOLLOW: u64 = 13 << 56;
-pub(super) const ERROR: u64 = 14 << 56;
+pub(super) const LATER_FRAGMENT: u64 = 13 << 56;
+pub(super) const ICMP_ERROR: u64 = 14 << 56;
 pub(super) const REDIRECT: u64 = 15 << 56;
-pub(super) const BEGIN: u64 = 16 << 56;
+pub(super) const CREATE_FLOW: u64 = 16 << 56;
 pub(super) const CLASSIFY: u64 = 17 << 56;
 pub(super) const UNESTABLISHED: u64 = 18 << 56;
 pub(super) const UNKNOWN: u64 = 19 << 56;
@@ -77,8 +77,8 @@ pub(super) const KIND: u64 = 0x7f << 56;
 /// Flag of a packed verdict: the packet is a first fragment.
 pub(crate) const FIRST_FRAGMENT: u64 = 1 << 63;
 /// Bit offset of the port or search round, above the packed [`Chosen`].
-const PORT: u32 = 40;
-const TURN: u32 = 40;
+const PORT_SHIFT: u32 = 40;
+const ROUND_SHIFT: u32 = 40;
 /// Smaller values in the port's place are search rounds.
 const MIN_PORT: u16 = 16;
 
@@ -88,9 +88,9 @@ impl Verdict {
     /// Not plain TCP or UDP; needs the slow path.
     pub const SLOW_PATH: Self = Self::new(SLOW_PATH);
     /// A non-first fragment.
-    pub const FOLLOW: Self = Self::new(FOLLOW);
+    pub const LATER_FRAGMENT: Self = Self::new(LATER_FRAGMENT);
     /// An ICMP error.
-    pub const ERROR: Self = Self::new(ERROR);
+    pub const ICMP_ERROR: Self = Self::new(ICMP_ERROR);
     /// An IP-in-IP packet.
     pub const DECAPSULATE: Self = Self::new(DECAPSULATE);
     /// No frontend matches.
@@ -103,6 +103,9 @@ impl Verdict {
     pub const DIRECT_PORT: Self = Self::new(DIRECT_PORT);
     /// A peer's probe.
     pub const PROBE: Self = Self::new(PROBE);
+
+    /// The port for [`Self::create_flow`] that keeps the recorded or original one.
+    pub const KEEP_PORT: u16 = 0;
 
     /// Wraps a packed verdict. `word` is never zero, because no kind or action is; the fallback only avoids a panic.
     #[inline(always)]
@@ -149,16 +152,16 @@ impl Verdict {
         Self::new(PROXY | chosen.pack())
     }
 
-    /// Record a new flow with this source port towards the backend; 0 keeps the recorded or original port.
+    /// Record a new flow with this source port towards the backend, or with [`Self::KEEP_PORT`].
     #[inline(always)]
-    pub const fn begin(chosen: Chosen, port: u16) -> Self {
-        Self::new(BEGIN | chosen.pack() | (port as u64) << PORT)
+    pub const fn create_flow(chosen: Chosen, port: u16) -> Self {
+        Self::new(CREATE_FLOW | chosen.pack() | (port as u64) << PORT_SHIFT)
     }
 
     /// The source port collides with another flow to the same backend; holds the number of failed search rounds.
     #[inline(always)]
     pub const fn client_port(chosen: Chosen, round: u8) -> Self {
-        Self::new(CLIENT_PORT | chosen.pack() | (round as u64) << TURN)
+        Self::new(CLIENT_PORT | chosen.pack() | (round as u64) << ROUND_SHIFT)
     }
 
     /// The backend is reached by NAT.
@@ -176,7 +179,7 @@ impl Verdict {
     /// The first packet of a NAT flow. `former_port` is the source port of the connection that it replaces, or 0.
     #[inline(always)]
     pub const fn nat_open(chosen: Chosen, former_port: u16) -> Self {
-        Self::new(NAT_OPEN | chosen.pack() | (former_port as u64) << PORT)
+        Self::new(NAT_OPEN | chosen.pack() | (former_port as u64) << PORT_SHIFT)
     }
 
     /// The first search round for a packed [`Self::nat_open`], which keeps its former port.
@@ -188,19 +191,19 @@ impl Verdict {
     /// A new NAT flow needs a source port; holds the number of failed search rounds.
     #[inline(always)]
     pub const fn nat_port(chosen: Chosen, round: u8) -> Self {
-        Self::new(NAT_PORT | chosen.pack() | (round as u64) << TURN)
+        Self::new(NAT_PORT | chosen.pack() | (round as u64) << ROUND_SHIFT)
     }
 
     /// A new NAT flow was allocated this source port.
     #[inline(always)]
     pub const fn nat_begin(chosen: Chosen, port: u16) -> Self {
-        Self::new(NAT_BEGIN | chosen.pack() | (port as u64) << PORT)
+        Self::new(NAT_BEGIN | chosen.pack() | (port as u64) << PORT_SHIFT)
     }
 
     /// A mid-connection segment without an established flow record.
     #[inline(always)]
-    pub const fn stray(chosen: Chosen) -> Self {
-        Self::new(STRAY | chosen.pack())
+    pub const fn no_flow_record(chosen: Chosen) -> Self {
+        Self::new(NO_FLOW_RECORD | chosen.pack())
     }
 
     /// Neither an established flow nor a NAT flow matches.
@@ -233,16 +236,17 @@ impl Verdict {
         self.0.get()
     }
 
-    /// The port in a packed `begin` or `nat_begin`.
+    /// The port in a packed `create_flow` or `nat_begin`.
     #[inline(always)]
     pub(super) const fn port(word: u64) -> u16 {
-        (word >> PORT) as u16
+        (word >> PORT_SHIFT) as u16
     }
 
-    /// The search round in a packed `nat_port` or `client_port`.
+    /// The search round in a packed `nat_port` or `client_port`. Returns 0 if those bits hold a port, as in the first
+    /// round.
     #[inline(always)]
     pub(super) const fn round(word: u64) -> u8 {
-        let round = (word >> TURN) as u16;
+        let round = (word >> ROUND_SHIFT) as u16;
         if round < MIN_PORT { round as u8 } else { 0 }
     }
 
@@ -265,8 +269,8 @@ impl Verdict {
     }
 
     #[inline(always)]
-    pub(super) const fn is_stray(word: u64) -> bool {
-        word & KIND == STRAY
+    pub(super) const fn is_no_flow_record(word: u64) -> bool {
+        word & KIND == NO_FLOW_RECORD
     }
 
     /// Whether a packed verdict is [`Self::maybe_nat`].

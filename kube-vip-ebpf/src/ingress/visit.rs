@@ -23,9 +23,9 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::stats::Reason;
 use network_types::eth::EthHdr;
 
-use super::second_chance::{NO_NODE, NO_RANK, reachable_rank, send, send_back};
+use super::second_chance::{NO_NODE, NO_RANK, reachable_rank, send_back, send_to_peer};
 use super::verdict::{KIND, NAT_OPEN};
-use super::{Chosen, Verdict, balance, is_for_other_host, locate, loops, pick};
+use super::{Chosen, FIRST_POSITION, Verdict, balance, is_for_other_host, locate, loops, pick};
 use crate::count;
 use crate::family::{Family, Ports};
 use crate::hook::Hook;
@@ -73,7 +73,8 @@ pub(super) const fn is_return(arrived: u8, next: u8) -> bool {
     is_visit(arrived) && next == arrived - 1
 }
 
-/// `word` is the verdict that would start the flow. It stands if the datagram stays.
+/// Entry point of the stage. `word` is the packed verdict that would start the flow, and is returned unchanged if the
+/// datagram stays on this host.
 #[inline(always)]
 fn stage<F: Family>(packet: &mut Packet<'_, impl Hook>, word: u64) -> u64 {
     let needs_nat = word & KIND == NAT_OPEN;
@@ -96,8 +97,9 @@ fn handle<F: Family>(
     let (ethernet, ip, transport) = locate::headers::<F>(packet)?;
 
     let position = chosen.position.unwrap_or(mark::entry(F::ttl(ip)));
+    // From `LAST` on, only the second visit is still under way. A NAT flow searches only if it comes from the client.
     let has_searched =
-        (position >= LAST && position != SECOND_VISIT) || (needs_nat && chosen.from_agent());
+        (position >= LAST && position != SECOND_VISIT) || (needs_nat && chosen.is_from_peer());
     if !transport.is_udp() || has_searched {
         return None;
     }
@@ -106,9 +108,11 @@ fn handle<F: Family>(
     let mut step = if is_visit(position) {
         end_visit::<F>(ethernet, ip, transport.ports, position)
     } else {
-        let visited_rank = if position == 0 { NO_RANK } else { rank(sender(ethernet)) };
+        let visited_rank =
+            if position == FIRST_POSITION { NO_RANK } else { rank_of(sender_node(ethernet)) };
         next_visit::<F>(ip, transport.ports, chosen, visited_rank, needs_nat)
     };
+    // `NO_NODE` means that no host is left to visit.
     if step.node == NO_NODE || is_for_other_host(ctx, ethernet) {
         return None;
     }
@@ -117,10 +121,11 @@ fn handle<F: Family>(
     if needs_nat {
         step.position = LAST;
     }
+
     let verdict = if is_return(position, step.position) {
         send_back::<F>(ctx, ethernet, ip, step.node, step.position)?
     } else {
-        send::<F>(ctx, ethernet, ip, step.node, step.position)?
+        send_to_peer::<F>(ctx, ethernet, ip, step.node, step.position)?
     };
     count::reason(step.reason);
     Some(verdict)
@@ -131,10 +136,10 @@ fn handle<F: Family>(
 /// `position` in its TTL mark lowered by one.
 #[inline(always)]
 fn end_visit<F: Family>(ethernet: &EthHdr, ip: &F::Header, ports: Ports, position: u8) -> Step {
-    let sender = sender(ethernet);
+    let sender = sender_node(ethernet);
     if position == FIRST_VISIT {
-        let reporter = reporter::<F>(ip, ports);
-        if can_visit::<F>(ip, reporter, rank(sender)) {
+        let reporter = refresh_report::<F>(ip, ports);
+        if can_visit::<F>(ip, reporter, rank_of(sender)) {
             return Step::to_reporter(reporter, SECOND_VISIT);
         }
     }
@@ -160,15 +165,16 @@ fn next_visit<F: Family>(
     let hash = balance::hash::<F>(frontend, F::source(ip), F::destination(ip), ports);
     let visit_position = if chosen.is_second_chance() { SECOND_VISIT } else { FIRST_VISIT };
 
-    // For a peer's datagram, the slot names another host only while the sender's table differs from this one.
+    // A peer has sent the datagram here, but this host's table may differ, and name another host for the slot.
     let slot_node =
-        if chosen.from_agent() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
-    if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local(frontend, hash).is_some() {
-        // This host has no backend, so the slot's host takes over the search, as if the datagram returned from a visit.
+        if chosen.is_from_peer() { maps::node_index(chosen.slot) as u16 } else { NO_NODE };
+    if can_visit::<F>(ip, slot_node, NO_RANK) && !pick::local_slot(frontend, hash).is_some() {
+        // This host has no backend, so the slot's host takes over the search. The position is that of a datagram that
+        // returns from a visit.
         return Step::to(slot_node, visit_position - 1);
     }
 
-    let reporter = reporter::<F>(ip, ports);
+    let reporter = refresh_report::<F>(ip, ports);
     if can_visit::<F>(ip, reporter, visited_rank) {
         return Step::to_reporter(reporter, visit_position);
     }
@@ -180,10 +186,10 @@ fn next_visit<F: Family>(
         return Step::STAY;
     }
 
-    let History([a, b, c, d]) = pick::history(frontend, hash);
-    // Session affinity may have overridden the hashed slot.
+    let History([newest, second, third, oldest]) = pick::history(frontend, hash);
+    // Session affinity may have overridden the hashed slot, whose host is then a candidate too.
     let hashed_node = if needs_nat { NO_NODE } else { pick::node(frontend, hash) };
-    for node in [hashed_node, a, b, c, d] {
+    for node in [hashed_node, newest, second, third, oldest] {
         if can_visit::<F>(ip, node, visited_rank) {
             return Step::to(node, visit_position);
         }
@@ -205,13 +211,13 @@ fn searches_history(frontend: Frontend, chosen: Chosen, needs_nat: bool) -> bool
         return true;
     }
 
-    // The search would keep a new flow from its NAT backend, or from being refused. In those cases it lasts only until
-    // all hosts have the new table.
-    let seconds = if needs_nat || !chosen.slot.is_some() { 0 } else { SEARCH_SECONDS };
-    pick::has_changed_within(seconds, frontend)
+    // The search delays a new flow's refusal, and diverts one that should use NAT. In those cases it lasts only until
+    // all hosts have the new table, with no extra time.
+    let extra_seconds = if needs_nat || !chosen.slot.is_some() { 0 } else { SEARCH_SECONDS };
+    pick::has_changed_within(extra_seconds, frontend)
 }
 
-/// Whether the hosts of moved slots may lack the reports that this one has, as they do without an agent.
+/// Whether this host may have reports of the frontend's UDP sessions that the new hosts of moved slots lack.
 #[inline(always)]
 pub(super) fn may_know_better(frontend: &Frontend) -> bool {
     recently_moved(frontend.id, frontend.slots) != 0
@@ -224,9 +230,11 @@ pub(super) fn may_know_better(frontend: &Frontend) -> bool {
 #[unsafe(no_mangle)]
 #[inline(never)]
 extern "C" fn recently_moved(id: u32, slots: u32) -> u32 {
+    // Only `id` and `slots` are needed to find the table.
     let frontend = Frontend { id, slots, seed: 0, flags: 0, interval: 0 };
-    let has_moved = maps::lacks_reports() || pick::has_changed_within(SEARCH_SECONDS, frontend);
-    u32::from(has_moved && maps::replicates())
+    let may_lack_reports =
+        maps::lacks_reports() || pick::has_changed_within(SEARCH_SECONDS, frontend);
+    u32::from(may_lack_reports && maps::replicates())
 }
 
 /// Forwards a client's datagram to the peer that has reported having its UDP session, if that is not the host that the
@@ -245,28 +253,28 @@ pub(super) fn to_reporter<F: Family>(
         return None;
     }
 
-    let reporter = reporter::<F>(ip, ports);
+    let reporter = refresh_report::<F>(ip, ports);
     // Peers have higher indices than this host, and 0 means that there is no report.
     if reporter <= THIS_NODE || reporter == chosen.slot.node() || is_for_other_host(ctx, ethernet) {
         return None;
     }
 
-    let verdict = send::<F>(ctx, ethernet, ip, reporter, 0)?;
+    let verdict = send_to_peer::<F>(ctx, ethernet, ip, reporter, FIRST_POSITION)?;
     count::reason(Reason::StrayLed);
     Some(verdict)
 }
 
-/// Returns the index of the peer that has reported having this UDP session, or [`NO_NODE`]. Refreshes the report's
-/// timestamp, so that it does not expire.
+/// Refreshes the timestamp of a peer's report that it has this UDP session, so that the report does not expire. Returns
+/// that peer's index, or [`NO_NODE`] if there is no report.
 #[inline(always)]
-fn reporter<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
+fn refresh_report<F: Family>(ip: &F::Header, ports: Ports) -> u16 {
     let flow = F::tuple(F::source(ip), F::destination(ip), ports);
-    let Some(stray) = maps::in_place_mut(F::strays(), &flow) else {
+    let Some(report) = maps::in_place_mut(F::strays(), &flow) else {
         return NO_NODE;
     };
 
-    stray.since = maps::clock();
-    stray.node as u16
+    report.since = maps::clock();
+    report.node as u16
 }
 
 /// Whether `node` is a reachable peer, other than the one with `visited_rank`.
@@ -275,13 +283,15 @@ pub(super) fn can_visit<F: Family>(ip: &F::Header, node: u16, visited_rank: u32)
     node > THIS_NODE && reachable_rank::<F>(ip, node).is_some_and(|rank| rank != visited_rank)
 }
 
+/// Returns the index into `NODES` of the peer that has sent the frame, or [`NO_NODE`].
 #[inline(always)]
-pub(super) fn sender(ethernet: &EthHdr) -> u16 {
+pub(super) fn sender_node(ethernet: &EthHdr) -> u16 {
     maps::peer(ethernet.src_addr).map_or(NO_NODE, |node| node as u16)
 }
 
-/// Hosts are compared by rank, because one may have several paths in `NODES`.
+/// Returns the rank of `node`, its place in the order in which hosts are tried. Hosts are compared by rank, because one
+/// may have several entries in `NODES`.
 #[inline(always)]
-pub(super) fn rank(node: u16) -> u32 {
+pub(super) fn rank_of(node: u16) -> u32 {
     NODES.get(node.into()).map_or(NO_RANK, |node| node.rank)
 }

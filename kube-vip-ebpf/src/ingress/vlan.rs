@@ -51,15 +51,16 @@ fn pop_from(packet: &mut Packet<'_, impl Hook>) -> Option<Tags> {
     let outer = u32::from_ne_bytes(*cursor.take::<Word>()?);
 
     let mut inner = 0;
-    if let Some([a, b, c, d]) = cursor.peek::<Word>()
-        && ethertype::is_tag(u16::from_ne_bytes([a, b]))
+    // A tag begins with an EtherType (TPID), which shows whether a second one follows.
+    if let Some([tpid0, tpid1, tci0, tci1]) = cursor.peek::<Word>()
+        && ethertype::is_tag(u16::from_ne_bytes([tpid0, tpid1]))
     {
-        inner = u32::from_ne_bytes([a, b, c, d]);
+        inner = u32::from_ne_bytes([tpid0, tpid1, tci0, tci1]);
         cursor.skip(size_of::<Word>());
     }
 
     let ether_type = u16::from_ne_bytes(*cursor.take::<[u8; 2]>()?);
-    if !is_ours(ether_type, &cursor, FILTER.get(ADDRESSES)?) {
+    if !may_concern_us(ether_type, &cursor, FILTER.get(ADDRESSES)?) {
         return None;
     }
 
@@ -76,9 +77,9 @@ const fn tags_length(inner: u32) -> i32 {
 }
 
 /// Whether the packet at the cursor may concern one of our addresses, according to their bitmap `filter`. IP packets
-/// are matched by destination, and ARP by sender and target.
+/// are matched by destination, but ARP and neighbour discovery by sender and target.
 #[inline(always)]
-fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
+fn may_concern_us(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
     match ether_type {
         ethertype::ARP => cursor
             .peek::<ArpHdr>()
@@ -86,18 +87,23 @@ fn is_ours(ether_type: u16, cursor: &Cursor<'_>, filter: &Filter) -> bool {
         ethertype::IPV4 => {
             cursor.peek::<Ipv4Hdr>().is_some_and(|ip| V4::bit(V4::destination(&ip)).is_set(filter))
         }
-        // Neighbour discovery is matched by source and target, not by destination.
-        ethertype::IPV6 if nd::is_solicitation_or_advertisement(cursor) => cursor
-            .peek::<Both<Ipv6Hdr, Both<[Word; 2], [u8; 16]>>>()
-            .is_some_and(|Both(ip, Both(_, target))| {
-                V6::bit(V6::source(&ip)).is_set(filter)
-                    || V6::bit(Halves::of(&target)).is_set(filter)
-            }),
+        ethertype::IPV6 if nd::is_solicitation_or_advertisement(cursor) => {
+            has_source_or_target_in(cursor, filter)
+        }
         ethertype::IPV6 => {
             cursor.peek::<Ipv6Hdr>().is_some_and(|ip| V6::bit(V6::destination(&ip)).is_set(filter))
         }
         _ => false,
     }
+}
+
+/// Whether the source or the target of the neighbour discovery packet at the cursor is in the bitmap `filter`.
+#[inline(always)]
+fn has_source_or_target_in(cursor: &Cursor<'_>, filter: &Filter) -> bool {
+    let headers = cursor.peek::<Both<Ipv6Hdr, Both<[Word; 2], [u8; 16]>>>();
+    headers.is_some_and(|Both(ip, Both(_icmp_header, target))| {
+        V6::bit(V6::source(&ip)).is_set(filter) || V6::bit(Halves::of(&target)).is_set(filter)
+    })
 }
 
 /// Puts back the VLAN tags that [`pop`] has removed. Returns `action`, or a drop on failure.
