@@ -60,10 +60,10 @@ impl FluxProbe {
             }
         }
 
-        let network = uplinks.iter().find_map(|uplink| ipv4_network(uplink));
+        let subnet = uplinks.iter().find_map(|uplink| ipv4_subnet(uplink));
         let connected = uplinks.iter().filter(|uplink| uplink.carrier);
         Self {
-            address: network.map(|network| network.addr()),
+            address: subnet.map(|subnet| subnet.addr()),
             uplinks: connected.map(|uplink| (uplink.index, uplink.mac)).collect(),
             candidates,
             macvlan_parents,
@@ -96,14 +96,14 @@ impl FluxProbe {
     }
 }
 
-fn ipv4_network(link: &Link) -> Option<IpNet> {
+fn ipv4_subnet(link: &Link) -> Option<IpNet> {
     link.addresses.iter().find(|address| address.addr().is_ipv4() && is_network(address)).copied()
 }
 
 /// Whether `link` could answer ARP requests in place of one of the `uplinks`, with a different MAC address.
 fn may_answer(link: &Link, uplinks: &[&Link]) -> bool {
-    // Each Pod has a veth without a network.
-    let belongs_to_pod = link.kind == "veth" && ipv4_network(link).is_none();
+    // A veth without an IPv4 subnet is the host's end of a Pod's interface.
+    let belongs_to_pod = link.kind == "veth" && ipv4_subnet(link).is_none();
     let has_own_mac =
         link.mac != Mac::default() && uplinks.iter().all(|uplink| uplink.mac != link.mac);
     link.carrier && has_own_mac && !belongs_to_pod
@@ -128,34 +128,40 @@ pub fn follow(mut inputs: watch::Receiver<FluxProbe>) -> watch::Receiver<BTreeSe
     receiver
 }
 
-/// Probes after each of [`PAUSES`], and adds the interfaces that answer to `found`.
+/// Probes for ARP flux after each of [`PAUSES`], and publishes in `found` the names of this host's other interfaces
+/// that answer ARP in place of an uplink.
 async fn probe(inputs: FluxProbe, found: &watch::Sender<BTreeSet<String>>) {
     for pause in PAUSES {
         sleep(Duration::from_secs(pause)).await;
-        let flux_probe = inputs.clone();
-        let task = spawn_blocking(move || flux_probe.responders());
-        let result = task.await.map_err(io::Error::other).flatten();
-        let mut responders = result.unwrap_or_else(|error| {
-            warn!(%error, "failed to probe for ARP flux");
-            BTreeSet::new()
-        });
-
+        let mut responders = probe_once(inputs.clone()).await;
         // The parent of a macvlan uplink answers clients, although our probes never reach it.
         responders.extend(inputs.macvlan_parents.iter().cloned());
-        found.send_if_modified(|before| {
+
+        found.send_if_modified(|published| {
             // Once an interface is listed, the agent sets `arp_ignore` on it, so it answers no later probe. It
             // therefore stays listed for as long as it is among the interfaces that could answer.
-            for name in before.iter() {
+            for name in published.iter() {
                 if inputs.candidates.contains_key(name) {
                     responders.insert(name.clone());
                 }
             }
 
-            let has_changed = *before != responders;
-            *before = responders;
+            let has_changed = *published != responders;
+            *published = responders;
             has_changed
         });
     }
+}
+
+/// Probes for ARP flux on a blocking thread, and returns the names of the interfaces that answer. A failure is logged,
+/// and gives an empty set.
+async fn probe_once(inputs: FluxProbe) -> BTreeSet<String> {
+    let task = spawn_blocking(move || inputs.responders());
+    let result = task.await.map_err(io::Error::other).flatten();
+    result.unwrap_or_else(|error| {
+        warn!(%error, "failed to probe for ARP flux");
+        BTreeSet::new()
+    })
 }
 
 #[deprecated = "renamed to `FluxProbe`"]

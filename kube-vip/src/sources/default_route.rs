@@ -18,7 +18,7 @@ pub async fn interface() -> Result<Option<u32>, NetlinkError> {
             RouteNetlinkMessage::NewRoute(route) => Some(route),
             _ => None,
         });
-        if let Some(index) = preferred(routes) {
+        if let Some(index) = best_default_interface(routes) {
             return Ok(Some(index));
         }
     }
@@ -26,7 +26,7 @@ pub async fn interface() -> Result<Option<u32>, NetlinkError> {
 }
 
 /// The interface of the default route with the lowest metric.
-fn preferred<'a>(routes: impl Iterator<Item = &'a RouteMessage>) -> Option<u32> {
+fn best_default_interface<'a>(routes: impl Iterator<Item = &'a RouteMessage>) -> Option<u32> {
     let defaults = routes.filter(|route| is_default(route));
     let candidates = defaults.filter_map(|route| Some((metric(route), output_interface(route)?)));
     candidates.min_by_key(|(metric, _)| *metric).map(|(_, index)| index)
@@ -83,8 +83,8 @@ mod tests {
             route(0, vec![RouteAttribute::Priority(100), RouteAttribute::MultiPath(vec![hop])]),
             other_table,
         ];
-        assert_eq!(preferred(routes.iter()), Some(7));
-        assert_eq!(preferred(routes[..2].iter()), Some(3));
-        assert_eq!(preferred(routes[..1].iter()), None);
+        assert_eq!(best_default_interface(routes.iter()), Some(7));
+        assert_eq!(best_default_interface(routes[..2].iter()), Some(3));
+        assert_eq!(best_default_interface(routes[..1].iter()), None);
     }
 }

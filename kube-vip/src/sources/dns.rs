@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -50,8 +50,8 @@ pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Rece
     let mut resolvers = Resolvers {
         mode,
         names: Arc::new(names),
-        slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-        namespace_slots: HashMap::new(),
+        global_limit: Arc::new(Semaphore::new(MAX_LOOKUPS)),
+        namespace_limits: HashMap::new(),
         tasks: BTreeMap::new(),
     };
 
@@ -72,9 +72,10 @@ pub fn follow(mode: DnsMode, mut wanted: watch::Receiver<Wanted>) -> watch::Rece
 struct Resolvers {
     mode: DnsMode,
     names: Arc<watch::Sender<Names>>,
-    slots: Arc<Semaphore>,
+    /// The concurrency limit of all namespaces together.
+    global_limit: Arc<Semaphore>,
     /// The concurrency limit of each namespace.
-    namespace_slots: HashMap<Option<Arc<str>>, Arc<Semaphore>>,
+    namespace_limits: HashMap<Option<Arc<str>>, Arc<Semaphore>>,
     tasks: BTreeMap<String, AbortHandle>,
 }
 
@@ -85,44 +86,49 @@ impl Resolvers {
         for (_, task) in self.tasks.extract_if(.., |name, _| !wanted.contains_key(name)) {
             task.abort();
         }
+        self.sync_results(wanted);
 
-        // Returning false edits the map without waking its receivers. The lookups do that when they have a result.
+        let namespaces: HashSet<_> = wanted.values().collect();
+        self.namespace_limits.retain(|namespace, _| namespaces.contains(namespace));
+
+        for (name, namespace) in wanted {
+            if !self.tasks.contains_key(name) {
+                let limits = self.limits_for(namespace.clone());
+                let task = poll_name(name.clone(), self.mode, Arc::clone(&self.names), limits);
+                self.tasks.insert(name.clone(), tokio::spawn(task).abort_handle());
+            }
+        }
+    }
+
+    /// Adds an empty result for each DNS name that is newly `wanted`, and removes those of the names that no longer
+    /// are.
+    fn sync_results(&self, wanted: &Wanted) {
         self.names.send_if_modified(|names| {
             names.retain(|name, _| wanted.contains_key(name));
             for name in wanted.keys() {
                 names.entry(name.clone()).or_default();
             }
+            // Do not wake the receivers. Each lookup task does that when it has a result.
             false
         });
-
-        let namespaces: HashSet<_> = wanted.values().collect();
-        self.namespace_slots.retain(|namespace, _| namespaces.contains(namespace));
-
-        for (name, namespace) in wanted {
-            if !self.tasks.contains_key(name) {
-                let slots = self.slots_for(namespace.clone());
-                let task = poll_name(name.clone(), self.mode, Arc::clone(&self.names), slots);
-                self.tasks.insert(name.clone(), tokio::spawn(task).abort_handle());
-            }
-        }
     }
 
     /// Returns the semaphores that limit the concurrent DNS lookups of a namespace, in the order in which to acquire
     /// them.
     ///
     /// `None` stands for the names in the agent's own settings, which are exempt from the global limit.
-    fn slots_for(&mut self, namespace: Option<Arc<str>>) -> Vec<Arc<Semaphore>> {
+    fn limits_for(&mut self, namespace: Option<Arc<str>>) -> Vec<Arc<Semaphore>> {
         let is_from_settings = namespace.is_none();
-        let own = self
-            .namespace_slots
+        let namespace_limit = self
+            .namespace_limits
             .entry(namespace)
             .or_insert_with(|| Arc::new(Semaphore::new(MAX_LOOKUPS_PER_NAMESPACE)));
 
-        let mut slots = vec![Arc::clone(own)];
+        let mut limits = vec![Arc::clone(namespace_limit)];
         if !is_from_settings {
-            slots.push(Arc::clone(&self.slots));
+            limits.push(Arc::clone(&self.global_limit));
         }
-        slots
+        limits
     }
 }
 
@@ -134,24 +140,22 @@ impl Drop for Resolvers {
     }
 }
 
-/// Resolves `name` periodically and publishes the result. Each lookup holds a permit from every
-/// semaphore in `slots`.
+/// Resolves `name` every [`PERIOD`], and logs and publishes in `names` each result that differs from the last. The
+/// result includes the addresses that have recently disappeared from DNS.
+///
+/// The semaphores in `limits` bound the number of concurrent lookups.
 async fn poll_name(
     name: String,
     mode: DnsMode,
     names: Arc<watch::Sender<Names>>,
-    slots: Vec<Arc<Semaphore>>,
+    limits: Vec<Arc<Semaphore>>,
 ) {
     let mut history = AddressHistory::default();
     loop {
-        let answer = {
-            let mut permits = Vec::new();
-            for semaphore in &slots {
-                let Ok(permit) = semaphore.acquire().await else { return };
-                permits.push(permit);
-            }
-            look_up(&name, mode).await
-        };
+        let Some(permits) = acquire_all(&limits).await else { return };
+        let answer = look_up(&name, mode).await;
+        drop(permits);
+
         if let Ok(addresses) = &answer {
             history.record(addresses, Instant::now());
         }
@@ -170,11 +174,21 @@ async fn poll_name(
     }
 }
 
-/// Resolves `name` and selects the usable addresses according to `mode`.
+/// Takes a permit from each semaphore, in order. Returns `None` if one of them is closed.
+async fn acquire_all(semaphores: &[Arc<Semaphore>]) -> Option<Vec<SemaphorePermit<'_>>> {
+    let mut permits = Vec::new();
+    for semaphore in semaphores {
+        permits.push(semaphore.acquire().await.ok()?);
+    }
+    Some(permits)
+}
+
+/// Resolves `name`, and lets `mode` choose among those of its addresses that can be VIPs. Fails if it chooses none.
 async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     let found = nss::host_addresses(name).await.map_err(|error| error.to_string())?;
     let found: BTreeSet<IpAddr> = found.into_iter().collect();
     let usable = found.iter().copied().filter(|address| unfit_as_vip(*address).is_none()).collect();
+
     let chosen = mode.choose(&usable);
     if chosen.is_empty() {
         let found: Vec<String> = found.iter().map(ToString::to_string).collect();
@@ -183,6 +197,8 @@ async fn look_up(name: &str, mode: DnsMode) -> Result<Vec<IpAddr>, String> {
     Ok(chosen)
 }
 
+/// Logs the `new` result of resolving `name`, which differs from the `old` one in its addresses or its error
+/// (`trouble`).
 fn log_change(name: &str, old: &Resolution, new: &Resolution) {
     let addresses: Vec<String> = new.addresses.iter().map(ToString::to_string).collect();
     let addresses = addresses.join(", ");
@@ -274,18 +290,18 @@ mod tests {
         let mut resolvers = Resolvers {
             mode: DnsMode::First,
             names: Arc::new(names),
-            slots: Arc::new(Semaphore::new(MAX_LOOKUPS)),
-            namespace_slots: HashMap::new(),
+            global_limit: Arc::new(Semaphore::new(MAX_LOOKUPS)),
+            namespace_limits: HashMap::new(),
             tasks: BTreeMap::new(),
         };
         let who = [Some("many".into()), Some("few".into()), None];
         let many = (0..1000).map(|it| (format!("127.1.{}.{}", it / 250, it % 250), who[0].clone()));
         let few = [("localhost".to_owned(), who[1].clone()), ("127.0.0.1".to_owned(), None)];
         resolvers.sync_tasks(&many.chain(few).collect());
-        let free = |who| resolvers.namespace_slots[who].available_permits();
+        let free = |who| resolvers.namespace_limits[who].available_permits();
         assert_eq!(who.each_ref().map(free), [MAX_LOOKUPS_PER_NAMESPACE; 3]);
         // Occupy all lookup slots of the first namespace.
-        let taken = Arc::clone(&resolvers.namespace_slots[&who[0]]);
+        let taken = Arc::clone(&resolvers.namespace_limits[&who[0]]);
         let _taken = taken.acquire_many(MAX_LOOKUPS_PER_NAMESPACE as u32).await.unwrap();
         let mut known = resolvers.names.subscribe();
         let found = |names: &Names| {

@@ -28,11 +28,13 @@ pub fn follow(server: Access) -> watch::Receiver<bool> {
         // The result is saved for restarts, because a proxy without a health port is detected only through the API
         // server, which may then be down.
         let saved = Part::optional(server.saved(), "service-proxy");
-        let mut is_detected = saved.subscribe();
+        let mut saved_result = saved.subscribe();
+
+        // Wait until a proxy answers, or a positive result is restored from the previous run.
         tokio::select! {
             () = sender.closed() => return,
             () = detect(&server, &saved) => {}
-            _ = is_detected.wait_for(|detected| *detected == Some(true)) => {}
+            _ = saved_result.wait_for(|detected| *detected == Some(true)) => {}
         }
         sender.send_replace(true);
     });
@@ -45,7 +47,7 @@ async fn detect(server: &Access, saved: &Part<bool>) {
     let mut cached_cluster_ip = None;
     let mut pause = FIRST_PAUSE;
     loop {
-        if let Some(address) = answering(server, &mut cached_cluster_ip).await {
+        if let Some(address) = find_proxy_address(server, &mut cached_cluster_ip).await {
             info!(
                 %address,
                 "service proxy detected; it handles UDP from this node, and ports whose Pods \
@@ -54,7 +56,7 @@ async fn detect(server: &Access, saved: &Part<bool>) {
             saved.set(true);
             return;
         }
-        // A negative result is saved only once the API server has been asked for its cluster IP.
+        // Save a negative result only after a complete search, which includes looking up the API server's cluster IP.
         if cached_cluster_ip.is_some() {
             saved.set(false);
         }
@@ -67,22 +69,27 @@ async fn detect(server: &Access, saved: &Part<bool>) {
 /// Returns an address whose acceptance of a connection shows that a service proxy runs: kube-proxy's health port, or
 /// else the API server's cluster IP, which only a service proxy makes reachable.
 ///
-/// `api` caches that cluster IP. It is `None` until a lookup has completed, and `Some(None)` if that has found none.
-async fn answering(server: &Access, api: &mut Option<Option<SocketAddr>>) -> Option<SocketAddr> {
-    if accepts(HEALTH).await {
+/// `cached_cluster_ip` is `None` until a lookup has completed, and `Some(None)` if that has found no cluster IP.
+async fn find_proxy_address(
+    server: &Access,
+    cached_cluster_ip: &mut Option<Option<SocketAddr>>,
+) -> Option<SocketAddr> {
+    if accepts_connection(HEALTH).await {
         return Some(HEALTH);
     }
-    if api.is_none() {
-        *api = timeout(PERIOD, api_cluster_ip(server)).await.ok().flatten();
+
+    if cached_cluster_ip.is_none() {
+        *cached_cluster_ip = timeout(PERIOD, api_cluster_ip(server)).await.ok().flatten();
     }
-    let address = api.flatten()?;
-    accepts(address).await.then_some(address)
+    let cluster_ip = cached_cluster_ip.flatten()?;
+    accepts_connection(cluster_ip).await.then_some(cluster_ip)
 }
 
-/// If the ephemeral range includes the port, a socket can connect to itself (RFC 9293 §3.5, simultaneous open).
-async fn accepts(address: SocketAddr) -> bool {
-    let connected = timeout(PERIOD, TcpStream::connect(address)).await;
-    matches!(connected, Ok(Ok(stream)) if stream.local_addr().is_ok_and(|local| local != address))
+/// Whether a server at `address` accepts a TCP connection within [`PERIOD`].
+async fn accepts_connection(address: SocketAddr) -> bool {
+    let Ok(Ok(stream)) = timeout(PERIOD, TcpStream::connect(address)).await else { return false };
+    // If the ephemeral range includes the port, a socket can connect to itself (RFC 9293 §3.5, simultaneous open).
+    stream.local_addr().is_ok_and(|local| local != address)
 }
 
 #[cfg(test)]
@@ -95,7 +102,7 @@ mod tests {
     fn a_connection_to_itself_is_no_service_proxy() {
         in_namespace(|| async {
             sysctl("net/ipv4/ip_local_port_range", "10256 10256");
-            assert!(!accepts(HEALTH).await);
+            assert!(!accepts_connection(HEALTH).await);
         });
     }
 }

@@ -56,7 +56,7 @@ struct Route {
 }
 
 /// Returns a channel with the networks to which this host has no route. Reads the routes once before it returns, and
-/// then after each netlink event, until all receivers are dropped.
+/// then after netlink events or at least every [`RESYNC_INTERVAL`], until all receivers are dropped.
 pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> {
     let mut events = Events::open(&GROUPS, EVENT_BUFFER)?;
     let (sender, receiver) = watch::channel(Unrouted::default());
@@ -65,8 +65,8 @@ pub(crate) async fn follow() -> Result<watch::Receiver<Unrouted>, NetlinkError> 
     tokio::spawn(async move {
         while !sender.is_closed() {
             sleep(pause).await;
-            // Wait for any event. One reading covers all that are queued.
-            drop(timeout(RESYNC_INTERVAL, events.next()).await);
+            let _ = timeout(RESYNC_INTERVAL, events.next()).await;
+            // Discard the queued events, because one reading of the routes covers them all.
             while events.try_next().is_some() {}
 
             pause = publish(&sender).await;
@@ -89,21 +89,20 @@ async fn publish(sender: &watch::Sender<Unrouted>) -> Duration {
 /// has banned with a route, for instance of type `blackhole`. Blocks.
 fn read() -> Unrouted {
     let mut unrouted = Unrouted::default();
-    for (family, any) in [
+    for (family, unspecified) in [
         (AddressFamily::Inet, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         (AddressFamily::Inet6, IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
     ] {
+        let all_addresses = IpNet::new_assert(unspecified, 0);
         let mut query = RouteMessage::default();
         query.header.address_family = family;
         let query = RouteNetlinkMessage::GetRoute(query);
 
-        match dump_now(query, MAX_NETWORKS, |payload| parse(payload, any)) {
+        match dump_now(query, MAX_NETWORKS, |payload| parse(payload, all_addresses)) {
             Ok(routes) => {
-                // One ban is enough, as the example in a warning. The smallest network has the longest prefix.
-                let bans = routes.iter().filter(|route| route.is_ban);
-                let smallest = bans.map(|route| route.destination).max_by_key(IpNet::prefix_len);
-                unrouted.banned = unrouted.banned.or(smallest);
-                unrouted.networks.extend(gaps(IpNet::new_assert(any, 0), &routes));
+                // One banned network is enough, because it only serves as the example in a warning.
+                unrouted.banned = unrouted.banned.or(smallest_banned_network(&routes));
+                unrouted.networks.extend(gaps(all_addresses, &routes));
             }
             Err(error) => debug!(%error, "failed to list the routes"),
         }
@@ -111,49 +110,64 @@ fn read() -> Unrouted {
     unrouted
 }
 
-/// Parses a route message; `None` if the route is irrelevant. `any` is the unspecified address of
-/// its IP version.
-fn parse(payload: &[u8], any: IpAddr) -> Option<Route> {
+fn smallest_banned_network(routes: &[Route]) -> Option<IpNet> {
+    let bans = routes.iter().filter(|route| route.is_ban);
+    bans.map(|route| route.destination).max_by_key(IpNet::prefix_len)
+}
+
+/// Parses the payload of a netlink route message; `None` if the route says nothing about which networks this host can
+/// reach. `all_addresses` is `0.0.0.0/0` or `::/0`, according to the route's IP version.
+fn parse(payload: &[u8], all_addresses: IpNet) -> Option<Route> {
     let mut header = NetlinkHeader::default();
     header.message_type = libc::RTM_NEWROUTE;
     let Ok(RouteNetlinkMessage::NewRoute(route)) =
         RouteNetlinkMessage::deserialize(&header, payload)
     else {
         // A route that cannot be parsed may lead anywhere, so it counts as a default route.
-        return Some(Route {
-            destination: IpNet::new_assert(any, 0),
-            counts_as_routed: true,
-            is_ban: false,
-        });
+        return Some(Route { destination: all_addresses, counts_as_routed: true, is_ban: false });
     };
 
-    let mut address = any;
-    for attribute in route.attributes {
-        match attribute {
-            RouteAttribute::Destination(RouteAddress::Inet(ip)) => address = ip.into(),
-            RouteAttribute::Destination(RouteAddress::Inet6(ip)) => address = ip.into(),
-            _ => {}
-        }
-    }
+    // A default route has no destination attribute.
+    let address = destination_address(&route).unwrap_or(all_addresses.addr());
     let destination = IpNet::new(address, route.header.destination_prefix_length).ok()?;
+    Some(Route {
+        destination,
+        counts_as_routed: counts_as_routed(&route.header, destination)?,
+        is_ban: is_ban(&route.header),
+    })
+}
 
-    // A route that discards packets on purpose counts as routed. Otherwise kube-vip would work around the missing
-    // route, and serve the clients that it shuts out. An `unreachable` route counts as deliberate only for a single
-    // address, which is what fail2ban adds.
-    let counts_as_routed = match route.header.kind {
-        RouteType::Unicast => true,
-        _ if route.header.table != RouteHeader::RT_TABLE_MAIN => return None,
-        RouteType::Unreachable => destination.prefix_len() == destination.max_prefix_len(),
-        RouteType::BlackHole | RouteType::Prohibit => true,
-        _ => return None,
-    };
+fn destination_address(route: &RouteMessage) -> Option<IpAddr> {
+    route.attributes.iter().rev().find_map(|attribute| match attribute {
+        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some(IpAddr::V4(*address)),
+        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some(IpAddr::V6(*address)),
+        _ => None,
+    })
+}
 
-    // Only the discarding routes that were added with `ip route` (protocol `boot`) are reported as bans of clients.
-    // Routing daemons and network plugins add such routes too, but for networks of their own.
-    let is_ban = destination.prefix_len() > 0
-        && route.header.kind != RouteType::Unicast
-        && route.header.protocol == RouteProtocol::Boot;
-    Some(Route { destination, counts_as_routed, is_ban })
+/// Whether this route makes its `destination` count as routed; `None` if the route is to be ignored.
+///
+/// A route of the main table that discards packets on purpose counts too. Otherwise kube-vip would take the route for
+/// missing, work around it, and serve the clients that it is meant to shut out.
+fn counts_as_routed(route: &RouteHeader, destination: IpNet) -> Option<bool> {
+    match route.kind {
+        RouteType::Unicast => Some(true),
+        _ if route.table != RouteHeader::RT_TABLE_MAIN => None,
+        // This type counts as deliberate only for a single address, which is what fail2ban adds.
+        RouteType::Unreachable => Some(destination.prefix_len() == destination.max_prefix_len()),
+        RouteType::BlackHole | RouteType::Prohibit => Some(true),
+        _ => None,
+    }
+}
+
+/// Whether the administrator has added this route to shut out clients.
+///
+/// Only a discarding route that was added with `ip route` (protocol `boot`) counts. Routing daemons and network plugins
+/// add such routes too, but for networks of their own.
+fn is_ban(route: &RouteHeader) -> bool {
+    route.destination_prefix_length > 0
+        && route.kind != RouteType::Unicast
+        && route.protocol == RouteProtocol::Boot
 }
 
 /// Returns the parts of the network `all` whose most specific route is missing or unreachable.
@@ -171,8 +185,11 @@ fn gaps(all: IpNet, routes: &[Route]) -> Vec<IpNet> {
     gaps
 }
 
-/// Adds the unrouted parts of `network` to `gaps`, halving it until each part is uniform.
-/// `is_routed` is what less specific routes say about it.
+/// Adds the parts of `network` that have no route to `gaps`, up to [`MAX_NETWORKS`] in all. A network that is only
+/// partly routed is split into halves, recursively.
+///
+/// `is_routed` says whether `network` is covered by a less specific route. A route for exactly this network overrides
+/// that.
 fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Vec<IpNet>) {
     let inside = routes.iter().filter(|route| network.contains(&route.destination));
     let (exact, more_specific): (Vec<Route>, Vec<Route>) =
@@ -181,7 +198,8 @@ fn add_gaps(network: IpNet, routes: &[Route], mut is_routed: bool, gaps: &mut Ve
         is_routed = exact.iter().any(|route| route.counts_as_routed);
     }
 
-    if more_specific.iter().any(|route| route.counts_as_routed != is_routed) {
+    let is_partly_routed = more_specific.iter().any(|route| route.counts_as_routed != is_routed);
+    if is_partly_routed {
         for half in network.subnets(network.prefix_len() + 1).into_iter().flatten() {
             add_gaps(half, &more_specific, is_routed, gaps);
         }

@@ -15,7 +15,7 @@ use crate::view::Mac;
 const MAX_GAP: Duration = Duration::from_secs(30);
 
 /// A host that answers for less time is finishing a handover, and is not expected back.
-const MIN_PRESENCE: Duration = Duration::from_secs(1);
+const MIN_TIME_IN_USE: Duration = Duration::from_secs(1);
 
 /// How long an address is probed after its incumbent has gone.
 const WATCH_TIME: Duration = Duration::from_secs(3600);
@@ -40,17 +40,20 @@ impl Incumbents {
         answer: Option<Mac>,
         now: Instant,
     ) -> Option<Mac> {
+        // Continue the address's history, unless its last probe was too long ago.
         let mut history = match self.in_use.remove(&address) {
             Some((history, probed_at)) if now - probed_at < MAX_GAP => history,
             _ => ProbeHistory::default(),
         };
+
         // Read this first, because the history is reset when the address becomes free.
-        let time_in_use = history.presence();
+        let time_in_use = history.time_in_use();
         history.record_probe(answer.map_or(ProbeResult::Nobody, ProbeResult::Somebody), now);
 
         let &ProbeResult::Somebody(mac) = history.answer() else {
-            // A host that has used the address for a while may come back, so the address will be probed again.
-            if time_in_use >= MIN_PRESENCE {
+            // A host that has used the address for a while may come back. The entries of `freed_at` are probed again
+            // later.
+            if time_in_use >= MIN_TIME_IN_USE {
                 self.freed_at.insert(address, now);
             }
             return None;

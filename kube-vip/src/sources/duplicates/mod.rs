@@ -80,18 +80,10 @@ pub fn follow(mut requests: watch::Receiver<ProbeTargets>) -> watch::Receiver<Pr
         loop {
             let targets = requests.borrow_and_update().clone();
             histories.retain(|address, _| targets.addresses.contains_key(address));
+
             let now = Instant::now();
             probe_due(&targets, &mut histories, now).await;
-
-            let results: ProbeResults = histories
-                .iter()
-                .map(|(address, history)| (*address, history.answer().clone()))
-                .collect();
-            sender.send_if_modified(|old| {
-                let changed = *old != results;
-                *old = results;
-                changed
-            });
+            publish(&sender, &histories);
 
             let next_probe = histories.values().filter_map(ProbeHistory::due).min();
             tokio::select! {
@@ -104,7 +96,20 @@ pub fn follow(mut requests: watch::Receiver<ProbeTargets>) -> watch::Receiver<Pr
     receiver
 }
 
-/// Probes the addresses that are new or due, and records the results.
+/// Publishes the current result for each address, and wakes the receivers if any has changed.
+fn publish(sender: &watch::Sender<ProbeResults>, histories: &BTreeMap<IpAddr, ProbeHistory>) {
+    let results: ProbeResults =
+        histories.iter().map(|(address, history)| (*address, history.answer().clone())).collect();
+
+    sender.send_if_modified(|published| {
+        let has_changed = *published != results;
+        *published = results;
+        has_changed
+    });
+}
+
+/// Probes whether other hosts use the target addresses that are new or due for another probe, and records the results
+/// in `histories`. If probing fails, all of them count as unanswered.
 async fn probe_due(
     targets: &ProbeTargets,
     histories: &mut BTreeMap<IpAddr, ProbeHistory>,

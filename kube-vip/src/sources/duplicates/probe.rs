@@ -26,7 +26,10 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// proxy, and does not count as a conflict.
 const PROXY_ARP_SAMPLES: u32 = 4;
 
-/// Returns the addresses in use and their MAC addresses, ignoring replies from `nodes` and ARP proxies.
+/// Probes `addresses` by ARP or NDP, each on its Ethernet segment. Returns those that another host uses, with that
+/// host's MAC address.
+///
+/// Replies from the cluster's `nodes`, and from hosts that do proxy ARP, do not count.
 pub(crate) async fn find_in_use(
     addresses: BTreeMap<IpAddr, Segment>,
     nodes: BTreeSet<IpAddr>,
@@ -48,7 +51,11 @@ pub(crate) async fn find_in_use(
     .await?
 }
 
-/// The MAC addresses of the `nodes` and ARP proxies on a segment. Blocks.
+/// Returns the MAC addresses of the `nodes` on `segment`, and of the hosts there that do proxy ARP. Blocks while it
+/// probes for them.
+///
+/// Proxies are found by probing random addresses. Those exclude `targets`, the addresses that are being checked for
+/// duplicates, which may well be in use.
 fn node_and_proxy_macs(
     segment: Segment,
     nodes: &BTreeSet<IpAddr>,
@@ -106,19 +113,9 @@ pub(crate) fn probe_all(
     let mut found = BTreeMap::new();
 
     for _ in 0..ROUNDS {
-        let pending = addresses.iter().filter(|(address, _)| !found.contains_key(*address));
-        let pending: Vec<(IpAddr, Segment)> =
-            pending.map(|(address, segment)| (*address, *segment)).collect();
-        for burst in pending.chunks(BURST) {
-            for (address, Segment { interface, mac, .. }) in burst {
-                // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next
-                // round.
-                let _ = prober.send(*interface, *mac, *address);
-            }
-            if pending.len() > BURST {
-                sleep(PAUSE);
-            }
-        }
+        let unanswered: Vec<(&IpAddr, &Segment)> =
+            addresses.iter().filter(|(address, _)| !found.contains_key(*address)).collect();
+        send_in_bursts(&mut prober, &unanswered);
 
         prober.listen(PERIOD, |Reply { address, mac, .. }| {
             if addresses.contains_key(&address) && !own_macs.contains(&mac) {
@@ -127,6 +124,20 @@ pub(crate) fn probe_all(
         })?;
     }
     Ok(found)
+}
+
+/// Broadcasts an ARP or NDP probe for each address on its segment. If there are more than [`BURST`], sleeps after each
+/// burst.
+fn send_in_bursts(prober: &mut Prober, targets: &[(&IpAddr, &Segment)]) {
+    for burst in targets.chunks(BURST) {
+        for &(address, segment) in burst {
+            // Ignore send errors: a link that is down has no conflicts, and a full queue drains by the next round.
+            let _ = prober.send(segment.interface, segment.mac, *address);
+        }
+        if targets.len() > BURST {
+            sleep(PAUSE);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -59,7 +59,7 @@ impl ProbeHistory {
     fn may_return(&self, now: Instant) -> bool {
         let Some(replies) = self.replies else { return false };
         let silence = now - replies.latest;
-        silence < self.presence().min(MAX_SILENCE)
+        silence < self.time_in_use().min(MAX_SILENCE)
     }
 
     pub(super) fn answer(&self) -> &ProbeResult {
@@ -67,7 +67,7 @@ impl ProbeHistory {
     }
 
     /// The time from the first reply to the latest.
-    pub(super) fn presence(&self) -> Duration {
+    pub(super) fn time_in_use(&self) -> Duration {
         self.replies.map_or(Duration::ZERO, |replies| replies.latest - replies.first)
     }
 

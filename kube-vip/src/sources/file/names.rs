@@ -4,7 +4,7 @@
 //! lookup keeps the last addresses, and leaves it to the health check.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
 use crate::config::{
-    Backend, BackendOptions, Config, ConfigError, NoticeKind, ServicePorts, Vips, is_link_local,
+    Backend, BackendOptions, Config, ConfigError, NamedBackend, NoticeKind, ServicePorts, Vips,
+    is_link_local,
 };
 use crate::linux::nss;
 use crate::linux::{StateFile, run_dir};
@@ -42,7 +43,9 @@ struct Resolver {
 
 /// Wraps `source`, so that its configurations include the backends that are given by DNS name.
 pub(crate) async fn resolve_names(source: Source) -> Source {
-    let saved = StateFile::new(&run_dir(), &source.config.instance, "names", "");
+    // Start from the addresses that the previous agent has saved, in case DNS is down.
+    let scope = "";
+    let saved = StateFile::new(&run_dir(), &source.config.instance, "names", scope);
     let (addresses, _age) = saved.read().unwrap_or_default();
     let mut resolver = Resolver {
         loaded: source.config,
@@ -71,6 +74,7 @@ impl Resolver {
     ) -> Option<()> {
         let mut ticks = interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Set while the file is invalid, so that the error can be repeated after each new lookup result.
         let mut file_error = None;
 
         loop {
@@ -89,7 +93,7 @@ impl Resolver {
                         self.publish(&sender, None).await?;
                     }
                 }
-                _ = ticks.tick(), if !self.loaded.features.host.balancers.is_empty() => {
+                _ = ticks.tick(), if self.may_have_names() => {
                     self.start_lookups();
                 }
                 Some(Ok((name, result))) = self.lookups.join_next() => {
@@ -102,7 +106,13 @@ impl Resolver {
         }
     }
 
-    /// Sends the configuration with the resolved backends. Returns `None` if the channel has closed.
+    /// Whether some load balancer has the options in which backends are given by DNS name.
+    fn may_have_names(&self) -> bool {
+        !self.loaded.features.host.balancers.is_empty()
+    }
+
+    /// Sends the configuration with the resolved backends, followed by `file_error` if there is one. Returns `None` if
+    /// the channel has closed.
     async fn publish(
         &self,
         sender: &mpsc::Sender<Result<Change, ConfigError>>,
@@ -111,7 +121,7 @@ impl Resolver {
         let change = Change::All(Box::new(self.config().await), ServicePorts::default());
         sender.send(Ok(change)).await.ok()?;
 
-        // The status must go on showing that the file is invalid.
+        // Repeat the error, so that the agent's status goes on showing that the file is invalid.
         if let Some(error) = file_error {
             sender.send(Err(error.clone())).await.ok()?;
         }
@@ -142,14 +152,14 @@ impl Resolver {
     /// Starts the lookups, and waits up to [`FIRST_TIMEOUT`] for the names that have no result yet.
     async fn await_new_names(&mut self) {
         self.start_lookups();
-        let all = async {
+        let first_results = async {
             while self.has_new_names()
                 && let Some(Ok((name, result))) = self.lookups.join_next().await
             {
                 self.record(name, result);
             }
         };
-        let _ = timeout(FIRST_TIMEOUT, all).await;
+        let _ = timeout(FIRST_TIMEOUT, first_results).await;
     }
 
     /// Whether a name's first lookup is still running.
@@ -159,13 +169,18 @@ impl Resolver {
             .any(|name| !self.addresses.contains_key(name) && !self.errors.contains_key(name))
     }
 
-    /// Stores a lookup's result. Returns whether the addresses have changed, or the name has begun
-    /// or ceased to fail.
+    /// Stores the result of looking up `name`, and saves changed addresses to a file for the next start. A failure
+    /// keeps the last addresses.
+    ///
+    /// Returns whether the addresses have changed, or the name has begun or ceased to fail.
     fn record(&mut self, name: String, result: Result<Addresses, String>) -> bool {
         self.running.remove(&name);
         let new = match result {
             Ok(addresses) => addresses,
-            Err(error) => return self.errors.insert(name, error).is_none(),
+            Err(error) => {
+                let previous_error = self.errors.insert(name, error);
+                return previous_error.is_none();
+            }
         };
 
         let had_error = self.errors.remove(&name).is_some();
@@ -186,16 +201,7 @@ impl Resolver {
     /// fails.
     async fn config(&self) -> Config {
         let mut config = self.loaded.clone();
-
-        // This host's addresses replace loopback addresses in DNS answers. By default they are those of its interface.
-        let mut host_addresses = config.local_peer.addresses.clone();
-        if host_addresses.is_empty()
-            && !self.addresses.is_empty()
-            && let Ok(links) = links::snapshot().await
-            && let Some(link) = links.get(&config.interface)
-        {
-            host_addresses.extend(link.addresses.iter().map(ipnet::IpNet::addr));
-        }
+        let host_addresses = self.host_addresses().await;
         add_backends(&mut config, &self.addresses, &host_addresses);
 
         for (name, error) in &self.errors {
@@ -211,46 +217,75 @@ impl Resolver {
         }
         config
     }
+
+    /// Returns this host's addresses, which replace loopback addresses in DNS answers. If none are configured, they are
+    /// those of its interface, which are read only once some name has been resolved.
+    async fn host_addresses(&self) -> Vec<IpAddr> {
+        let mut host_addresses = self.loaded.local_peer.addresses.clone();
+        let has_dns_answers = !self.addresses.is_empty();
+        if host_addresses.is_empty()
+            && has_dns_answers
+            && let Ok(links) = links::snapshot().await
+            && let Some(link) = links.get(&self.loaded.interface)
+        {
+            host_addresses.extend(link.addresses.iter().map(ipnet::IpNet::addr));
+        }
+        host_addresses
+    }
 }
 
-/// Adds a backend to each load balancer for every usable address of the DNS names that it lists.
+/// Adds a backend to each load balancer for every usable address of the DNS names that it lists. `resolved` has the
+/// addresses of each name.
 ///
-/// `own` has this host's addresses. They replace loopback addresses, which the kernel cannot balance to: Debian
-/// resolves a host's own name to 127.0.1.1. A balancer that proxies its connections needs no such replacement.
-fn add_backends(config: &mut Config, addresses: &BTreeMap<String, Addresses>, own: &[IpAddr]) {
+/// `host_addresses` replace loopback addresses, which the kernel cannot balance to: Debian resolves a host's own name
+/// to 127.0.1.1. A balancer that proxies its connections needs no such replacement.
+fn add_backends(
+    config: &mut Config,
+    resolved: &BTreeMap<String, Addresses>,
+    host_addresses: &[IpAddr],
+) {
     for balancer in &mut config.load_balancers {
         let features = Arc::make_mut(&mut config.features);
         let Some(options) = features.host.balancers.get_mut(&balancer.name) else { continue };
+        let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
+        let loopback_replacements = if options.is_proxied { None } else { Some(host_addresses) };
 
         let mut backends = balancer.backends.to_vec();
-        let needs_ipv6 = !options.is_proxied && balancer.on(&config.vips).any(IpAddr::is_ipv6);
-        let loopback_replacements = if options.is_proxied { None } else { Some(own) };
         for named in &options.names {
-            let Some(resolved) = addresses.get(&named.name) else { continue };
-            let mut found = usable_addresses(resolved, loopback_replacements, &config.vips);
+            let Some(addresses) = resolved.get(&named.name) else { continue };
+            let mut usable = usable_addresses(addresses, loopback_replacements, &config.vips);
             // A dual-stack host would otherwise become two backends.
-            if !needs_ipv6 && found.iter().any(IpAddr::is_ipv4) {
-                found.retain(IpAddr::is_ipv4);
+            if !needs_ipv6 && usable.iter().any(IpAddr::is_ipv4) {
+                usable.retain(IpAddr::is_ipv4);
             }
 
-            let port = named.port;
-            for address in found {
-                let is_listed = backends
-                    .iter()
-                    .any(|backend| backend.address == address && backend.port == port);
-                if is_listed {
-                    continue;
-                }
-
-                backends.push(Backend { address, port, weight: named.weight, node: None });
-                if named.options != BackendOptions::default() {
-                    options.backends.insert((address, port).into(), named.options.clone());
-                }
+            for address in usable {
+                add_backend(named, address, &mut backends, &mut options.backends);
             }
         }
 
+        // The balancer's hash table cannot hold more backends than it has slots.
         backends.truncate(balancer.table_size.slots() as usize);
         balancer.backends = backends.into();
+    }
+}
+
+/// Adds one `address` of a backend that is configured by DNS name to `backends`, unless it is listed already. Options
+/// that differ from the default are stored in `backend_options`.
+fn add_backend(
+    named: &NamedBackend,
+    address: IpAddr,
+    backends: &mut Vec<Backend>,
+    backend_options: &mut BTreeMap<SocketAddr, BackendOptions>,
+) {
+    let port = named.port;
+    if backends.iter().any(|backend| backend.address == address && backend.port == port) {
+        return;
+    }
+
+    backends.push(Backend { address, port, weight: named.weight, node: None });
+    if named.options != BackendOptions::default() {
+        backend_options.insert(SocketAddr::new(address, port), named.options.clone());
     }
 }
 
@@ -264,9 +299,9 @@ fn usable_addresses(
     let mut usable = Vec::new();
     for address in resolved {
         let candidate = match loopback_replacements {
-            Some(own) if address.is_loopback() => {
-                own.iter().find(|own| own.is_ipv4() == address.is_ipv4() && is_usable(**own, vips))
-            }
+            Some(replacements) if address.is_loopback() => replacements
+                .iter()
+                .find(|other| other.is_ipv4() == address.is_ipv4() && is_usable(**other, vips)),
             _ => Some(address),
         };
         if let Some(&candidate) = candidate

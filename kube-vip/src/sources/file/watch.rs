@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
@@ -100,17 +100,11 @@ impl Watcher {
                 }
             }
 
-            let hung_up = async {
-                match &mut hangup {
-                    Some(hangup) => hangup.recv().await,
-                    None => std::future::pending().await,
-                }
-            };
             tokio::select! {
                 () = tokio::time::sleep(interval) => {}
-                _ = hung_up => {
+                () = wait_for_signal(hangup.as_mut()) => {
                     tracing::info!(path = %self.path.display(), "SIGHUP: rereading the configuration");
-                    // `kube-vip reload` waits for the result, even if nothing has changed.
+                    // Make the next poll report the file even if it is unchanged: `kube-vip reload` waits for that.
                     self.metadata = None;
                     self.last_reported = None;
                 }
@@ -119,47 +113,44 @@ impl Watcher {
         }
     }
 
-    /// Parses the file if its content has changed since it was last reported. Returns `None` if there is nothing new.
+    /// Parses the file if its content has changed since it was last reported. Returns `None` if there is nothing new,
+    /// or if the file has only just become unreadable.
     async fn poll(&mut self) -> Option<Result<Config, ConfigError>> {
+        // Unchanged metadata shows cheaply that the content is unchanged too.
         let path = self.path.clone();
         let metadata = spawn_blocking(move || FileMetadata::of(&path)).await.ok().flatten();
         if metadata.is_some() && metadata == self.metadata {
             return None;
         }
 
-        let (fingerprint, bytes) = self.read_until_stable().await;
+        let (fingerprint, content) = self.read_until_stable().await;
         let is_reported = self.last_reported.as_ref() == Some(&fingerprint);
 
-        // A new read error is reported only if it persists, because an editor may be about to recreate the file.
-        let is_new_failure = bytes.is_err() && self.last_reported.is_some() && !is_reported;
-        if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
-            self.read_failures += 1;
-            return None;
-        }
-
-        if bytes.is_ok() {
+        if content.is_ok() {
             self.read_failures = 0;
-            // A second write could get the same timestamp as a recent one, so recent metadata cannot spare a read.
+            // A second write could get the same timestamp as a recent one, so recent metadata is not remembered.
             self.metadata = metadata.filter(|metadata| !metadata.was_just_changed());
         } else {
+            // A new read error is reported only if it persists, because an editor may be about to recreate the file.
+            let is_new_failure = self.last_reported.is_some() && !is_reported;
+            if is_new_failure && self.read_failures + 1 < MAX_READ_FAILURES {
+                self.read_failures += 1;
+                return None;
+            }
             self.metadata = None;
         }
+
         if is_reported {
             return None;
         }
-
         self.last_reported = Some(fingerprint);
-        let origin = self.origin.clone();
-        let parsing = spawn_blocking(move || match bytes {
-            Ok(bytes) => origin.parse(&bytes),
-            Err(error) => Err(origin::unreadable(&origin.name(), &error)),
-        });
-        parsing.await.ok()
+        parse(self.origin.clone(), content).await
     }
 
-    /// Reads the file until two reads agree, or it has the content that was last reported.
+    /// Reads the file until two reads agree, or it has the content that was last reported, so as not to catch it half
+    /// written. Returns the last read and its fingerprint.
     async fn read_until_stable(&self) -> (Fingerprint, io::Result<Vec<u8>>) {
-        let mut before = None;
+        let mut previous = None;
         loop {
             let bytes = read(&self.path).await;
             let fingerprint = match &bytes {
@@ -167,15 +158,34 @@ impl Watcher {
                 Err(error) => Fingerprint::Unreadable(error.kind()),
             };
             if self.last_reported.as_ref() == Some(&fingerprint)
-                || before.as_ref() == Some(&fingerprint)
+                || previous.as_ref() == Some(&fingerprint)
             {
                 return (fingerprint, bytes);
             }
 
-            before = Some(fingerprint);
+            previous = Some(fingerprint);
             tokio::time::sleep(SETTLE).await;
         }
     }
+}
+
+/// Waits for the signal. Never returns if there is no `handler`.
+async fn wait_for_signal(handler: Option<&mut Signal>) {
+    let Some(handler) = handler else { return std::future::pending().await };
+    handler.recv().await;
+}
+
+/// Turns the result of reading the file into a configuration or an error, on a blocking thread. Returns `None` if that
+/// thread fails.
+async fn parse(
+    origin: Origin,
+    content: io::Result<Vec<u8>>,
+) -> Option<Result<Config, ConfigError>> {
+    let parsing = spawn_blocking(move || match content {
+        Ok(bytes) => origin.parse(&bytes),
+        Err(error) => Err(origin::unreadable(&origin.name(), &error)),
+    });
+    parsing.await.ok()
 }
 
 /// Reads on a blocking thread, because an unreachable network mount hangs the reader.
@@ -214,8 +224,8 @@ impl FileMetadata {
     /// Whether the file's ctime is at most [`FRESH`] ago, so that another write could still get the same timestamp.
     fn was_just_changed(&self) -> bool {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let (changed, _nanoseconds) = self.changed;
-        let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(changed);
+        let (changed_seconds, _nanoseconds) = self.changed;
+        let age = i64::try_from(now.as_secs()).unwrap_or(i64::MAX).saturating_sub(changed_seconds);
         age <= FRESH.as_secs() as i64
     }
 }

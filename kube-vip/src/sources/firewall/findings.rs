@@ -13,32 +13,37 @@ use crate::view::firewall::{Action, Firewall, Rule, Sources, Stage};
 
 const MAX_WARNINGS: usize = 16;
 
-/// Compares the host's firewall rules with the frontends that kube-vip balances.
+/// Compares the host's firewall rules with the frontends (VIPs and ports) that kube-vip balances. `policy` says for
+/// which of them netfilter translates the VIP, instead of the eBPF programs.
 ///
-/// The report lists the ports that must be left to the service proxy for some rule to work, and warns of the rules
-/// that balanced packets bypass.
+/// The report lists the ports that must be left to the service proxy, such as kube-proxy, for some rule to work. It
+/// also warns of the rules that balanced packets bypass.
 pub(crate) fn check(firewall: &Firewall, balanced: &Balanced, policy: &DeliveryPolicy) -> Report {
     let mut report = Report::default();
     if firewall.rules.is_empty() {
         return report;
     }
 
+    let has_ebpf_data_plane = !balanced.by_nftables;
     let mut warnings = RuleWarnings::new(firewall);
     for (port, frontend) in balanced.frontends.iter() {
-        let uses_netfilter = balanced.by_nftables || policy.choose(port, frontend).uses_netfilter;
+        let uses_netfilter = !has_ebpf_data_plane || policy.choose(port, frontend).uses_netfilter;
         let frontend_check = FrontendCheck { port, frontend, uses_netfilter };
 
-        if !balanced.by_nftables {
-            let mut rules = firewall.rules.iter();
-            let reason = rules.find_map(|rule| frontend_check.reason_for_proxy(rule, policy));
-            report.proxy_ports.extend(reason.map(|reason| (*port, reason)));
+        if has_ebpf_data_plane
+            && let Some(reason) =
+                firewall.rules.iter().find_map(|rule| frontend_check.reason_for_proxy(rule, policy))
+        {
+            report.proxy_ports.insert(*port, reason);
         }
 
+        let is_on_vip = !frontend.host_address;
         let is_left_to_proxy = frontend.delegated.is_some();
-        if !frontend.host_address && !is_left_to_proxy {
+        if is_on_vip && !is_left_to_proxy {
             warnings.add_frontend(&frontend_check, policy);
         }
     }
+
     report.warnings = warnings.by_chain_and_port;
     report
 }
@@ -68,29 +73,39 @@ impl<'a> RuleWarnings<'a> {
         let remote_traffic_skips_netfilter =
             policy.is_automatic_beside_proxy(check.frontend) && has_remote_backend(check.frontend);
 
-        self.unreported_rules.retain(|rule| {
-            let mut warning = check
-                .hidden_vip_warning(rule)
-                .or_else(|| check.hidden_pod_address_warning(rule, policy));
-            let is_fully_bypassed = warning.is_some();
-            if !is_fully_bypassed && remote_traffic_skips_netfilter {
-                warning = check.local_pods_only_warning(rule, policy);
+        let mut rules = std::mem::take(&mut self.unreported_rules);
+        rules.retain(|rule| {
+            if let Some(warning) = check.full_bypass_warning(rule, policy) {
+                self.add_full_bypass(rule, *check.port, warning);
+                return false;
             }
-            let Some(warning) = warning else { return true };
-
-            // The first warning for a chain and port is kept, except that one about a fully bypassed rule replaces
-            // one about a partly bypassed rule.
-            let chain_and_port = (rule.chain.to_string(), *check.port);
-            let is_first_full_bypass =
-                is_fully_bypassed && self.fully_bypassed.insert(chain_and_port.clone());
-            if is_first_full_bypass {
-                self.by_chain_and_port.remove(&chain_and_port);
+            if remote_traffic_skips_netfilter
+                && let Some(warning) = check.local_pods_only_warning(rule, policy)
+            {
+                self.add_warning((rule.chain.to_string(), *check.port), warning);
+                return false;
             }
-            if self.by_chain_and_port.len() < MAX_WARNINGS {
-                self.by_chain_and_port.entry(chain_and_port).or_insert(warning);
-            }
-            false
+            true
         });
+        self.unreported_rules = rules;
+    }
+
+    /// Adds the warning that all packets of `port` bypass `rule`. The first such warning for a chain and port replaces
+    /// any about a rule that only some packets bypass.
+    fn add_full_bypass(&mut self, rule: &Rule, port: TransportAddr, warning: String) {
+        let chain_and_port = (rule.chain.to_string(), port);
+        let is_first = self.fully_bypassed.insert(chain_and_port.clone());
+        if is_first {
+            self.by_chain_and_port.remove(&chain_and_port);
+        }
+        self.add_warning(chain_and_port, warning);
+    }
+
+    /// Adds a warning, unless its chain and port have one already, or there are too many.
+    fn add_warning(&mut self, chain_and_port: (String, TransportAddr), warning: String) {
+        if self.by_chain_and_port.len() < MAX_WARNINGS {
+            self.by_chain_and_port.entry(chain_and_port).or_insert(warning);
+        }
     }
 }
 
@@ -113,8 +128,9 @@ pub(super) fn add_route_ban(
             continue;
         }
 
-        // There is no warning if the user has chosen how the Service's packets are delivered.
-        if policy.is_automatic_for_service(frontend) && has_remote_backend(frontend) {
+        // A user who has chosen the Service's datapath needs no warning.
+        let has_default_datapath = policy.is_automatic_for_service(frontend);
+        if has_default_datapath && has_remote_backend(frontend) {
             let route = format!("the route that bans {clients}");
             let warning = format_local_pods_only(&route, "stops", frontend);
             report.warnings.insert(("routes".to_owned(), *port), warning);
@@ -156,8 +172,7 @@ fn nat_rule_reason(rule: &Rule, port: &TransportAddr) -> Option<String> {
         return None;
     }
 
-    // A rule is meant for this port if it has one of these three signs. Without any, it is taken to be for the node's
-    // own ports, as Docker's rules are.
+    // A rule that meets none of these three conditions is taken to be for the node's own ports, as Docker's rules are.
     let (vip, ..) = *port;
     let names_vip = selector.addresses().any(|range| *range == (vip..=vip));
     let selects_clients = selector.sources != Sources::All;
@@ -176,24 +191,13 @@ struct FrontendCheck<'a> {
 }
 
 impl FrontendCheck<'_> {
-    /// Why `rule` works only if the service proxy handles this port; `None` if it works anyway.
+    /// If the firewall `rule` works only when the service proxy, such as kube-proxy, handles this port instead of
+    /// kube-vip, returns the reason.
     fn reason_for_proxy(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        // Conntrack has the VIP as the original destination only if netfilter translates the packets.
-        let selector = &rule.selector;
-        let tests_original_destination =
-            selector.reads_original && selector.names_address() && !selector.is_negated;
-        if tests_original_destination
-            && !self.uses_netfilter
-            && rule.matches(self.port)
-            && self.has_backends()
-        {
-            return Some(format!(
-                "a rule in chain `{}` matches the original destination",
-                rule.chain
-            ));
+        let chain = &rule.chain;
+        if self.lacks_original_destination(rule) {
+            return Some(format!("a rule in chain `{chain}` matches the original destination"));
         }
-
-        // A conntrack helper always needs the service proxy.
         if let Some(reason) = helper_reason(rule, self.port) {
             return Some(reason);
         }
@@ -203,12 +207,21 @@ impl FrontendCheck<'_> {
             return None;
         }
         if self.is_selected_by_mac(rule) {
-            return Some(format!(
-                "a rule in chain `{}` matches the source MAC address",
-                rule.chain
-            ));
+            return Some(format!("a rule in chain `{chain}` matches the source MAC address"));
         }
         nat_rule_reason(rule, self.port)
+    }
+
+    /// Whether `rule` looks for this frontend's VIP in conntrack's original destination, but would not find it.
+    /// Conntrack has the VIP there only if netfilter translates the packets, not if the eBPF programs do.
+    fn lacks_original_destination(&self, rule: &Rule) -> bool {
+        let selector = &rule.selector;
+        let tests_original_destination =
+            selector.reads_original && selector.names_address() && !selector.is_negated;
+        tests_original_destination
+            && !self.uses_netfilter
+            && rule.matches(self.port)
+            && self.has_backends()
     }
 
     /// Whether `rule` selects this port's packets by their source MAC address. Balancing defeats such a rule, because
@@ -232,6 +245,11 @@ impl FrontendCheck<'_> {
         !self.frontend.served_by().is_empty()
     }
 
+    /// Returns a warning if `rule` is meant for this frontend's packets, but matches none of them.
+    fn full_bypass_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
+        self.hidden_vip_warning(rule).or_else(|| self.hidden_pod_address_warning(rule, policy))
+    }
+
     /// Returns a warning if `rule` is written for this frontend's VIP and port, but can never match because the
     /// destination has already been translated to a backend when the rule sees the packet.
     fn hidden_vip_warning(&self, rule: &Rule) -> Option<String> {
@@ -240,37 +258,37 @@ impl FrontendCheck<'_> {
             return None;
         }
 
-        let (vip, number, protocol) = *self.port;
+        let (vip, port_number, protocol) = *self.port;
         Some(format!(
             "{} names {} {}, but netfilter sees only the backend's address; {}",
-            title(rule),
+            describe_rule(rule),
             protocol.name(),
-            SocketAddr::new(vip, number),
-            remedy(accepts(rule), protocol, self.frontend),
+            SocketAddr::new(vip, port_number),
+            remedy(rule, protocol, self.frontend),
         ))
     }
 
-    /// The warning for a rule that matches on the Pods' addresses, but misses this frontend's connections.
+    /// Returns a warning if `rule` matches on the Pods' addresses, but misses this frontend's connections.
     ///
-    /// Such a rule works if the eBPF programs translate the VIP before the firewall sees the packet (the fast path).
-    /// Here netfilter translates it instead, because some other rule requires that.
+    /// Such a rule works if the eBPF programs translate the VIP before the firewall sees the packet (the fast path). It
+    /// fails if kube-vip leaves the translation to netfilter, because some other rule requires that.
     fn hidden_pod_address_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        // There is no warning if the user has asked for netfilter.
+        // A user who has asked for netfilter needs no warning.
         let has_fallen_back_to_netfilter =
             self.uses_netfilter && policy.is_automatic_beside_proxy(self.frontend);
-        let is_bypassed =
-            has_fallen_back_to_netfilter && policy.needs_fast_path(rule, self.port, self.frontend);
+        if !has_fallen_back_to_netfilter || !policy.needs_fast_path(rule, self.port, self.frontend)
+        {
+            return None;
+        }
 
-        let (vip, number, protocol) = *self.port;
-        is_bypassed.then(|| {
-            format!(
-                "{} names the Pods' address, and so misses the connections to {} {}, which \
-                 netfilter translates because of another rule; match that address before NAT instead",
-                title(rule),
-                protocol.name(),
-                SocketAddr::new(vip, number),
-            )
-        })
+        let (vip, port_number, protocol) = *self.port;
+        Some(format!(
+            "{} names the Pods' address, and so misses the connections to {} {}, which \
+             netfilter translates because of another rule; match that address before NAT instead",
+            describe_rule(rule),
+            protocol.name(),
+            SocketAddr::new(vip, port_number),
+        ))
     }
 
     /// The warning for a rule that is meant to keep clients away from this frontend; `None` for any other rule.
@@ -278,53 +296,58 @@ impl FrontendCheck<'_> {
     /// Such a rule sees only the connections to this node's Pods, because the eBPF programs forward all others to their
     /// nodes before netfilter runs.
     fn local_pods_only_warning(&self, rule: &Rule, policy: &DeliveryPolicy) -> Option<String> {
-        let is_on_path = match rule.position.stage {
+        let sees_local_connections = match rule.position.stage {
             Stage::BeforeNat | Stage::AfterNat | Stage::Forward => true,
             Stage::Input => policy.has_host_network_pod(self.port, self.frontend),
             _ => false,
         };
+
         let bans_clients = rule.selector.bans_clients()
             && sees_translated_connections(rule)
             && (rule.matches(self.port) || self.matches_any_backend(rule));
         let closes_port = !accepts(rule) && self.is_target_of(rule);
         let keeps_clients_out = bans_clients || closes_port;
-        if !is_on_path || !keeps_clients_out {
+        if !sees_local_connections || !keeps_clients_out {
             return None;
         }
 
-        Some(format_local_pods_only(&title(rule), "sees", self.frontend))
+        Some(format_local_pods_only(&describe_rule(rule), "sees", self.frontend))
     }
 
     fn matches_any_backend(&self, rule: &Rule) -> bool {
         self.backends().iter().any(|backend| rule.matches(backend))
     }
 
-    /// Whether `rule` appears to be written for this frontend, as opposed to matching it along with everything else.
+    /// Whether the firewall `rule` appears to be written for this frontend's VIP and port, as opposed to matching them
+    /// along with everything else. Such a rule would miss the packets once their destination is a backend.
     fn is_target_of(&self, rule: &Rule) -> bool {
-        let (vip, number, protocol) = *self.port;
+        let (vip, ..) = *self.port;
         if !rule.matches(self.port) {
             return false;
         }
 
         let Some(range) = rule.selector.addresses().find(|range| range.contains(&vip)) else {
-            // The rule does not test the address. It is specific if it runs where the destination is still the VIP,
-            // and would not match some backend's port.
+            // The rule does not test the address. It counts if it runs where the destination is still the VIP, and
+            // would not match some backend's port.
             return rule.sees_vip() && self.backends().iter().any(|backend| !rule.matches(backend));
         };
         let names_only_vip = range.start() == range.end();
-        if names_only_vip {
-            return true;
-        }
+        names_only_vip || self.is_target_of_network_rule(rule)
+    }
 
-        // The rule names a network around the VIP. A rule that accepts a whole network is seldom meant for a VIP, and
-        // nor are the jumps to firewalld's zones.
+    /// Whether a firewall `rule` that names a whole network around this frontend's VIP appears to be written for the
+    /// VIP. It does if some backend's address is outside that network.
+    fn is_target_of_network_rule(&self, rule: &Rule) -> bool {
+        // A rule that accepts a whole network is seldom meant for a VIP, and nor are the jumps to firewalld's zones.
         let is_jump = rule.selector.action == Action::Branch && !rule.sees_vip();
         if accepts(rule) || is_jump {
             return false;
         }
 
-        // Any other rule is specific if some backend's address is outside that network.
-        self.backends().into_iter().any(|(address, ..)| !rule.matches(&(address, number, protocol)))
+        let (_, port_number, protocol) = *self.port;
+        self.backends()
+            .into_iter()
+            .any(|(address, ..)| !rule.matches(&(address, port_number, protocol)))
     }
 
     fn backends(&self) -> Vec<TransportAddr> {
@@ -347,16 +370,16 @@ fn accepts(rule: &Rule) -> bool {
     rule.selector.action == Action::Accept && !rule.selector.is_negated
 }
 
-fn title(rule: &Rule) -> String {
+fn describe_rule(rule: &Rule) -> String {
     match rule.handle {
         Some(handle) => format!("firewall rule with handle {handle} in chain `{}`", rule.chain),
         None => format!("a firewall rule in chain `{}`", rule.chain),
     }
 }
 
-/// Returns advice on how to rewrite a firewall rule so that it matches a frontend's backends instead of its VIP.
-/// `accepts` is true for a rule that lets packets in.
-fn remedy(accepts: bool, protocol: Protocol, frontend: &Frontend) -> String {
+/// Returns advice on how to rewrite a firewall `rule` so that it matches a frontend's backends instead of its VIP. For
+/// a rule that does not accept packets, it also suggests `sourceRanges`.
+fn remedy(rule: &Rule, protocol: Protocol, frontend: &Frontend) -> String {
     let local_backend =
         frontend.backends.iter().find(|(_, backend)| backend.way == ForwardingPath::Here);
     let condition = match local_backend {
@@ -375,7 +398,7 @@ fn remedy(accepts: bool, protocol: Protocol, frontend: &Frontend) -> String {
         None => "each backend's address and port on its host".to_owned(),
     };
 
-    if accepts {
+    if accepts(rule) {
         return format!("match {condition} instead");
     }
     format!(

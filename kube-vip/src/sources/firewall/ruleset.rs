@@ -109,42 +109,57 @@ struct Reader {
 }
 
 impl Reader {
-    /// Reads and publishes the rules if they may have changed. Returns the CPU time of the reading.
+    /// Reads and publishes the host's firewall rules if they may have changed. Returns the CPU time of the reading,
+    /// which is zero if there was none.
     async fn update(&mut self) -> Duration {
         let version = Version::read(self.filter.as_ref());
-        // The version does not show every change of legacy iptables, so those tables are also read periodically.
-        let has_legacy_tables = !version.legacy.is_empty();
-        let is_legacy_due = has_legacy_tables && self.read_at.elapsed() >= LEGACY_INTERVAL;
-        if self.version.as_ref() == Some(&version) && !is_legacy_due {
+        if self.is_up_to_date(&version) {
             return Duration::ZERO;
         }
 
-        let Ok((mut firewall, cost)) = spawn_blocking(|| timed(read_with_retries)).await else {
+        let Ok((mut firewall, cpu_time)) = spawn_blocking(|| timed(read_with_retries)).await else {
             return Duration::ZERO;
         };
         self.read_at = Instant::now();
 
-        let old = Arc::clone(&self.output.borrow());
-        firewall.has_kube_proxy |= old.has_kube_proxy;
+        let published = Arc::clone(&self.output.borrow());
+        // Once kube-proxy has been seen, it counts as present for good.
+        firewall.has_kube_proxy |= published.has_kube_proxy;
 
-        // A firewall lacks rules while it reloads, so rules that have disappeared still count for `RELOAD_TIME`.
-        let missing_since = self.rules_missing_since.unwrap_or(self.read_at);
-        if let Some(restored) = restore_missing_rules(&old, &firewall)
-            && missing_since.elapsed() < RELOAD_TIME
-        {
+        if let Some(restored) = self.keep_rules_during_reload(&published, &firewall) {
             firewall = restored;
-            self.rules_missing_since = Some(missing_since);
             // Without a version, the next update reads the rules again.
             self.version = None;
         } else {
-            self.rules_missing_since = None;
             self.version = firewall.error.is_none().then_some(version);
         }
 
-        if firewall != *old {
+        if firewall != *published {
             self.output.send_replace(Arc::new(firewall));
         }
-        cost
+        cpu_time
+    }
+
+    /// Whether the published rules still hold for a firewall with this `version`.
+    fn is_up_to_date(&self, version: &Version) -> bool {
+        // The version does not show every change of legacy iptables, so those tables are also read periodically.
+        let has_legacy_tables = !version.legacy.is_empty();
+        let is_legacy_due = has_legacy_tables && self.read_at.elapsed() >= LEGACY_INTERVAL;
+        self.version.as_ref() == Some(version) && !is_legacy_due
+    }
+
+    /// Returns `new` with the missing rules of `old` restored, because a firewall lacks rules while it reloads. Keeps
+    /// track of how long they have been missing, and returns `None` after [`RELOAD_TIME`], or if there is nothing to
+    /// restore.
+    fn keep_rules_during_reload(&mut self, old: &Firewall, new: &Firewall) -> Option<Firewall> {
+        let missing_since = self.rules_missing_since.take().unwrap_or(self.read_at);
+        let restored = restore_missing_rules(old, new)?;
+        if missing_since.elapsed() >= RELOAD_TIME {
+            return None;
+        }
+
+        self.rules_missing_since = Some(missing_since);
+        Some(restored)
     }
 }
 
@@ -172,13 +187,13 @@ pub(super) fn restore_missing_rules(old: &Firewall, new: &Firewall) -> Option<Fi
         return Some(old.clone());
     }
 
-    // Otherwise the new rules apply at once. A missing rule is restored only if it lets a connection pass just when
-    // netfilter has translated it: if kube-vip switched to translating in eBPF meanwhile, the rule would drop those
-    // connections on its return. Restoring such a rule cannot override a new one.
+    // Otherwise the new rules apply at once, and only one kind of rule is restored: that which admits only connections
+    // that netfilter has translated. Without it, kube-vip would switch to translating in eBPF, and the rule would drop
+    // those connections when it returns. Restoring such a rule cannot override a new one.
     let mut merged = new.clone();
     for rule in &old.rules {
         let needs_netfilter = rule.closes_forwarding() || rule.selector.reads_nat_status;
-        if needs_netfilter && !new.rules.iter().any(|kept| is_alike(kept, rule)) {
+        if needs_netfilter && !new.rules.iter().any(|new_rule| is_alike(new_rule, rule)) {
             merged.rules.push(rule.clone());
         }
     }

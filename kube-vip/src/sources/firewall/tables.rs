@@ -6,7 +6,7 @@ use std::rc::Rc;
 use anyhow::{Context as _, Result};
 
 use crate::linux::netfilter::{
-    BaseChain, Filter, LegacyTable, ListedSet, ListedTable, ParsedRule, parse_rule,
+    BaseChain, Filter, LegacyTable, ListedSet, ListedTable, NetfilterError, ParsedRule, parse_rule,
 };
 use crate::view::firewall::{Action, Stage};
 
@@ -52,8 +52,8 @@ pub(super) fn may_hold_admin_rules(table: &str, chain: &str) -> bool {
     }
 }
 
-/// Reads a table's chains. Those of kube-vip, service proxies and network plugins are left out,
-/// except for Calico's policies for hosts.
+/// Reads the chains of an nftables table, and notes where on a packet's path each base chain runs. The chains of
+/// kube-vip, service proxies and network plugins are left out, except for Calico's policies for hosts.
 pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Table> {
     let is_ipv4 = match listed.family {
         "ip" => Some(true),
@@ -63,7 +63,8 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
     let name = listed.name.clone();
     let mut table = Table { family: listed.family, name, is_ipv4, chains: BTreeMap::new() };
 
-    let is_managed_table = is_managed(&table.name, "");
+    let any_chain = "";
+    let is_managed_table = is_managed(&table.name, any_chain);
     if is_managed_table && table.name != "calico" {
         return Ok(table);
     }
@@ -74,17 +75,21 @@ pub(super) fn read_nftables(filter: &Filter, listed: &ListedTable) -> Result<Tab
         read_rules(filter, listed, None)?
     };
 
-    // Note where each base chain is hooked in, and represent a drop policy as a final rule that denies everything.
     for (name, chain) in &mut table.chains {
         let Some(base) = filter.base_chain(listed, name)? else { continue };
         chain.stage = Some(stage_of(listed.family, &base));
+        // A drop policy is represented as a final rule.
         if base.drops {
-            let mut policy = ParsedRule::default();
-            policy.selector.action = Action::Deny;
-            chain.rules.push(policy);
+            chain.rules.push(deny_all_rule());
         }
     }
     Ok(table)
+}
+
+fn deny_all_rule() -> ParsedRule {
+    let mut rule = ParsedRule::default();
+    rule.selector.action = Action::Deny;
+    rule
 }
 
 /// Reads the prerouting chain of a NAT table, and all chains that it jumps to. The others are skipped, because
@@ -113,34 +118,50 @@ fn read_rules(
     chain: Option<&str>,
 ) -> Result<BTreeMap<String, Chain>> {
     // Sets are listed on demand while the rules are being dumped. That needs a second netlink socket, because each runs
-    // one dump at a time. The parser's callback cannot fail, so an error is kept until the end.
-    let set_socket = Filter::open()?;
-    let mut sets: BTreeMap<String, Rc<ListedSet>> = BTreeMap::new();
-    let mut set_error = None;
-    let mut list_set = |name: &str| {
-        let set =
-            sets.entry(name.to_owned()).or_insert_with(|| match set_socket.set(table, name) {
-                Ok(set) => Rc::new(set),
-                Err(error) => {
-                    set_error = Some(error);
-                    Rc::default()
-                }
-            });
-        Rc::clone(set)
-    };
+    // one dump at a time.
+    let mut sets = SetCache { socket: Filter::open()?, table, sets: BTreeMap::new(), error: None };
 
     let mut chains: BTreeMap<String, Chain> = BTreeMap::new();
     filter.rules_in(table, chain, |listed| {
         if may_hold_admin_rules(&table.name, listed.chain) {
-            let mut rule = parse_rule(listed.expressions, &mut list_set);
+            let mut rule = parse_rule(listed.expressions, |name| sets.get_or_list(name));
             rule.handle = Some(listed.handle);
             chains.entry(listed.chain.to_owned()).or_default().rules.push(rule);
         }
     })?;
 
-    match set_error {
+    match sets.error {
         Some(error) => Err(error.into()),
         None => Ok(chains),
+    }
+}
+
+/// The sets of one nftables table that have been listed so far.
+struct SetCache<'a> {
+    socket: Filter,
+    table: &'a ListedTable,
+    sets: BTreeMap<String, Rc<ListedSet>>,
+    /// The last failure to list a set.
+    error: Option<NetfilterError>,
+}
+
+impl SetCache<'_> {
+    /// Returns the elements of the nftables set `name`, listing them on first use. The rule parser that calls this
+    /// cannot fail, so an error is kept in `self.error`, and the set counts as empty.
+    fn get_or_list(&mut self, name: &str) -> Rc<ListedSet> {
+        if let Some(set) = self.sets.get(name) {
+            return Rc::clone(set);
+        }
+
+        let set = match self.socket.set(self.table, name) {
+            Ok(set) => Rc::new(set),
+            Err(error) => {
+                self.error = Some(error);
+                Rc::default()
+            }
+        };
+        self.sets.insert(name.to_owned(), Rc::clone(&set));
+        set
     }
 }
 

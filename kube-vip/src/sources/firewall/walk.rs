@@ -16,7 +16,8 @@ const PLUGIN_CHAINS: [&str; 4] = ["cali-", "FLANNEL", "KUBE-ROUTER", "WEAVE-NPC"
 /// `NFT_JUMP_STACK_SIZE`. Legacy iptables has no limit.
 const MAX_DEPTH: usize = 16;
 
-/// Adds the rules of `table` that may matter, starting from its base chains.
+/// Adds to `firewall` the rules of `table` that may affect balanced packets, each with its position on a packet's path.
+/// That position is found by following the jumps from the base chains.
 pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
     firewall.has_kube_proxy |= table.name == "kube-proxy";
 
@@ -29,7 +30,7 @@ pub(super) fn add_table(firewall: &mut Firewall, table: &Table) {
         }
     }
 
-    // Chains that no base chain leads to are added with the default position.
+    // The position of a chain that no base chain leads to is unknown, which the default stands for.
     let reached: BTreeSet<_> = walk.visited.iter().map(|(name, _)| *name).collect();
     for name in table.chains.keys().filter(|name| !reached.contains(name.as_str())) {
         walk.visit_chain(name, Position::default(), 0);
@@ -43,7 +44,8 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Adds the rules of a chain, and of the chains that it jumps to.
+    /// Adds the rules of a chain to the firewall, and recursively those of the chains that it jumps to. `depth` counts
+    /// the jumps so far.
     ///
     /// `position` describes which packets reach the chain's first rule. It is updated after each rule, to describe
     /// those that reach the next one.
@@ -56,30 +58,24 @@ impl<'a> Walk<'a> {
 
         let full_name: Arc<str> = format!("{} {} {name}", table.family, table.name).into();
         for parsed in &chain.rules {
-            let selector = &parsed.selector;
             self.add_rule(&full_name, name, parsed, position);
 
             for target in &parsed.targets {
                 let mut target_position = position;
-                target_position.is_conditional |= selector.is_conditional;
+                target_position.is_conditional |= parsed.selector.is_conditional;
                 self.visit_chain(target, target_position, depth + 1);
 
+                // A jump to kube-proxy's forward chain shows that kube-proxy runs on this host.
                 self.firewall.has_kube_proxy |= target == PROXY_CHAIN;
                 position = position_after_jump(position, target);
             }
 
-            // After `ct status dnat accept`, translated connections skip the rest of the chain.
-            if selector.reads_nat_status && selector.action == Action::Accept {
-                position.shortcut = Some(Shortcut::NatStatus);
-            }
-            // After a return, the rest of the chain sees only some packets.
-            let is_return = selector.action == Action::Branch && parsed.targets.is_empty();
-            position.is_conditional |= is_return;
+            position = position_after_verdict(position, parsed);
         }
     }
 
-    /// Adds a rule of `chain` to the firewall, unless it is irrelevant to balancing. `full_name` is the chain's name
-    /// with its family and table.
+    /// Adds a rule of `chain` to the firewall, unless it is irrelevant to balancing or repeats the last one. Also notes
+    /// whether it broadly drops packets for this host. `full_name` is the chain's name with its family and table.
     fn add_rule(
         &mut self,
         full_name: &Arc<str>,
@@ -102,7 +98,7 @@ impl<'a> Walk<'a> {
 
         self.firewall.drops_input |= drops_input(&rule);
 
-        // Of the rules that such programs manage, only Calico's policies for hosts come from the administrator.
+        // In the chains that those programs manage, only Calico's policies for hosts come from the administrator.
         let is_relevant = if is_managed(table, chain) {
             is_calico_host_policy(chain, &rule)
         } else {
@@ -126,17 +122,32 @@ fn position_after_jump(mut position: Position, target: &str) -> Position {
         position.stage = Stage::Other;
     }
 
-    // This chain accepts the packets that have kube-proxy's mark, so marking a packet gets it past the later rules.
+    // kube-proxy's forward chain accepts the packets that have its mark. By setting that mark, kube-vip can get a
+    // packet past the later rules.
     if target == PROXY_CHAIN {
         position.shortcut = Some(Shortcut::ProxyMark);
     }
 
-    // A network plugin's chain accepts the packets of its Pods, so they need no mark. They must not get one either,
-    // because they would then be accepted before the plugin has applied its NetworkPolicies.
+    // Once a network plugin's chain follows, the mark must not be used: the Pods' packets would be accepted before the
+    // plugin has applied its NetworkPolicies. Nor is it needed, because the plugin accepts those packets itself.
     let is_plugin_chain = PLUGIN_CHAINS.iter().any(|prefix| target.starts_with(prefix));
     if is_plugin_chain && position.shortcut == Some(Shortcut::ProxyMark) {
         position.shortcut = None;
     }
+    position
+}
+
+/// Which packets reach the rules that follow `rule` in its chain, given the `position` of that rule itself.
+fn position_after_verdict(mut position: Position, rule: &ParsedRule) -> Position {
+    let selector = &rule.selector;
+    // After `ct status dnat accept`, translated connections skip the rest of the chain.
+    if selector.reads_nat_status && selector.action == Action::Accept {
+        position.shortcut = Some(Shortcut::NatStatus);
+    }
+
+    // After a return, the rest of the chain sees only some packets.
+    let is_return = selector.action == Action::Branch && rule.targets.is_empty();
+    position.is_conditional |= is_return;
     position
 }
 

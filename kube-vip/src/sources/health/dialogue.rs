@@ -12,7 +12,8 @@ use crate::text::quote;
 /// How much of an answer is searched.
 pub(super) const MAX_BYTES: usize = 64 << 10;
 
-/// Runs the steps in order. `stage` is set to the current expectation, for error messages.
+/// Runs the `steps` of a health check in order: each sends bytes, or matches a pattern against what has arrived since
+/// the last send. `stage` is set to a description of the current pattern, for error messages.
 pub(super) async fn perform(
     stream: &mut Stream,
     steps: &[Step],
@@ -53,10 +54,11 @@ async fn expect(
         *stage = format!("{stage}, got {}…", quote(word));
     }
 
-    // An expected pattern may need more of the answer.
-    let is_enough =
-        |bytes: &[u8]| !bytes.is_empty() && (pattern.is_forbidden || regex.is_match(bytes));
-    read_until(stream, received, is_enough).await?;
+    // An expected pattern may need more of the answer. For a forbidden one, any bytes are enough.
+    read_until(stream, received, |bytes| {
+        !bytes.is_empty() && (pattern.is_forbidden || regex.is_match(bytes))
+    })
+    .await?;
 
     if received.is_empty() {
         return Err(io::Error::other("no answer"));

@@ -111,17 +111,18 @@ impl Checks {
         drop(self);
     }
 
-    /// Starts and stops tasks so that exactly the `wanted` checks run. On return, each of them has a state. `saved` has
-    /// the results that the previous agent left behind.
+    /// Starts and stops tasks so that exactly the `wanted` health checks run. On return, each of them has a state.
+    /// `saved` has the results that the previous agent left behind.
     pub(crate) fn set(&mut self, wanted: &BTreeSet<Check>, saved: &Verdicts) {
         let now = Instant::now();
         for (_, task) in self.tasks.extract_if(.., |check, _| !wanted.contains(check)) {
             task.abort();
         }
 
-        // The closure returns false, so that the map is edited without waking its receivers; the tasks do that when
-        // they have a result. The map stays locked meanwhile, so a new task cannot publish before its entry exists.
-        self.healths.send_if_modified(|healths| {
+        // The map stays locked during the closure, so a new task cannot publish before its entry exists.
+        let sender = self.healths.clone();
+        sender.send_if_modified(|healths| {
+            // A new check may continue from the result of one that it replaces.
             let ended: Healths =
                 healths.extract_if(.., |check, _| !wanted.contains(check)).collect();
             let earlier_results = EarlierResults::new(&ended, saved);
@@ -130,23 +131,30 @@ impl Checks {
                 wanted.iter().filter(|check| !self.tasks.contains_key(check)).collect();
             self.unreachable.send_modify(|checks| update_unreachable(checks, wanted, &added));
 
-            // The index staggers the first probes of the new checks.
             for (start_index, check) in (0..).zip(added) {
                 let health = earlier_results.initial_health(check, now);
-                let task = task::run(
-                    check.clone(),
-                    health.clone(),
-                    start_index,
-                    self.healths.clone(),
-                    self.unreachable.clone(),
-                    Arc::clone(&self.probe_permits),
-                    Arc::clone(&self.in_progress),
-                );
-                self.tasks.insert(check.clone(), tokio::spawn(task).abort_handle());
+                self.spawn_task(check, health.clone(), start_index);
                 healths.insert(check.clone(), health);
             }
+
+            // Do not wake the receivers. Each task does that when it has a result.
             false
         });
+    }
+
+    /// Starts the task that runs `check`, from the state `health`. `start_index` numbers the checks that start
+    /// together, to stagger their first probes.
+    fn spawn_task(&mut self, check: &Check, health: Health, start_index: u32) {
+        let task = task::run(
+            check.clone(),
+            health,
+            start_index,
+            self.healths.clone(),
+            self.unreachable.clone(),
+            Arc::clone(&self.probe_permits),
+            Arc::clone(&self.in_progress),
+        );
+        self.tasks.insert(check.clone(), tokio::spawn(task).abort_handle());
     }
 }
 
@@ -174,8 +182,9 @@ impl<'a> EarlierResults<'a> {
         results
     }
 
-    /// The state in which a new check starts: that of the check it replaces, or else the previous
-    /// agent's verdict.
+    /// Returns the state in which a new health check starts: that of an ended check which probed the same thing, or
+    /// else the result that the previous agent has saved. Failing that, the backend counts as down, unless it is an API
+    /// server or has passed its ended checks.
     fn initial_health(&self, check: &Check, now: Instant) -> Health {
         // The key identifies what is probed, so a match means that only the timing or thresholds have changed.
         let probe_key = check.question();
@@ -185,7 +194,8 @@ impl<'a> EarlierResults<'a> {
 
         // Only the checks of API servers hold their connection open. Those servers count as up until a probe fails.
         let presumed_up = Health::unknown(now);
-        if check.how.held {
+        let holds_connection = check.how.held;
+        if holds_connection {
             return presumed_up;
         }
 
@@ -195,7 +205,8 @@ impl<'a> EarlierResults<'a> {
         }
 
         // A backend whose check is edited stays in use until the first result, unless some old check failed it.
-        Health { up: self.was_up.get(&check.backend) == Some(&true), ..presumed_up }
+        let was_up = self.was_up.get(&check.backend) == Some(&true);
+        Health { up: was_up, ..presumed_up }
     }
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Prober {
     /// For a database whose check leaves the use of TLS open.
     tls_choice: Option<TlsChoice>,
     mysql_user: databases::mysql::UnknownUser,
-    held: Option<Stream>,
+    held_connection: Option<Stream>,
     closing: Option<JoinHandle<()>>,
     api_server: Option<Readiness>,
 }
@@ -69,7 +69,7 @@ impl Prober {
             tls: tls_settings(check),
             tls_choice: is_tls_optional.then(TlsChoice::default),
             mysql_user: databases::mysql::UnknownUser::default(),
-            held: None,
+            held_connection: None,
             closing: None,
             api_server: api_server::readiness(check),
         }
@@ -77,17 +77,17 @@ impl Prober {
 
     /// Whether the last probe's connection is still open.
     pub(super) fn has_open_connection(&self) -> bool {
-        self.held.is_some()
+        self.held_connection.is_some()
     }
 
     /// Waits until the server closes the held connection. Never returns if there is none.
     pub(super) async fn wait_for_close(&mut self) {
-        let Some(held) = &mut self.held else { return std::future::pending().await };
+        let Some(stream) = &mut self.held_connection else { return std::future::pending().await };
 
         // Discard the rest of the response.
         let mut rest = [0; 1024];
-        while held.read(&mut rest).await.is_ok_and(|length| length > 0) {}
-        self.held = None;
+        while stream.read(&mut rest).await.is_ok_and(|length| length > 0) {}
+        self.held_connection = None;
     }
 
     /// Drops `guard` once the last probe's connection is closed.
@@ -113,34 +113,39 @@ impl Prober {
         }
     }
 
-    /// Runs a probe over the network, within the check's timeout.
+    /// Runs a probe over the network, within the check's timeout. Afterwards its connection is closed, or kept open if
+    /// the check holds it.
+    ///
+    /// The probe counts as not run if this host is to blame: the TLS settings cannot be loaded, or it has overrun the
+    /// timeout by far.
     async fn probe_server(&mut self) -> Outcome {
-        let tls = match self.tls.as_mut().map(tls::Settings::get).transpose() {
-            Ok(config) => config.map(|config| Tls::new(&self.check, config)),
-            Err(error) => return Outcome::CouldNotRun(error),
+        let tls = match self.tls.as_mut().map(tls::Settings::get) {
+            None => None,
+            Some(Ok(config)) => Some(Tls::new(&self.check, config)),
+            Some(Err(error)) => return Outcome::CouldNotRun(error),
         };
 
         let started = Instant::now();
         let limit = self.check.how.timeout;
         let mut progress = Progress { stage: String::new(), is_connected: false, stream: None };
-        let result = timeout(limit, self.attempts(tls.as_ref(), &mut progress)).await;
+        let result =
+            timeout(limit, self.attempt_with_tls_fallback(tls.as_ref(), &mut progress)).await;
 
-        // The previous probe's connection is no longer needed. After a timeout, the new one is simply dropped too.
-        self.held = None;
+        // Drop the connection that was held since the previous probe. After a timeout, the new one is dropped too.
+        self.held_connection = None;
         let has_timed_out = result.is_err();
         if !has_timed_out && let Some(stream) = progress.stream.take() {
-            self.release(stream);
+            self.keep_or_close(stream);
         }
 
+        let was_starved_of_cpu = started.elapsed() > limit + MAX_OVERRUN;
         match result {
             Ok(Ok(())) => Outcome::Passed,
             // A refusal is conclusive even if this host was starved of CPU.
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                 self.failure(&progress, &error)
             }
-            _ if started.elapsed() > limit + MAX_OVERRUN => {
-                Outcome::CouldNotRun("this host is too busy".into())
-            }
+            _ if was_starved_of_cpu => Outcome::CouldNotRun("this host is too busy".into()),
             Ok(Err(error)) => self.failure(&progress, &error),
             Err(_) => {
                 self.failure(&progress, &io::Error::other(format!("timeout after {limit:?}")))
@@ -148,8 +153,13 @@ impl Prober {
         }
     }
 
-    /// Makes one attempt, or two for a database that wants TLS switched on or off.
-    async fn attempts(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
+    /// Runs the probe once. For a database whose check leaves the use of TLS open, a rejected login is tried once more
+    /// with TLS switched on or off.
+    async fn attempt_with_tls_fallback(
+        &mut self,
+        tls: Option<&Tls>,
+        progress: &mut Progress,
+    ) -> io::Result<()> {
         loop {
             let skips_tls = self.tls_choice.as_ref().is_some_and(|choice| !choice.uses_tls());
             let result = self.attempt(if skips_tls { None } else { tls }, progress).await;
@@ -164,21 +174,22 @@ impl Prober {
         }
     }
 
-    /// Connects, starts TLS if required, and speaks the check's protocol. `progress` keeps the
-    /// stage and the stream for the caller.
+    /// Connects to the backend, sends the PROXY protocol header and starts TLS if the check requires them, and speaks
+    /// the check's protocol. `progress` keeps the current stage and the stream, so that the caller has them even after
+    /// a timeout.
     async fn attempt(&mut self, tls: Option<&Tls>, progress: &mut Progress) -> io::Result<()> {
         let Progress { stage, is_connected, stream } = progress;
-        let how = &self.check.how;
+        let settings = &self.check.how;
         let address = self.check.address();
-        let proxy_protocol = how.options.as_ref().and_then(|options| options.proxy_protocol);
+        let proxy_protocol = settings.options.as_ref().and_then(|options| options.proxy_protocol);
 
         *stage = Health::CONNECT.into();
         *is_connected = false;
 
         // A check that sends nothing, and does not keep its connection open, need not complete the TCP handshake.
         let has_payload =
-            how.probe != Probe::Tcp || how.test().is_some() || proxy_protocol.is_some();
-        let keeps_connection = how.held;
+            settings.probe != Probe::Tcp || settings.test().is_some() || proxy_protocol.is_some();
+        let keeps_connection = settings.held;
         if !has_payload && tls.is_none() && !keeps_connection {
             return connect::half_open(address, None).await;
         }
@@ -196,12 +207,7 @@ impl Prober {
             && !is_database(&self.check)
         {
             *stage = "tls".into();
-            match tls.start(stream).await {
-                // This test passes on any answer in TLS, even a failed handshake.
-                Err(error)
-                    if how.test() == Some(&Test::TlsHello) && stream::is_tls_answer(&error) => {}
-                result => result?,
-            }
+            start_tls(tls, stream, settings.test()).await?;
         }
 
         self.speak_protocol(stream, tls, stage).await
@@ -214,13 +220,13 @@ impl Prober {
         tls: Option<&Tls>,
         stage: &mut String,
     ) -> io::Result<()> {
-        let how = &self.check.how;
+        let settings = &self.check.how;
 
-        // The futures are boxed, so that thousands of plain checks do not carry the largest.
-        match (&how.probe, how.test()) {
+        // The large futures are boxed. Otherwise each of thousands of plain TCP checks would reserve memory for them.
+        match (&settings.probe, settings.test()) {
             (Probe::Http(probe), _) => {
                 *stage = "http".into();
-                Box::pin(request(&self.check, probe, stream, self.api_server.as_mut())).await
+                Box::pin(check_http(&self.check, probe, stream, self.api_server.as_mut())).await
             }
             (_, Some(Test::Dialogue(steps))) => {
                 *stage = "send".into();
@@ -241,10 +247,10 @@ impl Prober {
 
     /// Disposes of a finished probe's connection: keeps it open if the check is configured to hold it, and otherwise
     /// closes it in the background.
-    fn release(&mut self, stream: Stream) {
+    fn keep_or_close(&mut self, stream: Stream) {
         let settings = &self.check.how;
         if settings.held {
-            self.held = Some(stream);
+            self.held_connection = Some(stream);
             return;
         }
 
@@ -273,30 +279,39 @@ impl Prober {
     }
 }
 
+/// Performs the TLS handshake on `stream`. A failure is ignored for the `TlsHello` test if the server has answered in
+/// TLS at all, which is all that this test asks for.
+async fn start_tls(tls: &Tls, stream: &mut Stream, test: Option<&Test>) -> io::Result<()> {
+    match tls.start(stream).await {
+        Err(error) if test == Some(&Test::TlsHello) && stream::is_tls_answer(&error) => Ok(()),
+        result => result,
+    }
+}
+
 fn is_database(check: &Check) -> bool {
     matches!(check.how.test(), Some(Test::MySql { .. } | Test::PostgreSql { .. }))
 }
 
 /// Returns how a health check verifies the server's certificate, or `None` if it never uses TLS.
 fn tls_settings(check: &Check) -> Option<tls::Settings> {
-    let how = &check.how;
-    let Some(trust) = how.trust() else {
+    let settings = &check.how;
+    let Some(trust) = settings.trust() else {
         // These checks can use TLS although it is not configured, and then accept any certificate.
-        let may_use_tls = is_database(check) || how.test() == Some(&Test::TlsHello);
+        let may_use_tls = is_database(check) || settings.test() == Some(&Test::TlsHello);
         return may_use_tls.then(|| tls::Settings::new(Trust::Anybody));
     };
 
-    let settings = tls::Settings::new(trust.clone());
+    let verification = tls::Settings::new(trust.clone());
     // A TCP check without a server name verifies the certificate, but not the name in it.
-    if how.probe == Probe::Tcp && how.server_name().is_none() {
-        return Some(settings.for_any_name());
+    if settings.probe == Probe::Tcp && settings.server_name().is_none() {
+        return Some(verification.for_any_name());
     }
-    Some(settings)
+    Some(verification)
 }
 
 /// Performs an HTTP health check on `stream`. `api_server` is given if the backend is a Kubernetes API server, which is
 /// asked again with credentials if it rejects the anonymous request.
-async fn request(
+async fn check_http(
     check: &Check,
     probe: &HttpProbe,
     stream: &mut Stream,
@@ -306,7 +321,8 @@ async fn request(
         Some(Test::Http(test)) => test,
         _ => &HttpTest::default(),
     };
-    let request = http::request(probe, test, check.address(), check.how.held, check.is_http_1_0())?;
+    let keep_alive = check.how.held;
+    let request = http::request(probe, test, check.address(), keep_alive, check.is_http_1_0())?;
     let status = http::perform(stream, request, probe, test).await?;
 
     match api_server {

@@ -22,15 +22,17 @@ pub(super) async fn check(name: String, wanted: u32) -> Outcome {
     }
 }
 
-/// Counts the processes that match `name`, up to `limit`.
+/// Counts the running processes that match `name`, up to `limit`. Fails if `/proc` cannot be listed, or this host runs
+/// out of resources such as file descriptors.
 fn count(name: &str, limit: u32) -> io::Result<u32> {
     let mut count = 0;
     for entry in fs::read_dir("/proc")?.flatten() {
-        if !entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit) {
+        let is_process = entry.file_name().as_encoded_bytes().iter().all(u8::is_ascii_digit);
+        if !is_process {
             continue;
         }
 
-        match matches(&entry.path(), name) {
+        match has_name(&entry.path(), name) {
             Ok(true) => count += 1,
             Err(error) if is_shortage(&error) => return Err(error),
             // The process may have ended.
@@ -45,10 +47,11 @@ fn count(name: &str, limit: u32) -> io::Result<u32> {
 
 /// Whether the process with this `/proc` directory is called `wanted`. With a slash or a space,
 /// `wanted` is the start of its command line.
-fn matches(process: &Path, wanted: &str) -> io::Result<bool> {
+fn has_name(process: &Path, wanted: &str) -> io::Result<bool> {
     if wanted.contains(['/', ' ']) {
-        let line = fs::read_to_string(process.join("cmdline"))?.replace('\0', " ");
-        return Ok(line.strip_prefix(wanted).is_some_and(|rest| rest.starts_with(' ')));
+        // The kernel ends each argument with a NUL.
+        let command_line = fs::read_to_string(process.join("cmdline"))?.replace('\0', " ");
+        return Ok(command_line.strip_prefix(wanted).is_some_and(|rest| rest.starts_with(' ')));
     }
 
     let stat = fs::read_to_string(process.join("stat"))?;

@@ -35,24 +35,10 @@ impl SavedVerdicts {
         }
     }
 
-    /// Saves the settled verdicts if they have changed, or if the file would soon be too old to be
-    /// read.
+    /// Saves the results of the health checks for the next agent, if they have changed or the file would soon be too
+    /// old to be read. A failure is only logged.
     pub(crate) fn update(&mut self, healths: &Healths) {
-        let mut verdicts = Verdicts::new();
-        for (check, health) in healths {
-            // A check that holds its connection open always starts as up, so its verdict is of no use to a new agent.
-            let is_settled = health.sure;
-            if is_settled && !check.how.held {
-                let error = if health.up {
-                    None
-                } else {
-                    Some(health.error.clone().unwrap_or("recovering".into()))
-                };
-                let probe_key = check.question();
-                verdicts.insert(probe_key, error);
-            }
-        }
-
+        let verdicts = reliable_verdicts(healths);
         let is_old = self.written_at.is_some_and(|time| time.elapsed() > MAX_AGE / 2);
         if verdicts == self.written && !is_old {
             return;
@@ -64,4 +50,27 @@ impl SavedVerdicts {
         self.written = verdicts;
         self.written_at = Some(Instant::now());
     }
+}
+
+/// Selects the health check results that rest on enough probes to be saved. Each is stored under the text that
+/// identifies its check, as `None` if the backend is up, and otherwise as its error.
+fn reliable_verdicts(healths: &Healths) -> Verdicts {
+    let mut verdicts = Verdicts::new();
+    for (check, health) in healths {
+        // A check that holds its connection open always starts as up, so its result is of no use to a new agent.
+        let holds_connection = check.how.held;
+        if !health.sure || holds_connection {
+            continue;
+        }
+
+        // A backend that is down has no error if it has begun to pass its probes again.
+        let error = if health.up {
+            None
+        } else {
+            Some(health.error.clone().unwrap_or("recovering".into()))
+        };
+        let probe_key = check.question();
+        verdicts.insert(probe_key, error);
+    }
+    verdicts
 }

@@ -21,14 +21,14 @@ pub(super) struct Schedule {
     period: Duration,
     next: Instant,
     /// Delay before the next early probe.
-    pause: Duration,
+    backoff: Duration,
     /// The end of fast probing.
     fast_until: Option<Instant>,
 }
 
 impl Schedule {
     pub(super) fn new(period: Duration, first: Instant) -> Self {
-        Self { period, next: first, pause: Duration::ZERO, fast_until: None }
+        Self { period, next: first, backoff: Duration::ZERO, fast_until: None }
     }
 
     /// When the next probe is due.
@@ -38,18 +38,18 @@ impl Schedule {
 
     /// Schedules an early probe because the server closed the held connection.
     pub(super) fn on_connection_closed(&mut self, now: Instant) {
-        self.next = self.next.min(now + self.pause);
-        self.pause = (self.pause * 2).clamp(MIN_BACKOFF, self.period.max(MIN_BACKOFF));
+        self.next = self.next.min(now + self.backoff);
+        self.backoff = (self.backoff * 2).clamp(MIN_BACKOFF, self.period.max(MIN_BACKOFF));
     }
 
     /// Resets the backoff because the connection stayed open until the next probe.
     pub(super) fn reset_backoff(&mut self) {
-        self.pause = Duration::ZERO;
+        self.backoff = Duration::ZERO;
     }
 
     /// Schedules the probe after the one that began at `started`. `is_gone` means that the server has stopped or is
     /// stopping. It is then probed faster for a while, to notice its restart early.
-    pub(super) fn probed(&mut self, started: Instant, is_gone: bool) {
+    pub(super) fn schedule_next(&mut self, started: Instant, is_gone: bool) {
         if is_gone {
             self.fast_until = Some(started + FAST_DURATION);
         }
@@ -60,7 +60,7 @@ impl Schedule {
     }
 
     /// Ends fast probing because the backend has recovered.
-    pub(super) fn recovered(&mut self) {
+    pub(super) fn end_fast_probing(&mut self) {
         self.fast_until = None;
     }
 }
@@ -75,15 +75,15 @@ mod tests {
     fn a_refusing_server_is_probed_quickly_for_a_limited_time() {
         let started = Instant::now();
         let mut pace = Schedule::new(PERIOD, started);
-        pace.probed(started, true);
+        pace.schedule_next(started, true);
         assert_eq!(pace.next(), started + FAST_INTERVAL);
-        pace.probed(started + FAST_INTERVAL, false);
+        pace.schedule_next(started + FAST_INTERVAL, false);
         assert_eq!(pace.next(), started + 2 * FAST_INTERVAL, "it listens, and is not ready yet");
-        pace.probed(started + FAST_DURATION, false);
+        pace.schedule_next(started + FAST_DURATION, false);
         assert_eq!(pace.next(), started + FAST_DURATION + PERIOD);
-        pace.probed(started, true);
-        pace.recovered();
-        pace.probed(started, false);
+        pace.schedule_next(started, true);
+        pace.end_fast_probing();
+        pace.schedule_next(started, false);
         assert_eq!(pace.next(), started + PERIOD);
     }
 
@@ -94,14 +94,14 @@ mod tests {
         let mut now = started;
         let mut looks = 0;
         while now < started + 20 * PERIOD {
-            pace.probed(now, false);
+            pace.schedule_next(now, false);
             pace.on_connection_closed(now);
             now = pace.next();
             looks += 1;
         }
         assert!((20..32).contains(&looks), "{looks}");
         pace.reset_backoff();
-        pace.probed(now, false);
+        pace.schedule_next(now, false);
         pace.on_connection_closed(now + FAST_INTERVAL);
         assert_eq!(pace.next(), now + FAST_INTERVAL, "the backoff was reset");
     }

@@ -57,8 +57,8 @@ pub(super) fn is_tls_answer(error: &io::Error) -> bool {
     cause.is_some_and(|cause| !matches!(cause, rustls::Error::InvalidMessage(_)))
 }
 
-/// Gives the server time to finish and close, since it would log a reset. With `closes_first`, shuts down this end
-/// before it waits.
+/// Closes a health probe's connection gracefully. Reads and discards data for a limited time, until the server closes
+/// its end, because a server would log a reset. With `closes_first`, shuts down this end before it waits.
 pub(super) async fn close(mut stream: Stream, closes_first: bool) {
     let closed = async {
         if closes_first {

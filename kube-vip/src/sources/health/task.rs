@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{RwLock, Semaphore, watch};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{info, warn};
 
@@ -22,8 +22,10 @@ const STAGGER: Duration = Duration::from_micros(500);
 const PROBATION: Duration = Duration::from_secs(5);
 const PROBATION_PERIOD: Duration = Duration::from_millis(500);
 
-/// Probes one backend and publishes its health, until the task is aborted. `start_index` is this
-/// check's index among those that start together.
+/// Probes one backend and publishes its health in `healths` and `unreachable`, until the task is aborted.
+///
+/// `health` is the initial state, and `start_index` this check's index among those that start together. `probe_permits`
+/// limits the concurrent probes of all checks, and an exiting agent waits for the read locks on `in_progress`.
 pub(super) async fn run(
     check: Check,
     health: Health,
@@ -33,52 +35,90 @@ pub(super) async fn run(
     probe_permits: Arc<Semaphore>,
     in_progress: Arc<RwLock<()>>,
 ) {
-    let how = &check.how;
-    // The check of an API server holds its connection open between probes, to notice at once when the server stops.
-    let holds_connection = how.held;
+    let settings = &check.how;
     let mut prober = Prober::new(&check);
-    let mut state = State::new(how, health, start_index);
+    let mut state = State::new(settings, health, start_index);
 
     loop {
         let was_closed_while_idle = wait_for_turn(&mut state.schedule, &mut prober).await;
         let Ok(_permit) = probe_permits.acquire().await else { return };
+        let exit_guard = delay_exit(&in_progress, settings, &state.health).await;
 
-        // When the agent exits, it waits for the read locks on `in_progress`. A probe keeps its lock until its
-        // connection is closed, but only if that is expected to happen soon.
-        let is_known_healthy = state.health.sure && state.health.error.is_none();
-        let delays_exit = is_known_healthy && !holds_connection;
-        let exit_guard = delays_exit.then_some(Arc::clone(&in_progress).read_owned().await);
-
-        let started = Instant::now();
-        let had_connection = prober.has_open_connection();
-        let outcome = prober.probe().await;
-        prober.hold_until_closed(exit_guard);
-
-        let is_refused =
-            holds_connection && matches!(outcome, Outcome::Failed { is_refused: true, .. });
-        let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
-        let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
-
-        // A server that is shutting down may accept one more connection and close it without responding. A periodic
-        // probe can run into that before the loss of the held connection is noticed.
-        let was_closed_during_probe =
-            had_connection && !prober.has_open_connection() && started.elapsed() < how.timeout;
-        let was_closed = was_closed_while_idle || was_closed_during_probe;
-        let is_server_stopping = was_closed && failed_without_refusal;
-        state.schedule.probed(started, is_refused || is_server_stopping);
+        let ProbeReport { started, outcome, is_refused, is_server_stopping, failed_to_connect } =
+            run_probe(&mut prober, settings, was_closed_while_idle, exit_guard).await;
+        state.schedule.schedule_next(started, is_refused || is_server_stopping);
 
         let before = state.health.clone();
         let is_conclusive = state.record_error(&check, outcome);
         if !is_conclusive {
             continue;
         }
-        state.update_health(how, &before, started, is_refused);
+        state.update_health(settings, &before, started, is_refused);
         state.reschedule(&check, started);
-        log_change(&check, &before, &state.health, is_refused);
 
+        log_change(&check, &before, &state.health, is_refused);
         let transition = Transition { before: &before, after: &state.health, failed_to_connect };
         publish(&check, &transition, &healths, &unreachable);
     }
+}
+
+/// Takes a read lock on `in_progress`, for which an exiting agent waits, so that it does not break off a probe.
+///
+/// The lock is returned only if the probe's connection is expected to close soon: the backend is healthy, and the check
+/// does not hold its connection open. Otherwise it is released at once.
+async fn delay_exit(
+    in_progress: &Arc<RwLock<()>>,
+    settings: &HealthCheck,
+    health: &Health,
+) -> Option<OwnedRwLockReadGuard<()>> {
+    let is_known_healthy = health.sure && health.error.is_none();
+    let holds_connection = settings.held;
+
+    let guard = Arc::clone(in_progress).read_owned().await;
+    (is_known_healthy && !holds_connection).then_some(guard)
+}
+
+/// The outcome of a probe, and what it shows about the server.
+struct ProbeReport {
+    started: Instant,
+    outcome: Outcome,
+    /// The server has refused the connection. This is set only for a check that holds its connection open.
+    is_refused: bool,
+    /// The server has closed the held connection, and then failed the probe without refusing it.
+    is_server_stopping: bool,
+    failed_to_connect: bool,
+}
+
+/// Probes a backend once, and looks for signs that the server has stopped or is stopping. `exit_guard` is kept until
+/// the probe's connection is closed.
+///
+/// The check of an API server holds its connection open between probes, to notice at once when the server stops.
+/// `was_closed_while_idle` says that the server has closed it since the last probe.
+async fn run_probe(
+    prober: &mut Prober,
+    settings: &HealthCheck,
+    was_closed_while_idle: bool,
+    exit_guard: Option<OwnedRwLockReadGuard<()>>,
+) -> ProbeReport {
+    let started = Instant::now();
+    let had_connection = prober.has_open_connection();
+    let outcome = prober.probe().await;
+    prober.hold_until_closed(exit_guard);
+
+    let holds_connection = settings.held;
+    let is_refused =
+        holds_connection && matches!(outcome, Outcome::Failed { is_refused: true, .. });
+    let failed_without_refusal = matches!(outcome, Outcome::Failed { is_refused: false, .. });
+    let failed_to_connect = matches!(outcome, Outcome::Failed { is_unreachable: true, .. });
+
+    // A server that is shutting down may accept one more connection and close it without responding. A periodic
+    // probe can run into that before the loss of the held connection is noticed.
+    let was_closed_during_probe =
+        had_connection && !prober.has_open_connection() && started.elapsed() < settings.timeout;
+    let was_closed = was_closed_while_idle || was_closed_during_probe;
+    let is_server_stopping = was_closed && failed_without_refusal;
+
+    ProbeReport { started, outcome, is_refused, is_server_stopping, failed_to_connect }
 }
 
 /// What a conclusive probe has done to a check's health.
@@ -142,14 +182,20 @@ struct State {
 
 impl State {
     /// Schedules the first probe. `start_index` is the check's index among those that start together.
-    fn new(how: &HealthCheck, health: Health, start_index: u32) -> Self {
+    fn new(settings: &HealthCheck, health: Health, start_index: u32) -> Self {
         // A check that holds its connection open is for an API server, which all nodes should not probe together.
-        let delay = if how.held { random_delay_within(how.period) } else { STAGGER * start_index };
+        let holds_connection = settings.held;
+        let delay = if holds_connection {
+            random_delay_within(settings.period)
+        } else {
+            STAGGER * start_index
+        };
         let first_probe = Instant::now() + delay;
+
         Self {
-            threshold: Threshold::new(health.up, how.fall, how.rise),
+            threshold: Threshold::new(health.up, settings.fall, settings.rise),
             health,
-            schedule: Schedule::new(how.period, first_probe),
+            schedule: Schedule::new(settings.period, first_probe),
             first_probe,
             local_error: None,
         }
@@ -176,11 +222,14 @@ impl State {
         true
     }
 
-    /// Marks the backend up or down after the probe that began at `started`. Also sets `health.sure` once there are
-    /// enough results to rely on.
+    /// Marks the backend up or down after the probe that began at `started`, whose error is already in `self.health`.
+    /// `before` is the health before that probe.
+    ///
+    /// Also sets `health.sure` once there are enough results to rely on. With `is_refused`, the backend is down at
+    /// once.
     fn update_health(
         &mut self,
-        how: &HealthCheck,
+        settings: &HealthCheck,
         before: &Health,
         started: Instant,
         is_refused: bool,
@@ -188,18 +237,25 @@ impl State {
         let passed = self.health.error.is_none();
 
         // In HAProxy, even a new backend needs `rise` successes once it has failed. Checks with its timing do the same.
-        let needs_rise = passed && before.error.is_some() && is_period_from_end(how);
+        let has_haproxy_timing = is_period_from_end(settings);
+        let needs_rise = has_haproxy_timing && passed && before.error.is_some();
 
-        // The thresholds do not apply to a new backend, which may still be starting. That ends with its first success,
-        // or when it still fails after `PROBATION`.
-        if is_on_probation(how, &self.health) && !needs_rise {
-            self.threshold = Threshold::new(passed, how.fall, how.rise);
+        if is_on_probation(settings, &self.health) && !needs_rise {
+            // A new backend may still be starting, so each result applies at once. That ends with its first success, or
+            // when it still fails after `PROBATION`.
+            self.threshold = Threshold::new(passed, settings.fall, settings.rise);
             self.health.up = passed;
             self.health.sure = passed || started > self.first_probe + PROBATION;
-            return;
+        } else {
+            self.apply_thresholds(passed, is_refused);
         }
+    }
 
-        // From here on, the state is reliable after any success, or once it has changed.
+    /// Counts a probe's result towards the `rise` or `fall` threshold, and marks the backend up or down once that is
+    /// reached. With `is_refused`, it is down at once.
+    ///
+    /// The state counts as reliable (`sure`) after any success, or once it has changed.
+    fn apply_thresholds(&mut self, passed: bool, is_refused: bool) {
         self.health.sure |= passed;
         let change =
             if is_refused { self.threshold.force_down() } else { self.threshold.record(passed) };
@@ -209,33 +265,35 @@ impl State {
         self.health.sure = true;
         self.health.since = Instant::now();
         if self.health.up {
-            self.schedule.recovered();
+            self.schedule.end_fast_probing();
         }
     }
 
     /// Schedules the next probe with the period that suits the backend's new state. A check that holds its connection
     /// open between probes keeps its schedule.
     fn reschedule(&mut self, check: &Check, started: Instant) {
-        let how = &check.how;
-        if how.held {
+        let settings = &check.how;
+        let holds_connection = settings.held;
+        if holds_connection {
             return;
         }
 
-        let from = if is_period_from_end(how) { Instant::now() } else { started };
-        self.schedule = Schedule::new(how.period, from + period(check, &self.health));
+        // The period counts from the start of the probe or, as in HAProxy, from its end.
+        let period_start = if is_period_from_end(settings) { Instant::now() } else { started };
+        self.schedule = Schedule::new(settings.period, period_start + period(check, &self.health));
     }
 }
 
-fn is_period_from_end(how: &HealthCheck) -> bool {
-    how.options.as_ref().is_some_and(|options| options.is_period_from_end)
+fn is_period_from_end(settings: &HealthCheck) -> bool {
+    settings.options.as_ref().is_some_and(|options| options.is_period_from_end)
 }
 
 /// Whether a backend is so new that each probe result applies at once, without the `rise` and `fall` thresholds.
 ///
 /// That lasts until its state is reliable (`sure`). A check that holds its connection open starts as up instead, and
 /// always applies the thresholds.
-fn is_on_probation(how: &HealthCheck, health: &Health) -> bool {
-    !health.sure && !how.held
+fn is_on_probation(settings: &HealthCheck, health: &Health) -> bool {
+    !health.sure && !settings.held
 }
 
 /// Whether the receivers must be woken: the backend has gone up or down, has got its first result, or has ended its
@@ -253,29 +311,29 @@ fn period(check: &Check, health: &Health) -> Duration {
 }
 
 /// The time until the next check, given the backend's state and its last result.
-pub(crate) fn period_after(how: &HealthCheck, is_up: bool, has_passed: bool) -> Duration {
-    let Some(options) = &how.options else {
-        return how.period;
+pub(crate) fn period_after(settings: &HealthCheck, is_up: bool, has_passed: bool) -> Duration {
+    let Some(options) = &settings.options else {
+        return settings.period;
     };
 
     match (is_up, has_passed) {
-        (true, true) => how.period,
-        (false, false) => options.down_period.unwrap_or(how.period),
+        (true, true) => settings.period,
+        (false, false) => options.down_period.unwrap_or(settings.period),
         // The last result contradicts the state, so the backend may be about to go up or down.
-        _ => options.fast_period.unwrap_or(how.period),
+        _ => options.fast_period.unwrap_or(settings.period),
     }
 }
 
 /// Logs that the backend has gone up or down. A new backend whose first probe passes is not logged.
-fn log_change(check: &Check, before: &Health, health: &Health, is_refused: bool) {
+fn log_change(check: &Check, before: &Health, after: &Health, is_refused: bool) {
     let was_up = before.up || before.is_pending();
-    if health.up == was_up {
+    if after.up == was_up {
         return;
     }
 
     // During a new backend's probation, one result is enough to change its state.
     let took_one_probe = is_on_probation(&check.how, before);
-    match &health.error {
+    match &after.error {
         Some(error) if is_refused => warn!(%error, "backend is down: {check} was refused"),
         Some(error) if took_one_probe => warn!(%error, "backend is down: {check} failed"),
         Some(error) => warn!(%error, "backend is down: {check} failed {} times", check.how.fall),

@@ -12,38 +12,39 @@ pub(crate) enum Change {
 pub(crate) struct Threshold {
     up: bool,
     /// Consecutive results that contradict `up`.
-    contradictions: u32,
+    opposite_results: u32,
     fall: u32,
     rise: u32,
 }
 
 impl Threshold {
     pub(crate) fn new(up: bool, fall: u32, rise: u32) -> Self {
-        Self { up, contradictions: 0, fall, rise }
+        Self { up, opposite_results: 0, fall, rise }
     }
 
-    /// Records a probe result and returns the transition, if any.
+    /// Records a probe result, and returns the change of state if it causes one. That takes `fall` failures in a row
+    /// for a backend that is up, and `rise` successes in a row for one that is down.
     pub(crate) fn record(&mut self, passed: bool) -> Option<Change> {
         if passed == self.up {
-            self.contradictions = 0;
+            self.opposite_results = 0;
             return None;
         }
 
-        self.contradictions += 1;
+        self.opposite_results += 1;
         let (needed, change) =
             if self.up { (self.fall, Change::Down) } else { (self.rise, Change::Up) };
-        if self.contradictions < needed {
+        if self.opposite_results < needed {
             return None;
         }
 
         self.up = !self.up;
-        self.contradictions = 0;
+        self.opposite_results = 0;
         Some(change)
     }
 
     /// Marks the backend down immediately, bypassing the threshold.
     pub(crate) fn force_down(&mut self) -> Option<Change> {
-        self.contradictions = 0;
+        self.opposite_results = 0;
         std::mem::replace(&mut self.up, false).then_some(Change::Down)
     }
 }

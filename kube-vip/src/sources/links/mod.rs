@@ -89,52 +89,61 @@ async fn follow_with(buffer: usize) -> Result<watch::Receiver<Links>, NetlinkErr
     Ok(receiver)
 }
 
-/// Keeps `links` up to date from netlink `events`, until all receivers are dropped.
+/// Keeps `links` up to date from netlink `events`, until all receivers are dropped. `buffer` is the size of the event
+/// buffer, for subscribing again.
 ///
 /// Added and removed VIPs are applied directly, because there may be thousands. Any other event, and a periodic timer,
 /// causes a full dump of the interfaces.
 async fn run(mut events: Events, buffer: usize, links: watch::Sender<Links>) {
-    let mut refresh_at = Instant::now() + RESYNC_INTERVAL;
+    let mut next_dump = Instant::now() + RESYNC_INTERVAL;
     loop {
-        let mut is_stream_closed = false;
         let first_event = tokio::select! {
             biased;
             () = links.closed() => return,
-            () = sleep_until(refresh_at) => None,
+            () = sleep_until(next_dump) => None,
             event = events.next() => {
-                is_stream_closed = event.is_none();
+                if event.is_none() {
+                    resubscribe(&mut events, buffer).await;
+                }
                 event
             }
         };
-        if is_stream_closed {
-            warn!("netlink link event stream closed; resubscribing");
-            sleep(RETRY).await;
-            match Events::open(&GROUPS, buffer) {
-                Ok(opened) => events = opened,
-                Err(error) => warn!(%error, "failed to subscribe to netlink link events"),
-            }
-        }
 
         if let Some(vips) = drain_vip_events(first_event, &mut events) {
             publish_vip_events(&links, &vips);
             let shortest_pause = throttle::pause_after(Duration::ZERO, 0);
             sleep(shortest_pause).await;
-            continue;
+        } else {
+            next_dump = dump_and_pause(&links).await;
         }
+    }
+}
 
-        let started = Instant::now();
-        refresh_at = started + RESYNC_INTERVAL;
-        match snapshot().await {
-            Ok(current) => {
-                let entries = current.values().map(|link| 1 + link.addresses.len()).sum();
-                publish_dump(&links, current);
-                sleep(throttle::pause_after(started.elapsed(), entries)).await;
-            }
-            Err(error) => {
-                warn!(%error, "failed to list interfaces");
-                sleep(RETRY).await;
-                refresh_at = Instant::now();
-            }
+/// Replaces the closed stream `events` with a new subscription, after a delay. A failure is only logged.
+async fn resubscribe(events: &mut Events, buffer: usize) {
+    warn!("netlink link event stream closed; resubscribing");
+    sleep(RETRY).await;
+    match Events::open(&GROUPS, buffer) {
+        Ok(opened) => *events = opened,
+        Err(error) => warn!(%error, "failed to subscribe to netlink link events"),
+    }
+}
+
+/// Lists all interfaces and publishes them in `links`, and then pauses to limit the CPU load. Returns the time of
+/// the next dump if no event arrives. After a failure, that is at once.
+async fn dump_and_pause(links: &watch::Sender<Links>) -> Instant {
+    let started = Instant::now();
+    match snapshot().await {
+        Ok(current) => {
+            let links_and_addresses = current.values().map(|link| 1 + link.addresses.len()).sum();
+            publish_dump(links, current);
+            sleep(throttle::pause_after(started.elapsed(), links_and_addresses)).await;
+            started + RESYNC_INTERVAL
+        }
+        Err(error) => {
+            warn!(%error, "failed to list interfaces");
+            sleep(RETRY).await;
+            Instant::now()
         }
     }
 }
@@ -215,42 +224,49 @@ impl VipEvent {
         let Some(link) = links.values_mut().find(|link| link.index == self.interface) else {
             return false;
         };
+
         match link.addresses.iter().rposition(|address| *address == self.address) {
-            None if self.is_added => link.addresses.push(self.address),
-            Some(position) if !self.is_added => drop(link.addresses.remove(position)),
-            _ => return false,
+            None if self.is_added => {
+                link.addresses.push(self.address);
+                true
+            }
+            Some(position) if !self.is_added => {
+                link.addresses.remove(position);
+                true
+            }
+            _ => false,
         }
-        true
     }
 }
 
-/// Joins the dumps of the links and of their addresses.
+/// Joins the netlink dumps of the links and of their addresses into a map of interfaces by name.
 pub(crate) fn assemble(
     links: Vec<RouteNetlinkMessage>,
     addresses: Vec<RouteNetlinkMessage>,
 ) -> Links {
-    let mut by_index: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
+    let mut addresses_by_link: BTreeMap<u32, Vec<IpNet>> = BTreeMap::new();
     for message in addresses {
         if let RouteNetlinkMessage::NewAddress(message) = message
             && let Some(address) = local_address(&message)
             && let Ok(network) = IpNet::new(address, message.header.prefix_len)
         {
-            by_index.entry(message.header.index).or_default().push(network);
+            addresses_by_link.entry(message.header.index).or_default().push(network);
         }
     }
 
-    links
-        .into_iter()
-        .filter_map(|message| {
-            let RouteNetlinkMessage::NewLink(message) = message else { return None };
-            let addresses = by_index.remove(&message.header.index).unwrap_or_default();
-            read_link(&message, addresses)
-        })
-        .collect()
+    let mut by_name = Links::new();
+    for message in links {
+        let RouteNetlinkMessage::NewLink(message) = message else { continue };
+        let addresses = addresses_by_link.remove(&message.header.index).unwrap_or_default();
+        if let Some((name, link)) = read_link(&message, addresses) {
+            by_name.insert(name, link);
+        }
+    }
+    by_name
 }
 
-/// Parses a link message into the interface's name and state. A new attribute must also be listed
-/// in `linux/netlink_message.rs`.
+/// Parses a netlink link message into the interface's name and state; `None` if it has no name. An attribute that is
+/// added here must also be listed in `linux/netlink_message.rs`.
 fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Link)> {
     let flags = message.header.flags;
     let mut link = Link {
@@ -280,15 +296,12 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::Link(parent) if !is_in_other_netns => link.parent = Some(*parent),
-            LinkAttribute::IfName(found) => name = Some(found.clone()),
+            LinkAttribute::IfName(primary_name) => name = Some(primary_name.clone()),
             LinkAttribute::Controller(index) => link.controller = Some(*index),
             LinkAttribute::Group(group) => link.group = *group,
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
-            LinkAttribute::PropList(found) => {
-                link.other_names.extend(found.iter().filter_map(|property| match property {
-                    Prop::AltIfName(name) => Some(name.clone()),
-                    _ => None,
-                }));
+            LinkAttribute::PropList(properties) => {
+                link.other_names.extend(properties.iter().filter_map(alternative_name));
             }
             LinkAttribute::LinkInfo(infos) => read_link_info(infos, &mut link),
             // Non-Ethernet addresses have other lengths and are ignored.
@@ -301,6 +314,14 @@ fn read_link(message: &LinkMessage, addresses: Vec<IpNet>) -> Option<(String, Li
     Some((name?, link))
 }
 
+fn alternative_name(property: &Prop) -> Option<String> {
+    match property {
+        Prop::AltIfName(name) => Some(name.clone()),
+        _ => None,
+    }
+}
+
+/// Copies the kind of a virtual interface, and its VLAN id if it has one, into `link`.
 fn read_link_info(infos: &[LinkInfo], link: &mut Link) {
     for info in infos {
         match info {

@@ -112,13 +112,13 @@ pub(crate) async fn follow_at(
 /// Spawns a task that tracks the next hop and MAC address of each `wanted` address, and returns a channel with the
 /// results once all have been looked up.
 ///
-/// `buffer` is the size of the buffer for netlink events, and `confirm` the interval at which known neighbours are
-/// probed.
+/// `buffer` is the size of the buffer for netlink events, and `probe_interval` the time between probes of a
+/// known neighbour.
 async fn follow_with(
     mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
     peers: Peers,
     buffer: usize,
-    confirm: Duration,
+    probe_interval: Duration,
 ) -> Result<watch::Receiver<Hops>, NetlinkError> {
     // Subscribe first, so that no change during the initial lookup is missed.
     let events = Events::open(&GROUPS, buffer)?;
@@ -127,11 +127,11 @@ async fn follow_with(
 
     let (hops, receiver) = watch::channel(Hops::new());
     let mut tracker =
-        Tracker { table, hops, peers, buffer, refresh_at: Instant::now(), next: None };
-    refresh(&mut tracker.table).await?;
+        Tracker { table, hops, peers, buffer, refresh_at: Instant::now(), next_unresolved: None };
+    look_up_dirty(&mut tracker.table).await?;
     tracker.publish();
 
-    tokio::spawn(tracker.run(events, wanted, delayed_interval(confirm)));
+    tokio::spawn(tracker.run(events, wanted, delayed_interval(probe_interval)));
     Ok(receiver)
 }
 
@@ -144,7 +144,7 @@ struct Tracker {
     /// The earliest time of the next lookup.
     refresh_at: Instant,
     /// The round-robin position among unresolved neighbours.
-    next: Option<Target>,
+    next_unresolved: Option<Target>,
 }
 
 impl Tracker {
@@ -155,12 +155,12 @@ impl Tracker {
         mut self,
         mut events: Events,
         mut wanted: watch::Receiver<BTreeSet<IpAddr>>,
-        mut confirm_timer: Interval,
+        mut probe_timer: Interval,
     ) {
         let mut resolve_timer = delayed_interval(RESOLVE_INTERVAL);
         let mut resync_timer = delayed_interval(RESYNC_INTERVAL);
         let mut mtu_timer = delayed_interval(PMTU_POLL_INTERVAL);
-        let mut confirm_round = 0;
+        let mut probe_round = 0;
         let mut mtu_round = 0;
 
         loop {
@@ -173,39 +173,54 @@ impl Tracker {
                     self.refresh_at = Instant::now();
                 }
                 event = events.next() => match event {
-                    Some(event) => self.handle(event, &mut events).await,
+                    Some(event) => self.handle_events(event, &mut events).await,
                     None => events = self.resubscribe().await,
                 },
                 () = sleep_until(self.refresh_at), if self.table.is_dirty() => self.refresh().await,
-                _ = resolve_timer.tick(), if self.table.has_unresolved() => self.resolve().await,
-                _ = confirm_timer.tick() => {
-                    confirm_round += 1;
-                    self.confirm(&pace, confirm_round).await;
+                _ = resolve_timer.tick(), if self.table.has_unresolved() => self.retry_unresolved().await,
+                _ = probe_timer.tick() => {
+                    probe_round += 1;
+                    self.probe_known(&pace, probe_round).await;
                 }
                 _ = resync_timer.tick() => self.table.mark_all_dirty(),
                 _ = mtu_timer.tick() => {
-                    // Path MTU changes raise no event, so routed addresses are polled.
                     mtu_round += 1;
-                    self.table.mark_routed_dirty(|target| {
-                        is_due(target, mtu_round, pace.factor(&target.address))
-                    });
+                    self.schedule_mtu_lookups(&pace, mtu_round);
                     // Marking entries as dirty changes no next hop, so there is nothing to publish.
                     continue;
                 }
             }
 
             self.publish();
+            // In a large cluster, a pause collects the events into batches.
             if !pace.pause().is_zero() {
                 sleep(pace.pause()).await;
             }
         }
     }
 
-    /// Applies `event` and all queued events, and resolves the neighbours whose entries were
+    /// Applies `event` and all queued netlink events to the table, and starts to resolve the neighbours whose kernel
+    /// entries were deleted.
+    async fn handle_events(&mut self, event: Event, events: &mut Events) {
+        let vanished = self.apply_events(event, events);
+        if vanished.is_empty() {
+            return;
+        }
+
+        let Ok(query) = Query::open() else { return };
+        for target in vanished {
+            // If the kernel's table is full, restoring one entry at once would only evict another.
+            if !self.table.is_under_eviction_pressure(target) {
+                start_resolution(&query, &self.table, target).await;
+            }
+        }
+    }
+
+    /// Applies `first` and all queued netlink events to the table. Returns the neighbours whose kernel entries were
     /// deleted.
-    async fn handle(&mut self, event: Event, events: &mut Events) {
+    fn apply_events(&mut self, first: Event, events: &mut Events) -> BTreeSet<Target> {
         let mut vanished = BTreeSet::new();
-        let mut next = Some(event);
+        let mut next = Some(first);
         while let Some(event) = next {
             match event {
                 Event::Lost => {
@@ -222,19 +237,17 @@ impl Tracker {
             }
             next = events.try_next();
         }
-
-        if !vanished.is_empty()
-            && let Ok(query) = Query::open()
-        {
-            for target in vanished {
-                // If the kernel's table is full, restoring one entry at once would only evict another.
-                if !self.table.is_under_eviction_pressure(target) {
-                    resolve(&query, &self.table, target).await;
-                }
-            }
-        }
+        vanished
     }
 
+    /// Marks routed addresses for a new route lookup if it is their turn in this `round`. They are polled because a
+    /// change of the path MTU raises no netlink event.
+    fn schedule_mtu_lookups(&mut self, pace: &Pace, round: u64) {
+        self.table.mark_routed_dirty(|target| is_due(target, round, pace.factor(&target.address)));
+    }
+
+    /// Subscribes to the netlink events again, retrying until that succeeds. Events may have been missed, so all
+    /// entries are then marked for a new lookup.
     async fn resubscribe(&mut self) -> Events {
         warn!("netlink neighbour event stream closed; resubscribing");
         loop {
@@ -253,7 +266,7 @@ impl Tracker {
     /// CPU load.
     async fn refresh(&mut self) {
         let started = Instant::now();
-        self.refresh_at = match refresh(&mut self.table).await {
+        self.refresh_at = match look_up_dirty(&mut self.table).await {
             Ok(()) => Instant::now() + throttle::pause_after(started.elapsed(), self.table.len()),
             Err(error) => {
                 warn!(%error, "failed to look up next hops");
@@ -264,15 +277,17 @@ impl Tracker {
 
     /// Retries ARP or NDP resolution for up to [`MAX_RESOLVE_BATCH`] unresolved neighbours. Successive calls go round
     /// robin through all of them.
-    async fn resolve(&mut self) {
+    async fn retry_unresolved(&mut self) {
         let unresolved = self.table.unresolved();
 
         // The list is sorted, so continue where the last batch has stopped, and wrap around at its end.
-        let start = self.next.map_or(0, |next| unresolved.partition_point(|target| *target < next));
+        let start = self
+            .next_unresolved
+            .map_or(0, |next| unresolved.partition_point(|target| *target < next));
         let count = unresolved.len().min(MAX_RESOLVE_BATCH);
         let batch = unresolved.iter().cycle().skip(start).take(count).copied().collect();
         let next_start = (start + count) % unresolved.len().max(1);
-        self.next = unresolved.get(next_start).copied();
+        self.next_unresolved = unresolved.get(next_start).copied();
 
         if let Err(error) = self.resolve_batch(batch).await {
             debug!(%error, "failed to query unresolved neighbours");
@@ -284,11 +299,11 @@ impl Tracker {
     async fn resolve_batch(&mut self, targets: Vec<Target>) -> Result<(), NetlinkError> {
         let query = Query::open()?;
         for target in targets {
-            let Some(interface) = self.table.on_link(target) else { continue };
+            let Some(interface) = self.table.on_link_interface(target) else { continue };
             let neighbour = query.neighbour(interface, target.address).await?;
             self.table.record_lookup(target, Route::OnLink { interface }, neighbour);
             if neighbour.needs_resolution() {
-                resolve(&query, &self.table, target).await;
+                start_resolution(&query, &self.table, target).await;
             }
         }
         Ok(())
@@ -297,29 +312,22 @@ impl Tracker {
     /// Has the kernel probe the known neighbours, and resolve again those whose entries it has evicted from a full
     /// table.
     ///
-    /// `round` counts the calls. A neighbour has its turn only in every n-th round, where n grows with the size of the
-    /// cluster, and is higher for a neighbour that answers heartbeats anyway.
-    async fn confirm(&mut self, pace: &Pace, round: u64) {
+    /// `round` counts the calls. A neighbour has its turn only in every n-th round, where `pace` makes n grow with the
+    /// size of the cluster.
+    async fn probe_known(&mut self, pace: &Pace, round: u64) {
         let mut evicted = self.table.evicted();
         evicted.retain(|target| is_due(*target, round, pace.factor(&target.address)));
-
-        let answering = self.answering();
-        let mut known = self.table.confirmable();
-        known.retain(|(target, _)| {
-            let min_slowdown =
-                if answering.contains(&target.address) { SLOWDOWN_WITH_HEARTBEATS } else { 1 };
-            is_due(*target, round, pace.factor(&target.address).max(min_slowdown))
-        });
+        let known = self.due_for_probe(pace, round);
         if evicted.is_empty() && known.is_empty() {
             return;
         }
 
         let Ok(query) = Query::open() else { return };
         for target in evicted {
-            resolve(&query, &self.table, target).await;
+            start_resolution(&query, &self.table, target).await;
         }
         for (target, interface) in known {
-            // The entry went away or failed meanwhile.
+            // This fails if the kernel has meanwhile deleted the entry, or marked it as failed.
             if let Err(error) = query.probe(interface, target.address).await {
                 debug!(%error, "failed to probe a neighbour; looking it up again");
                 self.table.mark_dirty(target);
@@ -327,21 +335,36 @@ impl Tracker {
         }
     }
 
+    /// Returns the resolved neighbours whose turn it is to be probed in this `round`, with their interfaces. A
+    /// neighbour has its turn less often in a large cluster, or if it answers heartbeats anyway.
+    fn due_for_probe(&self, pace: &Pace, round: u64) -> Vec<(Target, u32)> {
+        let alive = self.alive_by_heartbeat();
+        let mut known = self.table.known_neighbours();
+        known.retain(|(target, _)| {
+            let mut slowdown = pace.factor(&target.address);
+            if alive.contains(&target.address) {
+                slowdown = slowdown.max(SLOWDOWN_WITH_HEARTBEATS);
+            }
+            is_due(*target, round, slowdown)
+        });
+        known
+    }
+
     /// Returns the addresses of the neighbours that are known to be alive from heartbeats. Addresses with the same
     /// interface and MAC address belong to one host, so an answer at one of them counts for all.
-    fn answering(&self) -> BTreeSet<IpAddr> {
-        let mut neighbours = BTreeMap::<_, Vec<IpAddr>>::new();
+    fn alive_by_heartbeat(&self) -> BTreeSet<IpAddr> {
+        let mut addresses_by_host = BTreeMap::<_, Vec<IpAddr>>::new();
         for (address, hop) in self.hops.borrow().iter() {
             if let Hop::Neighbour { mac, interface } = *hop {
-                neighbours.entry((interface, mac)).or_default().push(*address);
+                addresses_by_host.entry((interface, mac)).or_default().push(*address);
             }
         }
 
         let liveness = self.peers.liveness.borrow();
-        neighbours.retain(|_, addresses| {
+        addresses_by_host.retain(|_, addresses| {
             addresses.iter().any(|address| liveness.get(address) == Some(&Liveness::Up))
         });
-        neighbours.into_values().flatten().collect()
+        addresses_by_host.into_values().flatten().collect()
     }
 
     /// Publishes the table's next hops, if they differ from the published ones.
@@ -352,38 +375,28 @@ impl Tracker {
     }
 }
 
-/// Looks up the route and neighbour entry of each dirty target.
-async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
+/// Looks up the route and the neighbour entry of each outdated ("dirty") target in the kernel, and records them in
+/// `table`. Starts ARP or NDP resolution for up to [`MAX_RESOLVE_BURST`] neighbours that need it.
+async fn look_up_dirty(table: &mut Table) -> Result<(), NetlinkError> {
     let query = Query::open()?;
     let mut resolutions = 0;
 
     for target in table.dirty_targets() {
         // A router is on the link of the route that names it, so it needs no route lookup.
-        let path = match target.router_interface {
+        let route = match target.router_interface {
             Some(interface) => Route::OnLink { interface },
-            None => query.path(target.address).await?,
+            None => query.route(target.address).await?,
         };
-        let Route::OnLink { interface } = path else {
-            table.record_lookup(target, path, Neighbour::Missing);
+        let Route::OnLink { interface } = route else {
+            table.record_lookup(target, route, Neighbour::Missing);
             continue;
         };
 
         let in_kernel = query.neighbour(interface, target.address).await?;
-        // If the kernel has deleted the entry, its last MAC address stays in use while it is being resolved again.
-        let neighbour = match in_kernel {
-            Neighbour::Incomplete | Neighbour::Missing => {
-                table.vanished(target, interface).unwrap_or(in_kernel)
-            }
-            _ => in_kernel,
-        };
-        table.record_lookup(target, path, neighbour);
-
-        // Restoring an entry that was evicted from a full table would evict another, so that is left for later.
-        let was_evicted =
-            matches!(neighbour, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
-        if in_kernel.needs_resolution() && !was_evicted && resolutions < MAX_RESOLVE_BURST {
+        let should_resolve = record_neighbour(table, target, interface, in_kernel);
+        if should_resolve && resolutions < MAX_RESOLVE_BURST {
             resolutions += 1;
-            resolve(&query, table, target).await;
+            start_resolution(&query, table, target).await;
         }
     }
 
@@ -391,15 +404,39 @@ async fn refresh(table: &mut Table) -> Result<(), NetlinkError> {
     Ok(())
 }
 
+/// Records the state of the kernel's neighbour entry for `target`, which is on the link of `interface`. Returns whether
+/// ARP or NDP resolution should be started at once.
+fn record_neighbour(
+    table: &mut Table,
+    target: Target,
+    interface: u32,
+    in_kernel: Neighbour,
+) -> bool {
+    // If the kernel has deleted the entry, its last MAC address stays in use while it is being resolved again.
+    let neighbour = match in_kernel {
+        Neighbour::Incomplete | Neighbour::Missing => {
+            table.vanished(target, interface).unwrap_or(in_kernel)
+        }
+        _ => in_kernel,
+    };
+    table.record_lookup(target, Route::OnLink { interface }, neighbour);
+
+    // Restoring an entry that was evicted from a full table would evict another, so that is left for later.
+    let was_evicted =
+        matches!(neighbour, Neighbour::Vanished(_)) && table.is_under_eviction_pressure(target);
+    in_kernel.needs_resolution() && !was_evicted
+}
+
 /// Whether a target that is checked every `factor` rounds has its turn. Routers always have.
 fn is_due(target: Target, round: u64, factor: u32) -> bool {
+    // An offset for each address spreads the targets over the rounds.
     let offset = BuildHasherDefault::<DefaultHasher>::new().hash_one(target.address) >> 32;
     target.is_router() || (round + offset).is_multiple_of(factor.into())
 }
 
 /// Triggers ARP or NDP resolution of a neighbour.
-async fn resolve(query: &Query, table: &Table, target: Target) {
-    if let Some(interface) = table.on_link(target)
+async fn start_resolution(query: &Query, table: &Table, target: Target) {
+    if let Some(interface) = table.on_link_interface(target)
         && let Err(error) = query.resolve(interface, target.address).await
     {
         // If the interface went down, its link event triggers a new lookup.

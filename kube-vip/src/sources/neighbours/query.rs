@@ -33,22 +33,25 @@ pub(crate) async fn list() -> Result<Vec<Entry>, NetlinkError> {
 pub(crate) async fn gateways() -> Result<Vec<Entry>, NetlinkError> {
     let query = Query::open()?;
     let mut gateways = Vec::new();
-    for remote in [IpAddr::from([192, 0, 2, 1]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1])] {
-        if let Route::Via { gateway, interface, .. } = query.path(remote).await? {
+    let documentation_v4 = IpAddr::from([192, 0, 2, 1]);
+    let documentation_v6 = IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1]);
+    for remote in [documentation_v4, documentation_v6] {
+        if let Route::Via { gateway, interface, .. } = query.route(remote).await? {
             gateways.push(Entry { interface, address: gateway, is_resolved: true });
         }
     }
     Ok(gateways)
 }
 
-/// Whether the route to `address` leads to a gateway that does not answer ARP or ND.
+/// Whether the route to `address` leads to a gateway that does not answer ARP or neighbour discovery. If the kernel is
+/// still resolving the gateway, waits a moment for the answer.
 pub(crate) async fn has_dead_gateway(address: IpAddr) -> Result<bool, NetlinkError> {
     /// How long a live gateway may take to answer. A dead one's entry is mostly incomplete instead of failed, because
     /// each packet restarts the resolution.
     const ANSWER_TIME: Duration = Duration::from_millis(500);
 
     let query = Query::open()?;
-    let Route::Via { gateway, interface, .. } = query.path(address).await? else {
+    let Route::Via { gateway, interface, .. } = query.route(address).await? else {
         return Ok(false);
     };
 
@@ -59,16 +62,16 @@ pub(crate) async fn has_dead_gateway(address: IpAddr) -> Result<bool, NetlinkErr
     Ok(matches!(neighbour, Neighbour::Incomplete | Neighbour::Failed))
 }
 
-/// Returns the addresses of the default router on `interface`, for the IP version of `like`; empty if there is none. An
-/// IPv6 router is often known by a link-local address, so its other addresses are included.
+/// Returns the addresses of the default router on `interface`, for the IP version of `address`; empty if there is none.
+/// An IPv6 router is often known by a link-local address, so its other addresses are included.
 pub(crate) async fn default_router(
     interface: u32,
-    like: IpAddr,
+    address: IpAddr,
 ) -> Result<Vec<IpAddr>, NetlinkError> {
     let query = Query::open()?;
     let mut request = RouteMessage::default();
-    request.header.address_family = family(like);
-    let routes = query.0.dump("list routes", RouteNetlinkMessage::GetRoute(request)).await?;
+    request.header.address_family = family(address);
+    let routes = query.requests.dump("list routes", RouteNetlinkMessage::GetRoute(request)).await?;
 
     // The kernel lists the routes of one prefix by ascending metric.
     let Some(router) = routes.iter().find_map(|route| default_gateway(route, interface)) else {
@@ -103,27 +106,29 @@ fn default_gateway(message: &RouteNetlinkMessage, interface: u32) -> Option<IpAd
     }
 }
 
-pub(super) struct Query(Requests);
+pub(super) struct Query {
+    requests: Requests,
+}
 
 impl Query {
     pub(super) fn open() -> Result<Self, NetlinkError> {
-        Requests::open().map(Self)
+        Ok(Self { requests: Requests::open()? })
     }
 
     /// Looks up the route to `address` like `ip route get`, including policy rules.
-    pub(super) async fn path(&self, address: IpAddr) -> Result<Route, NetlinkError> {
+    pub(super) async fn route(&self, address: IpAddr) -> Result<Route, NetlinkError> {
         let mut message = RouteMessage::default();
         message.header.address_family = family(address);
         message.header.destination_prefix_length = if address.is_ipv4() { 32 } else { 128 };
         message.attributes.push(RouteAttribute::Destination(address.into()));
 
         let action = format!("look up the route to {address}");
-        match self.0.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
+        match self.requests.get(&action, RouteNetlinkMessage::GetRoute(message)).await {
             Ok(Some(RouteNetlinkMessage::NewRoute(route))) => Ok(read_route(&route)),
             Ok(_) => Ok(Route::None),
-            // No route, and routes of the types unreachable, prohibit and blackhole
-            // (fib_props in net/ipv4/fib_semantics.c).
             Err(error) => match error.errno() {
+                // The kernel gives these errors if there is no route, or one of the type unreachable, prohibit or
+                // blackhole (`fib_props` in net/ipv4/fib_semantics.c).
                 Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL) => {
                     Ok(Route::None)
                 }
@@ -139,8 +144,8 @@ impl Query {
         address: IpAddr,
     ) -> Result<Neighbour, NetlinkError> {
         let action = format!("look up the neighbour {address}");
-        let message = RouteNetlinkMessage::GetNeighbour(entry(interface, address));
-        match self.0.get(&action, message).await {
+        let message = RouteNetlinkMessage::GetNeighbour(neighbour_message(interface, address));
+        match self.requests.get(&action, message).await {
             Ok(Some(RouteNetlinkMessage::NewNeighbour(found))) => Ok(Neighbour::read(&found)),
             Ok(_) => Ok(Neighbour::Missing),
             Err(error) => match error.errno() {
@@ -153,7 +158,7 @@ impl Query {
     /// Lists the unicast entries of the neighbour table.
     async fn entries(&self) -> Result<Vec<Entry>, NetlinkError> {
         let message = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let messages = self.0.dump("list neighbours", message).await?;
+        let messages = self.requests.dump("list neighbours", message).await?;
 
         let mut entries = Vec::new();
         for message in messages {
@@ -175,23 +180,25 @@ impl Query {
         interface: u32,
         address: IpAddr,
     ) -> Result<(), NetlinkError> {
-        let mut message = entry(interface, address);
+        let mut message = neighbour_message(interface, address);
         message.header.flags = NeighbourFlags::Use;
         let action = format!("resolve the neighbour {address}");
-        self.0.change(&action, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE).await
+        self.requests
+            .change(&action, RouteNetlinkMessage::NewNeighbour(message), NLM_F_CREATE)
+            .await
     }
 
     /// Triggers a unicast probe of a known neighbour, whose MAC address stays in use meanwhile. Fails if the entry is
     /// missing or unresolved (`__neigh_update` in net/core/neighbour.c).
     pub(super) async fn probe(&self, interface: u32, address: IpAddr) -> Result<(), NetlinkError> {
-        let mut message = entry(interface, address);
+        let mut message = neighbour_message(interface, address);
         message.header.state = NeighbourState::Probe;
         let action = format!("probe the neighbour {address}");
-        self.0.change(&action, RouteNetlinkMessage::NewNeighbour(message), 0).await
+        self.requests.change(&action, RouteNetlinkMessage::NewNeighbour(message), 0).await
     }
 }
 
-fn entry(interface: u32, address: IpAddr) -> NeighbourMessage {
+fn neighbour_message(interface: u32, address: IpAddr) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = family(address);
     message.header.ifindex = interface;
@@ -205,12 +212,12 @@ fn family(address: IpAddr) -> AddressFamily {
 
 /// Parses a netlink route message into where the route leads: to this host, onto a link, or through a gateway.
 pub(super) fn read_route(route: &RouteMessage) -> Route {
-    let mut oif = None;
+    let mut output_interface = None;
     let mut gateway = None;
     let mut mtu = None;
     for attribute in &route.attributes {
         match attribute {
-            RouteAttribute::Oif(index) => oif = Some(*index),
+            RouteAttribute::Oif(index) => output_interface = Some(*index),
             RouteAttribute::Gateway(RouteAddress::Inet(address))
             | RouteAttribute::Via(RouteVia::Inet(address)) => gateway = Some((*address).into()),
             RouteAttribute::Gateway(RouteAddress::Inet6(address))
@@ -227,7 +234,7 @@ pub(super) fn read_route(route: &RouteMessage) -> Route {
         }
     }
 
-    match (route.header.kind, oif, gateway) {
+    match (route.header.kind, output_interface, gateway) {
         (RouteType::Local, ..) => Route::Here,
         (RouteType::Unicast, Some(interface), Some(gateway)) => {
             Route::Via { gateway, interface, mtu }

@@ -16,30 +16,22 @@ const POINT_TO_POINT_HOST_BITS: u8 = 2;
 
 /// Finds the interfaces through which backends are reached, and adds them to the configuration's uplinks. The load
 /// balancers of those backends then use the host's own address for NAT, since it may be the only address to which the
-/// backends have a route.
+/// backends have a route. Source ports for that NAT are chosen if none are configured.
 ///
 /// Returns whether the result depends on the host's links and routes, so that a later call could give another one.
 pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
-    let distant = distant_backends(config, links);
-
-    // Only an interface that leads to other hosts, and is no uplink yet, can be added.
-    let mut candidates = Vec::new();
-    for (name, link) in links {
-        let is_uplink = config.interfaces().any(|uplink| uplink == name);
-        if !is_uplink && leaves_host(link, links) {
-            candidates.push((name, link));
-        }
-    }
+    let backends = backends_beyond_uplinks(config, links);
+    let candidates = possible_uplinks(config, links);
 
     let mut needs_nat_ports = config.features.host.has_auto_nat_ports;
-    for &(index, backend) in &distant {
+    for &(balancer_index, backend) in &backends {
         if !candidates.is_empty()
             && let Some(name) = link_to(backend, &candidates)
         {
             if !config.uplinks.contains(name) {
                 config.uplinks.push(name.clone());
             }
-            config.load_balancers[index].nat_source = NatSource::Node;
+            config.load_balancers[balancer_index].nat_source = NatSource::Node;
             needs_nat_ports = true;
         }
     }
@@ -50,31 +42,45 @@ pub(crate) fn add_backend_links(config: &mut Config, links: &Links) -> bool {
     }
 
     // Only the backends outside the uplinks' subnets were looked up in the routing table.
-    !distant.is_empty()
+    !backends.is_empty()
 }
 
-/// The backends that may lie behind another interface, each with the index of its load balancer.
-fn distant_backends(config: &Config, links: &Links) -> Vec<(usize, IpAddr)> {
-    let mut distant = Vec::new();
+/// Returns the interfaces that lead to other hosts, and are not uplinks yet.
+fn possible_uplinks<'a>(config: &Config, links: &'a Links) -> Vec<(&'a String, &'a Link)> {
+    let mut candidates = Vec::new();
+    for (name, link) in links {
+        let is_uplink = config.interfaces().any(|uplink| uplink == name);
+        if !is_uplink && leaves_host(link, links) {
+            candidates.push((name, link));
+        }
+    }
+    candidates
+}
+
+/// Returns the addresses of the backends that may lie behind an interface other than the uplinks, each with the index
+/// of its load balancer. Only balancers that may use NAT are considered.
+fn backends_beyond_uplinks(config: &Config, links: &Links) -> Vec<(usize, IpAddr)> {
+    let mut backends = Vec::new();
     for (index, balancer) in config.load_balancers.iter().enumerate() {
         if !matches!(balancer.forwarding, Forwarding::Auto | Forwarding::Masquerade) {
             continue;
         }
 
         for backend in balancer.backends.iter() {
-            // Backends in Kubernetes are reached over the uplinks. A Service's backend names its node. A configuration
-            // with a local API server is that of a control plane, whose backends are nodes too.
-            let is_in_kubernetes = backend.node.is_some() || config.local_server.is_some();
-            if !is_in_kubernetes && !is_near(backend.address, config, links) {
-                distant.push((index, backend.address));
+            // Backends in Kubernetes are always reached over the uplinks.
+            let belongs_to_service = backend.node.is_some();
+            let is_control_plane = config.local_server.is_some();
+            let is_in_kubernetes = belongs_to_service || is_control_plane;
+            if !is_in_kubernetes && !is_reached_over_uplink(backend.address, config, links) {
+                backends.push((index, backend.address));
             }
         }
     }
-    distant
+    backends
 }
 
 /// Whether an address is in an uplink's subnet, or belongs to a peer or its Pods.
-fn is_near(address: IpAddr, config: &Config, links: &Links) -> bool {
+fn is_reached_over_uplink(address: IpAddr, config: &Config, links: &Links) -> bool {
     let uplinks = config.interfaces().filter_map(|name| links.get(name));
     if uplinks.flat_map(|link| &link.addresses).any(|net| net.contains(&address)) {
         return true;

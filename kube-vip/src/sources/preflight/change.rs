@@ -38,14 +38,20 @@ pub fn check_change(new: &Config, old: &Config) -> anyhow::Result<()> {
          host; the others then learn the new values from it"
     );
 
-    for (what, new, old) in [
+    check_limits(new, old)
+}
+
+/// Checks that the eBPF maps, which were sized for the limits of `old`, have room for the frontends and backends of
+/// `new`.
+fn check_limits(new: &Config, old: &Config) -> anyhow::Result<()> {
+    for (what, needed, allocated) in [
         ("frontends", new.limits.frontends, old.limits.frontends),
         ("backends", new.limits.backends, old.limits.backends),
     ] {
         // A configuration's limits are twice what it needs, so the old eBPF maps suffice if half the new limit fits.
         anyhow::ensure!(
-            new / 2 <= old,
-            "limits.{what}: the file needs {new}, but {old} were allocated at startup; \
+            needed / 2 <= allocated,
+            "limits.{what}: the file needs {needed}, but {allocated} were allocated at startup; \
              raising the limit requires a restart"
         );
     }

@@ -5,29 +5,37 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::links::{interface_error, missing_interface};
-use crate::config::{Config, LinkGroups, ServiceCondition, VipInterface, Vlan, is_network};
+use crate::config::{
+    Config, LinkGroups, ServiceCondition, ServicesByName, VipInterface, Vlan, is_network,
+};
 use crate::view::Link;
 
-/// Replaces alternative interface names (altnames) in the configuration with primary names.
+/// Replaces alternative interface names (altnames) in the configuration with primary names. An additional uplink that
+/// turns out to be the main interface is removed.
 pub(crate) fn use_primary_names(config: &mut Config, links: &BTreeMap<String, Link>) {
-    let primary = |name: &String| primary_name(name, links).unwrap_or(name).clone();
     config.vips.set_interfaces(|_, interface| match interface {
-        VipInterface::Named(name) => Some(VipInterface::Named(primary(name))),
+        VipInterface::Named(name) => Some(VipInterface::Named(to_primary_name(name, links))),
         other => Some(other.clone()),
     });
-    config.interface = primary(&config.interface);
-    config.uplinks =
-        config.uplinks.iter().map(primary).filter(|name| *name != config.interface).collect();
+
+    config.interface = to_primary_name(&config.interface, links);
+    let uplinks = config.uplinks.iter().map(|name| to_primary_name(name, links));
+    config.uplinks = uplinks.filter(|name| *name != config.interface).collect();
 }
 
-/// Retains the previous configuration's uplinks while they exist, because removing one may require reattaching the
-/// eBPF programs on the others.
+/// The primary name of the interface if `name` is an altname, and otherwise `name` itself.
+fn to_primary_name(name: &str, links: &BTreeMap<String, Link>) -> String {
+    primary_name(name, links).map_or(name, String::as_str).to_owned()
+}
+
+/// Copies the uplinks of the configuration `before` into `config` while they exist, because removing one may require
+/// reattaching the eBPF programs on the others. The VLAN links that this agent has created are left out.
 pub(crate) fn keep_uplinks(config: &mut Config, before: &Config, links: &BTreeMap<String, Link>) {
     // A VLAN link that this agent has created is deleted with its last Service.
     let own_vlan_group = LinkGroups::of(&config.instance).vlan;
     for name in &before.uplinks {
-        let is_lasting = links.get(name).is_some_and(|link| link.group != own_vlan_group);
-        if is_lasting && !config.uplinks.contains(name) {
+        let is_permanent = links.get(name).is_some_and(|link| link.group != own_vlan_group);
+        if is_permanent && !config.uplinks.contains(name) {
             config.uplinks.push(name.clone());
         }
     }
@@ -42,15 +50,15 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
     config.vips.set_interfaces(|vip, wanted| {
         let found = match wanted {
             VipInterface::Named(name) => match config.network.vlans.get(name) {
-                Some(vlan) => by_vlan(name, vlan, links),
-                None => by_name(vip, name, links, macvlan_group),
+                Some(vlan) => check_vlan(name, vlan, links),
+                None => check_named_interface(vip, name, links, macvlan_group),
             },
-            VipInterface::Auto => by_network(vip, links, None),
-            VipInterface::OneOf(names) => by_network(vip, links, Some(names)),
+            VipInterface::Auto => find_by_subnet(vip, links, None),
+            VipInterface::OneOf(names) => find_by_subnet(vip, links, Some(names)),
             VipInterface::Missing => return None,
         };
 
-        // `None` stands for the first uplink.
+        // A VIP without an interface of its own (`None`) is on the main interface.
         match found {
             Ok(name) if name == config.interface => None,
             Ok(name) => {
@@ -60,15 +68,20 @@ pub(crate) fn find_vip_interfaces(config: &mut Config, links: &BTreeMap<String, 
                 Some(VipInterface::Named(name))
             }
             Err(condition) => {
-                for service in config.services.values_mut() {
-                    if service.vips.contains(&vip) {
-                        Arc::make_mut(service).troubles.push(condition.clone());
-                    }
-                }
+                add_condition(&mut config.services, vip, &condition);
                 Some(VipInterface::Missing)
             }
         }
     });
+}
+
+/// Adds an error `condition` to each Service that has `vip`.
+fn add_condition(services: &mut ServicesByName, vip: IpAddr, condition: &ServiceCondition) {
+    for service in services.values_mut() {
+        if service.vips.contains(&vip) {
+            Arc::make_mut(service).troubles.push(condition.clone());
+        }
+    }
 }
 
 /// The primary name of the interface that has the altname `name`.
@@ -88,16 +101,17 @@ fn not_on_this_node(text: String) -> ServiceCondition {
     ServiceCondition::new("NotOnThisNode", text)
 }
 
-/// Returns `name` if that link exists and is the requested VLAN of its parent.
-fn by_vlan(
+/// Returns `name` if that link exists and is the requested VLAN of its parent. Otherwise returns the condition to
+/// report on the Service.
+fn check_vlan(
     name: &str,
     Vlan { parent, id, .. }: &Vlan,
     links: &BTreeMap<String, Link>,
 ) -> Result<String, ServiceCondition> {
-    let lower = links.get(primary_name(parent, links).unwrap_or(parent));
-    let lower = lower.ok_or_else(|| {
-        not_on_this_node(format!("cannot create {name}: {}", missing_interface(parent, links)))
-    })?;
+    let Some(parent_link) = links.get(primary_name(parent, links).unwrap_or(parent)) else {
+        let cause = missing_interface(parent, links);
+        return Err(not_on_this_node(format!("cannot create {name}: {cause}")));
+    };
 
     match links.get(name) {
         None => Err(ServiceCondition {
@@ -105,7 +119,7 @@ fn by_vlan(
             text: format!("waiting for {name} to be created"),
             waits: true,
         }),
-        Some(link) if link.vlan == Some(*id) && link.parent == Some(lower.index) => {
+        Some(link) if link.vlan == Some(*id) && link.parent == Some(parent_link.index) => {
             Ok(name.to_owned())
         }
         Some(_) => Err(not_on_this_node(format!(
@@ -114,8 +128,10 @@ fn by_vlan(
     }
 }
 
-/// Returns `name` if that link can carry `vip`. Links in `macvlan_group` belong to DHCP Services.
-fn by_name(
+/// Returns `name` if that link exists and can carry `vip`. Otherwise returns the condition to report on the Service.
+///
+/// `macvlan_group` is the link group of the macvlans that this agent creates for DHCP Services, which cannot be used.
+fn check_named_interface(
     vip: IpAddr,
     name: &str,
     links: &BTreeMap<String, Link>,
@@ -139,29 +155,29 @@ fn by_name(
 
 /// Returns the interface whose subnet contains `vip`, preferring the longest prefix. If `allowed` is given, only those
 /// interfaces count. The error lists the subnets that are available.
-fn by_network(
+fn find_by_subnet(
     vip: IpAddr,
     links: &BTreeMap<String, Link>,
     allowed: Option<&[String]>,
 ) -> Result<String, ServiceCondition> {
-    let networks = links
+    let subnets = links
         .iter()
         .filter(|(name, _)| allowed.is_none_or(|allowed| allowed.contains(name)))
         .flat_map(|(name, link)| link.addresses.iter().map(move |net| (name, net)))
         .filter(|(_, net)| is_network(net));
 
-    let containing = networks.clone().filter(|(_, net)| net.contains(&vip));
+    let containing = subnets.clone().filter(|(_, net)| net.contains(&vip));
     if let Some((name, _)) = containing.max_by_key(|(_, net)| net.prefix_len()) {
         return Ok(name.clone());
     }
 
-    let of_family = networks.filter(|(_, net)| net.addr().is_ipv4() == vip.is_ipv4());
-    let known: Vec<String> =
+    let of_family = subnets.filter(|(_, net)| net.addr().is_ipv4() == vip.is_ipv4());
+    let available: Vec<String> =
         of_family.map(|(name, net)| format!("{name} {}", net.trunc())).collect();
-    let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
+    let available = if available.is_empty() { "none".to_owned() } else { available.join(", ") };
     Err(not_on_this_node(format!(
         "no Service interface of this node has a subnet that contains {vip} (subnets: \
-         {known}); use an address in one of them, or set the annotation \
+         {available}); use an address in one of them, or set the annotation \
          kube-vip.io/serviceInterface"
     )))
 }

@@ -27,7 +27,7 @@ pub fn check_host(config: &Config, links: &BTreeMap<String, Link>) -> Result<(),
     validator.check_balancer_files();
     validator.check_routes();
     for message in super::vrrp::errors(config, links) {
-        validator.refuse("vrrp", message);
+        validator.add_problem("vrrp", message);
     }
 
     let problems = validator.problems;
@@ -41,7 +41,7 @@ struct Validator<'a> {
 }
 
 impl Validator<'_> {
-    fn refuse(&mut self, path: &str, message: String) {
+    fn add_problem(&mut self, path: &str, message: String) {
         self.problems.push(Problem { origin: None, line: None, path: path.to_owned(), message });
     }
 
@@ -50,16 +50,16 @@ impl Validator<'_> {
         let Self { config, links, .. } = *self;
         let name = &config.interface;
         let Some(link) = links.get(name) else {
-            self.refuse("interface", missing_interface(name, links));
+            self.add_problem("interface", missing_interface(name, links));
             return;
         };
 
         if let Some(message) = interface_error(name, link, links) {
-            self.refuse("interface", message);
+            self.add_problem("interface", message);
         }
         for (address, _) in config.vips.iter().filter(|(_, vip)| uses_default_interface(vip)) {
-            if let Some(message) = vip_on_interface(*address, name, config, link) {
-                self.refuse("vip", message);
+            if let Some(message) = main_interface_error(*address, name, config, link) {
+                self.add_problem("vip", message);
             }
         }
     }
@@ -74,26 +74,27 @@ impl Validator<'_> {
                 Some(link) => interface_error(name, link, links),
             };
             if let Some(message) = message {
-                self.refuse("uplinks", message);
+                self.add_problem("uplinks", message);
             }
         }
     }
 
-    /// Checks that the host does not use the VIPs for something else.
+    /// Checks that no VIP of the main interface is assigned to another one, and that no routed VIP is an ordinary
+    /// address of this host.
     fn check_vips(&mut self) {
         let Self { config, links, .. } = *self;
         for (address, vip) in config.vips.iter() {
             if uses_default_interface(vip)
                 && vip.macvlan.is_none()
-                && let Some(message) = vip_elsewhere(*address, &config.interface, links)
+                && let Some(message) = other_interface_conflict(*address, &config.interface, links)
             {
-                self.refuse("vip", message);
+                self.add_problem("vip", message);
             }
         }
 
         for (address, _) in config.vips.iter().filter(|(_, vip)| vip.is_routed()) {
             if let Some(message) = host_address_conflict(*address, config, links) {
-                self.refuse("vip", message);
+                self.add_problem("vip", message);
             }
         }
     }
@@ -103,7 +104,10 @@ impl Validator<'_> {
         let Self { config, links, .. } = *self;
         for address in &config.local_peer.addresses {
             if !links.values().any(|link| has_address(link, *address)) {
-                self.refuse("localPeer.address", non_local_address_error(*address, config, links));
+                self.add_problem(
+                    "localPeer.address",
+                    non_local_address_error(*address, config, links),
+                );
             }
         }
     }
@@ -115,12 +119,18 @@ impl Validator<'_> {
             if let Some(Test::Command(command)) = check.test()
                 && let Err(error) = root_owned::program(&command.program)
             {
-                self.refuse("loadBalancers", format!("healthCheck.command of {name:?}: {error}"));
+                self.add_problem(
+                    "loadBalancers",
+                    format!("healthCheck.command of {name:?}: {error}"),
+                );
             }
             if let Some(Trust::CaFile(file)) = check.trust()
                 && let Err(error) = check_ca_file(file)
             {
-                self.refuse("loadBalancers", format!("healthCheck.caFile of {name:?}: {error}"));
+                self.add_problem(
+                    "loadBalancers",
+                    format!("healthCheck.caFile of {name:?}: {error}"),
+                );
             }
         }
 
@@ -128,7 +138,7 @@ impl Validator<'_> {
             if let Some(Trust::CaFile(file)) = trust
                 && let Err(error) = check_ca_file(file)
             {
-                self.refuse("loadBalancers", format!("caFile of {name:?}: {error}"));
+                self.add_problem("loadBalancers", format!("caFile of {name:?}: {error}"));
             }
         }
     }
@@ -139,7 +149,7 @@ impl Validator<'_> {
         for name in config.features.host.routes.iter().filter_map(|route| route.interface.as_ref())
         {
             if !links.contains_key(super::primary_name(name, links).unwrap_or(name)) {
-                self.refuse("routes", missing_interface(name, links));
+                self.add_problem("routes", missing_interface(name, links));
             }
         }
     }
@@ -156,11 +166,11 @@ fn has_address(link: &Link, address: IpAddr) -> bool {
 }
 
 pub(crate) fn missing_interface(name: &str, links: &BTreeMap<String, Link>) -> String {
-    let usable = list(usable(links));
+    let usable = format_list(ethernet_interfaces(links));
     format!("interface {} does not exist; this host has {usable}", quote(name))
 }
 
-fn usable(links: &BTreeMap<String, Link>) -> impl Iterator<Item = String> {
+fn ethernet_interfaces(links: &BTreeMap<String, Link>) -> impl Iterator<Item = String> {
     links.iter().filter(|(_, link)| link.mac != Mac::default()).map(|(name, _)| name.clone())
 }
 
@@ -177,11 +187,12 @@ pub(super) fn interface_error(
     let loopback =
         !link.addresses.is_empty() && link.addresses.iter().all(|net| net.addr().is_loopback());
     let what = if loopback { "is the loopback" } else { "has no hardware address" };
-    let usable = list(usable(links));
+    let usable = format_list(ethernet_interfaces(links));
     Some(format!("interface {name:?} {what} and cannot carry a VIP; this host has {usable}"))
 }
 
-/// The error message if `vip` cannot be assigned on this host.
+/// Returns an error message if `vip` cannot be assigned on this host: it is already in use as an ordinary address or on
+/// another interface, or the main interface lacks an address of its IP version.
 pub(crate) fn vip_error(
     vip: IpAddr,
     config: &Config,
@@ -191,30 +202,33 @@ pub(crate) fn vip_error(
         return host_address_conflict(vip, config, links);
     }
     let Some(interface) = config.interface_of(&vip) else {
-        return vip_elsewhere(vip, "", links);
+        // This host has no interface for the VIP, so any that has the address is a conflict.
+        let no_interface = "";
+        return other_interface_conflict(vip, no_interface, links);
     };
 
-    let on_interface = match links.get(interface) {
+    let error = match links.get(interface) {
         Some(link) if *interface == config.interface => {
-            vip_on_interface(vip, interface, config, link)
+            main_interface_error(vip, interface, config, link)
         }
-        // An interface for Services alone often has no address; replies leave by the host's routes.
+        // An interface that only carries Services' VIPs needs no address, because replies follow the host's routes.
         Some(link) => host_address_conflict_on(vip, interface, link),
         None => None,
     };
-    if on_interface.is_some() {
-        return on_interface;
+    if error.is_some() {
+        return error;
     }
 
-    // A leased VIP may be on another link: the address driver moves it to its macvlan, or that link is deleted.
+    // A VIP from DHCP may be on another link for now: the agent will move it to its macvlan, or delete that link.
     if config.vips.macvlan(&vip).is_some() {
         return None;
     }
-    vip_elsewhere(vip, interface, links)
+    other_interface_conflict(vip, interface, links)
 }
 
-/// Checks that the interface has its own address of the VIP's family, and that the VIP is not that address.
-fn vip_on_interface(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
+/// Returns an error message if `vip` cannot be assigned to the configuration's main interface, `link`: it is an
+/// ordinary address of that link, or the link has no address of its own in the VIP's IP version.
+fn main_interface_error(vip: IpAddr, name: &str, config: &Config, link: &Link) -> Option<String> {
     if let Some(message) = host_address_conflict_on(vip, name, link) {
         return Some(message);
     }
@@ -237,11 +251,12 @@ fn is_own_address(net: &IpNet, config: &Config) -> bool {
     let address = net.addr();
     let is_ipv4_link_local = matches!(address, IpAddr::V4(v4) if v4.is_link_local());
     // Ignore VIPs that are already assigned, which are always /32 or /128.
-    let is_vip = is_host_net(net) && config.vips.contains(&address);
+    let is_vip = is_single_address(net) && config.vips.contains(&address);
     !address.is_loopback() && !is_ipv4_link_local && !is_vip
 }
 
-/// Checks that a routed VIP is not a regular address of this host. It may already be on any device as /32 or /128.
+/// Returns an error message if the routed `vip` is an ordinary address of any interface. It may already be on any of
+/// them as a /32 or /128.
 fn host_address_conflict(
     vip: IpAddr,
     config: &Config,
@@ -256,20 +271,24 @@ fn host_address_conflict(
 /// Returns an error message if `link` has `vip` as an ordinary address with a subnet. A /32 or /128 is no conflict,
 /// because that is how VIPs are assigned.
 fn host_address_conflict_on(vip: IpAddr, name: &str, link: &Link) -> Option<String> {
-    let own = link.addresses.iter().find(|net| net.addr() == vip && !is_host_net(net))?;
+    let own = link.addresses.iter().find(|net| net.addr() == vip && !is_single_address(net))?;
     Some(format!(
         "{vip} is an ordinary address of {name} ({own}); choose an unused address or, if keepalived \
          holds this one, stop keepalived first"
     ))
 }
 
-fn is_host_net(net: &IpNet) -> bool {
+fn is_single_address(net: &IpNet) -> bool {
     net.prefix_len() == net.max_prefix_len()
 }
 
 /// Returns an error message if `vip` is already assigned to an interface other than `interface`. The device of
 /// kube-proxy's IPVS mode is exempt, because it has every Service's address.
-fn vip_elsewhere(vip: IpAddr, interface: &str, links: &BTreeMap<String, Link>) -> Option<String> {
+fn other_interface_conflict(
+    vip: IpAddr,
+    interface: &str,
+    links: &BTreeMap<String, Link>,
+) -> Option<String> {
     let (name, _) = links
         .iter()
         .find(|(name, link)| *name != interface && *name != KUBE_IPVS && has_address(link, vip))?;
@@ -286,29 +305,29 @@ fn non_local_address_error(
     config: &Config,
     links: &BTreeMap<String, Link>,
 ) -> String {
-    let own = links
+    let host_addresses = links
         .values()
         .flat_map(|link| &link.addresses)
         .map(IpNet::addr)
         .filter(|own| !own.is_loopback() && !is_link_local(*own) && !config.vips.contains(own))
         .map(|own| own.to_string());
-    let own = list(own);
+    let host_addresses = format_list(host_addresses);
 
     // The usual cause is a configuration file copied from another host.
-    let copied = config.remote_peers.iter().find(|peer| {
+    let matching_peer = config.remote_peers.iter().find(|peer| {
         peer.addresses.iter().any(|address| links.values().any(|link| has_address(link, *address)))
     });
-    let hint = match copied {
+    let hint = match matching_peer {
         Some(Peer { id, .. }) => {
             format!("; this host matches {id:?} in remotePeers, so set that entry as localPeer")
         }
         None => String::new(),
     };
-    format!("{address} is not an address of this host, which has {own}{hint}")
+    format!("{address} is not an address of this host, which has {host_addresses}{hint}")
 }
 
 /// Joins `words` with commas, truncating long lists.
-fn list(words: impl Iterator<Item = String>) -> String {
+fn format_list(words: impl Iterator<Item = String>) -> String {
     const SHOWN: usize = 8;
     let words: Vec<String> = words.collect();
     match words.len() {

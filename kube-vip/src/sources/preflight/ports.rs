@@ -31,8 +31,8 @@ fn choose_range(ephemeral: PortRange) -> PortRange {
     if widest.len() > MIN_AUTO_PORTS { widest } else { DYNAMIC_PORTS }
 }
 
-/// Fails if `natPorts` includes the port of a load balancer on the hosts' own addresses, or an
-/// ephemeral port that is not `reserved`.
+/// Fails if the configured source ports for NAT (`natPorts`) include the port of a load balancer on the hosts' own
+/// addresses, or one of the kernel's `ephemeral` ports that is not `reserved`.
 fn check(
     config: &Config,
     ephemeral: Option<PortRange>,
@@ -42,34 +42,52 @@ fn check(
         return Ok(());
     }
 
-    // A routed node uses default NAT ports, so a wide ephemeral range must not prevent it from starting.
+    // A node that announces its VIPs by routing has NAT ports by default. The user has not chosen those, so a wide
+    // ephemeral range must not prevent the agent from starting.
     if config.routing.is_some() {
         return Ok(());
     }
-    let Some(wanted) = config.nat_ports else { return Ok(()) };
+    let Some(nat_ports) = config.nat_ports else { return Ok(()) };
 
+    check_balancer_ports(config, nat_ports)?;
+    if let Some(ephemeral) = ephemeral {
+        check_ephemeral_ports(nat_ports, ephemeral, reserved)?;
+    }
+    Ok(())
+}
+
+/// Fails if `nat_ports` includes the port of a load balancer that listens on the hosts' own addresses.
+fn check_balancer_ports(config: &Config, nat_ports: PortRange) -> Result<(), ConfigError> {
     let balanced = config.load_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
     let proxied = config.http_balancers.iter().map(|lb| (lb.bind_to_vip, lb.port, &*lb.name));
+
     for (is_on_vip, port, name) in balanced.chain(proxied) {
-        if !is_on_vip && wanted.contains(port) {
+        if !is_on_vip && nat_ports.contains(port) {
             return Err(invalid_nat_ports(format!(
                 "{port} is a port of load balancer {name:?} on the hosts' own addresses; use a \
                  range that excludes it"
             )));
         }
     }
-
-    let Some(ephemeral) = ephemeral else { return Ok(()) };
-    let mut overlap = wanted.first.max(ephemeral.first)..=wanted.last.min(ephemeral.last);
-    if let Some(port) = overlap.find(|port| !reserved.contains(*port)) {
-        return Err(invalid_nat_ports(format!(
-            "{}-{} overlaps the ephemeral port range ({}-{}, net.ipv4.ip_local_port_range) at \
-             port {port}; use another range, or reserve this one: sysctl \
-             net.ipv4.ip_local_reserved_ports={}-{}",
-            wanted.first, wanted.last, ephemeral.first, ephemeral.last, wanted.first, wanted.last
-        )));
-    }
     Ok(())
+}
+
+/// Fails if `nat_ports` includes one of the kernel's `ephemeral` ports that is not `reserved`.
+fn check_ephemeral_ports(
+    nat_ports: PortRange,
+    ephemeral: PortRange,
+    reserved: &Ports,
+) -> Result<(), ConfigError> {
+    let PortRange { first, last } = nat_ports;
+    let mut overlap = first.max(ephemeral.first)..=last.min(ephemeral.last);
+    let Some(port) = overlap.find(|port| !reserved.contains(*port)) else { return Ok(()) };
+
+    Err(invalid_nat_ports(format!(
+        "{first}-{last} overlaps the ephemeral port range ({}-{}, net.ipv4.ip_local_port_range) at \
+         port {port}; use another range, or reserve this one: sysctl \
+         net.ipv4.ip_local_reserved_ports={first}-{last}",
+        ephemeral.first, ephemeral.last
+    )))
 }
 
 fn invalid_nat_ports(message: String) -> ConfigError {

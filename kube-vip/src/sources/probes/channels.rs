@@ -22,8 +22,9 @@ use crate::view::{Hop, ProbeHop};
 pub(super) struct Channels {
     links: watch::Receiver<Links>,
     hops: watch::Receiver<Hops>,
-    /// For IPv6 and IPv4, opened on first use.
-    pings: [Option<EchoSocket>; 2],
+    /// The ICMP sockets are opened on first use.
+    ping_v4: Option<EchoSocket>,
+    ping_v6: Option<EchoSocket>,
     solicitor: Solicitor,
     /// A random value that hides a heartbeat's time of sending in its nonce.
     nonce_mask: u64,
@@ -32,12 +33,19 @@ pub(super) struct Channels {
 impl Channels {
     pub(super) fn new(links: watch::Receiver<Links>, hops: watch::Receiver<Hops>) -> Self {
         let nonce_mask = RandomState::new().hash_one(());
-        Self { links, hops, pings: [None, None], solicitor: Solicitor::default(), nonce_mask }
+        Self {
+            links,
+            hops,
+            ping_v4: None,
+            ping_v6: None,
+            solicitor: Solicitor::default(),
+            nonce_mask,
+        }
     }
 
     /// Opens the ICMP socket for one IP version, unless it is open already. A failure is only logged.
     pub(super) fn open_ping(&mut self, is_ipv4: bool) {
-        let slot = &mut self.pings[usize::from(is_ipv4)];
+        let slot = if is_ipv4 { &mut self.ping_v4 } else { &mut self.ping_v6 };
         if slot.is_some() {
             return;
         }
@@ -49,14 +57,16 @@ impl Channels {
     }
 
     pub(super) fn ping(&self, to: IpAddr) {
-        if let Some(socket) = &self.pings[usize::from(to.is_ipv4())] {
+        let socket = if to.is_ipv4() { &self.ping_v4 } else { &self.ping_v6 };
+        if let Some(socket) = socket {
             socket.send(to);
         }
     }
 
     /// Waits until [`Self::receive_ping`] may have a result. Cancel safe.
     pub(super) async fn readable(&self) {
-        let [v6, v4] = self.pings.each_ref().map(|ping| ping.as_ref().map(EchoSocket::readable));
+        let v4 = self.ping_v4.as_ref().map(EchoSocket::readable);
+        let v6 = self.ping_v6.as_ref().map(EchoSocket::readable);
         tokio::select! {
             Some(()) = OptionFuture::from(v4) => {}
             Some(()) = OptionFuture::from(v6) => {}
@@ -66,7 +76,7 @@ impl Channels {
 
     /// The sender and round-trip time of the next queued reply.
     pub(super) fn receive_ping(&self) -> Option<(IpAddr, Duration)> {
-        self.pings.iter().flatten().find_map(EchoSocket::receive)
+        self.ping_v6.iter().chain(&self.ping_v4).find_map(EchoSocket::receive)
     }
 
     /// A heartbeat for a peer's eBPF programs, which answer ahead of the host's firewall.
@@ -94,7 +104,7 @@ impl Channels {
         };
         let links = self.links.borrow();
         let link = links.values().find(|link| link.index == interface);
-        link.is_some_and(|link| self.solicitor.ask(link, address, mac, now))
+        link.is_some_and(|link| self.solicitor.solicit(link, address, mac, now))
     }
 
     /// Returns the interface and the MAC addresses for an Ethernet frame to `address`, directly or through its router.
@@ -112,7 +122,7 @@ impl Channels {
     }
 
     /// Reads the queued ARP replies and neighbour advertisements, and returns the addresses that have answered from
-    /// their known MAC address.
+    /// their known MAC address. Also expires the requests that no longer count towards the rate limit.
     pub(super) fn take_arp_replies(&mut self, now: Instant) -> Vec<IpAddr> {
         let mut confirmed = Vec::new();
         while let Some((address, sender)) = self.solicitor.receive() {

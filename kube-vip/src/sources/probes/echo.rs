@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::os::fd::AsRawFd as _;
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use crate::linux::{boot_time, frames};
 
 /// Type, code, checksum, identifier and sequence number, then the token and the time of sending.
 const LENGTH: usize = 24;
+const CHECKSUM_BYTES: Range<usize> = 2..4;
 /// ICMP message types.
 const ECHO_REQUEST_V4: u8 = 8;
 const ECHO_REQUEST_V6: u8 = 128;
@@ -40,6 +42,7 @@ impl EchoSocket {
         };
         let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
         socket.attach_filter(&reply_filter(is_ipv4))?;
+        // Pings to dead hosts wait in the send buffer for address resolution, and must leave room for the others.
         let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
 
         // Each request carries this random token, which identifies the replies to it.
@@ -59,7 +62,7 @@ impl EchoSocket {
         // The kernel computes the ICMPv6 checksum (RFC 3542 §3.1).
         if self.is_ipv4 {
             let checksum = frames::internet_checksum(&[&request]);
-            request[2..4].copy_from_slice(&checksum.to_ne_bytes());
+            request[CHECKSUM_BYTES].copy_from_slice(&checksum.to_ne_bytes());
         }
         let _ = self.socket.get_ref().send_to(&request, &SocketAddr::new(to, 0).into());
     }
@@ -78,19 +81,24 @@ impl EchoSocket {
         loop {
             let (length, from) =
                 recvfrom::<SockaddrStorage>(self.socket.as_raw_fd(), &mut buffer).ok()?;
-            // An IPv4 reply comes with its IP header, so the message is taken from the end.
-            let Some(reply) = buffer.get(..length).and_then(<[u8]>::last_chunk::<LENGTH>) else {
-                continue;
-            };
-            let ([_header, token, sent_at], _) = reply.as_chunks::<8>() else { continue };
 
-            if *token == self.token
+            if let Some(packet) = buffer.get(..length)
+                && let Some(sent_at) = self.echoed_send_time(packet)
                 && let Some(from) = from.as_ref().and_then(ip_of)
             {
-                let round_trip = boot_time().saturating_sub(u64::from_be_bytes(*sent_at));
+                let round_trip = boot_time().saturating_sub(sent_at);
                 return Some((from, Duration::from_nanos(round_trip)));
             }
         }
+    }
+
+    /// Returns the time of sending that an echo reply repeats from its request, in nanoseconds since boot. Returns
+    /// `None` if the reply lacks this socket's token.
+    fn echoed_send_time(&self, packet: &[u8]) -> Option<u64> {
+        // An IPv4 reply comes with its IP header, so the ICMP message is taken from the end.
+        let reply = packet.last_chunk::<LENGTH>()?;
+        let ([_header, token, sent_at], _) = reply.as_chunks::<8>() else { return None };
+        (*token == self.token).then_some(u64::from_be_bytes(*sent_at))
     }
 }
 
@@ -106,8 +114,11 @@ fn reply_filter(is_ipv4: bool) -> [SockFilter; 5] {
 
     let load_icmp_offset = if is_ipv4 { LOAD_X_IP_HEADER_LENGTH } else { LOAD_X_CONSTANT };
     let echo_reply = if is_ipv4 { ECHO_REPLY_V4 } else { ECHO_REPLY_V6 };
+
+    // Each instruction has an opcode, the numbers of instructions to skip if its test holds or fails, and an operand.
     [
         SockFilter::new(load_icmp_offset, 0, 0, 0),
+        // The first byte of an ICMP message is its type.
         SockFilter::new(LOAD_BYTE_AT_X, 0, 0, 0),
         SockFilter::new(JUMP_IF_EQUAL, 0, 1, echo_reply),
         SockFilter::new(RETURN, 0, 0, ACCEPT),

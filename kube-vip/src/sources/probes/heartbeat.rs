@@ -127,7 +127,7 @@ impl Heartbeat {
     }
 
     /// Whether the host is up, and has answered its last heartbeat.
-    pub(super) fn is_answered(&self) -> bool {
+    pub(super) fn has_answered_last(&self) -> bool {
         self.state == State::Up && self.unanswered == 0
     }
 
@@ -135,60 +135,82 @@ impl Heartbeat {
         self.due = self.due.min(time);
     }
 
-    /// Updates the host's state when a heartbeat is due, and returns which probes to send. `last_message` is when the
-    /// host's agent was last heard.
+    /// Updates the host's state when a heartbeat is due, and returns which probes to send. The heartbeat counts as
+    /// unanswered until a reply is recorded, and the next one is scheduled for that case.
+    ///
+    /// `last_message` is when the host's agent was last heard.
     pub(super) fn poll(&mut self, now: Instant, last_message: Option<Instant>) -> Probes {
         self.update_state(now, last_message);
         self.due = now + self.timeout();
 
-        // While no answer is outstanding, one channel is enough: the one that answered last, or ping for a new host.
-        // Otherwise both are tried.
-        let channels: &[Channel] = match (self.state, self.unanswered, self.channel) {
-            (State::Up | State::NeverAnswered, 0, Channel::Ping) => &[Channel::Ping],
-            (State::Up, 0, Channel::DataPlane) => &[Channel::DataPlane],
+        let probes = Probes { channels: self.channels(), needs_arp_check: self.needs_arp_check() };
+        self.unanswered = self.unanswered.saturating_add(1);
+        probes
+    }
+
+    /// Chooses how to send the next heartbeat: as a ping, as a probe of the host's eBPF programs, or both.
+    ///
+    /// While no answer is outstanding, one channel is enough: the one that answered last, or ping for a new host.
+    fn channels(&self) -> &'static [Channel] {
+        let is_answer_outstanding = self.unanswered > 0;
+        match (self.state, self.channel) {
+            (State::Up | State::NeverAnswered, Channel::Ping) if !is_answer_outstanding => {
+                &[Channel::Ping]
+            }
+            (State::Up, Channel::DataPlane) if !is_answer_outstanding => &[Channel::DataPlane],
             _ => &[Channel::Ping, Channel::DataPlane],
-        };
-        // A host that misses heartbeats is also asked by ARP, which no firewall on it stops. That happens after certain
-        // numbers of misses, or each time if it has never answered anything.
+        }
+    }
+
+    /// Whether to ask the host by ARP too, which no firewall on it stops. Until it answers that, it is asked after
+    /// certain numbers of missed heartbeats, or each time if it has never answered anything.
+    fn needs_arp_check(&self) -> bool {
         let is_suspect = match self.state {
             State::Late | State::NeverAnswered => ARP_CHECK_AFTER.contains(&self.unanswered),
             State::AbsentFromStart => true,
             _ => false,
         };
-        let needs_arp_check = is_suspect && self.arp_check != ArpCheck::Answered;
-
-        self.unanswered = self.unanswered.saturating_add(1);
-        Probes { channels, needs_arp_check }
+        is_suspect && self.arp_check != ArpCheck::Answered
     }
 
-    /// Advances the state according to the number of unanswered heartbeats, and to whether the host has answered ARP.
+    /// Advances the host's state according to the number of unanswered heartbeats, and to whether it has answered ARP.
     /// `last_message` is when the host's agent was last heard.
     fn update_state(&mut self, now: Instant, last_message: Option<Instant>) {
-        let has_missed_all = self.unanswered >= MISSED_BEATS;
+        let has_missed_too_many = self.unanswered >= MISSED_BEATS;
         let ignores_arp = self.arp_check == ArpCheck::Asked;
         let answers_arp = self.arp_check == ArpCheck::Answered;
+
         match self.state {
-            State::NeverAnswered if has_missed_all && ignores_arp => {
+            // A host that has never answered a heartbeat counts as absent for as long as it ignores ARP too.
+            State::NeverAnswered if has_missed_too_many && ignores_arp => {
                 self.state = State::AbsentFromStart;
             }
             State::AbsentFromStart if answers_arp => self.state = State::NeverAnswered,
+            // A host that stops answering is first late, and then down, unless it still answers ARP.
             State::Up if self.unanswered >= LATE_AFTER => self.state = State::Late,
-            State::Late if has_missed_all => {
+            State::Late if has_missed_too_many => {
                 self.state = if answers_arp { State::AnswersOnlyArp } else { State::Down };
                 self.suspected_at = now;
             }
-            State::AnswersOnlyArp => {
-                let is_agent_alive = last_message > Some(self.suspected_at);
-                // A host that answered only through its eBPF programs may merely have had them removed.
-                let may_block_pings = self.channel != Channel::Ping;
-                if is_agent_alive || may_block_pings {
-                    self.state = State::ProbesFiltered { until: now + DISTRUST_TIME };
-                } else if self.unanswered >= MISSED_BEATS + MAX_ARP_ONLY_ROUNDS {
-                    // The ARP replies may come from a switch.
-                    self.state = State::Down;
-                }
-            }
+            State::AnswersOnlyArp => self.state = self.state_while_arp_only(now, last_message),
             _ => {}
+        }
+    }
+
+    /// Decides whether a host that answers ARP, but no heartbeats, is alive with its probes filtered, is down, or is
+    /// still in doubt. `last_message` is when the host's agent was last heard.
+    fn state_while_arp_only(&self, now: Instant, last_message: Option<Instant>) -> State {
+        let is_agent_alive = last_message > Some(self.suspected_at);
+        // A host that answered only through its eBPF programs may merely have had them removed.
+        let may_block_pings = self.channel != Channel::Ping;
+
+        if is_agent_alive || may_block_pings {
+            State::ProbesFiltered { until: now + DISTRUST_TIME }
+        } else if self.unanswered >= MISSED_BEATS + MAX_ARP_ONLY_ROUNDS {
+            // The ARP replies may come from a switch that answers for a dead host.
+            State::Down
+        } else {
+            State::AnswersOnlyArp
         }
     }
 
@@ -197,7 +219,7 @@ impl Heartbeat {
         match self.state {
             // The usual heartbeat interval, so that the host's return is noticed soon.
             State::Down => BEAT,
-            // Heartbeats do not work for these hosts, so they get only one per second, or per two.
+            // Heartbeats do not work for these hosts, so they get only one per second (`ROUND`), or per two.
             State::AbsentFromStart | State::AnswersOnlyArp | State::ProbesFiltered { .. } => ROUND,
             State::NeverAnswered if self.unanswered >= MISSED_BEATS => 2 * ROUND,
             // Quick retries show within a fraction of a second whether the host has died.
@@ -230,7 +252,7 @@ impl Heartbeat {
 
     /// Records that the host has answered a heartbeat on `channel`, which is either ping or a probe of its eBPF
     /// programs. Updates its state, and schedules the next heartbeat.
-    pub(super) fn answered(&mut self, now: Instant, channel: Channel, round_trip: Duration) {
+    pub(super) fn record_answer(&mut self, now: Instant, channel: Channel, round_trip: Duration) {
         // Track a decaying maximum of the round-trip time. The answer of a host that was down is left out, because
         // the probe may have been queued until ARP succeeded.
         if !self.is_silent() {
@@ -240,16 +262,20 @@ impl Heartbeat {
         }
 
         // A host that was probed on both channels may answer twice. The channel that answers first is used from now on.
-        let is_first_answer = !self.is_answered();
+        let is_first_answer = !self.has_answered_last();
         if is_first_answer {
             self.channel = channel;
         }
-        self.state = if channel == Channel::Ping { self.state_after_ping(now) } else { State::Up };
+
+        match channel {
+            Channel::Ping => self.update_state_after_ping(now),
+            Channel::DataPlane => self.state = State::Up,
+        }
         self.schedule_next(now);
     }
 
     /// Counts the answer to another probe as a heartbeat, unless the host is under suspicion.
-    pub(super) fn hear_other_answer(&mut self, now: Instant) {
+    pub(super) fn record_probe_answer(&mut self, now: Instant) {
         if self.state == State::Up {
             self.schedule_next(now);
         }
@@ -270,29 +296,38 @@ impl Heartbeat {
         }
     }
 
-    /// The state after an answered ping: up, unless the host's pings seem to be filtered or
-    /// rate-limited.
-    fn state_after_ping(&mut self, now: Instant) -> State {
-        let filtered = State::ProbesFiltered { until: now + DISTRUST_TIME };
-        match self.state {
-            State::ProbesFiltered { until } if now < until => self.state,
+    /// Marks a host that has answered a ping as up, unless its pings seem to be filtered or rate-limited. They are then
+    /// distrusted for [`DISTRUST_TIME`].
+    fn update_state_after_ping(&mut self, now: Instant) {
+        let seems_filtered = match self.state {
+            State::ProbesFiltered { until } if now < until => return,
             // The host answered ARP while it ignored the earlier pings, so it was alive all along.
-            State::AnswersOnlyArp => filtered,
-            State::Down => {
-                // A host behind a router cannot be asked by ARP. If it limits its ping rate, it seems to go down
-                // briefly again and again, so a second short outage is taken for a rate limit.
-                let was_asked_by_arp = self.arp_check != ArpCheck::NotAsked;
-                let was_short_outage = now < self.suspected_at + 2 * ROUND;
-                if was_asked_by_arp || !was_short_outage {
-                    return State::Up;
-                }
+            State::AnswersOnlyArp => true,
+            State::Down => self.record_end_of_outage(now),
+            _ => false,
+        };
 
-                let previous = self.last_short_outage.replace(now);
-                let is_repeated = previous.is_some_and(|time| now < time + 2 * DISTRUST_TIME);
-                if is_repeated { filtered } else { State::Up }
-            }
-            _ => State::Up,
+        self.state = if seems_filtered {
+            State::ProbesFiltered { until: now + DISTRUST_TIME }
+        } else {
+            State::Up
+        };
+    }
+
+    /// Records that a host which counted as down answers pings again. Returns whether its outages look like a limit on
+    /// its ping rate.
+    ///
+    /// A host behind a router cannot be asked by ARP. If it limits its ping rate, it seems to go down briefly again and
+    /// again, so a second short outage is taken for a rate limit.
+    fn record_end_of_outage(&mut self, now: Instant) -> bool {
+        let was_asked_by_arp = self.arp_check != ArpCheck::NotAsked;
+        let was_short_outage = now < self.suspected_at + 2 * ROUND;
+        if was_asked_by_arp || !was_short_outage {
+            return false;
         }
+
+        let previous_outage = self.last_short_outage.replace(now);
+        previous_outage.is_some_and(|time| now < time + 2 * DISTRUST_TIME)
     }
 }
 
@@ -336,10 +371,10 @@ mod tests {
             let admits_ping = (now - last_ping) * host.pings_per_second >= Duration::from_secs(1);
             if probes.channels.contains(&Channel::Ping) && admits_ping {
                 last_ping = now;
-                heartbeat.answered(now, Channel::Ping, Duration::ZERO);
+                heartbeat.record_answer(now, Channel::Ping, Duration::ZERO);
             }
             if probes.channels.contains(&Channel::DataPlane) && host.has_programs {
-                heartbeat.answered(now, Channel::DataPlane, Duration::ZERO);
+                heartbeat.record_answer(now, Channel::DataPlane, Duration::ZERO);
             }
         }
         (deaths, heartbeat.liveness())
@@ -347,7 +382,7 @@ mod tests {
 
     fn answering(now: Instant, round_trip: Duration) -> Heartbeat {
         let mut heartbeat = Heartbeat::new(now, RATE);
-        heartbeat.answered(now, Channel::Ping, round_trip);
+        heartbeat.record_answer(now, Channel::Ping, round_trip);
         heartbeat
     }
 

@@ -38,13 +38,13 @@ impl Hysteresis {
     }
 
     /// Whether the path is blocked, or was so recently that the data plane may still avoid it.
-    pub(super) fn was_blocked(&self, now: Instant) -> bool {
+    pub(super) fn was_recently_blocked(&self, now: Instant) -> bool {
         self.state == PathState::Blocked || self.reopened.is_some_and(|at| now - at < MIN_HOLD)
     }
 
     /// Records a probe that got through, which opens the path. A blocked path reopens only after probes have kept
     /// getting through for the hold time.
-    pub(super) fn passed(&mut self, now: Instant) {
+    pub(super) fn record_success(&mut self, now: Instant) {
         self.losses = 0;
         let since = *self.passing_since.get_or_insert(now);
         match self.state {
@@ -61,9 +61,9 @@ impl Hysteresis {
     ///
     /// A blocked path must then work for a hold time before it reopens. That time doubles if the path had reopened only
     /// recently.
-    pub(super) fn lost(&mut self, now: Instant, limit: u32) {
+    pub(super) fn record_loss(&mut self, now: Instant, limit: u32) {
         self.losses = self.losses.saturating_add(1);
-        // Tolerate a single loss, or random loss would keep a long hold from ever ending.
+        // A single loss does not restart the hold time. Otherwise random loss could keep a path blocked for ever.
         if self.losses > 1 {
             self.passing_since = None;
         }
@@ -83,7 +83,7 @@ impl Hysteresis {
     }
 
     /// The baseline probe was lost, so the losses so far may have nothing to do with this path.
-    pub(super) fn inconclusive(&mut self) {
+    pub(super) fn record_inconclusive(&mut self) {
         self.losses = 0;
     }
 }

@@ -36,10 +36,10 @@ pub(super) struct Inbox(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     sockets: Vec<Weak<UdpSocket>>,
-    others: Option<mpsc::Sender<Vec<u8>>>,
+    subscriber: Option<mpsc::Sender<Vec<u8>>>,
     /// Messages that the election has read, and the prober that waits for them.
     messages: VecDeque<Received>,
-    prober: Option<Waker>,
+    prober_waker: Option<Waker>,
 }
 
 /// The datagrams at the peer port that are no probe messages.
@@ -57,7 +57,7 @@ impl Inbox {
     /// any earlier subscriber.
     pub(super) fn subscribe(&self) -> Datagrams {
         let (sender, queue) = mpsc::channel(QUEUE_LEN);
-        self.lock().others = Some(sender);
+        self.lock().subscriber = Some(sender);
         Datagrams { inbox: self.clone(), queue }
     }
 
@@ -76,9 +76,9 @@ impl Inbox {
             let mut buffer = ReadBuf::new(&mut bytes);
             while let Poll::Ready(result) = socket.poll_recv_from(context, &mut buffer) {
                 match result {
-                    Ok(from) => match read(from.ip(), buffer.filled()) {
+                    Ok(from) => match parse_message(from.ip(), buffer.filled()) {
                         Some(received) => return Poll::Ready(received),
-                        None => state.pass_on(buffer.filled().to_vec()),
+                        None => state.send_to_subscriber(buffer.filled().to_vec()),
                     },
                     // An ICMP error shows up as an unanswered probe.
                     Err(error) => debug!(%error, "failed to receive on the peer probe socket"),
@@ -87,7 +87,8 @@ impl Inbox {
             }
         }
 
-        state.prober = Some(context.waker().clone());
+        // Whoever else reads the sockets must wake this task if it queues a probe message.
+        state.prober_waker = Some(context.waker().clone());
         Poll::Pending
     }
 
@@ -95,7 +96,7 @@ impl Inbox {
     pub(super) fn take_messages(&self) -> VecDeque<Received> {
         let mut state = self.lock();
         for datagram in state.drain_sockets() {
-            state.pass_on(datagram);
+            state.send_to_subscriber(datagram);
         }
         std::mem::take(&mut state.messages)
     }
@@ -119,9 +120,9 @@ impl Datagrams {
         datagrams.extend(state.drain_sockets());
 
         if !state.messages.is_empty()
-            && let Some(prober) = state.prober.take()
+            && let Some(waker) = state.prober_waker.take()
         {
-            prober.wake();
+            waker.wake();
         }
         datagrams
     }
@@ -134,26 +135,29 @@ impl State {
         let mut datagrams = Vec::new();
         let mut buffer = [0; MAX_DATAGRAM];
         for socket in self.sockets.iter().filter_map(Weak::upgrade) {
+            // The bound keeps a flood of datagrams from prolonging this loop for ever.
             for _ in 0..QUEUE_LEN {
                 let (length, from) = match recvfrom(socket.as_raw_fd(), &mut buffer) {
                     Ok((length, from)) => (length.min(MAX_DATAGRAM), from.as_ref().and_then(ip_of)),
+                    // The socket is empty.
                     Err(Errno::EAGAIN) => break,
                     Err(_) => continue,
                 };
 
-                match from.and_then(|from| read(from, &buffer[..length])) {
+                let datagram = &buffer[..length];
+                match from.and_then(|from| parse_message(from, datagram)) {
                     Some(_) if self.messages.len() >= QUEUE_LEN => {}
                     Some(received) => self.messages.push_back(received),
-                    None => datagrams.push(buffer[..length].to_vec()),
+                    None => datagrams.push(datagram.to_vec()),
                 }
             }
         }
         datagrams
     }
 
-    fn pass_on(&self, datagram: Vec<u8>) {
-        if let Some(others) = &self.others {
-            let _ = others.try_send(datagram);
+    fn send_to_subscriber(&self, datagram: Vec<u8>) {
+        if let Some(subscriber) = &self.subscriber {
+            let _ = subscriber.try_send(datagram);
         }
     }
 }
@@ -167,7 +171,7 @@ pub(super) fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
 
 /// Parses a datagram as a probe message, which has a fixed number of 32-bit words and then an optional payload. Returns
 /// `None` if it is anything else.
-fn read(from: IpAddr, bytes: &[u8]) -> Option<Received> {
+fn parse_message(from: IpAddr, bytes: &[u8]) -> Option<Received> {
     let (header, payload) = bytes.split_first_chunk::<LENGTH>()?;
     let (words, _) = header.as_chunks::<4>();
     let message = Message::read(words.try_into().ok()?)?;

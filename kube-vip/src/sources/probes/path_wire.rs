@@ -56,12 +56,13 @@ pub(super) fn frame(
     to: SocketAddr,
     message: &Message,
 ) -> Vec<u8> {
-    // A forwarded packet has a client's source address, for which a reserved one stands in, and a special TTL.
-    let (client, encapsulation) =
-        if to.is_ipv4() { (CLIENT4, IPV4_IN_IP) } else { (CLIENT6, IPV6_IN_IP) };
+    // A forwarded packet has a client's source address, for which a reserved one stands in. Its TTL marks it as
+    // forwarded by a peer.
+    let client = if to.is_ipv4() { CLIENT4 } else { CLIENT6 };
+    let forwarded_ttl = mark::ttl(0);
     let (source, ttl) = match probe.traffic {
         Traffic::Baseline => (from.ip(), DEFAULT_TTL),
-        Traffic::Direct | Traffic::OtherLink | Traffic::Tunnel => (client, mark::ttl(0)),
+        Traffic::Direct | Traffic::OtherLink | Traffic::Tunnel => (client, forwarded_ttl),
         Traffic::FromVip(vip) | Traffic::FromServiceVip(vip) => (vip, DEFAULT_TTL),
     };
 
@@ -69,7 +70,9 @@ pub(super) fn frame(
     let payload = [message.words().concat(), frames::octets(from.ip())].concat();
     let datagram = frames::udp((source, from.port()).into(), to, &payload);
     let mut packet = frames::ip(source, to.ip(), UDP, ttl, &datagram);
+
     if probe.traffic == Traffic::Tunnel {
+        let encapsulation = if to.is_ipv4() { IPV4_IN_IP } else { IPV6_IN_IP };
         packet = frames::ip(from.ip(), to.ip(), encapsulation, DEFAULT_TTL, &packet);
     }
     frames::ethernet(probe.hop.source, probe.hop.destination, to.is_ipv4(), &packet)

@@ -44,17 +44,16 @@ pub(super) struct PeerState {
     /// What [`Self::status`] keeps saying until the first TCP test has ended.
     status_before_first_reply: Option<Probe>,
     /// When the peer appeared or returned.
-    since: Instant,
+    appeared_at: Instant,
     due: Instant,
     /// Multiplies the intervals while the peer answers; see [`Pace`](crate::plan::Pace).
     slowdown: u32,
     /// Silence counts from here: the last reply, or the end of the longer interval after it.
     silence_start: Instant,
-    /// When the last probe was sent.
-    sent: Instant,
+    last_probe_at: Instant,
     /// The peer is not declared silent before this time.
     grace_until: Instant,
-    outstanding: VecDeque<PendingProbe>,
+    outstanding: VecDeque<LivenessProbe>,
     answer: Option<ProbeReply>,
     /// Consecutive unanswered full-size probes.
     full_size_losses: u32,
@@ -67,16 +66,19 @@ pub(super) struct PeerState {
     /// Something has happened since the last regular notice.
     is_notice_requested: bool,
     /// When the peer last sent a valid proof. After that, unproven notices only trigger a challenge.
-    proved: Option<Instant>,
+    last_proof_at: Option<Instant>,
     /// The peer's latest challenge, to be echoed as proof; 0 if none.
     peer_challenge: u64,
     nonces: RandomState,
     random_counter: u64,
 }
 
-struct PendingProbe {
-    nonce: u64,
-    is_full_size: bool,
+/// A probe that the peer's eBPF programs answer.
+#[derive(Clone, Copy)]
+pub(super) struct LivenessProbe {
+    pub(super) nonce: u64,
+    /// It is padded to the MTU.
+    pub(super) is_full_size: bool,
 }
 
 /// The current and previous nonce sent to the peer, which its notices must echo.
@@ -108,11 +110,11 @@ impl PeerState {
             verifier: Verifier::new(now),
             tcp: None,
             status_before_first_reply: None,
-            since: now,
+            appeared_at: now,
             due: now,
             slowdown: 1,
             silence_start: now,
-            sent: now,
+            last_probe_at: now,
             grace_until: now + INITIAL_TIMEOUT,
             outstanding: VecDeque::new(),
             answer: None,
@@ -122,7 +124,7 @@ impl PeerState {
             has_handled_hello: false,
             is_notice_requested: true,
             challenge: Challenge::none(now),
-            proved: None,
+            last_proof_at: None,
             peer_challenge: 0,
             nonces: RandomState::new(),
             random_counter: 0,
@@ -162,7 +164,7 @@ impl PeerState {
 
         // The peer learns a new result from the message that accompanies the next probe.
         if tcp.is_blocked() != was_blocked {
-            self.probe_now(now);
+            self.request_probe(now);
         }
         segments
     }
@@ -183,16 +185,16 @@ impl PeerState {
     pub(super) fn set_slowdown(&mut self, soon: Instant, slowdown: u32) -> bool {
         self.verifier.set_slowdown(slowdown);
 
-        let is_sooner = 2 * slowdown <= self.slowdown;
+        let is_much_faster = 2 * slowdown <= self.slowdown;
         self.slowdown = slowdown;
-        if is_sooner {
-            self.probe_now(soon);
-            self.verifier.verify_at(soon);
+        if is_much_faster {
+            self.request_probe(soon);
+            self.verifier.schedule_round(soon);
             if let Some(tcp) = &mut self.tcp {
-                tcp.start_at(soon);
+                tcp.schedule_attempt(soon);
             }
         }
-        is_sooner
+        is_much_faster
     }
 
     /// When the next probe is due.
@@ -200,11 +202,12 @@ impl PeerState {
         self.due
     }
 
-    /// If a probe is due, updates the peer's state and returns the probes to send, as (nonce, is full-size).
+    /// If a probe is due, updates the peer's state and returns the probes to send. With `tests_mtu`, they may
+    /// include one of the full MTU.
     ///
     /// The update drops information that has grown too old, and marks the peer as silent if it has not answered in
     /// time.
-    pub(super) fn poll_probes(&mut self, now: Instant, tests_mtu: bool) -> Vec<(u64, bool)> {
+    pub(super) fn poll_probes(&mut self, now: Instant, tests_mtu: bool) -> Vec<LivenessProbe> {
         if now < self.due {
             return Vec::new();
         }
@@ -222,20 +225,23 @@ impl PeerState {
             self.state = State::Silent;
         }
 
-        self.sent = now;
+        self.last_probe_at = now;
         self.due = now + self.next_interval(now, silence);
         self.create_probes(tests_mtu)
     }
 
-    /// Whether a peer that has been silent for this long counts as gone.
+    /// Whether a peer that has not answered for the time `silence` should be marked as silent. Always false for one
+    /// that is marked as silent or stopped already.
     fn has_timed_out(&self, silence: Duration) -> bool {
         match self.state {
-            // At the full rate, a new peer gets only the grace period that the caller applies.
+            // A new peer is probed rapidly, so the grace period that the caller checks is enough. If probing is slowed
+            // down, the peer needs longer.
             State::Pending => !self.is_slowed_down() || silence >= SLOW_INITIAL_TIMEOUT,
             // `LAPSE` is the time of three lost probes. If this process was paused, it may have passed without any
             // probe being sent, so the peer must also have left one unanswered.
             State::Answered => {
-                let has_unanswered_probe = self.answer.is_none_or(|last| last.at < self.sent);
+                let has_unanswered_probe =
+                    self.answer.is_none_or(|last| last.at < self.last_probe_at);
                 silence >= LAPSE && has_unanswered_probe
             }
             State::Silent | State::Left => false,
@@ -251,42 +257,36 @@ impl PeerState {
     /// that does not answer.
     fn next_interval(&mut self, now: Instant, silence: Duration) -> Duration {
         if self.state == State::Answered {
-            self.period()
-        } else if !self.is_slowed_down() && now - self.since < FAST_DURATION {
+            self.jittered_interval()
+        } else if !self.is_slowed_down() && now - self.appeared_at < FAST_DURATION {
             FAST_INTERVAL
         } else {
             // Wait about a quarter of the silence so far, so that the end of a short outage is noticed soon, but no
             // longer than for a peer that answers.
             let periods = (silence.as_secs() as u32 / 4).clamp(1, self.slowdown);
-            self.period() * periods
+            self.jittered_interval() * periods
         }
     }
 
-    /// Creates the next probes, as pairs of a nonce and whether the probe is full-size, and records them as
-    /// outstanding.
+    /// Creates the next probes, and records them as outstanding.
     ///
     /// There is always a small probe. With `tests_mtu`, one of the full MTU is added, whose repeated loss reveals a
     /// path MTU black hole.
-    fn create_probes(&mut self, tests_mtu: bool) -> Vec<(u64, bool)> {
-        let mut probes = vec![self.start_probe(false)];
+    fn create_probes(&mut self, tests_mtu: bool) -> Vec<LivenessProbe> {
+        let mut probes = vec![LivenessProbe { nonce: self.next_random(), is_full_size: false }];
         if !tests_mtu {
             self.full_size_losses = 0;
         } else if self.state == State::Answered {
             // Full-size probes are only informative once the peer answers small ones.
             self.count_lost_full_size_probe();
-            probes.push(self.start_probe(true));
+            probes.push(LivenessProbe { nonce: self.next_random(), is_full_size: true });
         }
 
+        self.outstanding.extend(&probes);
         while self.outstanding.len() > MAX_OUTSTANDING {
             self.outstanding.pop_front();
         }
         probes
-    }
-
-    fn start_probe(&mut self, is_full_size: bool) -> (u64, bool) {
-        let nonce = self.next_random();
-        self.outstanding.push_back(PendingProbe { nonce, is_full_size });
-        (nonce, is_full_size)
     }
 
     /// Gives up on the previous full-size probe if it is still unanswered, and counts such losses in a row.
@@ -312,46 +312,44 @@ impl PeerState {
     /// Records the reply of the peer's eBPF programs to a probe, marks the peer as answering, and reschedules the next
     /// probe if probing is slowed down. Returns false, and ignores the reply, if its nonce belongs to no outstanding
     /// probe.
-    pub(super) fn answered(&mut self, now: Instant, message: &Message) -> bool {
-        let position = self.outstanding.iter().position(|probe| probe.nonce == message.nonce);
-        let Some(probe) = position.and_then(|index| self.outstanding.remove(index)) else {
-            return false;
-        };
+    pub(super) fn record_answer(&mut self, now: Instant, message: &Message) -> bool {
+        let Some(probe) = self.take_outstanding(message.nonce) else { return false };
         if probe.is_full_size {
             self.full_size_losses = 0;
         }
+        self.reschedule_after_answer(now);
 
-        let Message { hash, digest, age, version, .. } = *message;
-        let answer = ProbeReply {
-            at: now,
-            version,
-            hash,
-            digest,
-            age,
-            stale: false,
-            narrow: false,
-            paths: Paths::default(),
-            served: None,
-        };
-
-        self.silence_start = now;
-        // In a large cluster, a peer that answers is probed less often, unless a probe has been requested for very
-        // soon. The extra wait is not the peer's silence, which therefore starts one usual interval before that probe.
-        let is_probe_imminent = self.due <= now + FAST_INTERVAL;
-        if self.is_slowed_down() && !is_probe_imminent {
-            self.due = self.sent + self.period() * self.slowdown;
-            self.silence_start = self.due - ROUND;
-        }
-
-        // After the first reply, the old status is still reported until the TCP test has a result.
+        // The first reply is not published before the test for stateful firewalls has a result. Keep the status to
+        // report until then.
         if self.answer.is_none() {
             self.status_before_first_reply = Some(self.status());
         }
-        self.answer = Some(answer);
+
+        self.answer = Some(probe_reply(message, now));
         self.state = State::Answered;
         // The peer's next `Hello` may trigger an immediate probe again.
         self.has_handled_hello = false;
         true
+    }
+
+    /// Removes and returns the outstanding probe that has this `nonce`.
+    fn take_outstanding(&mut self, nonce: u64) -> Option<LivenessProbe> {
+        let index = self.outstanding.iter().position(|probe| probe.nonce == nonce)?;
+        self.outstanding.remove(index)
+    }
+
+    /// Restarts the count of the peer's silence, because it has answered. In a large cluster, also postpones its next
+    /// probe by the slowdown factor, unless one has been requested for very soon.
+    fn reschedule_after_answer(&mut self, now: Instant) {
+        let is_probe_imminent = self.due <= now + FAST_INTERVAL;
+        if self.is_slowed_down() && !is_probe_imminent {
+            self.due = self.last_probe_at + self.jittered_interval() * self.slowdown;
+            // The peer is not to blame for the extra wait, so its silence counts from one usual interval before that
+            // probe.
+            self.silence_start = self.due - ROUND;
+        } else {
+            self.silence_start = now;
+        }
     }
 
     /// Handles the `Hello` with which a peer announces that its data plane is up: probes it at once, and restarts the
@@ -368,7 +366,7 @@ impl PeerState {
 
         // The peer may have been upgraded to a release that answers the test for stateful firewalls.
         if let Some(tcp) = &mut self.tcp {
-            tcp.start_at(now);
+            tcp.schedule_attempt(now);
         }
     }
 
@@ -382,11 +380,13 @@ impl PeerState {
         if self.state == State::Answered {
             self.state = State::Silent;
         }
-        self.since = now;
-        self.probe_now(now);
+        // This restarts the period in which a new peer is probed rapidly.
+        self.appeared_at = now;
+        self.request_probe(now);
     }
 
-    /// Handles a `Serves` message, in which the peer lists the VIPs that it serves.
+    /// Handles a `Serves` message, in which the peer lists the VIPs that it serves. Stores those, and brings the next
+    /// probe forward if the message is news.
     ///
     /// The source address may be spoofed, so we send the peer a random challenge, and `proof` is its echo of that.
     /// Returns true if the message reports a change but lacks a valid proof, so that the caller must challenge the
@@ -405,23 +405,24 @@ impl PeerState {
         }
 
         if is_proven && self.state == State::Left {
-            // The peer still serves, so the `Goodbye` that marked it as stopped was spoofed.
+            // The peer is still running, so the `Goodbye` that marked it as stopped was spoofed. Probe it at once.
             self.due = now;
         }
         if has_changed {
-            // The probe takes our own list of VIPs along.
-            self.probe_now(now);
+            // Reply with our own list of VIPs, which accompanies the probe.
+            self.request_probe(now);
         } else if self.state == State::Silent && self.is_slowed_down() {
             // The peer is alive after all, so cut the long wait short: probe one usual interval after the last time.
-            self.probe_now(self.sent + ROUND);
+            self.request_probe(self.last_probe_at + ROUND);
         }
+
         self.peer_vips = served.map(|served| (now, served));
         false
     }
 
     /// Returns the random number that the peer must echo to prove that its messages are not spoofed. A new one is drawn
     /// if there is none yet (0), or after [`CHALLENGE_INTERVAL`].
-    pub(super) fn challenge(&mut self, now: Instant) -> u64 {
+    pub(super) fn issue_challenge(&mut self, now: Instant) -> u64 {
         let Challenge { since, current, .. } = self.challenge;
         if current == 0 || now - since >= CHALLENGE_INTERVAL {
             self.challenge =
@@ -449,22 +450,22 @@ impl PeerState {
             && (proof == current || proof == previous)
             && now - since < 2 * CHALLENGE_INTERVAL * self.slowdown;
         if is_valid {
-            self.proved = Some(now);
+            self.last_proof_at = Some(now);
         }
         is_valid
     }
 
     /// Whether the peer has recently sent a valid proof. Older versions never do.
     fn sends_proofs(&self, now: Instant) -> bool {
-        self.proved.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown)
+        self.last_proof_at.is_some_and(|at| now - at < NOTICE_LIFETIME * self.slowdown)
     }
 
-    /// Brings the next probe forward to `now`, and has it accompanied by a message with this host's current state.
-    pub(super) fn probe_now(&mut self, now: Instant) {
+    /// Brings the next probe forward to `latest`, and has it accompanied by a message with this host's current state.
+    pub(super) fn request_probe(&mut self, latest: Instant) {
         // A peer that has said goodbye is not probed early. Its eBPF programs answer until they are detached, and such
         // an answer would bring it back into use.
         if self.state != State::Left {
-            self.schedule_probe_with_notice(self.due.min(now));
+            self.schedule_probe_with_notice(self.due.min(latest));
         }
     }
 
@@ -509,9 +510,10 @@ impl PeerState {
         // The peer's eBPF programs answer until they are detached. Such answers must not bring it back into use.
         self.outstanding.clear();
 
-        // Invalidate earlier proofs; the peer may also return as an older version.
+        // Forget our challenge, so that the peer's earlier messages cannot be replayed. Forget too that it echoes
+        // challenges, because it may return as an older version that does not.
         self.challenge = Challenge::none(now);
-        self.proved = None;
+        self.last_proof_at = None;
     }
 
     /// The peer's configuration digest while its data plane answers. Paths are verified only then.
@@ -527,7 +529,8 @@ impl PeerState {
             && self.answer.is_some_and(|answer| answer.age < AGENT_TIMEOUT_SECONDS)
     }
 
-    /// When a liveness probe or a round of path probes is next due.
+    /// When the next probe of any kind is due. The network paths, and TCP, are tested only while the peer answers
+    /// liveness probes.
     pub(super) fn next_timer(&self) -> Instant {
         if self.digest_if_answering().is_none() {
             return self.due();
@@ -543,9 +546,11 @@ impl PeerState {
         next
     }
 
-    /// The peer's current status.
+    /// Returns what is known about the peer: that it is pending, silent or has left, or else its last reply, together
+    /// with its VIPs and the results of the path and MTU probes.
     pub(super) fn status(&self) -> Probe {
-        // The first reply is withheld until the first TCP test has shown how the peer can be used.
+        // Report the status from before the peer's first reply until the test for stateful firewalls has a result.
+        // Otherwise connections could be forwarded to the peer in a way that such a firewall drops.
         if self.state == State::Answered
             && self.tcp.as_ref().is_some_and(TcpTest::awaits_first_result)
             && let Some(earlier) = self.status_before_first_reply
@@ -570,8 +575,8 @@ impl PeerState {
         }
     }
 
-    /// [`ROUND`] with jitter.
-    fn period(&mut self) -> Duration {
+    /// The usual interval between probes, [`ROUND`], with 10% jitter.
+    fn jittered_interval(&mut self) -> Duration {
         let jitter = Duration::from_millis(self.next_random() % (ROUND.as_millis() as u64 / 5));
         ROUND - ROUND / 10 + jitter
     }
@@ -580,6 +585,23 @@ impl PeerState {
     fn next_random(&mut self) -> u64 {
         self.random_counter += 1;
         self.nonces.hash_one(self.random_counter)
+    }
+}
+
+/// Converts the answer of a peer's eBPF programs into a reply. The fields that other tests and messages determine have
+/// their defaults.
+fn probe_reply(message: &Message, received_at: Instant) -> ProbeReply {
+    let Message { hash, digest, age, version, .. } = *message;
+    ProbeReply {
+        at: received_at,
+        version,
+        hash,
+        digest,
+        age,
+        stale: false,
+        narrow: false,
+        paths: Paths::default(),
+        served: None,
     }
 }
 

@@ -56,9 +56,10 @@ impl SavedPaths {
         let mut blockages = Blockages::new();
         for (address, probe) in probes {
             let found = match probe {
-                Probe::Answered(answer) => {
-                    list(&answer.paths, stateful.get(address).copied().unwrap_or_default())
-                }
+                Probe::Answered(answer) => list_blockages(
+                    &answer.paths,
+                    stateful.get(address).copied().unwrap_or_default(),
+                ),
                 _ => self.blockages.get(address).cloned().unwrap_or_default(),
             };
             if !found.is_empty() {
@@ -77,7 +78,7 @@ impl SavedPaths {
 
 /// Lists what the network blocks between this host and one peer, in the form that is saved. `paths` has the results of
 /// both hosts' path probes, and `sides` says which of them is behind a stateful firewall.
-fn list(paths: &Paths, sides: StatefulSides) -> Vec<Blockage> {
+fn list_blockages(paths: &Paths, sides: StatefulSides) -> Vec<Blockage> {
     let report = paths.report.unwrap_or_default();
 
     let mut blockages = Vec::new();

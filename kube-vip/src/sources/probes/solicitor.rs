@@ -25,7 +25,7 @@ pub(super) struct Solicitor {
 impl Solicitor {
     /// Sends a unicast ARP request or neighbour solicitation for `address` to the host with this `mac`. Returns whether
     /// it was sent, which a rate limit may prevent.
-    pub(super) fn ask(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
+    pub(super) fn solicit(&mut self, link: &Link, address: IpAddr, mac: Mac, now: Instant) -> bool {
         if self.sent.len() >= MAX_FRAMES {
             return false;
         }
@@ -37,10 +37,7 @@ impl Solicitor {
                 socket.inspect_err(|error| debug!(%error, "failed to listen for ARP")).ok();
         }
 
-        let source = link.addresses.iter().find(|network| network.contains(&address));
-        let mut frame = frames::request(link.mac, source.map(ipnet::IpNet::addr), address);
-        // Overwrite the Ethernet destination, so that the request is unicast.
-        frame[..mac.0.len()].copy_from_slice(&mac.0);
+        let frame = unicast_request(link, address, mac);
         self.socket.as_ref().is_some_and(|socket| socket.send(link.index, &frame).is_ok())
     }
 
@@ -64,4 +61,13 @@ impl Solicitor {
             tokio::task::spawn_blocking(|| drop(socket));
         }
     }
+}
+
+/// Builds the Ethernet frame of an ARP request or neighbour solicitation for `address` that goes only to `destination`.
+fn unicast_request(link: &Link, address: IpAddr, Mac(destination): Mac) -> Vec<u8> {
+    let own_subnet = link.addresses.iter().find(|network| network.contains(&address));
+    let mut frame = frames::request(link.mac, own_subnet.map(ipnet::IpNet::addr), address);
+    // An Ethernet frame begins with its destination.
+    frame[..destination.len()].copy_from_slice(&destination);
+    frame
 }

@@ -85,7 +85,7 @@ impl Table {
             .stateful_paths
             .send_if_modified(|paths| self.update_stateful_paths(&touched, paths));
         results.probes.send_if_modified(|probes| self.update_probes(&touched, probes));
-        results.liveness.send_if_modified(|all| self.update_liveness(&touched, all));
+        results.liveness.send_if_modified(|liveness| self.update_liveness(&touched, liveness));
         results.down.send_if_modified(|down| self.update_down(&touched, down, now));
     }
 
@@ -115,7 +115,11 @@ impl Table {
         for address in addresses {
             let data_plane = self.peers.get(address).and_then(|peer| peer.data_plane.as_ref());
             has_changed |= match data_plane.map(|data_plane| data_plane.state.status()) {
-                Some(new) => probes.insert(*address, new).is_none_or(|old| !old.says(&new)),
+                Some(new) => {
+                    let old = probes.insert(*address, new);
+                    // `says` compares two results without their timestamps.
+                    old.is_none_or(|old| !old.says(&new))
+                }
                 None => probes.remove(address).is_some(),
             };
         }
@@ -145,20 +149,20 @@ impl Table {
         has_changed
     }
 
-    /// Copies the liveness of the hosts at `addresses` into `all`. Hosts whose heartbeats are too rare for an election
-    /// are removed instead. Returns whether anything has changed.
+    /// Copies the liveness of the hosts at `addresses` into `liveness`. Hosts whose heartbeats are too rare for an
+    /// election are removed instead. Returns whether anything has changed.
     fn update_liveness(
         &self,
         addresses: &BTreeSet<IpAddr>,
-        all: &mut BTreeMap<IpAddr, Liveness>,
+        liveness: &mut BTreeMap<IpAddr, Liveness>,
     ) -> bool {
         let mut has_changed = false;
         for address in addresses {
             let heartbeat =
                 self.heartbeat(address).filter(|heartbeat| heartbeat.rate.is_used_by_election);
             has_changed |= match heartbeat.map(Heartbeat::liveness) {
-                Some(new) => all.insert(*address, new) != Some(new),
-                None => all.remove(address).is_some(),
+                Some(new) => liveness.insert(*address, new) != Some(new),
+                None => liveness.remove(address).is_some(),
             };
         }
         has_changed

@@ -6,7 +6,7 @@ use kube_vip_base::cadence::LAPSE;
 use kube_vip_common::probe::STILL_FORWARDS;
 use tokio::net::UdpSocket;
 
-use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, PeerState};
+use super::peer_state::{GOODBYE_DELAY, INITIAL_TIMEOUT, LivenessProbe, PeerState};
 use super::*;
 use crate::view::{Probe, ProbeReply, Served, Target};
 
@@ -27,8 +27,8 @@ fn answered() -> (PeerState, Instant) {
     let mut state = PeerState::new(now);
     for _ in 0..5 {
         let probes = state.poll_probes(now, false);
-        for (nonce, _) in probes {
-            state.answered(now, &answer_to(nonce));
+        for LivenessProbe { nonce, .. } in probes {
+            state.record_answer(now, &answer_to(nonce));
         }
         now = state.due();
     }
@@ -79,10 +79,10 @@ fn run_until(state: &mut PeerState, end: Instant, answers: bool) -> usize {
     let mut count = 0;
     while state.due() < end {
         let now = state.due();
-        for (nonce, _) in state.poll_probes(now, false) {
+        for LivenessProbe { nonce, .. } in state.poll_probes(now, false) {
             count += 1;
             if answers {
-                state.answered(now, &answer_to(nonce));
+                state.record_answer(now, &answer_to(nonce));
             }
         }
     }
@@ -121,10 +121,12 @@ fn a_new_owner_probes_at_once_without_blaming_its_peers_for_the_pause() {
 fn unsolicited_replies_are_ignored() {
     let now = Instant::now();
     let mut state = PeerState::new(now);
-    let [(nonce, false)] = state.poll_probes(now, true)[..] else { panic!("one short question") };
-    state.answered(now, &answer_to(nonce ^ 1));
+    let [LivenessProbe { nonce, is_full_size: false }] = state.poll_probes(now, true)[..] else {
+        panic!("one short question")
+    };
+    state.record_answer(now, &answer_to(nonce ^ 1));
     assert_eq!(state.status(), Probe::Pending);
-    state.answered(now, &answer_to(nonce));
+    state.record_answer(now, &answer_to(nonce));
     let Probe::Answered(ProbeReply { at, version, digest, age, narrow, .. }) = state.status()
     else {
         panic!("{:?}", state.status());
@@ -132,15 +134,15 @@ fn unsolicited_replies_are_ignored() {
     assert_eq!((at, version, digest, age, narrow), (now, [1, 2, 3], 7, 3, false));
     // A replayed reply is ignored.
     state.handle_goodbye(now, 0);
-    state.answered(now, &answer_to(nonce));
+    state.record_answer(now, &answer_to(nonce));
     assert_eq!(state.status(), Probe::Left);
 }
 
 #[test]
 fn a_peer_is_silent_after_three_unanswered_probes() {
     let (mut state, mut now) = answered();
-    let last = state.poll_probes(now, false)[0].0;
-    state.answered(now, &answer_to(last));
+    let last = state.poll_probes(now, false)[0].nonce;
+    state.record_answer(now, &answer_to(last));
     let end = now + LAPSE;
     while now < end {
         assert!(matches!(state.status(), Probe::Answered(_)));
@@ -149,26 +151,26 @@ fn a_peer_is_silent_after_three_unanswered_probes() {
     }
     assert_eq!(state.status(), Probe::Silent);
     // A late answer counts, and so does the next one.
-    let nonce = state.poll_probes(state.due(), false)[0].0;
-    state.answered(state.due(), &answer_to(nonce));
+    let nonce = state.poll_probes(state.due(), false)[0].nonce;
+    state.record_answer(state.due(), &answer_to(nonce));
     assert!(matches!(state.status(), Probe::Answered(_)));
 }
 
 #[test]
 fn a_departed_peer_is_unused_until_it_answers_again() {
     let (mut state, now) = answered();
-    let earlier = state.poll_probes(now, false)[0].0;
+    let earlier = state.poll_probes(now, false)[0].nonce;
     state.handle_goodbye(now, 0);
     assert_eq!(state.status(), Probe::Left);
     // A late reply from the departing peer's programs is ignored.
-    state.answered(now, &answer_to(earlier));
+    state.record_answer(now, &answer_to(earlier));
     assert_eq!(state.status(), Probe::Left);
     assert_eq!(state.due(), now + GOODBYE_DELAY);
     // The peer restarts.
     state.handle_hello(now + Duration::from_millis(10));
     assert_eq!(state.due(), now + Duration::from_millis(10));
-    let nonce = state.poll_probes(state.due(), false)[0].0;
-    state.answered(state.due(), &answer_to(nonce));
+    let nonce = state.poll_probes(state.due(), false)[0].nonce;
+    state.record_answer(state.due(), &answer_to(nonce));
     assert!(matches!(state.status(), Probe::Answered(_)));
 }
 
@@ -178,9 +180,9 @@ fn a_peer_that_returns_in_time_stays_up() {
     let back = now + LAPSE;
     state.handle_hello(back);
     assert_eq!(state.due(), back);
-    let nonce = state.poll_probes(back, false)[0].0;
+    let nonce = state.poll_probes(back, false)[0].nonce;
     assert!(matches!(state.status(), Probe::Answered(_)));
-    state.answered(back, &answer_to(nonce));
+    state.record_answer(back, &answer_to(nonce));
     assert!(matches!(state.status(), Probe::Answered(ProbeReply { at, .. }) if at == back));
     // A `Hello` without a probe reply does not keep the peer alive.
     let later = back + LAPSE;
@@ -197,9 +199,9 @@ fn loss_of_full_size_probes_is_detected() {
         matches!(state.status(), Probe::Answered(ProbeReply { narrow: true, .. }))
     };
     let mut turn = |state: &mut PeerState, answer: fn(bool) -> bool| {
-        for (nonce, wide) in state.poll_probes(now, true) {
-            if answer(wide) {
-                state.answered(now, &answer_to(nonce));
+        for LivenessProbe { nonce, is_full_size } in state.poll_probes(now, true) {
+            if answer(is_full_size) {
+                state.record_answer(now, &answer_to(nonce));
             }
         }
         now = state.due();
@@ -217,8 +219,8 @@ fn loss_of_full_size_probes_is_detected() {
 fn a_peer_with_changed_vips_gets_an_immediate_update() {
     let served = |vip: [u8; 4]| Served::new([IpAddr::from(vip)].into_iter());
     let (mut state, now) = answered();
-    let nonce = state.poll_probes(now, false)[0].0;
-    state.answered(now, &answer_to(nonce));
+    let nonce = state.poll_probes(now, false)[0].nonce;
+    state.record_answer(now, &answer_to(nonce));
     let known = |state: &PeerState| match state.status() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
@@ -233,8 +235,8 @@ fn a_peer_with_changed_vips_gets_an_immediate_update() {
     // The VIPs expire, since the peer may have been downgraded to a version without notices.
     while state.due() < now + Duration::from_secs(45) {
         let then = state.due();
-        let nonce = state.poll_probes(then, false)[0].0;
-        state.answered(then, &answer_to(nonce));
+        let nonce = state.poll_probes(then, false)[0].nonce;
+        state.record_answer(then, &answer_to(nonce));
     }
     assert_eq!(known(&state), None);
 }
@@ -247,7 +249,7 @@ fn forged_messages_are_ignored_after_authentication() {
         Probe::Answered(answer) => answer.served,
         other => panic!("{other:?}"),
     };
-    let proof = state.challenge(now);
+    let proof = state.issue_challenge(now);
     assert!(!state.handle_serves(now, served([10, 0, 0, 1]), proof));
     for wrong in [0, proof ^ 1] {
         assert!(state.handle_goodbye(now, wrong), "an unproven Goodbye is challenged");
@@ -261,14 +263,14 @@ fn forged_messages_are_ignored_after_authentication() {
     // Proofs expire.
     for _ in 0..12 {
         now = state.due();
-        let challenge = state.challenge(now);
+        let challenge = state.issue_challenge(now);
         state.handle_serves(now, served([10, 0, 0, 1]), challenge);
-        let nonce = state.poll_probes(now, false)[0].0;
-        state.answered(now, &answer_to(nonce));
+        let nonce = state.poll_probes(now, false)[0].nonce;
+        state.record_answer(now, &answer_to(nonce));
     }
     assert!(state.handle_goodbye(now, proof));
     assert!(matches!(state.status(), Probe::Answered(_)));
-    let proof = state.challenge(now);
+    let proof = state.issue_challenge(now);
     assert!(!state.handle_goodbye(now, proof));
     assert_eq!(state.status(), Probe::Left);
     // A replayed notice does not revive the peer.
@@ -285,11 +287,11 @@ fn an_unauthenticated_peer_is_probed_despite_forged_messages() {
     state.handle_goodbye(again, 0);
     assert_eq!(state.due(), now + GOODBYE_DELAY, "not put off");
     // A proven notice overrides the spoofed `Goodbye`.
-    let challenge = state.challenge(again);
+    let challenge = state.issue_challenge(again);
     state.handle_serves(again, None, challenge);
     assert_eq!(state.due(), again);
-    let nonce = state.poll_probes(again, false)[0].0;
-    state.answered(again, &answer_to(nonce));
+    let nonce = state.poll_probes(again, false)[0].nonce;
+    state.record_answer(again, &answer_to(nonce));
     assert!(matches!(state.status(), Probe::Answered(_)));
 }
 

@@ -63,7 +63,7 @@ fn rejection(message: &[u8], may_concern_tls: bool) -> io::Error {
 }
 
 /// Fails if the check requires TLS. Call this when the database server turns out to offer none.
-fn allow_plain_text(tls: &Tls) -> io::Result<()> {
+fn ensure_tls_is_optional(tls: &Tls) -> io::Result<()> {
     if tls.is_required {
         return Err(io::Error::other("the server offers no TLS"));
     }

@@ -7,7 +7,7 @@ use std::io;
 
 use tokio::io::AsyncReadExt as _;
 
-use super::{Stream, Tls, allow_plain_text, receive, rejection, send};
+use super::{Stream, Tls, ensure_tls_is_optional, receive, rejection, send};
 
 const PROTOCOL_VERSION: u8 = 10;
 
@@ -16,6 +16,8 @@ const CLIENT_PROTOCOL_41: u32 = 1 << 9;
 const CLIENT_SSL: u32 = 1 << 11;
 const CLIENT_SECURE_CONNECTION: u32 = 1 << 15;
 const CLIENT_PLUGIN_AUTH: u32 = 1 << 19;
+const CLIENT_CAPABILITIES: u32 =
+    CLIENT_LONG_PASSWORD | CLIENT_PROTOCOL_41 | CLIENT_SECURE_CONNECTION | CLIENT_PLUGIN_AUTH;
 
 const MAX_PACKET_SIZE: u32 = 1 << 24;
 const UTF8_GENERAL_CI: u8 = 33;
@@ -57,6 +59,8 @@ impl UnknownUser {
 
 /// Succeeds if the server sends a MySQL greeting and, given a `user`, admits that user without a password. Without a
 /// `user`, the check logs in as the made-up `unknown_user`, and ignores the result of the login.
+///
+/// With `tls`, the login is encrypted if the server offers that. If it does not, the check fails if TLS is required.
 pub(in super::super) async fn check(
     stream: &mut Stream,
     user: Option<&str>,
@@ -69,22 +73,18 @@ pub(in super::super) async fn check(
         return Err(io::Error::other("not a MySQL greeting"));
     }
 
-    let mut capabilities =
-        CLIENT_LONG_PASSWORD | CLIENT_PROTOCOL_41 | CLIENT_SECURE_CONNECTION | CLIENT_PLUGIN_AUTH;
     let offers_tls = server_capabilities(&greeting).is_some_and(|flags| flags & CLIENT_SSL != 0);
-    if let Some(tls) = tls
-        && offers_tls
-    {
-        capabilities |= CLIENT_SSL;
-        session.write(&handshake_header(capabilities)).await?;
-        tls.start(session.stream).await?;
-    }
+    let capabilities = match tls {
+        Some(tls) if offers_tls => session.start_tls(tls).await?,
+        _ => CLIENT_CAPABILITIES,
+    };
 
     // Complete the login even if the check is going to fail, because the server blocks a host that breaks off too many
     // handshakes.
     let login = session.log_in(capabilities, user.unwrap_or(&unknown_user.name())).await;
-    // The server logs a warning for each login with `sha256_password`. It assigns the plugins to unknown names at
-    // random, so another name may avoid that.
+
+    // The server logs a warning for each login with the deprecated `sha256_password` plugin. It assigns the plugins to
+    // unknown names at random, so another name may avoid that.
     if session.has_deprecated_plugin {
         unknown_user.switch_to_next_name();
     }
@@ -92,7 +92,7 @@ pub(in super::super) async fn check(
     if let Some(tls) = tls
         && !offers_tls
     {
-        allow_plain_text(tls)?;
+        ensure_tls_is_optional(tls)?;
     }
     if user.is_some() { login } else { Ok(()) }
 }
@@ -122,7 +122,16 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Logs in with an empty password, and quits if that succeeds.
+    /// Asks the server for TLS, and performs the handshake. Returns the capability flags, which the login must repeat.
+    async fn start_tls(&mut self, tls: &Tls) -> io::Result<u32> {
+        let capabilities = CLIENT_CAPABILITIES | CLIENT_SSL;
+        self.write(&handshake_header(capabilities)).await?;
+        tls.start(self.stream).await?;
+        Ok(capabilities)
+    }
+
+    /// Logs in to MySQL with an empty password, and quits if that succeeds. Notes whether the server asks for the
+    /// deprecated `sha256_password` plugin.
     async fn log_in(&mut self, capabilities: u32, user: &str) -> io::Result<()> {
         // The handshake response ends with the user name, an empty password and the authentication plugin.
         let mut response = handshake_header(capabilities);
@@ -148,13 +157,15 @@ impl Session<'_> {
         Err(io::Error::other("the user needs a password"))
     }
 
-    /// Reads one packet. An error packet becomes an error.
+    /// Reads one MySQL packet and returns its payload. An error packet becomes an error with the server's message.
     async fn read(&mut self) -> io::Result<Vec<u8>> {
         // The header has three bytes of length, and then the sequence number.
         let header = self.stream.read_u32_le().await?;
-        self.sequence = ((header >> 24) as u8).wrapping_add(1);
+        let length = header & 0x00ff_ffff;
+        let [.., sequence] = header.to_le_bytes();
+        self.sequence = sequence.wrapping_add(1);
 
-        let packet = receive(self.stream, header & 0xff_ffff).await?;
+        let packet = receive(self.stream, length).await?;
         // The error code may be followed by `#` and five characters of SQLSTATE.
         match packet[..] {
             [ERROR, low, high, b'#', _, _, _, _, _, ref message @ ..]

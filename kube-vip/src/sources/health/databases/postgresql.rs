@@ -4,11 +4,25 @@ use std::io;
 
 use tokio::io::AsyncReadExt as _;
 
-use super::{Stream, Tls, allow_plain_text, receive, rejection, send};
+use super::{Stream, Tls, ensure_tls_is_optional, receive, rejection, send};
 
 const SSL_REQUEST: u32 = 80_877_103;
 const PROTOCOL_3_0: u32 = 3 << 16;
 const TERMINATE: &[u8] = b"X\0\0\0\x04";
+
+/// The server's reply to [`SSL_REQUEST`] if it supports TLS.
+const SSL_ACCEPTED: u8 = b'S';
+
+/// Message types.
+const AUTHENTICATION: u8 = b'R';
+const ERROR_RESPONSE: u8 = b'E';
+
+/// The body of an authentication message that admits the user.
+const AUTHENTICATION_OK: &[u8] = &[0, 0, 0, 0];
+
+/// Field types of an error response.
+const SQLSTATE_FIELD: u8 = b'C';
+const MESSAGE_FIELD: u8 = b'M';
 
 /// The SQLSTATE with which `pg_hba.conf` rejects a client.
 const INVALID_AUTHORIZATION: &[u8] = b"28000";
@@ -21,15 +35,14 @@ pub(in super::super) async fn check(
     tls: Option<&Tls>,
 ) -> io::Result<()> {
     if let Some(tls) = tls {
-        start(stream, SSL_REQUEST, b"").await?;
+        send_startup_message(stream, SSL_REQUEST, b"").await?;
         match stream.read_u8().await? {
-            // The server agrees to TLS.
-            b'S' => tls.start(stream).await?,
-            _ => allow_plain_text(tls)?,
+            SSL_ACCEPTED => tls.start(stream).await?,
+            _ => ensure_tls_is_optional(tls)?,
         }
     }
 
-    start(stream, PROTOCOL_3_0, format!("user\0{user}\0\0").as_bytes()).await?;
+    send_startup_message(stream, PROTOCOL_3_0, format!("user\0{user}\0\0").as_bytes()).await?;
 
     // The reply has a type byte, a length that counts its own four bytes, and a body.
     let kind = stream.read_u8().await?;
@@ -37,24 +50,22 @@ pub(in super::super) async fn check(
     let body = receive(stream, length.saturating_sub(4)).await?;
 
     match (kind, body.as_slice()) {
-        // `AuthenticationOk`.
-        (b'R', [0, 0, 0, 0]) => {
+        (AUTHENTICATION, AUTHENTICATION_OK) => {
             let _ = send(stream, &[TERMINATE]).await;
             Ok(())
         }
-        // A request for credentials.
-        (b'R', _) => Ok(()),
-        // `ErrorResponse`: field `M` is the message, and `C` the SQLSTATE.
-        (b'E', fields) => {
-            let may_concern_tls = field(fields, b'C') == INVALID_AUTHORIZATION;
-            Err(rejection(field(fields, b'M'), may_concern_tls))
+        // Any other authentication message is a request for credentials.
+        (AUTHENTICATION, _) => Ok(()),
+        (ERROR_RESPONSE, fields) => {
+            let may_concern_tls = field(fields, SQLSTATE_FIELD) == INVALID_AUTHORIZATION;
+            Err(rejection(field(fields, MESSAGE_FIELD), may_concern_tls))
         }
         _ => Err(io::Error::other("not a PostgreSQL message")),
     }
 }
 
 /// Sends one of PostgreSQL's start-up messages. Its length includes the eight bytes of the length and `code` fields.
-async fn start(stream: &mut Stream, code: u32, parameters: &[u8]) -> io::Result<()> {
+async fn send_startup_message(stream: &mut Stream, code: u32, parameters: &[u8]) -> io::Result<()> {
     let length = parameters.len() as u32 + 8;
     send(stream, &[&length.to_be_bytes(), &code.to_be_bytes(), parameters]).await
 }

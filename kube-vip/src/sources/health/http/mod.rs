@@ -39,6 +39,7 @@ pub(super) fn request(
         ("Accept", "*/*"),
         ("Connection", if keep_alive { "keep-alive" } else { "close" }),
     ];
+    // In HTTP/1.0 the `Host` header is optional, so it is sent only if configured.
     if is_http_1_0 && probe.host.is_none() {
         headers.retain(|(name, _)| *name != "Host");
     }
@@ -61,30 +62,26 @@ fn escape(path: &str) -> String {
     path.replace('"', "%22").replace('<', "%3C").replace('>', "%3E").replace('`', "%60")
 }
 
-/// Sends `request` and judges the response. Returns its status if it is healthy.
+/// Sends a health check's HTTP `request` on `stream`, and checks the response against `probe` and `test`. Returns its
+/// status if it is healthy.
 pub(super) async fn perform(
     stream: &mut Stream,
     request: Request<Empty<Bytes>>,
     probe: &HttpProbe,
     test: &HttpTest,
 ) -> io::Result<u16> {
-    let (mut sender, connection) = http1::Builder::new()
-        .title_case_headers(true)
-        .allow_spaces_after_header_name_in_responses(true)
-        .allow_obsolete_multiline_headers_in_responses(true)
-        .ignore_invalid_headers_in_responses(true)
-        .max_headers(MAX_HEADERS)
-        .max_buf_size(MAX_BYTES)
+    let (mut sender, connection) = lenient_client()
         .handshake(TokioIo::new(Transport::new(stream)))
         .await
         .map_err(io::Error::other)?;
 
     let exchange = async {
         let response = sender.send_request(request).await.map_err(|error| describe(&error))?;
-        judge(response, probe, test).await
+        check_response(response, probe, test).await
     };
     let driver = async {
-        // hyper does its I/O only while the connection is polled. Errors reach the exchange too.
+        // hyper does its I/O only while `connection` is polled. Its errors also make `exchange` fail, so this future
+        // never needs to finish.
         let _ = connection.await;
         pending().await
     };
@@ -95,9 +92,22 @@ pub(super) async fn perform(
     }
 }
 
+/// The settings of an HTTP/1 client that tolerates malformed response headers.
+fn lenient_client() -> http1::Builder {
+    let mut builder = http1::Builder::new();
+    builder
+        .title_case_headers(true)
+        .allow_spaces_after_header_name_in_responses(true)
+        .allow_obsolete_multiline_headers_in_responses(true)
+        .ignore_invalid_headers_in_responses(true)
+        .max_headers(MAX_HEADERS)
+        .max_buf_size(MAX_BYTES);
+    builder
+}
+
 /// Returns the response's status if that is in one of the healthy ranges, and the body satisfies the test's pattern, if
 /// it has one. Otherwise returns an error that says what is wrong.
-async fn judge(
+async fn check_response(
     response: Response<Incoming>,
     probe: &HttpProbe,
     test: &HttpTest,
@@ -110,7 +120,7 @@ async fn judge(
     }
 
     if let Some(pattern) = &test.body {
-        judge_body(response.into_body(), pattern).await?;
+        check_body(response.into_body(), pattern).await?;
     }
     Ok(status)
 }
@@ -119,7 +129,7 @@ async fn judge(
 ///
 /// Reads only until the result is certain, and at most [`MAX_BYTES`]. As in HAProxy, a body that is cut short is judged
 /// by what has arrived.
-async fn judge_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
+async fn check_body(mut body: Incoming, pattern: &Pattern) -> io::Result<()> {
     let regex = compile(pattern)?;
     // A pattern with an anchor such as `$` may stop matching when more bytes arrive.
     let is_first_match_final = !looks_at_end(pattern);

@@ -12,12 +12,12 @@ pub(super) struct Transport<'a> {
     stream: &'a mut Stream,
     has_sent: bool,
     has_received: bool,
-    reader: Option<Waker>,
+    blocked_reader: Option<Waker>,
 }
 
 impl<'a> Transport<'a> {
     pub(super) fn new(stream: &'a mut Stream) -> Self {
-        Self { stream, has_sent: false, has_received: false, reader: None }
+        Self { stream, has_sent: false, has_received: false, blocked_reader: None }
     }
 }
 
@@ -27,9 +27,10 @@ impl AsyncRead for Transport<'_> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Scripts behind xinetd answer without waiting for the request, which hyper would reject.
+        // Hold back the response until the request has been written. Health scripts behind xinetd answer without
+        // waiting for the request, which hyper would reject.
         if !self.has_sent {
-            self.reader = Some(context.waker().clone());
+            self.blocked_reader = Some(context.waker().clone());
             return Poll::Pending;
         }
 
@@ -49,8 +50,8 @@ impl AsyncWrite for Transport<'_> {
     ) -> Poll<io::Result<usize>> {
         // `poll_read` holds back the response until the request is on its way, so it can continue now.
         self.has_sent = true;
-        if let Some(reader) = self.reader.take() {
-            reader.wake();
+        if let Some(blocked_reader) = self.blocked_reader.take() {
+            blocked_reader.wake();
         }
         Pin::new(&mut self.stream).poll_write(context, bytes)
     }

@@ -14,7 +14,7 @@ use crate::view::{Hop, Mac};
 
 /// The size at which the kernel starts to delete entries that are five seconds old (`gc_thresh2`, `neigh_alloc` in
 /// net/core/neighbour.c).
-const CROWDED: usize = 512;
+const EVICTION_THRESHOLD: usize = 512;
 
 /// The result of a route lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +71,15 @@ impl Neighbour {
     pub(super) fn needs_resolution(self) -> bool {
         matches!(self, Self::Missing | Self::Failed | Self::Vanished(_))
     }
+
+    /// The state once the kernel has deleted the entry. A resolved MAC address stays in use until the neighbour is
+    /// resolved again.
+    fn after_deletion(self) -> Self {
+        match self {
+            Self::Known(mac) => Self::Vanished(mac),
+            _ => Self::Missing,
+        }
+    }
 }
 
 /// The IP address that a neighbour entry is for.
@@ -117,79 +126,90 @@ pub(super) enum Effect {
     Vanished(Vec<Target>),
 }
 
+/// What has happened to an entry of the kernel's neighbour table.
+#[derive(Clone, Copy)]
+enum NeighbourEvent {
+    Changed,
+    Deleted,
+}
+
 #[derive(Debug)]
 struct Entry {
     /// `None` until it was looked up.
-    path: Option<Route>,
+    route: Option<Route>,
     neighbour: Neighbour,
     dirty: bool,
 }
 
 /// The wanted addresses and their gateways.
 #[derive(Debug, Default)]
-pub(super) struct Table(BTreeMap<Target, Entry>);
+pub(super) struct Table {
+    entries: BTreeMap<Target, Entry>,
+}
 
 impl Table {
     /// How many addresses and routers are followed.
     pub(super) fn len(&self) -> usize {
-        self.0.len()
+        self.entries.len()
     }
 
     /// Replaces the set of wanted addresses.
     pub(super) fn set_targets(&mut self, addresses: &BTreeSet<IpAddr>) {
-        self.0.retain(|target, _| target.is_router() || addresses.contains(&target.address));
+        self.entries.retain(|target, _| target.is_router() || addresses.contains(&target.address));
         for address in addresses {
-            self.0.entry((*address).into()).or_insert(Entry::new(None));
+            self.entries.entry((*address).into()).or_insert(Entry::new(None));
         }
         self.drop_unused_routers();
     }
 
     /// Records the result of a lookup. If the route leads through a router, that router becomes a target too, because
     /// its MAC address is needed.
-    pub(super) fn record_lookup(&mut self, target: Target, path: Route, neighbour: Neighbour) {
-        let Some(entry) = self.0.get_mut(&target) else { return };
-        *entry = Entry { path: Some(path), neighbour, dirty: false };
+    pub(super) fn record_lookup(&mut self, target: Target, route: Route, neighbour: Neighbour) {
+        let Some(entry) = self.entries.get_mut(&target) else { return };
+        *entry = Entry { route: Some(route), neighbour, dirty: false };
 
         if let Some(router) = entry.router() {
-            let path_to_router =
+            let route_to_router =
                 router.router_interface.map(|interface| Route::OnLink { interface });
-            self.0.entry(router).or_insert(Entry::new(path_to_router));
+            self.entries.entry(router).or_insert(Entry::new(route_to_router));
         }
     }
 
     /// Removes the routers through which no route leads any more.
     pub(super) fn drop_unused_routers(&mut self) {
-        let used_routers: BTreeSet<Target> = self.0.values().filter_map(Entry::router).collect();
-        self.0.retain(|target, _| !target.is_router() || used_routers.contains(target));
+        let used_routers: BTreeSet<Target> =
+            self.entries.values().filter_map(Entry::router).collect();
+        self.entries.retain(|target, _| !target.is_router() || used_routers.contains(target));
     }
 
     pub(super) fn mark_dirty(&mut self, target: Target) {
-        if let Some(entry) = self.0.get_mut(&target) {
+        if let Some(entry) = self.entries.get_mut(&target) {
             entry.dirty = true;
         }
     }
 
     pub(super) fn mark_all_dirty(&mut self) {
-        for entry in self.0.values_mut() {
+        for entry in self.entries.values_mut() {
             entry.dirty = true;
         }
     }
 
     pub(super) fn is_dirty(&self) -> bool {
-        self.0.values().any(|entry| entry.dirty)
+        self.entries.values().any(|entry| entry.dirty)
     }
 
     pub(super) fn dirty_targets(&self) -> Vec<Target> {
-        self.0.iter().filter(|(_, entry)| entry.dirty).map(|(target, _)| *target).collect()
+        self.entries.iter().filter(|(_, entry)| entry.dirty).map(|(target, _)| *target).collect()
     }
 
-    pub(super) fn on_link(&self, target: Target) -> Option<u32> {
-        self.0.get(&target)?.interface()
+    pub(super) fn on_link_interface(&self, target: Target) -> Option<u32> {
+        self.entries.get(&target)?.interface()
     }
 
     /// The last state of a neighbour whose entry was deleted; retained until the next resolution attempt.
-    pub(super) fn vanished(&self, target: Target, on: u32) -> Option<Neighbour> {
-        let entry = self.0.get(&target).filter(|entry| entry.interface() == Some(on))?;
+    pub(super) fn vanished(&self, target: Target, interface: u32) -> Option<Neighbour> {
+        let entry =
+            self.entries.get(&target).filter(|entry| entry.interface() == Some(interface))?;
         matches!(entry.neighbour, Neighbour::Vanished(_)).then_some(entry.neighbour)
     }
 
@@ -210,33 +230,36 @@ impl Table {
 
     /// Whether the kernel has deleted the target's entry, presumably to make room for others.
     fn was_evicted(&self, target: Target) -> bool {
-        let is_deleted = |entry: &Entry| matches!(entry.neighbour, Neighbour::Vanished(_));
-        self.is_under_eviction_pressure(target) && self.0.get(&target).is_some_and(is_deleted)
+        self.is_under_eviction_pressure(target)
+            && self
+                .entries
+                .get(&target)
+                .is_some_and(|entry| matches!(entry.neighbour, Neighbour::Vanished(_)))
     }
 
     /// Whether there are so many targets that the kernel evicts neighbour entries to make room. Restoring an entry at
     /// once would then only evict another. Routers are exempt, because many targets depend on them.
     pub(super) fn is_under_eviction_pressure(&self, target: Target) -> bool {
-        self.0.len() > CROWDED && !target.is_router()
+        self.entries.len() > EVICTION_THRESHOLD && !target.is_router()
     }
 
     /// The on-link targets whose MAC address must be resolved, for the first time or again.
     fn awaiting_resolution(&self) -> impl Iterator<Item = Target> {
-        self.0.iter().filter(|(_, entry)| entry.is_unresolved()).map(|(target, _)| *target)
+        self.entries.iter().filter(|(_, entry)| entry.is_unresolved()).map(|(target, _)| *target)
     }
 
     /// Returns the neighbours that ARP or NDP has resolved, with their interfaces. Unlike static entries, they need
     /// periodic probes.
-    pub(super) fn confirmable(&self) -> Vec<(Target, u32)> {
+    pub(super) fn known_neighbours(&self) -> Vec<(Target, u32)> {
         let known =
-            self.0.iter().filter(|(_, entry)| matches!(entry.neighbour, Neighbour::Known(_)));
+            self.entries.iter().filter(|(_, entry)| matches!(entry.neighbour, Neighbour::Known(_)));
         known.filter_map(|(target, entry)| Some((*target, entry.interface()?))).collect()
     }
 
     /// Marks routed addresses dirty, because path MTU changes raise no event.
     pub(super) fn mark_routed_dirty(&mut self, is_due: impl Fn(Target) -> bool) {
-        for (target, entry) in &mut self.0 {
-            entry.dirty |= matches!(entry.path, Some(Route::Via { .. })) && is_due(*target);
+        for (target, entry) in &mut self.entries {
+            entry.dirty |= matches!(entry.route, Some(Route::Via { .. })) && is_due(*target);
         }
     }
 
@@ -251,17 +274,17 @@ impl Table {
     }
 
     fn each_hop(&self) -> impl Iterator<Item = (IpAddr, Hop)> {
-        let wanted = self.0.iter().filter(|(target, _)| !target.is_router());
+        let wanted = self.entries.iter().filter(|(target, _)| !target.is_router());
         wanted.filter_map(|(target, entry)| Some((target.address, self.hop(entry)?)))
     }
 
     /// Returns the next hop for an entry, from its route and the MAC address of the neighbour or router. Returns `None`
     /// if the route has not been looked up yet.
     fn hop(&self, entry: &Entry) -> Option<Hop> {
-        Some(match entry.path? {
+        Some(match entry.route? {
             Route::Here => Hop::Here,
             Route::Via { gateway, interface, mtu } => {
-                let router = entry.router().and_then(|router| self.0.get(&router));
+                let router = entry.router().and_then(|router| self.entries.get(&router));
                 Hop::Routed { gateway, interface, mac: router.and_then(Entry::mac), mtu }
             }
             Route::None => Hop::Unreachable,
@@ -272,14 +295,19 @@ impl Table {
         })
     }
 
-    /// Applies a netlink event.
+    /// Applies a netlink event: updates a neighbour's state, or marks the addresses whose route may have changed as
+    /// dirty, so that they are looked up again. Returns the neighbours whose kernel entries were deleted.
     pub(super) fn apply(&mut self, message: &RouteNetlinkMessage) -> Effect {
         use RouteNetlinkMessage as Message;
         match message {
-            Message::NewNeighbour(message) => self.neighbour_changed(message, false),
-            Message::DelNeighbour(message) => self.neighbour_changed(message, true),
+            Message::NewNeighbour(message) => {
+                self.apply_neighbour_event(message, NeighbourEvent::Changed)
+            }
+            Message::DelNeighbour(message) => {
+                self.apply_neighbour_event(message, NeighbourEvent::Deleted)
+            }
             Message::NewRoute(message) | Message::DelRoute(message) => {
-                self.route_changed(message);
+                self.apply_route_event(message);
                 Effect::Nothing
             }
             // Routes that are removed along with a link or address raise no route event (fib_sync_down_dev in
@@ -297,34 +325,37 @@ impl Table {
         }
     }
 
-    /// Applies a netlink event for a neighbour entry that has changed, or was `removed`. The address may be tracked
-    /// twice, as a destination and as a router. Returns the targets that must be resolved again because their entry is
-    /// gone.
-    fn neighbour_changed(&mut self, message: &NeighbourMessage, removed: bool) -> Effect {
+    /// Applies a netlink event for an entry of the kernel's neighbour table. Returns the targets that must be resolved
+    /// again because that entry is gone.
+    fn apply_neighbour_event(
+        &mut self,
+        message: &NeighbourMessage,
+        event: NeighbourEvent,
+    ) -> Effect {
         if message.header.flags.contains(NeighbourFlags::Proxy) {
             return Effect::Nothing;
         }
         let Some(address) = neighbour_address(message) else { return Effect::Nothing };
 
+        // The address may be tracked twice.
         let interface = message.header.ifindex;
+        let as_destination = Target::from(address);
+        let as_router = Target { address, router_interface: Some(interface) };
+
         let mut vanished = Vec::new();
-        for target in [Target::from(address), Target { address, router_interface: Some(interface) }]
-        {
-            let Some(entry) = self.0.get_mut(&target) else { continue };
+        for target in [as_destination, as_router] {
+            let Some(entry) = self.entries.get_mut(&target) else { continue };
             if entry.interface() != Some(interface) {
                 continue;
             }
-            if !removed {
-                entry.neighbour = Neighbour::read(message);
-                continue;
-            }
 
-            // The last MAC address stays in use until the neighbour is resolved again.
-            entry.neighbour = match entry.neighbour {
-                Neighbour::Known(mac) => Neighbour::Vanished(mac),
-                _ => Neighbour::Missing,
-            };
-            vanished.push(target);
+            match event {
+                NeighbourEvent::Changed => entry.neighbour = Neighbour::read(message),
+                NeighbourEvent::Deleted => {
+                    entry.neighbour = entry.neighbour.after_deletion();
+                    vanished.push(target);
+                }
+            }
         }
 
         if vanished.is_empty() { Effect::Nothing } else { Effect::Vanished(vanished) }
@@ -332,22 +363,22 @@ impl Table {
 
     /// Marks the tracked addresses inside a changed route's destination prefix as dirty, so that they are looked up
     /// again.
-    fn route_changed(&mut self, message: &RouteMessage) {
+    fn apply_route_event(&mut self, message: &RouteMessage) {
         let destination = message.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
             RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some((*address).into()),
             _ => None,
         });
-        // A default route has no destination.
-        let any = match message.header.address_family {
+        // A default route has no destination attribute, so the unspecified address stands in.
+        let unspecified = match message.header.address_family {
             AddressFamily::Inet => IpAddr::from([0; 4]),
             AddressFamily::Inet6 => IpAddr::from([0; 16]),
             _ => return,
         };
         let length = message.header.destination_prefix_length;
-        let Ok(network) = IpNet::new(destination.unwrap_or(any), length) else { return };
+        let Ok(network) = IpNet::new(destination.unwrap_or(unspecified), length) else { return };
 
-        for (target, entry) in &mut self.0 {
+        for (target, entry) in &mut self.entries {
             entry.dirty |= network.contains(&target.address);
         }
     }
@@ -355,12 +386,12 @@ impl Table {
 
 impl Entry {
     /// An entry that awaits its lookup.
-    fn new(path: Option<Route>) -> Self {
-        Self { path, neighbour: Neighbour::Missing, dirty: true }
+    fn new(route: Option<Route>) -> Self {
+        Self { route, neighbour: Neighbour::Missing, dirty: true }
     }
 
     fn interface(&self) -> Option<u32> {
-        match self.path {
+        match self.route {
             Some(Route::OnLink { interface }) => Some(interface),
             _ => None,
         }
@@ -374,7 +405,7 @@ impl Entry {
 
     /// The route's gateway, if any.
     fn router(&self) -> Option<Target> {
-        match self.path {
+        match self.route {
             Some(Route::Via { gateway, interface, .. }) => {
                 Some(Target { address: gateway, router_interface: Some(interface) })
             }

@@ -127,7 +127,7 @@ fn the_gateway_is_resolved_too() {
     table.record_lookup(far.into(), Route::None, Neighbour::Missing);
     table.drop_unused_routers();
     assert!(table.dirty_targets().is_empty() && !table.has_unresolved());
-    assert!(table.confirmable().is_empty());
+    assert!(table.known_neighbours().is_empty());
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_deleted_entry_of_a_crowded_table_keeps_its_address_and_waits() {
     let deleted = RouteNetlinkMessage::DelNeighbour(entry(3, NeighbourState::Stale, Some(MAC)));
     table.apply(&deleted);
     assert_eq!((table.unresolved(), table.evicted()), (vec![peer().into()], vec![]));
-    let others = (0..CROWDED as u32).map(|host| IpAddr::V4((0x0a00_0000 + host).into()));
+    let others = (0..EVICTION_THRESHOLD as u32).map(|host| IpAddr::V4((0x0a00_0000 + host).into()));
     table.set_targets(&others.chain([peer()]).collect());
     assert_eq!((table.unresolved(), table.evicted()), (vec![], vec![peer().into()]));
     assert_eq!(table.hops(), known().hops());

@@ -8,10 +8,10 @@ use tokio::time::Instant;
 use super::Scheduler;
 use super::notices::{Notice, path_result_flags};
 use crate::plan::Pace;
-use crate::sources::probes::peer_state::PeerState;
+use crate::sources::probes::peer_state::{LivenessProbe, PeerState};
 use crate::sources::probes::table::DataPlane;
 use crate::sources::probes::{Returned, message, path_wire, tcp};
-use crate::view::Targets;
+use crate::view::{PathTarget, Target, Targets};
 
 impl Scheduler {
     /// Starts and stops probing peers to match `targets`. A peer is probed at once if it is new, or if its paths or
@@ -21,37 +21,54 @@ impl Scheduler {
         self.port = targets.port;
         self.forget_former_peers(targets);
 
-        // The payload of our notices tells the peers which VIPs this host serves.
+        // The peers learn which VIPs this host serves from the payload of the messages that accompany its probes.
         let have_vips_changed = self.payload.served != targets.served;
         self.payload.served = targets.served;
 
         let now = Instant::now();
         let mut peers_made_due = 0;
-        for (address, &target) in &targets.peers {
+        for (address, target) in &targets.peers {
             let start_at = now + Pace::stagger(peers_made_due);
-            let slot = &mut self.table.get_or_insert(*address).data_plane;
-            let is_new = slot.is_none();
-            let data_plane =
-                slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(start_at) });
-            data_plane.target = target;
-            let state = &mut data_plane.state;
+            let paths = targets.paths.get(address);
+            let is_new_or_changed = self.configure_peer(*address, *target, paths, start_at, now);
 
-            state.enable_tcp_test(start_at, *self.inputs.tests_tcp.borrow());
-            // The previous agent on this host may have found some paths to the peer blocked.
-            if let Some(blocked_paths) = self.inputs.inherited.remove(address) {
-                state.inherit(now, &blocked_paths);
+            if have_vips_changed && let Some(peer) = self.table.data_plane_mut(*address) {
+                peer.state.request_probe(start_at);
             }
-
-            state.set_slowdown(start_at, self.pace.factor(address));
-            let has_path_changed = state.verifier.set_target(start_at, targets.paths.get(address));
-            if have_vips_changed {
-                state.probe_now(start_at);
-            }
-
-            if is_new || has_path_changed || have_vips_changed {
+            if is_new_or_changed || have_vips_changed {
                 peers_made_due += 1;
             }
         }
+    }
+
+    /// Starts probing the peer at `address`, or updates how it is probed: its port, its network `paths` and the rate.
+    /// Any probe that becomes due is scheduled for `start_at`.
+    ///
+    /// Returns whether the peer is new, or its paths have changed.
+    fn configure_peer(
+        &mut self,
+        address: IpAddr,
+        target: Target,
+        paths: Option<&PathTarget>,
+        start_at: Instant,
+        now: Instant,
+    ) -> bool {
+        let slot = &mut self.table.get_or_insert(address).data_plane;
+        let is_new = slot.is_none();
+        let data_plane =
+            slot.get_or_insert_with(|| DataPlane { target, state: PeerState::new(start_at) });
+        data_plane.target = target;
+
+        let state = &mut data_plane.state;
+        state.enable_tcp_test(start_at, *self.inputs.tests_tcp.borrow());
+        // The previous agent on this host may have found some paths to the peer blocked.
+        if let Some(blocked_paths) = self.inputs.inherited.remove(&address) {
+            state.inherit(now, &blocked_paths);
+        }
+
+        state.set_slowdown(start_at, self.pace.factor(&address));
+        let have_paths_changed = state.verifier.set_target(start_at, paths);
+        is_new || have_paths_changed
     }
 
     /// Stops probing the peers that are no longer among `targets`, and drops their digests.
@@ -112,7 +129,7 @@ impl Scheduler {
 
         // The peer learns a new result from the message that goes with the next probe.
         if state.verifier.report(now) != report_before {
-            state.probe_now(now);
+            state.request_probe(now);
         }
     }
 
@@ -142,8 +159,9 @@ impl Scheduler {
         };
         let to = (address, target.port).into();
 
-        let probes = state.poll_probes(now, target.size.is_some());
-        // Only a small cluster's probes are sent together. In a large one, they would be a burst.
+        let tests_mtu = target.size.is_some();
+        let probes = state.poll_probes(now, tests_mtu);
+        // In a small cluster, the next probes of all peers share one wakeup. In a large one, that would be a burst.
         if self.pace.is_small() {
             state.align(now);
         }
@@ -156,36 +174,38 @@ impl Scheduler {
             // Each agent proves its address by echoing the other's random challenge.
             let notice = Notice {
                 kind: notice_kind,
-                challenge: state.challenge(now),
+                challenge: state.issue_challenge(now),
                 proof: state.peer_challenge(),
                 flags: path_result_flags(state, now),
             };
             self.sockets.send_notice(to, &notice.encode(), self.payload);
         }
-        for (nonce, is_full_size) in probes {
+
+        for LivenessProbe { nonce, is_full_size } in probes {
             let size = if is_full_size { target.size } else { None };
             self.sockets.send(to, &message(Kind::Question, nonce), size);
         }
         state.digest_if_answering().is_some()
     }
 
-    /// Passes an answer to the path probe, TCP test or liveness probe that has its nonce.
+    /// Records an answer from a peer's eBPF programs. Its nonce shows whether it belongs to a path probe, to the test
+    /// for stateful firewalls, or to a liveness probe. Only the last also counts as a heartbeat.
     pub(super) fn handle_answer(&mut self, from: IpAddr, answer: &Message) {
         let Some(peer) = self.table.get_mut(from) else { return };
         let Some(DataPlane { state, .. }) = &mut peer.data_plane else { return };
         let now = Instant::now();
 
-        // A path probe is no heartbeat, because it may have taken another link.
-        if state.verifier.answered(now, answer.nonce) {
+        // The answer to a path probe is no heartbeat, because the probe may have taken another link.
+        if state.verifier.record_answer(now, answer.nonce) {
             return;
         }
-        if state.tcp.as_mut().is_some_and(|tcp| tcp.answered(now, answer.nonce)) {
+        if state.tcp.as_mut().is_some_and(|tcp| tcp.record_answer(now, answer.nonce)) {
             return;
         }
-        if state.answered(now, answer)
+        if state.record_answer(now, answer)
             && let Some(heartbeat) = &mut peer.heartbeat
         {
-            heartbeat.hear_other_answer(now);
+            heartbeat.record_probe_answer(now);
         }
     }
 }

@@ -16,14 +16,14 @@ use crate::sources::probes::table::DataPlane;
 /// An agent that has not replied for this long is taken to be gone.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) struct Farewell {
+pub(super) struct Departure {
     /// The challenge that the replies echo.
     challenge: u64,
     /// The peers that may still forward, each with the time of its last reply.
     forwarding_peers: BTreeMap<IpAddr, Instant>,
 }
 
-impl Farewell {
+impl Departure {
     /// Records whether a peer that replies to our `Goodbye` still forwards packets to this host. Older versions of
     /// kube-vip never set the flag for that, so any reply from them ends the wait for that peer.
     pub(super) fn handle_notice(&mut self, from: IpAddr, notice: Notice, now: Instant) {
@@ -47,14 +47,14 @@ impl Scheduler {
     /// Returns whether any such peer remains. One that has not replied for [`REPLY_TIMEOUT`] is given up.
     pub(super) fn say_goodbye(&mut self) -> bool {
         let now = Instant::now();
-        let mut farewell = self.farewell.take().unwrap_or_else(|| self.begin_farewell(now));
-        farewell.forwarding_peers.retain(|_, last_reply| now - *last_reply < REPLY_TIMEOUT);
+        let mut departure = self.departure.take().unwrap_or_else(|| self.begin_departure(now));
+        departure.forwarding_peers.retain(|_, last_reply| now - *last_reply < REPLY_TIMEOUT);
 
-        for &address in farewell.forwarding_peers.keys() {
+        for &address in departure.forwarding_peers.keys() {
             if let Some(DataPlane { target, state }) = self.table.data_plane_mut(address) {
                 let notice = Notice {
                     kind: Kind::Goodbye,
-                    challenge: farewell.challenge,
+                    challenge: departure.challenge,
                     proof: state.peer_challenge(),
                     flags: 0,
                 };
@@ -63,14 +63,14 @@ impl Scheduler {
             }
         }
 
-        let is_waiting = !farewell.forwarding_peers.is_empty();
-        self.farewell = Some(farewell);
+        let is_waiting = !departure.forwarding_peers.is_empty();
+        self.departure = Some(departure);
         is_waiting
     }
 
     /// Sends the first `Goodbye` to all peers, and lists those that must confirm that they no longer forward to this
     /// host.
-    fn begin_farewell(&mut self, now: Instant) -> Farewell {
+    fn begin_departure(&mut self, now: Instant) -> Departure {
         self.send_to_all(Kind::Goodbye);
 
         let mut forwarding_peers = BTreeMap::new();
@@ -82,6 +82,6 @@ impl Scheduler {
                 forwarding_peers.insert(address, now);
             }
         }
-        Farewell { challenge: random(), forwarding_peers }
+        Departure { challenge: random(), forwarding_peers }
     }
 }

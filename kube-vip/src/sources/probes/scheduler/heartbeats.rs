@@ -1,5 +1,6 @@
 //! Sends the heartbeats, which show within half a second that a host has died.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -9,47 +10,31 @@ use tokio::time::Instant;
 
 use super::{IDLE, Scheduler};
 use crate::plan::Pace;
-use crate::sources::probes::WantedHeartbeats;
 use crate::sources::probes::heartbeat::{Channel, Heartbeat, Rate};
+use crate::sources::probes::{Results, WantedHeartbeats};
 
 /// With many hosts the interval grows, so that at most 500 heartbeats leave per second.
 const TIME_PER_HOST: Duration = Duration::from_millis(2);
 
 impl Scheduler {
-    /// Starts and stops heartbeats to match `wanted`. Hosts that are new, or probed much faster
-    /// now, get one soon.
+    /// Starts and stops heartbeats to match `wanted`. Hosts that are new, or whose heartbeats have become much more
+    /// frequent, get one soon.
     pub(super) fn set_heartbeats(&mut self, wanted: &WantedHeartbeats) {
         // A host is urgent if the election or the forwarding tables depend on it. The others get fewer heartbeats.
         let urgent = &wanted.for_election | &wanted.for_tables;
         let hosts = &urgent | &wanted.background;
-        for (address, peer) in self.table.iter_mut() {
-            if !hosts.contains(address) {
-                peer.heartbeat = None;
-            }
-        }
-        self.inputs.messages.send_modify(|times| times.retain(|host, _| hosts.contains(host)));
+        self.stop_heartbeats_except(&hosts);
 
         let now = Instant::now();
-        let mut starting = Vec::new();
+        let mut due_soon = Vec::new();
         for host in &hosts {
             let rate = self.rate(host, urgent.contains(host), urgent.len());
-            let peer = self.table.get_or_insert(*host);
-            let is_starting = match &mut peer.heartbeat {
-                Some(heartbeat) => {
-                    let old_rate = std::mem::replace(&mut heartbeat.rate, rate);
-                    rate.is_much_faster(old_rate)
-                }
-                None => {
-                    // This time is only a placeholder, which `send_soon` brings forward.
-                    peer.heartbeat = Some(Heartbeat::new(now + IDLE, rate));
-                    true
-                }
-            };
-            if is_starting {
-                starting.push((rate.interval, *host));
+            let is_due_soon = self.set_rate(*host, rate, now);
+            if is_due_soon {
+                due_soon.push((rate.interval, *host));
             }
         }
-        self.send_soon(starting, now);
+        self.send_soon(due_soon, now);
 
         // Open an ICMP socket for each IP version in use.
         for is_ipv4 in [false, true] {
@@ -57,6 +42,30 @@ impl Scheduler {
                 self.channels.open_ping(is_ipv4);
             }
         }
+    }
+
+    /// Stops the heartbeats of all hosts but `hosts`, and forgets when their agents were last heard.
+    fn stop_heartbeats_except(&mut self, hosts: &BTreeSet<IpAddr>) {
+        for (address, peer) in self.table.iter_mut() {
+            if !hosts.contains(address) {
+                peer.heartbeat = None;
+            }
+        }
+        self.inputs.messages.send_modify(|times| times.retain(|host, _| hosts.contains(host)));
+    }
+
+    /// Starts the heartbeats of `host`, or changes their rate. Returns whether the caller must bring the next one
+    /// forward, because the host is new or the rate is much faster than before.
+    fn set_rate(&mut self, host: IpAddr, rate: Rate, now: Instant) -> bool {
+        let peer = self.table.get_or_insert(host);
+        let Some(heartbeat) = &mut peer.heartbeat else {
+            let placeholder_time = now + IDLE;
+            peer.heartbeat = Some(Heartbeat::new(placeholder_time, rate));
+            return true;
+        };
+
+        let old_rate = std::mem::replace(&mut heartbeat.rate, rate);
+        rate.is_much_faster(old_rate)
     }
 
     /// Chooses how often `host` gets heartbeats. It is urgent if the election or the forwarding tables depend on it,
@@ -93,8 +102,11 @@ impl Scheduler {
         }
     }
 
-    /// Sends a host's heartbeat if it is due. `has_sent_probe` says that another probe has just been sent to the host's
-    /// eBPF programs, whose answer can replace that to a heartbeat.
+    /// Sends a host's heartbeat if it is due: a ping, a probe of its eBPF programs or both, and an ARP request if it
+    /// seems to be down.
+    ///
+    /// `has_sent_probe` says that another probe has just been sent to the host's eBPF programs. For a host that has
+    /// been answering, that probe takes the heartbeat's place.
     pub(super) fn send_heartbeat(&mut self, address: IpAddr, has_sent_probe: bool, now: Instant) {
         let Some(peer) = self.table.get_mut(address) else { return };
         let Some(heartbeat) = &mut peer.heartbeat else { return };
@@ -102,8 +114,9 @@ impl Scheduler {
             return;
         }
 
+        // Read these first, because `poll` advances the heartbeat's state.
         let was_late = heartbeat.liveness() == Liveness::Late;
-        let is_covered_by_probe = has_sent_probe && heartbeat.is_answered();
+        let is_covered_by_probe = has_sent_probe && heartbeat.has_answered_last();
 
         let last_message = self.inputs.messages.borrow().get(&address).copied();
         let probes = heartbeat.poll(now, last_message);
@@ -114,25 +127,24 @@ impl Scheduler {
         if probes.channels.contains(&Channel::Ping) {
             self.channels.ping(address);
         }
-        // A peer's secondary addresses get only heartbeats, so their port is not known. It is the same as ours, because
-        // agents that share a Lease have the same port.
-        let port = peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
         if probes.channels.contains(&Channel::DataPlane) {
+            // The port of a peer's secondary address is not known. It is the same as ours, because agents that share a
+            // Lease have the same port.
+            let port =
+                peer.data_plane.as_ref().map_or(self.port, |data_plane| data_plane.target.port);
             self.sockets.send((address, port).into(), &self.channels.heartbeat_message(), None);
         }
         if probes.needs_arp_check && self.channels.solicit(address, now) {
             heartbeat.record_arp_request();
         }
 
-        if heartbeat.liveness() != Liveness::Down {
-            heartbeat.back_off(now + heartbeat.rate.interval);
-            return;
-        }
-        // The more hosts are down, the less often each of them is asked.
-        let hosts_down = self.results.down.borrow().len() as u32;
-        heartbeat.back_off(now + TIME_PER_HOST * hosts_down);
-        // The host has just gone from late to down. If it owns a VIP in a large cluster, check the others too.
-        if was_late && self.pace.is_owner(&address) {
+        let is_down = heartbeat.liveness() == Liveness::Down;
+        let pause =
+            if is_down { pause_for_down_host(&self.results) } else { heartbeat.rate.interval };
+        heartbeat.back_off(now + pause);
+
+        // If the owner of a VIP in a large cluster has just gone down, it may be this host that is cut off.
+        if was_late && is_down && self.pace.is_owner(&address) {
             self.check_all_hosts(now);
         }
     }
@@ -153,7 +165,7 @@ impl Scheduler {
 
     pub(super) fn read_pings(&mut self, now: Instant) {
         while let Some((from, round_trip)) = self.channels.receive_ping() {
-            self.handle_heartbeat(from, Channel::Ping, round_trip, now);
+            self.handle_heartbeat_answer(from, Channel::Ping, round_trip, now);
         }
     }
 
@@ -167,7 +179,7 @@ impl Scheduler {
 
     /// Records that the host `from` has answered a heartbeat on `channel`. Answers from hosts that get no heartbeats
     /// are ignored.
-    pub(super) fn handle_heartbeat(
+    pub(super) fn handle_heartbeat_answer(
         &mut self,
         from: IpAddr,
         channel: Channel,
@@ -175,7 +187,13 @@ impl Scheduler {
         now: Instant,
     ) {
         if let Some(heartbeat) = self.table.heartbeat_mut(from) {
-            heartbeat.answered(now, channel, round_trip);
+            heartbeat.record_answer(now, channel, round_trip);
         }
     }
+}
+
+/// The least time between the heartbeats of a host that is down. The more hosts are down, the longer it is.
+fn pause_for_down_host(results: &Results) -> Duration {
+    let hosts_down = results.down.borrow().len() as u32;
+    TIME_PER_HOST * hosts_down
 }

@@ -13,7 +13,7 @@ use kube_vip_common::probe::{Kind, Message};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use self::farewell::Farewell;
+use self::farewell::Departure;
 use super::channels::Channels;
 use super::heartbeat::Channel;
 use super::path_wire::PathSocket;
@@ -35,7 +35,7 @@ pub(super) struct Scheduler {
     /// What this host serves.
     payload: Payload,
     /// Set once this host has sent `Goodbye`.
-    farewell: Option<Farewell>,
+    departure: Option<Departure>,
     channels: Channels,
     sockets: Sockets,
     /// The local UDP port of `sockets`.
@@ -56,7 +56,7 @@ impl Scheduler {
             table: Table::default(),
             pace: Pace::default(),
             payload: Payload::default(),
-            farewell: None,
+            departure: None,
             channels,
             sockets,
             port: 0,
@@ -64,8 +64,11 @@ impl Scheduler {
         }
     }
 
-    /// Sends the due probes, publishes the results and applies new inputs, until all receivers of
-    /// the probes are dropped.
+    /// Runs the failure detector until all receivers of its results are dropped. Each pass sends the due probes,
+    /// publishes the results, and then waits for a changed input, an answer or the next due time.
+    ///
+    /// `notices` brings requests to send `Hello` or `Goodbye` to all peers, each with a channel for replying whether it
+    /// must be repeated.
     pub(super) async fn run(mut self, mut notices: mpsc::Receiver<(Kind, oneshot::Sender<bool>)>) {
         let mut targets = self.inputs.targets.clone();
         let mut tcp_test_enabled = self.inputs.tests_tcp.subscribe();
@@ -73,17 +76,17 @@ impl Scheduler {
         let mut wanted_heartbeats = self.inputs.heartbeats.subscribe();
         let mut returned_hosts = self.inputs.returned.subscribe();
         let mut own_digest = self.inputs.digests.own.subscribe();
-        // Have the loop apply the initial values of these two.
+        // Have the loop apply the initial pace and digest.
         pace.mark_changed();
         own_digest.mark_changed();
         self.set_targets(&targets.borrow_and_update().clone());
 
         let mut timer = Timer::new();
         let mut last_pass = Instant::now();
-        let mut due = last_pass;
+        let mut next_pass = last_pass;
         loop {
             let now = Instant::now();
-            if due <= now {
+            if next_pass <= now {
                 last_pass = now;
                 self.send_due_probes(now);
             }
@@ -93,10 +96,11 @@ impl Scheduler {
             // retry of a heartbeat. The replies to pings are then read once per pass, instead of on arrival.
             let pause = self.pace.pause().min(RETRY);
             let is_batching = !pause.is_zero();
-            due = self.table.next_due().unwrap_or(now + IDLE).max(last_pass + pause);
+            let next_probe = self.table.next_due().unwrap_or(now + IDLE);
+            next_pass = next_probe.max(last_pass + pause);
 
             tokio::select! {
-                // Apply updates first, so that notices reach new peers.
+                // Apply changed inputs first, so that a `Hello` or `Goodbye` reaches the peers that were just added.
                 biased;
                 () = self.results.probes.closed() => return,
                 Ok(()) = pace.changed() => {
@@ -122,14 +126,15 @@ impl Scheduler {
                     self.payload.endpoints = *own_digest.borrow_and_update();
                     self.announce_endpoint_digest();
                 }
-                Some((kind, done)) = notices.recv() => {
-                    let _ = done.send(self.notify(kind));
+                Some((kind, reply)) = notices.recv() => {
+                    let must_repeat = self.notify(kind);
+                    let _ = reply.send(must_repeat);
                 }
                 (from, message, payload) = self.sockets.receive() => {
                     self.handle_message(from, &message, payload);
                 }
                 () = self.channels.readable(), if !is_batching => self.read_pings(Instant::now()),
-                () = timer.sleep_until(due) => {}
+                () = timer.sleep_until(next_pass) => {}
             }
         }
     }
@@ -141,7 +146,7 @@ impl Scheduler {
             return self.say_goodbye();
         }
 
-        self.farewell = None;
+        self.departure = None;
         self.send_to_all(kind);
         false
     }
@@ -172,7 +177,7 @@ impl Scheduler {
             self.handle_notice(from, message, payload);
         } else if let Some(round_trip) = self.channels.round_trip(message) {
             // Only a heartbeat's nonce yields a round-trip time.
-            self.handle_heartbeat(from, Channel::DataPlane, round_trip, Instant::now());
+            self.handle_heartbeat_answer(from, Channel::DataPlane, round_trip, Instant::now());
         } else {
             self.handle_answer(from, message);
         }

@@ -52,60 +52,79 @@ impl Scheduler {
     /// The kind of this host's routine notices: `Goodbye` once it is leaving, and otherwise `Serves`, which lists its
     /// VIPs.
     pub(super) fn routine_notice_kind(&self) -> Kind {
-        if self.farewell.is_some() { Kind::Goodbye } else { Kind::Serves }
+        if self.departure.is_some() { Kind::Goodbye } else { Kind::Serves }
     }
+
     /// Applies a message from a peer's agent: `Hello`, `Goodbye`, or `Serves`, which lists its VIPs.
     ///
     /// To rule out spoofing, each agent sends a random challenge that the other echoes as proof. This replies if the
     /// message carries a challenge, or if it lacks a valid proof and so the peer must be challenged.
     pub(super) fn handle_notice(&mut self, from: IpAddr, message: &Message, payload: Payload) {
-        let reply_kind = self.routine_notice_kind();
-        let Some(DataPlane { target, state }) = self.table.data_plane_mut(from) else { return };
+        let Some(DataPlane { state, .. }) = self.table.data_plane_mut(from) else { return };
         let now = Instant::now();
         let notice = Notice::decode(message);
-        let is_challenged = notice.challenge != NO_CHALLENGE;
 
-        if let Some(farewell) = &mut self.farewell {
-            farewell.handle_notice(from, notice, now);
+        // If this host is stopping, the message may be a reply to its own `Goodbye`.
+        if let Some(departure) = &mut self.departure {
+            departure.handle_notice(from, notice, now);
         }
 
-        let mut must_challenge = false;
-        match notice.kind {
+        let must_challenge = match notice.kind {
             // Probes reach user space only while this host's eBPF program is not attached.
             Kind::Question | Kind::PathProbe | Kind::Answer => return,
-            Kind::Hello => state.handle_hello(now),
-            Kind::Goodbye => must_challenge = state.handle_goodbye(now, notice.proof),
+            Kind::Hello => {
+                state.handle_hello(now);
+                false
+            }
+            Kind::Goodbye => state.handle_goodbye(now, notice.proof),
             Kind::Serves => {
                 // The peer's test results and endpoint digest are accepted only with a valid proof.
                 if state.verify_proof(now, notice.proof) {
-                    state.verifier.record_peer_report(now, decode_report(notice.flags));
+                    record_path_results(state, notice.flags, now);
                     self.inputs.digests.set_peer(from, payload.endpoints);
-                    if let Some(tcp) = &mut state.tcp {
-                        tcp.is_peer_blocked = notice.flags & NEEDS_SYMMETRIC_TCP != 0;
-                    }
                 }
-                must_challenge = state.handle_serves(now, payload.served, notice.proof);
+                state.handle_serves(now, payload.served, notice.proof)
             }
+        };
+
+        // Our routine messages echo the stored challenge. That of a `Goodbye` is not stored, because the stopping peer
+        // would take such an echo to mean that this host no longer forwards to it.
+        let is_challenged = notice.challenge != NO_CHALLENGE;
+        if is_challenged && notice.kind != Kind::Goodbye {
+            state.record_challenge(notice.challenge);
         }
+        if must_challenge || is_challenged {
+            self.reply_to_notice(from, notice, must_challenge, now);
+        }
+    }
+
+    /// Answers a `notice` from the agent at `peer`, echoing its random challenge to prove this host's address. With
+    /// `must_challenge`, the reply carries a challenge of our own.
+    ///
+    /// The reply to a `Goodbye` also says whether this host still forwards packets to the stopping peer, which waits
+    /// for that to end.
+    fn reply_to_notice(
+        &mut self,
+        peer: IpAddr,
+        notice: Notice,
+        must_challenge: bool,
+        now: Instant,
+    ) {
+        let kind = self.routine_notice_kind();
+        let Some(DataPlane { target, state }) = self.table.data_plane_mut(peer) else { return };
 
         let mut flags = path_result_flags(state, now);
         if notice.kind == Kind::Goodbye {
-            // The leaving peer waits for an echo of its challenge without `STILL_FORWARDS`. Routine notices never
-            // have that flag, so this challenge is not stored for them to echo.
-            let still_forwards =
-                self.farewell.is_none() && !self.inputs.departed.borrow().contains(&from);
-            if still_forwards {
+            let is_stopping_too = self.departure.is_some();
+            let is_out_of_tables = self.inputs.departed.borrow().contains(&peer);
+            if !is_stopping_too && !is_out_of_tables {
                 flags |= STILL_FORWARDS;
             }
-        } else if is_challenged {
-            state.record_challenge(notice.challenge);
         }
 
-        if must_challenge || is_challenged {
-            let challenge = if must_challenge { state.challenge(now) } else { NO_CHALLENGE };
-            let reply = Notice { kind: reply_kind, challenge, proof: notice.challenge, flags };
-            self.sockets.send_notice((from, target.port).into(), &reply.encode(), self.payload);
-        }
+        let challenge = if must_challenge { state.issue_challenge(now) } else { NO_CHALLENGE };
+        let reply = Notice { kind, challenge, proof: notice.challenge, flags };
+        self.sockets.send_notice((peer, target.port).into(), &reply.encode(), self.payload);
     }
 
     /// Sends the peers a notice with `self.payload`, after the digest of this host's endpoints in it has changed.
@@ -151,4 +170,12 @@ pub(super) fn path_result_flags(state: &PeerState, now: Instant) -> u32 {
         flags |= NEEDS_SYMMETRIC_TCP;
     }
     flags
+}
+
+/// Stores what a peer's probes have found out about its path to this host, from the `flags` of its message.
+fn record_path_results(state: &mut PeerState, flags: u32, now: Instant) {
+    state.verifier.record_peer_report(now, decode_report(flags));
+    if let Some(tcp) = &mut state.tcp {
+        tcp.is_peer_blocked = flags & NEEDS_SYMMETRIC_TCP != 0;
+    }
 }

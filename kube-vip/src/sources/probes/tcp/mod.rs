@@ -76,7 +76,7 @@ pub(super) struct TcpTest {
     requests_syn_ack: bool,
     first_poll: Option<Instant>,
     awaits_first_result: bool,
-    unanswered: u32,
+    unanswered_attempts: u32,
     /// What the peer's own test towards this host has found.
     pub(super) is_peer_blocked: bool,
 }
@@ -90,7 +90,7 @@ impl TcpTest {
             requests_syn_ack: false,
             first_poll: None,
             awaits_first_result: true,
-            unanswered: 0,
+            unanswered_attempts: 0,
             is_peer_blocked: false,
         }
     }
@@ -113,7 +113,7 @@ impl TcpTest {
     }
 
     /// Schedules the next attempt of the test for `start`, unless one is in progress.
-    pub(super) fn start_at(&mut self, start: Instant) {
+    pub(super) fn schedule_attempt(&mut self, start: Instant) {
         if self.attempt.is_none() {
             self.due = start;
         }
@@ -139,7 +139,7 @@ impl TcpTest {
         // Stage 1: no attempt is in progress, so one begins with a SYN.
         let Some(attempt) = &mut self.attempt else {
             self.due = now + answer_timeout;
-            return self.begin();
+            return self.begin_attempt();
         };
 
         // Stage 2: the SYN has arrived. The ACK follows, and then the SYN again, to tell a firewall from an outage.
@@ -150,26 +150,28 @@ impl TcpTest {
         }
 
         // Stage 3: the answers have arrived or timed out.
-        self.finish(now, slowdown)
+        self.finish_attempt(now, slowdown)
     }
 
-    /// Ends the current attempt and schedules the next. Returns the reset that frees the firewall's state.
-    fn finish(&mut self, now: Instant, slowdown: u32) -> Vec<Segment> {
+    /// Ends the current attempt of the test for a stateful firewall, records its outcome, and schedules the next.
+    /// `slowdown` multiplies the time until then. Returns the TCP reset that frees the firewall's state.
+    fn finish_attempt(&mut self, now: Instant, slowdown: u32) -> Vec<Segment> {
         let Some(attempt) = self.attempt.take() else { return Vec::new() };
 
         let interval = self.record_outcome(now, &attempt);
         self.due = now + interval * slowdown;
+        // A lost ACK is no result until further attempts have confirmed or refuted it.
         if !self.path.is_suspect() {
             self.awaits_first_result = false;
         }
         attempt.segments(&[Step::Reset])
     }
 
-    /// Begins an attempt, and returns its SYN.
+    /// Begins an attempt of the test for a stateful firewall, and returns the SYN to send.
     ///
-    /// On a path that has lost an ACK, an extra SYN first makes the peer emit a SYN-ACK that never reaches this host,
-    /// as a backend's would not. A firewall that both hosts share sees it, and then passes the ACK.
-    fn begin(&mut self) -> Vec<Segment> {
+    /// If the path has lost an ACK before, an extra SYN goes first. It asks the peer to send a SYN-ACK elsewhere, as a
+    /// backend would to its client. A firewall that both hosts share sees that SYN-ACK, and then passes our ACK.
+    fn begin_attempt(&mut self) -> Vec<Segment> {
         let attempt = Attempt { connection: random(), has_sent_ack: false, answered: Vec::new() };
         let attempt = self.attempt.insert(attempt);
 
@@ -180,10 +182,11 @@ impl TcpTest {
         }
     }
 
-    /// Records the outcome of an attempt, and returns the time until the next.
+    /// Records the outcome of an attempt to send the peer a SYN, an ACK and the SYN again, as a test for a stateful
+    /// firewall. Returns the time until the next attempt, which is zero while the result is in doubt.
     fn record_outcome(&mut self, now: Instant, attempt: &Attempt) -> Duration {
         if attempt.answered.contains(&Step::Ack) {
-            self.path.passed(now);
+            self.path.record_success(now);
             // A blocked path reopens only after passing for a while. Until then, the attempts keep asking the peer
             // for the SYN-ACK that may have opened the firewall.
             if !self.is_blocked() {
@@ -192,26 +195,26 @@ impl TcpTest {
         } else if attempt.answered.contains(&Step::RepeatedSyn) {
             // The SYNs before and after the ACK have arrived, but the ACK has not: a stateful firewall may have
             // dropped it. The next attempt tests whether a SYN-ACK from the peer opens that firewall.
-            self.path.lost(now, MAX_LOSSES);
+            self.path.record_loss(now, MAX_LOSSES);
             self.requests_syn_ack = true;
         } else {
             // The peer does not answer, which says nothing about firewalls.
-            self.path.inconclusive();
-            self.unanswered = self.unanswered.saturating_add(1);
-            return if self.unanswered > MAX_QUICK_RETRIES {
+            self.path.record_inconclusive();
+            self.unanswered_attempts = self.unanswered_attempts.saturating_add(1);
+            return if self.unanswered_attempts > MAX_QUICK_RETRIES {
                 UNANSWERED_INTERVAL
             } else {
                 Duration::ZERO
             };
         }
 
-        self.unanswered = 0;
+        self.unanswered_attempts = 0;
         if self.path.is_suspect() { Duration::ZERO } else { INTERVAL }
     }
 
     /// Records that the peer has confirmed the arrival of the test segment with this `nonce`. Returns false if that
     /// belongs to no segment of the current attempt.
-    pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
+    pub(super) fn record_answer(&mut self, now: Instant, nonce: u64) -> bool {
         let Some(attempt) = &mut self.attempt else { return false };
         let sent = attempt.segments(&[Step::Syn, Step::Ack, Step::RepeatedSyn]);
         let Some(segment) = sent.iter().find(|segment| segment.nonce() == nonce) else {

@@ -15,7 +15,7 @@ fn run(test: &mut TcpTest, time: Duration, mut carries: impl FnMut(Segment) -> b
         for segment in test.poll(now, 1) {
             sent.push(segment.step);
             if carries(segment) {
-                test.answered(now, segment.nonce());
+                test.record_answer(now, segment.nonce());
             }
         }
     }

@@ -31,6 +31,7 @@ pub(in crate::sources::probes) fn frame(
     let wants_syn_ack = segment.step == Step::SynRequestingSynAck;
     let reply_to = if wants_syn_ack { SEND_SYN_ACK } else { from.port().into() };
     let question = Message { digest, age: reply_to, ..message(Kind::Question, segment.nonce()) };
+
     // `connection` is random. Its upper half chooses the source port, and its lower half is the sequence number.
     let port_offset = (segment.connection >> 32) % SOURCE_PORTS.len() as u64;
     let source = SocketAddr::new(from.ip(), SOURCE_PORTS.start + port_offset as u16);

@@ -177,7 +177,7 @@ impl Verifier {
             needs_tunnel: blockages.contains(&Blockage::PeerDirect),
             replies_blocked: blockages.contains(&Blockage::PeerReplies),
         });
-        // Until then, these results count even if the paths to probe are not known yet.
+        // For a limited time, these results count even though the paths to probe are not known yet.
         self.inherited_until = Some(now + REPORT_LIFETIME);
     }
 
@@ -202,7 +202,7 @@ impl Verifier {
         }
 
         self.target = target.cloned();
-        self.verify_at(start);
+        self.schedule_round(start);
         true
     }
 
@@ -212,7 +212,7 @@ impl Verifier {
     }
 
     /// Schedules the next round of path probes for `start`, unless one is in progress.
-    pub(super) fn verify_at(&mut self, start: Instant) {
+    pub(super) fn schedule_round(&mut self, start: Instant) {
         if self.round.is_empty() {
             self.due = start;
         }
@@ -236,15 +236,11 @@ impl Verifier {
             return &[];
         }
 
-        // Remember the most recent unanswered probes, because a late answer still counts.
-        let round = std::mem::take(&mut self.round);
-        self.overdue.extend(round.iter().filter(|probe| !probe.answered));
-        let excess = self.overdue.len().saturating_sub(MAX_OVERDUE);
-        self.overdue.drain(..excess);
-
-        if !round.is_empty() {
-            let is_urgent = self.evaluate(now, &round);
-            if !is_urgent {
+        let ended_round = std::mem::take(&mut self.round);
+        self.remember_overdue(&ended_round);
+        if !ended_round.is_empty() {
+            let is_in_doubt = self.evaluate(now, &ended_round);
+            if !is_in_doubt {
                 self.due = now + self.interval();
                 return &[];
             }
@@ -255,6 +251,14 @@ impl Verifier {
         }
         self.due = now + TIMEOUT;
         &self.round
+    }
+
+    /// Remembers the unanswered probes of a round that has ended, because a late answer still counts. Only the latest
+    /// [`MAX_OVERDUE`] are kept.
+    fn remember_overdue(&mut self, round: &[PathProbe]) {
+        self.overdue.extend(round.iter().filter(|probe| !probe.answered));
+        let excess = self.overdue.len().saturating_sub(MAX_OVERDUE);
+        self.overdue.drain(..excess);
     }
 
     /// Returns the time until the next routine round of path probes, with 10% jitter. In a large cluster it is
@@ -281,6 +285,7 @@ impl Verifier {
             if target.on_link {
                 probes.push((Traffic::Direct, target.hop));
             }
+            // Packets are tunnelled to a peer behind a router, or if forwarding them directly is blocked.
             if !target.on_link || self.direct.state() == PathState::Blocked {
                 probes.push((Traffic::Tunnel, target.hop));
             }
@@ -291,9 +296,10 @@ impl Verifier {
             // is probed while that works, and all of them otherwise.
             let replies_work =
                 self.replies.state() == PathState::Open && !self.replies.is_suspect();
-            let services =
-                target.service_vips.iter().take(if replies_work { 1 } else { usize::MAX });
-            probes.extend(services.map(|(vip, hop)| (Traffic::FromServiceVip(*vip), *hop)));
+            let limit = if replies_work { 1 } else { usize::MAX };
+            for (vip, hop) in target.service_vips.iter().take(limit) {
+                probes.push((Traffic::FromServiceVip(*vip), *hop));
+            }
         }
 
         // The baseline probe goes last, so that a full queue drops it rather than the others.
@@ -301,21 +307,36 @@ impl Verifier {
         probes
     }
 
-    /// Updates each path's state from a round of probes that has ended. Returns whether the next round should start
-    /// at once.
+    /// Updates each network path's state from a round of probes that has ended. Returns whether the next round should
+    /// start at once.
     ///
-    /// The round's baseline probe is an ordinary packet. If even that was lost, the other losses prove nothing.
+    /// Each round has a baseline probe: an ordinary packet, which shows whether the peer answers at all.
     fn evaluate(&mut self, now: Instant, round: &[PathProbe]) -> bool {
         let results = RoundResults::of(round);
         let had_only_baseline = !self.has_answered_baseline;
         self.has_answered_baseline = results.baseline;
-        // As soon as the peer answers the baseline probe, the paths can be probed.
+        // Until the peer answers the baseline probe, no other is sent. Once it does, the paths are probed at once.
         if had_only_baseline {
             return results.baseline;
         }
 
-        let was_blocked = self.direct.state() == PathState::Blocked;
-        let mut is_urgent = !results.baseline;
+        let was_direct_blocked = self.direct.state() == PathState::Blocked;
+        let is_any_path_suspect = self.update_paths(now, &results);
+        // The tunnel is not probed while the direct path works, so its state would go stale.
+        if self.direct.state() == PathState::Open {
+            self.tunnel = Hysteresis::default();
+        }
+
+        // Once the direct path is blocked, the tunnel that replaces it must be probed.
+        let is_direct_newly_blocked =
+            !was_direct_blocked && self.direct.state() == PathState::Blocked;
+        !results.baseline || is_any_path_suspect || is_direct_newly_blocked
+    }
+
+    /// Records a success or a loss for each network path, from the `results` of a round of probes. Returns whether some
+    /// path is suspect: it has lost its last probe, but is not blocked yet.
+    fn update_paths(&mut self, now: Instant, results: &RoundResults) -> bool {
+        let mut is_any_path_suspect = false;
         for (path, has_passed, limits) in [
             (&mut self.direct, results.direct, LossLimits::USUAL),
             (&mut self.other_links, results.other_links, LossLimits::OTHER_LINKS),
@@ -323,25 +344,20 @@ impl Verifier {
             (&mut self.replies, results.replies, LossLimits::USUAL),
         ] {
             match has_passed {
-                // The path was not probed.
+                // The path was not probed, so its state becomes unknown.
                 None => *path = Hysteresis::default(),
-                Some(_) if !results.baseline => path.inconclusive(),
-                Some(true) => path.passed(now),
-                Some(false) => path.lost(now, limits.for_state(path.state())),
+                // If even the baseline probe, an ordinary packet, was lost, the round says nothing about this path.
+                Some(_) if !results.baseline => path.record_inconclusive(),
+                Some(true) => path.record_success(now),
+                Some(false) => path.record_loss(now, limits.for_state(path.state())),
             }
-            is_urgent |= path.is_suspect();
+            is_any_path_suspect |= path.is_suspect();
         }
-
-        // The tunnel is not probed while the direct path works, so its state would go stale.
-        if self.direct.state() == PathState::Open {
-            self.tunnel = Hysteresis::default();
-        }
-        let is_newly_blocked = !was_blocked && self.direct.state() == PathState::Blocked;
-        is_urgent || is_newly_blocked
+        is_any_path_suspect
     }
 
     /// Records the peer's answer to the path probe with this `nonce`. Returns false if it belongs to no recent probe.
-    pub(super) fn answered(&mut self, now: Instant, nonce: u64) -> bool {
+    pub(super) fn record_answer(&mut self, now: Instant, nonce: u64) -> bool {
         let probe = self.round.iter_mut().find(|probe| probe.nonce == nonce && !probe.answered);
         let Some(probe) = probe else { return self.record_late_answer(nonce) };
 
@@ -386,7 +402,7 @@ impl Verifier {
         }
 
         Some(PathReport {
-            needs_tunnel: !target.on_link || self.direct.was_blocked(now),
+            needs_tunnel: !target.on_link || self.direct.was_recently_blocked(now),
             replies_blocked: self.replies.state() == PathState::Blocked,
         })
     }

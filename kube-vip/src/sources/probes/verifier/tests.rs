@@ -35,7 +35,7 @@ impl Simulation {
         while let Some(due) = self.verifier.due().filter(|due| *due <= end) {
             let probes = self.verifier.poll(due).to_vec();
             for probe in probes.iter().filter(|it| carries(it.traffic)) {
-                assert!(self.verifier.answered(due, probe.nonce));
+                assert!(self.verifier.record_answer(due, probe.nonce));
             }
         }
         self.now = end;
@@ -125,7 +125,7 @@ fn a_stalled_process_blocks_nothing() {
         now += Duration::from_secs(30);
         // The baseline is read first, long after the timeout, and timers run between the answers.
         for probe in probes.iter().rev() {
-            assert!(verifier.answered(now, probe.nonce));
+            assert!(verifier.record_answer(now, probe.nonce));
             if probe.nonce != probes[0].nonce {
                 assert!(verifier.poll(now).is_empty());
             }
@@ -175,7 +175,7 @@ fn late_answers_block_no_path() {
             in_flight.push((now + delay, probe.nonce));
         }
         for (_, nonce) in in_flight.extract_if(.., |(arrival, _)| *arrival <= now) {
-            net.verifier.answered(now, nonce);
+            net.verifier.record_answer(now, nonce);
         }
 
         let paths = net.verifier.paths();
