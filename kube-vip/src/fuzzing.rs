@@ -81,6 +81,7 @@ pub fn config(bytes: &[u8]) {
 /// Fuzzes the import of a keepalived or HAProxy file. The result must be a valid configuration, unless it lists
 /// problems under `undecided`, which makes it invalid on purpose.
 pub fn import(bytes: &[u8]) {
+    /// An environment in which every file has the fuzzed content, and every name resolves.
     struct OneFile<'a>(&'a [u8]);
 
     impl file::import::Environment for OneFile<'_> {
@@ -97,8 +98,8 @@ pub fn import(bytes: &[u8]) {
         }
     }
 
-    if let Ok(imported) =
-        file::import::import(&["f".into()], &Overrides::default(), &OneFile(bytes))
+    let result = file::import::import(&["f".into()], &Overrides::default(), &OneFile(bytes));
+    if let Ok(imported) = result
         && !imported.yaml.contains("\nundecided:")
     {
         Config::parse(&imported.yaml, "f", "host").expect(&imported.yaml);
@@ -166,10 +167,13 @@ pub fn probe(bytes: &[u8]) {
     let Some(bytes) = bytes.first_chunk::<{ WORDS * 4 }>() else {
         return;
     };
+
+    // A message consists of four-byte words.
     let mut words = [[0; 4]; WORDS];
     for (word, bytes) in words.iter_mut().zip(bytes.chunks(4)) {
         word.copy_from_slice(bytes);
     }
+
     if let Some(message) = Message::read(words) {
         assert_eq!(Message::read(message.words()), Some(message));
     }
@@ -200,6 +204,7 @@ pub fn secret(bytes: &[u8]) {
         Ok(secrets) => assert_eq!(secrets.text().parse(), Ok(secrets)),
         Err(error) => {
             let error = error.to_string();
+            // A short word could be part of the error by chance.
             assert!(text.split_whitespace().all(|word| word.len() < 20 || !error.contains(word)));
         }
     }
@@ -209,9 +214,9 @@ pub fn secret(bytes: &[u8]) {
 /// passed as a flag and as an environment variable. Errors must fit on one line.
 pub fn settings(bytes: &[u8]) {
     let text = String::from_utf8_lossy(bytes);
-    let word =
-        |line: &str| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let words: Words = text.lines().filter_map(word).collect();
+    let pairs = text.lines().filter_map(|line| line.split_once(": "));
+    let words: Words = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+
     let settings = resolve(&words, &words, Some(&File::parse("f", &text)));
     if let Err(problems) = settings.manager() {
         assert!(problems.iter().all(|problem| !problem.to_string().contains('\n')));

@@ -29,14 +29,16 @@ pub fn init(format: Format, level: Option<&str>) -> anyhow::Result<()> {
         (None, Some(level)) => filter(&level).context("RUST_LOG")?,
         (None, None) => filter("info")?,
     };
+
     // Ignore write errors: reporting them on a broken standard error would panic.
-    let log = fmt()
+    let builder = fmt()
         .with_env_filter(filter)
         .with_writer(|| OneLine(io::stderr()))
         .log_internal_errors(false);
+
     let result = match format {
-        Format::Text => log.compact().with_ansi(io::stderr().is_terminal()).finish().try_init(),
-        Format::Json => log.json().flatten_event(true).finish().try_init(),
+        Format::Text => builder.compact().with_ansi(io::stderr().is_terminal()).finish().try_init(),
+        Format::Json => builder.json().flatten_event(true).finish().try_init(),
     };
     result.context("failed to initialize logging")
 }
@@ -75,9 +77,26 @@ impl<W: Write> Write for OneLine<W> {
     }
 }
 
-/// Parses a level, or directives like `info,kube_vip::election=debug`.
+/// Parses a level, or directives like `info,kube_vip::election=debug`. Noisy libraries are silenced unless a directive
+/// names them.
 fn filter(text: &str) -> anyhow::Result<EnvFilter> {
-    // `EnvFilter` would read a mistyped level as a module name and silence all other modules.
+    // Raft internals are opt-in (`info,openraft=debug`). Watch and request errors are already logged by their
+    // callers. Lost netlink events only cause another dump.
+    const QUIET_LIBRARIES: &str =
+        "openraft=off,kube_runtime=off,kube_client::client::builder=off,netlink_proto=error,";
+
+    check_levels(text)?;
+
+    let defaults = if text == "off" { "" } else { QUIET_LIBRARIES };
+    let directives: Vec<_> = text.split(',').map(with_current_target).collect();
+    EnvFilter::builder()
+        .parse(format!("{defaults}{}", directives.join(",")))
+        .with_context(|| format!("invalid log level {text:?}"))
+}
+
+/// Fails if a directive that is a bare word is no log level. `EnvFilter` would read a mistyped level as a module's
+/// name, and silence all other modules.
+fn check_levels(text: &str) -> anyhow::Result<()> {
     for directive in text.split(',').filter(|directive| !directive.contains(['=', '['])) {
         let level = directive.trim();
         if level.is_empty() || level.parse::<LevelFilter>().is_err() {
@@ -86,15 +105,7 @@ fn filter(text: &str) -> anyhow::Result<EnvFilter> {
             );
         }
     }
-    // Raft internals are opt-in (`info,openraft=debug`). Watch and request errors are already logged by their
-    // callers. Lost netlink events only cause another dump.
-    const QUIET: &str =
-        "openraft=off,kube_runtime=off,kube_client::client::builder=off,netlink_proto=error,";
-    let quiet = if text == "off" { "" } else { QUIET };
-    let directives: Vec<_> = text.split(',').map(with_current_target).collect();
-    EnvFilter::builder()
-        .parse(format!("{quiet}{}", directives.join(",")))
-        .with_context(|| format!("invalid log level {text:?}"))
+    Ok(())
 }
 
 /// Rewrites a log filter directive that names a module by its former path, such as `kube_vip::dhcp=debug`.

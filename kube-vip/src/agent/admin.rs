@@ -32,7 +32,7 @@ impl Admin {
     /// Restores the drains that commands have set on this host from the state file, or starts without any.
     pub(super) fn load(instance: &str) -> Self {
         let file = StateFile::new(&run_dir(), instance, "admin", "");
-        let (saved, _) = file.read().unwrap_or_default();
+        let (saved, _age) = file.read().unwrap_or_default();
         Self { file, saved, pending_moves: Vec::new() }
     }
 
@@ -77,10 +77,9 @@ impl Admin {
             return;
         }
 
-        let configured = servers(config);
-        let is_configured = |balancer: &str, server| configured.contains(&(balancer, server));
+        let configured = configured_servers(config);
         let has_removed =
-            self.retain_servers(|balancer, server, _| is_configured(balancer, server));
+            self.retain_servers(|balancer, server, _| configured.contains(&(balancer, server)));
         if has_removed {
             self.save();
         }
@@ -88,7 +87,8 @@ impl Admin {
         let config = Arc::make_mut(config);
         for (balancer, servers) in &self.saved.servers {
             for (server, mode) in servers {
-                take_out(config, balancer, *server, *mode);
+                take_out_of_proxy(config, balancer, *server);
+                take_out_of_balancer(config, balancer, *server, *mode);
             }
         }
     }
@@ -113,8 +113,8 @@ impl Admin {
     }
 }
 
-/// Each server of the file, with its load balancer's name.
-pub(super) fn servers(config: &Config) -> Vec<(&str, SocketAddr)> {
+/// The address of each backend server in `config`, with the name of its load balancer or proxy.
+pub(super) fn configured_servers(config: &Config) -> Vec<(&str, SocketAddr)> {
     let mut all = Vec::new();
     for balancer in &config.load_balancers {
         for backend in balancer.backends.iter() {
@@ -130,16 +130,19 @@ pub(super) fn servers(config: &Config) -> Vec<(&str, SocketAddr)> {
     all
 }
 
-/// Takes `server` out of rotation in the load balancer `name`, by giving it the weight 0.
-///
-/// If the load balancer has session affinity, a drained server keeps its existing clients, and a disabled one does not.
-fn take_out(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
+/// Takes `server` out of rotation in the user-space proxy `name`, by giving it the weight 0.
+fn take_out_of_proxy(config: &mut Config, name: &str, server: SocketAddr) {
     for balancer in config.http_balancers.iter_mut().filter(|balancer| balancer.name == name) {
         for backend in balancer.backends.iter_mut().filter(|backend| backend.address == server) {
             backend.weight = 0;
         }
     }
+}
 
+/// Takes `server` out of rotation in the load balancer `name`, by giving it the weight 0.
+///
+/// If the load balancer has session affinity, a drained server keeps its existing clients, and a disabled one does not.
+fn take_out_of_balancer(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMode) {
     for balancer in config.load_balancers.iter_mut().filter(|balancer| *balancer.name == *name) {
         let mut backends = balancer.backends.to_vec();
         for backend in &mut backends {
@@ -152,7 +155,8 @@ fn take_out(config: &mut Config, name: &str, server: SocketAddr, mode: ServerMod
         if balancer.affinity != Affinity::None
             && let Some(options) = Arc::make_mut(&mut config.features).host.balancers.get_mut(name)
         {
-            options.backends.entry(server).or_default().keeps_clients = mode == ServerMode::Drained;
+            let server_options = options.backends.entry(server).or_default();
+            server_options.keeps_clients = mode == ServerMode::Drained;
         }
     }
 }

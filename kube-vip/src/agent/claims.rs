@@ -10,17 +10,19 @@ impl Agent {
     /// Handles a claim: an ARP or neighbour discovery packet in which another host says that it has one of the VIPs.
     /// The election is told of it, and it is reported as an address conflict unless it comes from a legitimate owner.
     pub(super) async fn handle_claim(&mut self, claim: Claim) {
-        if let Some(member) = self.election.member() {
-            member.hear(&claim);
+        if let Some(quorum_member) = self.election.member() {
+            quorum_member.hear(&claim);
         }
 
         let mut state = self.state.lock().await;
         let Claim { address, mac, .. } = claim;
-        if let Some(group) = state.cluster.as_ref().and_then(|cluster| cluster.group.as_ref()) {
-            group.report_claim(address, mac);
+        if let Some(cluster) = &state.cluster
+            && let Some(agent_group) = &cluster.group
+        {
+            agent_group.report_claim(address, mac);
 
-            // The election settles conflicts between agents.
-            if group.is_agent(mac) {
+            // The Lease election settles conflicts between the agents of a Kubernetes cluster.
+            if agent_group.is_agent(mac) {
                 debug!(%address, %mac, protocol = claim.by, "an agent announced the VIP");
                 return;
             }
@@ -37,8 +39,9 @@ impl Agent {
 fn is_conflict(state: &State, claim: &Claim) -> bool {
     let Claim { address, mac, by: protocol, .. } = *claim;
 
+    // Ignore a claim to a VIP without an owner, and one from the VIP's virtual MAC address, which every owner uses. A
+    // grant means that the owner is this host.
     let vip = state.desired.dataplane.vips.get(&address);
-    // A grant means that this host owns the VIP.
     let has_owner = vip.is_some_and(|vip| vip.grant.is_some() || vip.owner.is_some());
     let is_virtual_mac = state.config.vips.macvlan(&address).is_some_and(|link| link.mac == mac.0);
     if !has_owner || is_virtual_mac {

@@ -8,6 +8,7 @@ use super::pruning::{self, prune, without_held_vips};
 use super::state::{Agent, State};
 use super::status::MAX_QUICK_CHANGES;
 use crate::config::{Config, ConfigError, Limits, LoadBalancer, ServicePorts, TransportAddr};
+use crate::election::quorum::Member;
 use crate::plan;
 use crate::sources::Change;
 use crate::sources::links::Links;
@@ -47,8 +48,10 @@ impl Configs {
         }
     }
 
-    /// Validates a new configuration against the host, and locks its VIPs against other instances. Returns it without
-    /// the VIPs that this host cannot serve.
+    /// Validates a new configuration against the host and against the active one, locks its VIPs against other
+    /// instances of kube-vip, and stores it as the `requested` one.
+    ///
+    /// Returns the copy to activate, which lacks the VIPs that this host cannot serve.
     fn accept(
         &mut self,
         requested: Config,
@@ -57,6 +60,8 @@ impl Configs {
     ) -> anyhow::Result<Config> {
         let mut new = requested.clone();
         let needs_recheck = prune(&mut new, links, &mut self.locks);
+
+        // Interfaces that were added automatically stay in use, even if the new configuration does not need them.
         if is_kubernetes {
             keep_uplinks(&mut new, &self.active, links);
         } else {
@@ -74,7 +79,8 @@ impl Configs {
         Ok(new)
     }
 
-    /// Like [`Self::accept`], for a change to a few Services. Returns `None` if full validation is needed.
+    /// Validates a `new` configuration in which only a few Services differ, and stores it as the `requested` one.
+    /// Returns it without the VIPs that this host cannot serve, or `None` if full validation is needed.
     fn accept_incrementally(&mut self, new: &Config, links: &Links) -> Option<Config> {
         let pruned = pruning::prune_incrementally(
             &self.requested,
@@ -84,7 +90,7 @@ impl Configs {
             &mut self.locks,
         )?;
 
-        // An address with an interface of its own must be pruned again when the interfaces change.
+        // Whether a VIP that asks for a certain interface can be served may change with the host's interfaces.
         for address in self.requested.vips.differences(&new.vips) {
             self.needs_recheck |= new.vips.get(address).is_some_and(|vip| vip.interface.is_some());
         }
@@ -99,14 +105,16 @@ impl Agent {
     /// Returns `true` if the update has already reached the data plane, and `false` if the caller must reconcile.
     pub(super) async fn apply_change(&mut self, change: Result<Change, ConfigError>) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
+        // Wake any `kube-vip reload` command that waits for the file to be read.
         state.reloaded.send_replace(());
+
         match change {
             Ok(Change::Ports(changed)) => return self.apply_endpoint_changes(state, changed),
             Ok(Change::All(config, ports)) => {
                 self.set_next_ports(state, &ports);
-                let is_applied = self.apply_incrementally(state, &config);
+                let is_applied = self.apply_config_incrementally(state, &config);
                 if !is_applied {
-                    self.configure(state, *config);
+                    self.apply_config(state, *config);
                 }
             }
             Err(error) => {
@@ -129,23 +137,14 @@ impl Agent {
             self.snapshot.save(state);
         }
 
-        // The plan must leave out the backends that the connection monitor has most recently found to be failing.
-        state.connections.adopt_verdicts();
-        let verdicts = state.connections.verdicts();
-        let may_skip_full_plan =
-            state.failures.is_empty() && !self.peers.needs_full_plan_for_each_change();
-        let is_planned = may_skip_full_plan
-            && self.planner.update_endpoints(
-                &changed,
-                &verdicts,
-                &mut state.view,
-                &mut state.desired,
-            );
+        let is_planned = self.plan_endpoint_changes(state, &changed);
         if !is_planned {
+            // Leave the change to the next full plan.
             let ports = merge_ports(&state.view.ports, self.configs.next_ports.as_ref(), changed);
             self.set_next_ports(state, &ports);
             return false;
         }
+
         state.connections.set_inputs(self.planner.probe_inputs());
         state.drivers.conntrack.update_endpoints(&state.view.ports);
 
@@ -164,13 +163,33 @@ impl Agent {
         true
     }
 
+    /// Updates the last plan in `state` for the Service ports whose endpoints have `changed`. Returns `false`, and
+    /// leaves that plan as it is, if a full plan is needed.
+    fn plan_endpoint_changes(
+        &mut self,
+        state: &mut State,
+        changed: &[(TransportAddr, Arc<LoadBalancer>)],
+    ) -> bool {
+        // The plan must leave out the backends that the connection monitor has most recently found to be failing.
+        state.connections.adopt_verdicts();
+        let verdicts = state.connections.verdicts();
+
+        let has_last_plan_failed = !state.failures.is_empty();
+        if has_last_plan_failed || self.peers.needs_full_plan_for_each_change() {
+            return false;
+        }
+        self.planner.update_endpoints(changed, &verdicts, &mut state.view, &mut state.desired)
+    }
+
     /// Stores the Service ports for the next plan. If a changed port has a backend whose next hop is unknown, starts to
     /// resolve it.
     fn set_next_ports(&mut self, state: &State, ports: &ServicePorts) {
-        let before = self.configs.next_ports.replace(ports.clone());
-        let before = before.as_ref().unwrap_or(&state.view.ports);
+        let replaced = self.configs.next_ports.replace(ports.clone());
+        let planned = &state.view.ports;
+        let old_ports = replaced.as_ref().unwrap_or(planned);
 
-        let mut changed = before.changes(ports).flat_map(|change| change.values());
+        // This yields both the old and the new version of each changed port.
+        let mut changed = old_ports.changes(ports).flat_map(|change| change.values());
         let are_all_resolved =
             changed.all(|balancer| plan::have_next_hops(&state.view, &balancer.backends));
         if !are_all_resolved {
@@ -178,8 +197,9 @@ impl Agent {
         }
     }
 
-    /// Applies a change to a few Services incrementally. Returns `false` if full validation is needed.
-    fn apply_incrementally(&mut self, state: &mut State, new: &Config) -> bool {
+    /// Activates a `new` configuration in which only a few Services differ, without validating all of it. Returns
+    /// `false` if full validation is needed, as it is outside Kubernetes and after a refused configuration.
+    fn apply_config_incrementally(&mut self, state: &mut State, new: &Config) -> bool {
         if state.refused.is_some() || state.cluster.is_none() {
             return false;
         }
@@ -197,8 +217,9 @@ impl Agent {
         self.sources.resolve(&state.config, ports);
     }
 
-    /// Validates and applies a new configuration, or rejects all of it.
-    fn configure(&mut self, state: &mut State, requested: Config) {
+    /// Validates a new configuration and activates it, with its health checks and conflict detection. An invalid one is
+    /// rejected as a whole, and may be kept for a retry.
+    fn apply_config(&mut self, state: &mut State, requested: Config) {
         let links = self.sources.links.borrow_and_update().clone();
         let links = without_held_vips(links, &state.desired.addresses);
         let is_kubernetes = state.cluster.is_some();
@@ -214,11 +235,7 @@ impl Agent {
             Ok(new) => new,
             Err(error) => return refuse(state, &error),
         };
-
-        // The maps keep their sizes until the next start, and so do programs that have been loaded with IPv6.
-        let limits = &state.config.limits;
-        let has_ipv6 = limits.ipv6 && !state.lacks_ipv6();
-        new.limits = Limits { ipv6: has_ipv6 || new.limits.ipv6, ..limits.clone() };
+        new.limits = limits_after_reload(state, &new.limits);
 
         self.sources.update_checks(&new);
         if let Some(conflict_detector) = &self.conflict_detector {
@@ -227,7 +244,8 @@ impl Agent {
         self.activate(state, new);
     }
 
-    /// Activates a validated configuration.
+    /// Makes a validated configuration the active one: logs its new warnings, passes it to the election, and derives
+    /// `state.config` from it.
     fn activate(&mut self, state: &mut State, new: Config) {
         for warning in new.warnings_since(&self.configs.active) {
             warn!("{warning}");
@@ -245,36 +263,32 @@ impl Agent {
     pub(super) async fn retry_deferred(&mut self) {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         if let Some(deferred) = self.configs.deferred.take() {
-            return self.configure(state, deferred);
+            return self.apply_config(state, deferred);
         }
         if !self.configs.needs_recheck {
             return;
         }
 
+        // Work out again which VIPs this host can serve, and reload only if the answer differs.
         let links =
             without_held_vips(self.sources.links.borrow().clone(), &state.desired.addresses);
-        let mut new = self.configs.requested.clone();
-        prune(&mut new, &links, &mut self.configs.locks);
+        let mut servable = self.configs.requested.clone();
+        prune(&mut servable, &links, &mut self.configs.locks);
 
         let active = &self.configs.active;
-        let has_new_uplink = new.uplinks.iter().any(|uplink| !active.uplinks.contains(uplink));
-        if has_new_uplink || new.vips != active.vips {
-            self.configure(state, self.configs.requested.clone());
+        let has_new_uplink = servable.uplinks.iter().any(|uplink| !active.uplinks.contains(uplink));
+        if has_new_uplink || servable.vips != active.vips {
+            self.apply_config(state, self.configs.requested.clone());
         }
     }
 
-    /// Derives `state.config` from the active configuration: adds the quorum members that the file does not list to
-    /// the peers, removes witnesses, and takes out the servers that a command has drained.
+    /// Derives `state.config` from the active configuration, by adjusting its peers to the Raft quorum's members and
+    /// taking out the servers that a command has drained. If peers or backends may have changed, starts to resolve
+    /// their next hops.
     pub(super) fn update_effective_config(&mut self, state: &mut State) {
         let mut config = Arc::clone(&self.configs.active);
         if let Some(member) = self.election.member() {
-            let unlisted_members = member.unnamed(&self.configs.active);
-            for peer in unlisted_members {
-                Arc::make_mut(&mut config).remote_peers.push(peer);
-            }
-            if config.remote_peers.iter().any(|peer| member.is_witness(&peer.id)) {
-                Arc::make_mut(&mut config).remote_peers.retain(|peer| !member.is_witness(&peer.id));
-            }
+            adjust_peers_to_quorum(&mut config, member);
         }
         state.admin.apply_server_modes(&mut config);
         if state.config == config {
@@ -287,6 +301,27 @@ impl Agent {
             self.resolve_next_hops(state);
         }
     }
+}
+
+/// Adds the Raft quorum's members that `config` does not list to its peers, and removes the witnesses, which only vote.
+/// The shared `config` is copied only if it changes.
+fn adjust_peers_to_quorum(config: &mut Arc<Config>, member: &Member) {
+    let unlisted_members = member.unnamed(config);
+    for peer in unlisted_members {
+        Arc::make_mut(config).remote_peers.push(peer);
+    }
+
+    if config.remote_peers.iter().any(|peer| member.is_witness(&peer.id)) {
+        Arc::make_mut(config).remote_peers.retain(|peer| !member.is_witness(&peer.id));
+    }
+}
+
+/// The limits that apply after a reload asks for the `requested` ones. The eBPF maps keep their sizes until the next
+/// start, and programs that have been loaded with IPv6 keep it, so a reload can only turn IPv6 on.
+fn limits_after_reload(state: &State, requested: &Limits) -> Limits {
+    let current = &state.config.limits;
+    let has_ipv6 = current.ipv6 && !state.lacks_ipv6();
+    Limits { ipv6: has_ipv6 || requested.ipv6, ..current.clone() }
 }
 
 /// Records why a new configuration was rejected, and logs the reason unless it is the same as last time.

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tracing::{error, info};
 
-use super::sources::update;
+use super::sources::send_if_changed;
 use crate::config::Config;
 use crate::sources::duplicates::{self, ProbeResult, ProbeResults, ProbeTargets, Segment};
 use crate::sources::links::Links;
@@ -39,7 +39,8 @@ impl ConflictDetector {
         detector
     }
 
-    /// Updates the set of probed VIPs from the configuration.
+    /// Tells the background prober which VIPs to check for conflicts, and which addresses belong to the hosts of the
+    /// cluster. With conflict detection switched off, it gets no VIPs.
     pub(super) fn update_probe_targets(&self, config: &Config, links: &Links) {
         let mut targets = ProbeTargets::default();
         if config.conflict_detection {
@@ -48,7 +49,7 @@ impl ConflictDetector {
 
         targets.nodes.extend(config.remote_peers.iter().flat_map(|peer| &peer.addresses));
         targets.nodes.extend(config.link_addresses.values().flatten());
-        update(&self.targets, targets);
+        send_if_changed(&self.targets, targets);
     }
 
     /// The VIPs that still need conflict detection, each with the network segment on which to probe.
@@ -80,8 +81,8 @@ impl ConflictDetector {
         }
     }
 
-    /// Changes this host's role from owner to follower for the VIPs that another host answers for, or whose probe has
-    /// no result yet.
+    /// Keeps this host from using the VIPs that it has won in the election, but that have not passed conflict
+    /// detection, by changing its role for them to follower. Stops probing the VIPs that have passed.
     ///
     /// `has_passed_on_any_host` tells whether a VIP has passed conflict detection before, or returns `None` if the
     /// election keeps no such record. `first_epoch` is the epoch of a VIP's very first owner.
@@ -92,33 +93,33 @@ impl ConflictDetector {
         has_passed_on_any_host: impl Fn(&IpAddr) -> Option<bool>,
     ) {
         for vip in self.unverified() {
-            // `own_epoch` is `None` if another host owns the VIP. One without an owner needs no decision yet.
-            let own_epoch = match roles.get(&vip) {
-                Some(VipRole::Owner { epoch }) => Some(*epoch),
-                Some(VipRole::Follower { owner: Some(_) }) => None,
-                Some(VipRole::Follower { owner: None }) | None => continue,
-            };
+            // A VIP without an owner needs no decision yet.
+            let Some(&role) = roles.get(&vip) else { continue };
+            if matches!(role, VipRole::Follower { owner: None }) {
+                continue;
+            }
 
             // Without a record, only the first owner of a VIP checks it, and all other hosts rely on that check.
-            let is_first_owner = own_epoch == Some(first_epoch);
+            let is_first_owner = role == VipRole::Owner { epoch: first_epoch };
             let has_passed_earlier = has_passed_on_any_host(&vip).unwrap_or(!is_first_owner);
-            let result = self.results.borrow().get(&vip).cloned();
-            if has_passed_earlier || matches!(result, Some(ProbeResult::Nobody)) {
-                self.mark_conflict_free(&vip);
-                continue;
-            }
-            if own_epoch.is_none() {
-                continue;
-            }
+            let answer = self.results.borrow().get(&vip).cloned();
 
-            // This host has been elected, but must not answer for the VIP yet.
-            roles.insert(vip, VipRole::Follower { owner: None });
-            if let Some(ProbeResult::Somebody(mac)) = result {
-                let previous_mac = self.conflicts.insert(vip, mac);
-                if previous_mac != Some(mac) {
-                    error!("{}", conflict_message(vip, mac));
+            if has_passed_earlier || matches!(answer, Some(ProbeResult::Nobody)) {
+                self.mark_conflict_free(&vip);
+            } else if matches!(role, VipRole::Owner { .. }) {
+                roles.insert(vip, VipRole::Follower { owner: None });
+                if let Some(ProbeResult::Somebody(mac)) = answer {
+                    self.record_conflict(vip, mac);
                 }
             }
+        }
+    }
+
+    /// Records that the host with the address `mac` answers for `vip`, and logs that unless it was known already.
+    fn record_conflict(&mut self, vip: IpAddr, mac: Mac) {
+        let previous_mac = self.conflicts.insert(vip, mac);
+        if previous_mac != Some(mac) {
+            error!("{}", conflict_message(vip, mac));
         }
     }
 

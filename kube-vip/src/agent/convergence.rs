@@ -20,12 +20,12 @@ pub(super) struct Convergence {
     is_converged: bool,
     /// Since when routes have been held back.
     waits_since: Option<Instant>,
-    link: Link,
+    connectivity: Connectivity,
 }
 
 /// Connectivity between this host and its peers.
 #[derive(Clone, Copy, Debug, Default)]
-enum Link {
+enum Connectivity {
     #[default]
     Connected,
     Lost,
@@ -65,19 +65,25 @@ impl Convergence {
     /// The extra period is needed because traffic may arrive as soon as the network is back, while this host's tables
     /// still lack the peers that have not answered yet.
     pub(super) fn update_isolation(&mut self, has_lost_all_peers: bool, now: Instant) -> bool {
-        self.link = match self.link {
-            _ if has_lost_all_peers => Link::Lost,
-            Link::Lost => Link::BackSince(now),
-            Link::BackSince(then) if now < then + RECOVERY_PERIOD => self.link,
-            _ => Link::Connected,
+        if has_lost_all_peers {
+            self.connectivity = Connectivity::Lost;
+            return true;
+        }
+
+        self.connectivity = match self.connectivity {
+            Connectivity::Lost => Connectivity::BackSince(now),
+            Connectivity::BackSince(time) if now < time + RECOVERY_PERIOD => {
+                Connectivity::BackSince(time)
+            }
+            Connectivity::BackSince(_) | Connectivity::Connected => Connectivity::Connected,
         };
-        !matches!(self.link, Link::Connected)
+        !matches!(self.connectivity, Connectivity::Connected)
     }
 
     /// Time until the next evaluation, if the result can change without an event.
     pub(super) fn time_to_next_update(&self, has_routes: bool) -> Option<Duration> {
         let holds_routes_back = has_routes && !self.is_converged;
-        let is_recovering = matches!(self.link, Link::BackSince(_));
+        let is_recovering = matches!(self.connectivity, Connectivity::BackSince(_));
         (holds_routes_back || is_recovering).then_some(POLL_INTERVAL)
     }
 }

@@ -68,8 +68,9 @@ pub(super) async fn steps(reader: Reader, name: String) -> StepsResponse {
     }
 }
 
-/// The status of the named load balancer or Service.
-fn select(snapshot: &Snapshot, name: &str) -> Result<Status> {
+/// The status of only the load balancer or Kubernetes Service `name`. If there is none, the error gives the likely
+/// reason.
+fn status_by_name(snapshot: &Snapshot, name: &str) -> Result<Status> {
     if let Some(status) = status::of_balancer(snapshot, name) {
         return Ok(status);
     }
@@ -78,10 +79,12 @@ fn select(snapshot: &Snapshot, name: &str) -> Result<Status> {
     if snapshot.config.http_balancers.iter().any(|proxy| proxy.name == name) {
         bail!("{quoted} is an HTTP proxy, whose backends `kube-vip doctor` tests without a name");
     }
-    if snapshot.manager.is_none() {
+    let is_kubernetes = snapshot.manager.is_some();
+    if !is_kubernetes {
         bail!("unknown load balancer {quoted}; `kube-vip status` lists them");
     }
 
+    // An agent that is not ready may simply not have heard of the Service yet.
     let result = status::of_service(snapshot, name);
     if result.is_err()
         && let Some(cause) = snapshot.conditions.blocking().next()
@@ -91,7 +94,7 @@ fn select(snapshot: &Snapshot, name: &str) -> Result<Status> {
     result
 }
 
-/// The ports of the Services and frontends in `status`.
+/// The balanced ports of the Services and frontends in `status`, as the connection monitor identifies them.
 fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
     let mut names = BTreeSet::new();
     for service in &status.services {
@@ -108,30 +111,35 @@ fn ports(snapshot: &Snapshot, status: &Status) -> Vec<Port> {
 /// Probes the path of the named Service or load balancer, and returns the result of each step.
 async fn diagnose_service(reader: &Reader, name: &str) -> Result<Vec<Step>> {
     let snapshot = reader.read(Some(name)).await;
-    let status = select(&snapshot, name)?;
+    let status = status_by_name(&snapshot, name)?;
     let ports = ports(&snapshot, &status);
     let subject =
         describe_agent(&snapshot, |address| status.vips.iter().any(|vip| vip.address == *address));
     drop(snapshot);
 
     let running = subject.running.as_ref().context("the agent is not running")?;
-    let (examination, duplicates) = Examination::of(&subject, running, ports).await?;
+    let (examination, duplicate_addresses) = Examination::of(&subject, running, ports).await?;
 
     // The probes have taken time, so the steps use a fresh status.
     let snapshot = reader.read(Some(name)).await;
-    let status = select(&snapshot, name)?;
-    let mut steps = examination.steps(&subject, running, &status, &duplicates);
+    let status = status_by_name(&snapshot, name)?;
+    let mut steps = examination.steps(&subject, running, &status, &duplicate_addresses);
     ensure!(!steps.is_empty(), "{} is not balanced now; `kube-vip status` says why", quote(name));
 
-    // An unready agent may have tested an outdated version of the Service, so also report why it is not ready.
+    // An unready agent may have tested an outdated version of the Service.
+    add_unready_reasons(&mut steps, &snapshot, &status.host);
+    Ok(steps)
+}
+
+/// Adds a step for each condition that keeps the agent on `host` from being ready, unless a step reports it already.
+fn add_unready_reasons(steps: &mut Vec<Step>, snapshot: &Snapshot, host: &str) {
     for condition in snapshot.conditions.blocking() {
         let is_reported = steps.iter().any(|step| step.finding() == Some(condition));
         if !is_reported {
             let outcome = Outcome::Finding(condition.clone());
-            steps.push(Step { subject: status.host.clone(), step: "agent".to_owned(), outcome });
+            steps.push(Step { subject: host.to_owned(), step: "agent".to_owned(), outcome });
         }
     }
-    Ok(steps)
 }
 
 /// Runs the checks of `kube-vip doctor` on this host. Returns their findings with the problems that the agent already
@@ -167,6 +175,8 @@ pub(crate) async fn file(mut config: Config) -> Result<Vec<Condition>> {
         let remedy = "correct the file or the host";
         found.push(Code::InvalidConfiguration.condition(HOST, format!("{error:#}"), remedy));
     }
+
+    // A witness only votes in the quorum, so it has no network setup to examine.
     if config.election.witness().is_some() {
         return Ok(found);
     }

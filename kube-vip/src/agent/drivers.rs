@@ -111,21 +111,21 @@ impl Drivers {
         }
     }
 
-    /// Reverts all changes to the host. Call [`Self::stop_announcing`] first.
+    /// Ends the ownership of all VIPs, and has each driver revert its changes to the host. Failures are only logged.
+    /// Call [`Self::stop_announcing`] first.
     pub(super) async fn close(&mut self) {
         let fence = self.dataplane.fence();
         let mut outcome = Outcome::default();
-        // End the ownership of all VIPs first.
         outcome.fail(fence.give_up_all().err());
 
         for driver in self.all() {
             driver.close(&fence, &mut outcome).await;
         }
-
         for failure in &outcome.failures {
             warn!("{}", failure.message);
         }
 
+        // The drivers have listed the interfaces to which this agent had added a clsact qdisc.
         for ifindex in outcome.qdiscs {
             if let Err(error) = netlink::delete_clsact(ifindex).await {
                 warn!(%error, ifindex, "failed to remove the clsact qdisc");

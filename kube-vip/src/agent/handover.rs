@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::connections::Verdicts;
-use crate::view::{View, VipRole};
+use crate::view::{View, VipRole, VipRoles};
 
 /// How long the Leases are left to the peers. If none takes them, this node serves what it can.
 const OFFER_TIME: Duration = Duration::from_secs(3);
@@ -40,22 +40,28 @@ impl Handover {
         }
 
         let movable = movable_addresses(&view.config);
-        let roles: Vec<_> = movable.iter().map(|vip| view.standings.get(vip)).collect();
-        let owns_any = roles.iter().any(|role| matches!(role, Some(VipRole::Owner { .. })));
-        let all_moved =
-            roles.iter().all(|role| matches!(role, Some(VipRole::Follower { owner: Some(_) })));
+        self.schedule_offer(&movable, &view.standings, now);
 
-        // The addresses are offered for `OFFER_TIME`. If the peers did not take all, the next offer comes much later.
-        let next_offer_after = if all_moved { OFFER_TIME } else { RETRY_INTERVAL };
-        if self.offer_started_at.is_some_and(|time| time + next_offer_after <= now) {
+        let is_offering = self.offer_started_at.is_some_and(|start| now < start + OFFER_TIME);
+        if is_offering { movable } else { Vec::new() }
+    }
+
+    /// Starts to offer `addresses` to the peers if this node owns any of them, unless the last offer is too recent.
+    fn schedule_offer(&mut self, addresses: &[IpAddr], roles: &VipRoles, now: Instant) {
+        // After an offer that the peers have not taken completely, the next one comes much later.
+        let have_all_moved = addresses
+            .iter()
+            .all(|vip| matches!(roles.get(vip), Some(VipRole::Follower { owner: Some(_) })));
+        let offer_interval = if have_all_moved { OFFER_TIME } else { RETRY_INTERVAL };
+        if self.offer_started_at.is_some_and(|start| start + offer_interval <= now) {
             self.offer_started_at = None;
         }
-        if owns_any {
-            self.offer_started_at.get_or_insert(now);
-        }
 
-        let is_offering = self.offer_started_at.is_some_and(|time| now < time + OFFER_TIME);
-        if is_offering { movable } else { Vec::new() }
+        let owns_any =
+            addresses.iter().any(|vip| matches!(roles.get(vip), Some(VipRole::Owner { .. })));
+        if owns_any && self.offer_started_at.is_none() {
+            self.offer_started_at = Some(now);
+        }
     }
 
     /// The time until this node stops offering its addresses to the peers, and may own them again. `None` if it is not
@@ -65,6 +71,7 @@ impl Handover {
     }
 }
 
+/// Whether the connection probes show that this node cannot forward to Pods, while a peer can.
 fn should_hand_over(config: &Config, verdicts: &Verdicts) -> bool {
     verdicts.has_working_peer && verdicts.faulty_nodes.contains_key(&config.local_peer.id)
 }

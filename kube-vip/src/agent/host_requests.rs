@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use kube_vip_quorum::node::AdminCommand;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use tokio::sync::mpsc;
+use tokio::sync::{MutexGuard, mpsc};
 use tokio::time::timeout;
 use tracing::info;
 
@@ -54,7 +54,7 @@ async fn set_mode(
     let state = &mut *guard;
     ensure!(state.cluster.is_none(), "in Kubernetes, a Pod's readiness decides whether it is used");
 
-    let mut servers = admin::servers(&state.config);
+    let mut servers = admin::configured_servers(&state.config);
     servers.retain(|(balancer, server)| filter.matches(balancer, *server));
     ensure!(!servers.is_empty(), filter.describe_no_match());
 
@@ -64,16 +64,45 @@ async fn set_mode(
     }
 
     // Wait until the change is applied, so that a drained server gets no new connection once the command has returned.
-    let mut planned = state.planned.subscribe();
-    state.plan_requested.notify_one();
-    drop(guard);
-    planned.changed().await?;
+    reconcile_and_wait(guard).await?;
 
     Ok(HostResponse::Servers(server_report(reader).await))
 }
 
+/// Has the main loop reconcile, and waits until it has begun. The reconciliation holds the state's lock, so whoever
+/// takes that lock next sees its result.
+async fn reconcile_and_wait(state: MutexGuard<'_, State>) -> Result<()> {
+    let mut planned = state.planned.subscribe();
+    state.plan_requested.notify_one();
+    drop(state);
+
+    planned.changed().await?;
+    Ok(())
+}
+
 /// Makes the agent read its file again, waits until that is applied, and returns any resulting error.
 async fn reload(reader: &Reader) -> Result<HostResponse> {
+    reread_file(reader).await?;
+
+    // The main loop may or may not have applied the new file yet. After another reconciliation, the errors below are
+    // surely those of the new file.
+    reconcile_and_wait(reader.state.lock().await).await?;
+    timeout(IPV6_LOAD_TIMEOUT, wait_for_ipv6_programs(reader)).await.context(
+        "the file is active, but its eBPF programs for IPv6 are still loading; check kube-vip status later",
+    )??;
+
+    let state = reader.state.lock().await;
+    if let Some(reason) = &state.refused {
+        bail!("the previous configuration stays active: {reason}");
+    }
+    if let Some(failure) = state.failures.first() {
+        bail!("the file is active, but not all of it works: {}", failure.message);
+    }
+    Ok(HostResponse::Done)
+}
+
+/// Sends this process SIGHUP, and waits until it has read its configuration file again. Fails if it has no such file.
+async fn reread_file(reader: &Reader) -> Result<()> {
     let state = reader.state.lock().await;
     ensure!(
         state.api.is_none(),
@@ -88,27 +117,7 @@ async fn reload(reader: &Reader) -> Result<HostResponse> {
 
     kill(Pid::this(), Signal::SIGHUP)?;
     timeout(RELOAD_TIMEOUT, reloaded.changed()).await.context("timed out reading the file")??;
-
-    // The file has been read, but the main loop may or may not have applied it yet. Request another plan and wait for
-    // it, so that the errors below are those of the new file.
-    let state = reader.state.lock().await;
-    let mut planned = state.planned.subscribe();
-    state.plan_requested.notify_one();
-    drop(state);
-    planned.changed().await?;
-
-    timeout(IPV6_LOAD_TIMEOUT, wait_for_ipv6_programs(reader)).await.context(
-        "the file is active, but its eBPF programs for IPv6 are still loading; check kube-vip status later",
-    )??;
-
-    let state = reader.state.lock().await;
-    if let Some(reason) = &state.refused {
-        bail!("the previous configuration stays active: {reason}");
-    }
-    if let Some(failure) = state.failures.first() {
-        bail!("the file is active, but not all of it works: {}", failure.message);
-    }
-    Ok(HostResponse::Done)
+    Ok(())
 }
 
 /// Waits until the eBPF programs that the first IPv6 VIP needs are attached, or something has failed.
@@ -127,7 +136,7 @@ async fn wait_for_ipv6_programs(reader: &Reader) -> Result<()> {
 
 /// Carries out `kube-vip move` or `kube-vip drain` under VRRP. VRRP cannot carry commands, so only this host can be
 /// made to act.
-pub(super) fn steer(state: &mut State, command: &AdminCommand) -> Result<()> {
+pub(super) fn run_vrrp_command(state: &mut State, command: &AdminCommand) -> Result<()> {
     match command {
         AdminCommand::Drain { host, drained } => {
             ensure!(is_this_host(state, host), "VRRP carries no commands; run this on {host}");
@@ -176,9 +185,11 @@ fn order_for_move(state: &State, vip: IpAddr, host: &str) -> Result<Option<MoveO
 
 /// Whether `host`, as given on a command line, is this host's name or one of its own addresses. A VIP does not count.
 fn is_this_host(state: &State, host: &str) -> bool {
-    let mut own = state.view.links.values().flat_map(|link| &link.addresses);
-    let is_own_address = host.parse::<IpAddr>().is_ok_and(|address| {
-        !state.config.vips.contains(&address) && own.any(|network| network.addr() == address)
-    });
-    is_own_address || host == state.config.local_peer.id
+    if host == state.config.local_peer.id {
+        return true;
+    }
+
+    let Ok(address) = host.parse::<IpAddr>() else { return false };
+    let mut assigned = state.view.links.values().flat_map(|link| &link.addresses);
+    !state.config.vips.contains(&address) && assigned.any(|network| network.addr() == address)
 }

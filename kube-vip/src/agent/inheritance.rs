@@ -39,14 +39,14 @@ impl Inheritance {
         Self { deadlines }
     }
 
-    pub(super) fn end(&mut self) {
+    pub(super) fn clear(&mut self) {
         self.deadlines.clear();
     }
 
     /// Under a Raft quorum, keeps the VIPs that this host owned in the `previous` view assigned for up to
     /// [`LAPSE_TIMEOUT`]. Ownership lapses briefly while the quorum replaces its leader, and removing the addresses
     /// would reset their clients.
-    pub(super) fn add_granted(&mut self, previous: &View, now: Instant) {
+    pub(super) fn keep_owned_vips(&mut self, previous: &View, now: Instant) {
         if !matches!(previous.config.election, Election::Quorum(_)) {
             return;
         }

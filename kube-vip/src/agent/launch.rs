@@ -98,19 +98,21 @@ pub async fn run_manager(manager: Manager) -> anyhow::Result<()> {
     run_manager_with(manager, ManagerOptions::default()).await
 }
 
-/// Like [`run_manager`], with options other than the defaults.
+/// Runs the agent on a Kubernetes node until SIGTERM or SIGINT, like [`run_manager`] but with `options` other than the
+/// defaults.
 pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
     let instance = instance::file_name(&manager.instance);
 
+    // Wait until any other agent of this instance has exited.
     let mut preload = tokio::select! {
         preload = Preload::new(&instance, &manager) => preload,
         _ = signals.end() => return Ok(()),
     };
 
-    // A bind error is reported later, by `start::run`.
+    // Connect to the cluster, and meanwhile tell status requests that the agent is starting. `start::run` binds the
+    // control socket again, and reports any error.
     let socket = AgentSocket::bind(&run_dir(), &instance).await.ok();
-    // `Ok(None)` means that the agent ends before it has started.
     let setup = tokio::select! {
         setup = join_and_preload(&manager, options, &mut preload) => setup.map(Some),
         _ = signals.end() => Ok(None),
@@ -124,9 +126,11 @@ pub async fn run_manager_with(manager: Manager, options: ManagerOptions) -> anyh
                 .await
                 .map(drop)
         }
+        // The agent was stopped before it had connected.
         Ok(None) => Ok(()),
         Err(error) => Err(error),
     };
+
     preload.discard().await;
     result
 }
@@ -140,19 +144,20 @@ async fn join_and_preload(
 ) -> anyhow::Result<Setup> {
     let server = kubernetes::api::access(manager).with_installation(options.installation.clone());
     let server = kubernetes::saved::enable(server, manager).await;
-    let limits = with_max_flows(&least_limits(manager), options.max_flows);
-    let mut joined = pin!(kubernetes::join(manager.clone(), options, server.clone()));
+    let smallest_limits = with_max_flows(&least_limits(manager), options.max_flows);
+    let mut joining = pin!(kubernetes::join(manager.clone(), options, server.clone()));
 
-    // Programs with maps that are too small would have to be verified again.
+    // Find out how large the cluster is while the connection proceeds. Programs that were loaded with too small maps
+    // would have to be loaded, and so verified by the kernel, a second time.
     let needs_larger_maps = tokio::select! {
         biased;
         needs_larger_maps = exceeds_least_limits(manager, &server) => needs_larger_maps,
-        setup = &mut joined => return setup,
+        setup = &mut joining => return setup,
     };
     if !needs_larger_maps {
         let ipv6 = manager.control_plane.iter().flat_map(|plane| &plane.vips).any(IpAddr::is_ipv6);
-        preload.start(&Limits { ipv6, ..limits });
+        preload.start(&Limits { ipv6, ..smallest_limits });
     }
 
-    joined.await
+    joining.await
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tracing::debug;
 
 use crate::config::{Protocol, TransportAddr};
-use crate::linux::netfilter::Filter;
+use crate::linux::netfilter::{Connection, Filter};
 use crate::linux::socket_table;
 use crate::plan::{DataPlane, Frontend};
 
@@ -39,9 +39,10 @@ impl LocalConnections {
         let before = std::mem::replace(&mut self.frontends, dataplane.frontends.clone());
         for change in before.changes(&dataplane.frontends) {
             let was_delegated = change.old.is_some_and(|old| old.delegated.is_some());
-            if was_delegated && change.new.is_some_and(|new| new.delegated.is_none()) {
+            let is_balanced = change.new.is_some_and(|new| new.delegated.is_none());
+            if was_delegated && is_balanced {
                 self.formerly_proxied.insert(*change.key);
-                // A running scan does not cover this port, so a new one must start.
+                // A running scan of conntrack does not cover this port, so a new one must start.
                 self.scan = None;
                 self.next_scan = None;
             }
@@ -53,34 +54,42 @@ impl LocalConnections {
     ///
     /// Also forgets the ports that no longer qualify, and advances the background scan of conntrack.
     pub(super) fn refresh_ports(&mut self, dataplane: &DataPlane) -> Ports {
-        self.formerly_proxied
-            .retain(|port| is_held(dataplane, &port.0) && dataplane.frontends.contains_key(port));
-        self.poll_scan();
+        self.formerly_proxied.retain(|port @ (vip, ..)| {
+            is_assigned_here(dataplane, vip) && dataplane.frontends.contains_key(port)
+        });
+        self.apply_finished_scan();
+        self.start_scan_if_due();
+
         &self.formerly_proxied | &ports_with_udp_clients(dataplane)
     }
 
-    /// Forgets the ports for which a finished conntrack scan found no connection, and starts the next scan when due.
-    fn poll_scan(&mut self) {
-        let finished = self.scan.take_if(|scan| scan.is_finished());
-        if let Some(scan) = finished
-            && let Some(Ok((used, duration))) = scan.now_or_never()
-        {
-            self.formerly_proxied.retain(|port| used.contains(port));
-            self.next_scan = Some(Instant::now() + duration * PAUSE_FACTOR);
+    /// If the background scan of conntrack has finished, forgets the ports for which it has found no connection
+    /// through the service proxy, and schedules the next scan.
+    fn apply_finished_scan(&mut self) {
+        let Some(scan) = self.scan.take_if(|scan| scan.is_finished()) else { return };
+        let Some(Ok((used_ports, scan_time))) = scan.now_or_never() else { return };
+
+        self.formerly_proxied.retain(|port| used_ports.contains(port));
+        self.next_scan = Some(Instant::now() + scan_time * PAUSE_FACTOR);
+    }
+
+    /// Starts a background scan of conntrack for connections that still pass through the service proxy, if one is due
+    /// and some port may have any.
+    fn start_scan_if_due(&mut self) {
+        let is_due = self.next_scan.is_none_or(|time| time <= Instant::now());
+        if !is_due || self.scan.is_some() || self.formerly_proxied.is_empty() {
+            return;
         }
 
-        let is_due = self.next_scan.is_none_or(|time| time <= Instant::now());
-        if is_due && self.scan.is_none() && !self.formerly_proxied.is_empty() {
-            let ports = self.formerly_proxied.clone();
-            self.scan = Some(spawn_blocking(move || {
-                let start = Instant::now();
-                (ports_in_conntrack(&ports), start.elapsed())
-            }));
-        }
+        let ports = self.formerly_proxied.clone();
+        self.scan = Some(spawn_blocking(move || {
+            let start = Instant::now();
+            (ports_in_conntrack(&ports), start.elapsed())
+        }));
     }
 }
 
-fn is_held(dataplane: &DataPlane, address: &IpAddr) -> bool {
+fn is_assigned_here(dataplane: &DataPlane, address: &IpAddr) -> bool {
     dataplane.vips.get(address).is_some_and(|vip| vip.held)
 }
 
@@ -89,7 +98,7 @@ fn is_held(dataplane: &DataPlane, address: &IpAddr) -> bool {
 fn ports_with_udp_clients(dataplane: &DataPlane) -> Ports {
     let mut ports = Ports::new();
     for port @ (address, _, protocol) in dataplane.frontends.keys() {
-        if *protocol == Protocol::Udp && is_held(dataplane, address) {
+        if *protocol == Protocol::Udp && is_assigned_here(dataplane, address) {
             ports.insert(*port);
         }
     }
@@ -101,22 +110,16 @@ fn ports_with_udp_clients(dataplane: &DataPlane) -> Ports {
     ports
 }
 
-/// Those of `ports` that may have an open connection through the service proxy.
+/// Those of `ports` for which conntrack has an open connection through the service proxy, such as kube-proxy. Returns
+/// all of them if conntrack cannot be read.
 fn ports_in_conntrack(ports: &Ports) -> Ports {
     let mut used = Ports::new();
     let result = Filter::open().and_then(|filter| {
         filter.connections(|connection| {
-            let target = connection.target;
-            let is_translated = connection.server != target;
-            if connection.is_closed || !is_translated {
-                return;
-            }
-
-            for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-                let port = (target.ip(), target.port(), protocol);
-                if protocol as u8 == connection.protocol && ports.contains(&port) {
-                    used.insert(port);
-                }
+            if let Some(port) = proxied_port(&connection)
+                && ports.contains(&port)
+            {
+                used.insert(port);
             }
         })
     });
@@ -126,4 +129,19 @@ fn ports_in_conntrack(ports: &Ports) -> Ports {
         return ports.clone();
     }
     used
+}
+
+/// The original destination of a conntrack entry, if the connection is open and NAT has changed that destination, as a
+/// service proxy does.
+fn proxied_port(connection: &Connection) -> Option<TransportAddr> {
+    let target = connection.target;
+    let is_translated = connection.server != target;
+    if connection.is_closed || !is_translated {
+        return None;
+    }
+
+    let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+        .into_iter()
+        .find(|protocol| *protocol as u8 == connection.protocol)?;
+    Some((target.ip(), target.port(), protocol))
 }

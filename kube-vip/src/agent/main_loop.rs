@@ -13,14 +13,17 @@ use super::conflict_detection::ConflictDetector;
 use super::kubernetes::Cluster;
 use super::shutdown::ShutdownMode;
 use super::signals::Signals;
-use super::state::Agent;
+use super::state::{Agent, State};
 use super::tasks::Tasks;
 use super::upgrade::Upgrade;
 use crate::config::ConfigError;
+use crate::connections::Monitor;
+use crate::drivers::dataplane::Loaded;
 use crate::election::LoopIteration;
 use crate::linux::{beat, memory};
 use crate::plan;
 use crate::sources::Change;
+use crate::status::api::ConnectionEvents;
 use crate::status::history::conflicts::Claim;
 
 /// Interval between checks for changes that raise no event, such as a detached program or an edited map.
@@ -73,7 +76,7 @@ impl Agent {
         let mut resync = interval(RESYNC);
         resync.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut next_plan_at = None;
-        let connections = self.state.lock().await.connections.clone();
+        let connection_monitor = self.state.lock().await.connections.clone();
 
         loop {
             let conflict_result =
@@ -83,19 +86,8 @@ impl Agent {
                 biased;
                 signal = signals.end() => return Exit::Shutdown(self.shutdown_mode(signal, keep_on_exit).await),
                 Some(upgrade) = events.upgrades.recv() => return Exit::Upgrade(upgrade),
-                _ = tick.tick() => {
-                    let needs_plan = self.tick().await;
-                    if needs_plan { Next::Reconcile } else { Next::Wait }
-                }
-                Some(change) = events.changes.recv() => {
-                    let is_applied_by_fast_path = self.apply_change(change).await;
-                    if is_applied_by_fast_path {
-                        self.record_heartbeat();
-                        Next::Wait
-                    } else {
-                        Next::Reconcile
-                    }
-                }
+                _ = tick.tick() => self.tick().await,
+                Some(change) = events.changes.recv() => self.handle_change(change).await,
 
                 // Another host has announced or answered for a VIP.
                 Some(claim) = events.claims.recv() => {
@@ -109,38 +101,20 @@ impl Agent {
 
                 // This agent was paused for so long that the eBPF programs took it for gone.
                 () = events.clock_stalled.notified() => Next::Reconcile,
+                // A command such as `kube-vip drain` has changed the state.
                 () = events.plan_requested.notified() => Next::Reconcile,
                 () = self.election.changed(self.last_iteration) => Next::Reconcile,
                 // The session affinity map needs an update.
                 () = self.sessions.strayed() => Next::Reconcile,
-                () = connections.changed() => Next::Reconcile,
-                // A background load of eBPF programs with IPv6 support has ended.
-                loaded = self.ipv6_upgrade.loaded() => {
-                    if let Some(programs) = loaded {
-                        // Adopt the programs. The reconciliation attaches them.
-                        let dataplane = &mut self.state.lock().await.drivers.dataplane;
-                        dataplane.take_up(programs);
-                        tasks.spawn_event_listener(dataplane);
-                    }
-                    Next::Reconcile
-                }
+                () = connection_monitor.changed() => Next::Reconcile,
+                loaded = self.ipv6_upgrade.loaded() => self.handle_ipv6_programs(loaded, tasks).await,
                 Some(()) = conflict_result => Next::Reconcile,
-                () = self.sources.changed() => {
-                    if self.awaits_uplinks().await {
-                        self.retry_deferred().await;
-                    }
-                    Next::Reconcile
-                }
+                () = self.sources.changed() => self.handle_observation().await,
 
                 () = sleep_until(next_plan_at.unwrap_or_else(Instant::now)), if next_plan_at.is_some() => {
                     Next::Reconcile
                 }
-                _ = resync.tick() => {
-                    self.is_audit_due = true;
-                    self.retry_deferred().await;
-                    memory::return_freed();
-                    Next::Reconcile
-                }
+                _ = resync.tick() => self.prepare_resync().await,
             };
             if next == Next::Wait {
                 continue;
@@ -151,7 +125,47 @@ impl Agent {
         }
     }
 
-    /// Reconciles, and returns when the plan will change without an event. After a failure, `resync` retries instead.
+    /// Handles an update from the configuration source. It needs no reconciliation if it could be applied directly.
+    async fn handle_change(&mut self, change: Result<Change, ConfigError>) -> Next {
+        let has_reached_data_plane = self.apply_change(change).await;
+        if !has_reached_data_plane {
+            return Next::Reconcile;
+        }
+
+        self.record_heartbeat();
+        Next::Wait
+    }
+
+    /// Handles the end of a background load of the eBPF programs with IPv6 support. If it has succeeded, the data plane
+    /// adopts the `loaded` programs, which the next reconciliation attaches.
+    async fn handle_ipv6_programs(&mut self, loaded: Option<Loaded>, tasks: &mut Tasks) -> Next {
+        if let Some(programs) = loaded {
+            let dataplane = &mut self.state.lock().await.drivers.dataplane;
+            dataplane.take_up(programs);
+            tasks.spawn_event_listener(dataplane);
+        }
+        Next::Reconcile
+    }
+
+    /// Handles a new observation of the host or its network. It may show an interface that a Service has waited for.
+    async fn handle_observation(&mut self) -> Next {
+        if self.awaits_uplinks().await {
+            self.retry_deferred().await;
+        }
+        Next::Reconcile
+    }
+
+    /// Prepares a periodic reconciliation, which compares the whole plan with the kernel's state. Also retries any
+    /// configuration that did not fit the host, and returns freed memory to the system.
+    async fn prepare_resync(&mut self) -> Next {
+        self.is_audit_due = true;
+        self.retry_deferred().await;
+        memory::return_freed();
+        Next::Reconcile
+    }
+
+    /// Reconciles, and returns the time at which a timer needs the next reconciliation, if any. After a failure it
+    /// returns `None`, and brings the next tick of `resync` forward as a retry.
     async fn reconcile_and_schedule(&mut self, resync: &mut Interval) -> Option<Instant> {
         let start = Instant::now();
         let has_succeeded = self.reconcile().await;
@@ -161,7 +175,9 @@ impl Agent {
             resync.reset_after(RETRY);
             return None;
         }
-        self.time_to_next_plan().await.map(|time| Instant::now() + time.min(RESYNC))
+
+        let delay = self.time_to_next_plan().await?;
+        Some(Instant::now() + delay.min(RESYNC))
     }
 
     /// Decides whether the data plane stays in the kernel after the agent has exited. Only SIGTERM can keep it; SIGINT
@@ -200,38 +216,27 @@ impl Agent {
         features.iter().any(|feature| feature.creates_uplinks(&self.configs.active))
     }
 
-    /// Housekeeping that runs once a second. Returns whether a new plan is needed.
-    async fn tick(&mut self) -> bool {
+    /// Housekeeping that runs once a second. It asks for a reconciliation if the state of some peer has changed.
+    async fn tick(&mut self) -> Next {
         self.record_heartbeat();
         self.snapshot.clear();
         self.tick_election().await;
 
         let state = &mut *self.state.lock().await;
         state.drivers.tick(&state.desired).await;
-        // The next tick acts on these, when the plan has caught up with them.
+
+        // The conntrack driver gets the Services after its tick, so that it acts on them only in the next one, when the
+        // plan has caught up with them.
         if let Some(services) = state.cluster.as_ref().and_then(Cluster::services) {
             state.drivers.conntrack.update_services(services);
         }
 
-        let connections = state.connections.for_report();
-        let events = self
-            .connection_events
-            .due_events(&connections, &state.desired, |vip| state.is_off_link(vip));
-        if let Some(cluster) = &mut state.cluster {
-            for event in events {
-                cluster.reporter.event(event);
-            }
-            cluster.reporter.sessions(&state.drivers.sessions());
-        }
+        let monitor = state.connections.for_report();
+        report_to_kubernetes(state, &monitor, &mut self.connection_events);
+        report_strays(state, &monitor);
 
-        // This host may serve connections that the hash tables assign to a peer. It reports these "strays" to the
-        // peers, which could not otherwise pass on the ICMP errors that belong to them.
-        let serves_connections_of_peers = connections.verdicts().has_returned_flows;
-        if serves_connections_of_peers && let Some(peers) = &state.drivers.peers {
-            peers.report_strays();
-        }
-
-        self.peers.tick(state, &self.sources)
+        let have_peers_changed = self.peers.tick(state, &self.sources);
+        if have_peers_changed { Next::Reconcile } else { Next::Wait }
     }
 
     /// Tells the election how suitable an owner this host is, and which VIPs could not move without ending connections.
@@ -278,8 +283,8 @@ impl Agent {
             timers.push(link_reset_ends_in);
         }
 
-        // Problems of Services and paths are reported to Kubernetes once they have lasted a while. The minimum delay
-        // keeps a report that cannot be sent from making the loop spin.
+        // Problems of Services, and of the network paths to peers, are reported to Kubernetes once they have lasted a
+        // while. The minimum delay keeps a report that cannot be sent from making the main loop spin.
         let service_problem_due_in =
             state.cluster.as_ref().and_then(|cluster| cluster.reporter.settles_in(now));
         for due_in in [service_problem_due_in, state.path_events.due_in(now)] {
@@ -287,5 +292,31 @@ impl Agent {
         }
 
         timers.into_iter().flatten().min()
+    }
+}
+
+/// Passes the due Events about failing connections, and the state of the BGP sessions, to the task that writes to the
+/// Kubernetes API. On a plain host, the Events are discarded.
+fn report_to_kubernetes(
+    state: &mut State,
+    monitor: &Monitor,
+    connection_events: &mut ConnectionEvents,
+) {
+    let events =
+        connection_events.due_events(monitor, &state.desired, |vip| state.is_off_link(vip));
+    let Some(cluster) = &mut state.cluster else { return };
+
+    for event in events {
+        cluster.reporter.event(event);
+    }
+    cluster.reporter.sessions(&state.drivers.sessions());
+}
+
+/// Tells the peers of any "strays": connections that this host serves although the hash tables assign them to a peer.
+/// The peers could not otherwise pass on the ICMP errors that belong to them.
+fn report_strays(state: &State, monitor: &Monitor) {
+    let serves_connections_of_peers = monitor.verdicts().has_returned_flows;
+    if serves_connections_of_peers && let Some(peers) = &state.drivers.peers {
+        peers.report_strays();
     }
 }

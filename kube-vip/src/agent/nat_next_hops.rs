@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use super::sources::update;
+use super::sources::send_if_changed;
 use crate::drivers::dataplane::{Link, Records};
 use crate::sources::links::Links;
 use crate::sources::neighbours::{self, Hops};
@@ -55,22 +55,23 @@ async fn track_clients(
     let hops = neighbours::follow(destinations.subscribe()).await?;
 
     // The data plane sends at most ten reports a second, which bounds this map.
-    let mut reported = BTreeMap::from([(first, Instant::now())]);
-    let mut written = ReturnPaths::new();
+    let mut last_reported_at = BTreeMap::from([(first, Instant::now())]);
+    let mut written_paths = ReturnPaths::new();
 
-    while !reported.is_empty() {
+    while !last_reported_at.is_empty() {
+        // Update the set of clients whose next hops are resolved.
         while let Ok(client) = moved.try_recv() {
-            reported.insert(client, Instant::now());
+            last_reported_at.insert(client, Instant::now());
             // A new report means that the client's flows must be written again, even with the same path.
-            written.remove(&client);
+            written_paths.remove(&client);
         }
-        reported.retain(|_, time| time.elapsed() < VERIFY_PERIOD);
-        update(&destinations, reported.keys().copied().collect());
+        last_reported_at.retain(|_, time| time.elapsed() < VERIFY_PERIOD);
+        send_if_changed(&destinations, last_reported_at.keys().copied().collect());
 
         let paths = return_paths(&hops.borrow(), &links.borrow());
-        if paths != written {
+        if paths != written_paths {
             update_nat_flows(Arc::clone(records), paths.clone()).await;
-            written = paths;
+            written_paths = paths;
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -80,6 +81,7 @@ async fn track_clients(
 /// Rewrites the clients' NAT flows in the eBPF maps, so that their replies leave by the given `paths`. Logs the result.
 async fn update_nat_flows(flow_tables: Arc<Records>, paths: ReturnPaths) {
     match spawn_blocking(move || flow_tables.lead_back(&paths)).await {
+        // No flow has changed, or the task has not run to its end.
         Ok(Ok(0)) | Err(_) => {}
         Ok(Ok(flows)) => info!(flows, "updated the next hop of NAT replies"),
         Ok(Err(error)) => debug!(%error, "failed to update the next hop of NAT replies"),
@@ -98,7 +100,8 @@ fn return_paths(hops: &Hops, links: &Links) -> ReturnPaths {
         };
 
         if let Some(link) = links.values().find(|link| link.index == interface) {
-            paths.insert(*client, (Link { interface, there: mac, own: link.mac }, is_routed));
+            let next_hop = Link { interface, there: mac, own: link.mac };
+            paths.insert(*client, (next_hop, is_routed));
         }
     }
     paths

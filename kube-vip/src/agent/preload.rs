@@ -26,8 +26,10 @@ pub(super) struct Preload {
 }
 
 impl Preload {
-    /// Waits for the instance lock. A replacement Pod may start before the old one exits, and
-    /// failing would put it into the kubelet's restart backoff for minutes.
+    /// Waits for the instance lock, and predicts whether the eBPF programs will be attached with XDP or TC.
+    ///
+    /// It waits because a replacement Pod may start before the old one exits, and failing would put it into the
+    /// kubelet's restart backoff for minutes.
     pub(super) async fn new(instance: &str, manager: &Manager) -> Self {
         let lock = wait_for_lock(&run_dir(), instance).await;
 
@@ -42,6 +44,7 @@ impl Preload {
             .any(|name| likely_hook(XdpMode::Auto, balances, [name], &links) == Hook::Xdp);
         let hook = if may_use_xdp { Hook::Xdp } else { Hook::Tc };
 
+        // Programs are loaded only while the lock is held.
         let pending = lock.is_some().then(|| (instance.to_owned(), hook));
         Self { lock, pending, programs: None }
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use kube_vip_base::CowSet;
 
-use crate::config::{Config, ServicesByName};
+use crate::config::{Config, ServicesByName, Vips};
 use crate::plan::HeldAddress;
 use crate::sources::links::Links;
 use crate::sources::preflight::{
@@ -61,37 +61,16 @@ pub(super) fn prune_incrementally(
     links: &Links,
     locks: &mut VipLocks,
 ) -> Option<Config> {
-    let changed: Vec<IpAddr> = old_requested
-        .vips
-        .differences(&new_requested.vips)
-        .take(MAX_INCREMENTAL_CHANGES + 1)
-        .copied()
-        .collect();
-    // `has_same_rest` compares everything but the VIPs and Services.
-    if changed.len() > MAX_INCREMENTAL_CHANGES || !old_requested.has_same_rest(new_requested) {
-        return None;
-    }
-
+    let changed = changed_vips_if_few(old_requested, new_requested)?;
     let mut new_pruned = with_changed_services(old_requested, old_pruned, new_requested, &changed)?;
 
-    // Find the interfaces of the changed addresses in a scratch configuration that has only them. If that alters any
-    // other setting, such as the list of uplinks, the change is not a small one.
-    let vips = changed
-        .iter()
-        .filter_map(|vip| Some((*vip, new_requested.vips.get(vip)?.clone())))
-        .collect();
-    let mut changed_only = Config { vips, services: ServicesByName::new(), ..old_pruned.clone() };
-    use_primary_names(&mut changed_only, links);
-    find_vip_interfaces(&mut changed_only, links);
-    if !changed_only.has_same_rest(old_pruned) {
-        return None;
-    }
+    let new_vips = assign_interfaces(&changed, old_pruned, new_requested, links)?;
     for vip in &changed {
-        new_pruned.vips.set(*vip, changed_only.vips.get(vip));
+        new_pruned.vips.set(*vip, new_vips.get(vip));
     }
 
     // Lock the addresses that are new or changed, and release those that are gone.
-    for vip in changed_only.vips.addresses() {
+    for vip in new_vips.addresses() {
         if !is_served(&new_pruned, vip) || vip_error(*vip, &new_pruned, links).is_some() {
             return None;
         }
@@ -103,9 +82,42 @@ pub(super) fn prune_incrementally(
     Some(new_pruned)
 }
 
+/// The VIPs that were added, removed or altered between two configurations. Returns `None` if there are more than
+/// [`MAX_INCREMENTAL_CHANGES`], or if anything but VIPs and Services differs.
+fn changed_vips_if_few(old: &Config, new: &Config) -> Option<Vec<IpAddr>> {
+    let differences = old.vips.differences(&new.vips);
+    let changed: Vec<IpAddr> = differences.take(MAX_INCREMENTAL_CHANGES + 1).copied().collect();
+    if changed.len() > MAX_INCREMENTAL_CHANGES || !old.has_same_rest(new) {
+        return None;
+    }
+    Some(changed)
+}
+
+/// Returns those of the `changed` VIPs that `requested` has, each assigned to an interface of this host. Returns `None`
+/// if that would alter another setting of the `active` configuration, such as its list of uplinks.
+fn assign_interfaces(
+    changed: &[IpAddr],
+    active: &Config,
+    requested: &Config,
+    links: &Links,
+) -> Option<Vips> {
+    // Work on a scratch configuration that has only these VIPs.
+    let vips =
+        changed.iter().filter_map(|vip| Some((*vip, requested.vips.get(vip)?.clone()))).collect();
+    let mut scratch = Config { vips, services: ServicesByName::new(), ..active.clone() };
+    use_primary_names(&mut scratch, links);
+    find_vip_interfaces(&mut scratch, links);
+
+    if !scratch.has_same_rest(active) {
+        return None;
+    }
+    Some(scratch.vips)
+}
+
 /// Returns a copy of `old_pruned` with the changes of Services between `old_requested` and `new_requested` applied.
+/// `old_pruned` is `old_requested` without what this host cannot serve.
 ///
-/// Returns `None` if a change touches the control plane, or a Service or address that pruning had altered.
+/// Returns `None` if a change touches the control plane, or a Service or address that this pruning had altered.
 fn with_changed_services(
     old_requested: &Config,
     old_pruned: &Config,
@@ -113,26 +125,25 @@ fn with_changed_services(
     changed_vips: &[IpAddr],
 ) -> Option<Config> {
     let mut config = old_pruned.clone();
-    let mut service_vips = BTreeSet::new();
+    let mut vips_of_changed_services = BTreeSet::new();
     for change in old_requested.services.changes(&new_requested.services) {
         let was_service_pruned = old_pruned.services.get(change.key) != change.old;
         if was_service_pruned {
             return None;
         }
-        service_vips.extend(change.values().flat_map(|service| &service.vips));
+        vips_of_changed_services.extend(change.values().flat_map(|service| &service.vips));
         config.services.set(change.key, change.new.cloned());
     }
 
-    for vip in service_vips.iter().chain(changed_vips) {
+    for vip in vips_of_changed_services.iter().chain(changed_vips) {
         let was_address_pruned = old_requested.vips.contains(vip) && !is_served(old_pruned, vip);
         if was_address_pruned {
             return None;
         }
 
         // An address that comes or goes without a changed Service is the control plane's.
-        let is_in_both = old_requested.vips.contains(vip) && new_requested.vips.contains(vip);
-        let is_service_change = is_in_both || service_vips.contains(vip);
-        if !is_service_change {
+        let comes_or_goes = !old_requested.vips.contains(vip) || !new_requested.vips.contains(vip);
+        if comes_or_goes && !vips_of_changed_services.contains(vip) {
             return None;
         }
     }

@@ -11,28 +11,24 @@ use tracing::{debug, info};
 use super::status::{self, HostConditions, Reader, Snapshot};
 use super::{diagnose, host_requests};
 use crate::agent::state::State;
-use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Reply, Request, offload};
+use crate::status::{Answer, HttpQuery, MAX_QUICK_SERVICES, Overview, Reply, Request, offload};
 
-/// Handles a control socket request. `heartbeat` is the time of the main loop's last iteration.
+/// Handles a control socket request. `heartbeat` is the time of the main loop's last iteration. `admin_client` passes
+/// commands to the Raft quorum, and is `None` with any other election.
 pub(super) async fn reply(
     reader: &Reader,
     heartbeat: &watch::Receiver<Instant>,
-    orders: Option<&watch::Receiver<Option<AdminClient>>>,
+    admin_client: Option<&watch::Receiver<Option<AdminClient>>>,
     request: Request,
 ) -> Reply {
     match request {
         Request::Status => full_status(reader).await,
-        Request::Service(name) => {
-            let snapshot = reader.read(Some(&name)).await;
-            match status::of_service(&snapshot, &name) {
-                Ok(status) => Reply::Now(Answer::Status(Box::new(status))),
-                Err(error) => Reply::Now(Answer::Refused(error.to_string())),
-            }
-        }
+        Request::Service(name) => Reply::Now(service_status(reader, &name).await),
+        // The liveness probe asks for how long the main loop has been silent.
         Request::Silence => Reply::Now(Answer::Silence(heartbeat.borrow().elapsed())),
         Request::Diagnose => Reply::Later(Box::pin(findings(reader.clone()))),
-        Request::Order(order) => match orders {
-            Some(orders) => submit(orders, order),
+        Request::Order(order) => match admin_client {
+            Some(admin_client) => submit_to_quorum(admin_client, order),
             None => Reply::Now(run_without_quorum(reader, &order).await),
         },
     }
@@ -47,6 +43,14 @@ async fn full_status(reader: &Reader) -> Reply {
     }
 }
 
+async fn service_status(reader: &Reader, name: &str) -> Answer {
+    let snapshot = reader.read(Some(name)).await;
+    match status::of_service(&snapshot, name) {
+        Ok(status) => Answer::Status(Box::new(status)),
+        Err(error) => Answer::Refused(error.to_string()),
+    }
+}
+
 async fn findings(reader: Reader) -> Answer {
     let conditions = diagnose::diagnose_agent(&reader).await;
     Answer::Findings(conditions.into_iter().map(Into::into).collect())
@@ -56,7 +60,7 @@ async fn findings(reader: Reader) -> Answer {
 async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
     let state = &mut *reader.state.lock().await;
     if state.config.election.vrrp().is_some() {
-        return match host_requests::steer(state, order) {
+        return match host_requests::run_vrrp_command(state, order) {
             Ok(()) => Answer::Ordered(Ok(())),
             Err(error) => Answer::Refused(error.to_string()),
         };
@@ -73,19 +77,23 @@ async fn run_without_quorum(reader: &Reader, order: &AdminCommand) -> Answer {
     Answer::Refused(reason.to_owned())
 }
 
-/// Passes an admin command to the Raft quorum, and replies with its result. `orders` holds the client for that, or
-/// `None` while this host is not a member.
-pub(super) fn submit(orders: &watch::Receiver<Option<AdminClient>>, order: AdminCommand) -> Reply {
-    let Some(orders) = orders.borrow().clone() else {
+/// Passes an admin command to the Raft quorum, and replies with its result. `admin_client` holds `None` while this host
+/// is not a member.
+pub(super) fn submit_to_quorum(
+    admin_client: &watch::Receiver<Option<AdminClient>>,
+    order: AdminCommand,
+) -> Reply {
+    let Some(client) = admin_client.borrow().clone() else {
         let reason = "this host is not a quorum member; see `kube-vip status` for the reason";
         return Reply::Now(Answer::Refused(reason.to_owned()));
     };
 
     info!(command = %serde_json::to_string(&order).unwrap_or_default(), "received admin command");
-    Reply::Later(Box::pin(async move { Answer::Ordered(orders.give(order).await) }))
+    Reply::Later(Box::pin(async move { Answer::Ordered(client.give(order).await) }))
 }
 
-/// Withdraws or restores this host's routes. Returns `None` without BGP or a routing table.
+/// Carries out `kube-vip drain` by withdrawing or restoring this host's routes. It refuses to act for another host, or
+/// to undo a drain that a Node annotation asks for. Returns `None` without BGP or a routing table.
 fn drain(state: &mut State, host: &str, drained: bool) -> Option<Answer> {
     let routing = state.config.routing.as_ref()?;
 
@@ -128,16 +136,24 @@ pub(super) async fn serve_queries(reader: &Reader, mut queries: mpsc::Receiver<H
                 state = reader.state.lock() => drop(answer.send(HostConditions::of(&state).health())),
             },
             HttpQuery::Overview(search, answer) if !answer.is_closed() => {
-                let snapshot = reader.read(None).await;
-                let mut overview = status::overview(&snapshot, &search);
-                if snapshot.manager.is_none() {
-                    overview.servers = status::server_report(reader).await;
-                }
-                drop(answer.send(overview));
+                drop(answer.send(status_page(reader, &search).await));
             }
+            // The client has already given up.
             HttpQuery::Status(_) | HttpQuery::Overview(..) => {}
         }
     }
+}
+
+/// Builds the data of the web status page for a `search`. On a plain host, it includes the backend servers.
+async fn status_page(reader: &Reader, search: &str) -> Overview {
+    let snapshot = reader.read(None).await;
+    let mut overview = status::overview(&snapshot, search);
+
+    let is_plain_host = snapshot.manager.is_none();
+    if is_plain_host {
+        overview.servers = status::server_report(reader).await;
+    }
+    overview
 }
 
 /// Prints the state dump to standard output on each `signal`.

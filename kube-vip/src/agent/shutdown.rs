@@ -44,11 +44,13 @@ impl ShutdownMode {
 }
 
 impl Agent {
-    /// Hands this host's VIPs to peers and removes them from interfaces and maps.
+    /// Gives up this host's VIPs, and reconciles until the election has none left to hand to a peer, for at most
+    /// [`HANDOVER_TIMEOUT`]. Then sends the remaining NAT flows to the peers.
     pub(super) async fn hand_over(&mut self) {
         self.phase = Phase::Leaving;
         let state = Arc::clone(&self.state).lock_owned().await;
         self.set_eligibility(&state, &state.view);
+        // The tables may outlive this agent, so they must stop excluding backends because of its probe results.
         state.connections.end_exclusions();
         drop(state);
 
@@ -62,7 +64,8 @@ impl Agent {
                 break;
             }
 
-            if timeout_at(deadline, self.election.changed(self.last_iteration)).await.is_err() {
+            let election_change = self.election.changed(self.last_iteration);
+            if timeout_at(deadline, election_change).await.is_err() {
                 warn!("VIP handover timed out; ownership will end when the lease expires");
                 break;
             }
@@ -96,6 +99,7 @@ impl Agent {
 
         mode.log();
         self.election.stop().await;
+        // A running load of eBPF programs would otherwise create pins after the cleanup.
         self.ipv6_upgrade.settle().await;
 
         let mut state = self.state.lock().await;
@@ -112,19 +116,19 @@ impl Agent {
             }
             ShutdownMode::Keep => {
                 vacate(&mut state).await;
-                // Dropping the driver would remove unpinned objects and clsact filters.
+                // Leak the state, because dropping its driver would remove unpinned objects and clsact filters.
                 std::mem::forget(Arc::clone(&self.state));
             }
         }
 
-        // Stop probes and release locks first, because the last API writes may take a second.
-        let checks = self.sources.into_checks();
+        // Stop the probes and release the VIP locks first, because the last API writes below may take a second.
+        let health_checks = self.sources.into_checks();
         drop((self.http, self.configs, self.heartbeat));
 
         let leave_cluster = OptionFuture::from(state.cluster.take().map(Cluster::leave));
         let peers = state.drivers.peers.take().and_then(Arc::into_inner);
         let leave_peers = OptionFuture::from(peers.map(Peers::leave));
-        tokio::join!(leave_cluster, leave_peers, checks.finish());
+        tokio::join!(leave_cluster, leave_peers, health_checks.finish());
     }
 
     /// Hands this host's VIPs over to the peers.
@@ -149,8 +153,10 @@ impl Agent {
     }
 }
 
-/// Prepares the data plane that stays in the kernel for a successor that cannot remove it, such as another load
-/// balancer. Does nothing if the routes are kept for a graceful restart, or if VIPs never fail over.
+/// Tells the data plane that stays in the kernel that this host has given up its VIPs. That is for a successor which
+/// cannot remove it, such as another load balancer.
+///
+/// Does nothing if the routes are kept for a graceful restart, or if VIPs never fail over.
 async fn vacate(state: &mut State) {
     let keeps_routes = state.config.awaits_restart();
     if keeps_routes || !state.config.election.fails_over() {

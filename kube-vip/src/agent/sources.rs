@@ -83,16 +83,19 @@ impl Sources {
         let flux_probe = watch::Sender::default();
         let balanced = watch::Sender::default();
 
+        // The inputs of the failure detector, which starts from the blocked paths that the previous agent has saved.
         let targets = watch::Sender::default();
         let saved_paths = SavedPaths::read(&config.instance);
         let mut detector = probes::Inputs::new(targets.subscribe());
         detector.inherited.clone_from(saved_paths.blockages());
 
+        // The failure detector's outputs.
         let results = probes::Results::default();
         let stateful_paths = results.stateful_paths.subscribe();
         let liveness = results.liveness.subscribe();
         let down = results.down.subscribe();
 
+        // Start the tasks that watch the interfaces, resolve next hops and probe the peers.
         let links = links::follow().await?;
         let peers =
             neighbours::Peers { pace: detector.pace.subscribe(), liveness: liveness.clone() };
@@ -103,7 +106,7 @@ impl Sources {
         Ok(Self {
             links,
             hops,
-            dead_links: watch::Sender::default().subscribe(),
+            dead_links: unstarted_source(),
             destinations,
             probes,
             stateful_paths,
@@ -118,22 +121,22 @@ impl Sources {
             health: checks.subscribe(),
             saved_verdicts: SavedVerdicts::of(&config.instance),
             checks,
-            owner_readiness: watch::Sender::default().subscribe(),
+            owner_readiness: unstarted_source(),
             arp_flux: arp_flux::follow(flux_probe.subscribe()),
             flux_probe,
-            firewall: watch::Sender::default().subscribe(),
-            firewall_rules: watch::Sender::default().subscribe(),
+            firewall: unstarted_source(),
+            firewall_rules: unstarted_source(),
             planned_rules: watch::Sender::default(),
             balanced,
             features: Arc::default(),
-            unrouted: watch::Sender::default().subscribe(),
-            has_service_proxy: watch::Sender::default().subscribe(),
+            unrouted: unstarted_source(),
+            has_service_proxy: unstarted_source(),
         })
     }
 
     /// Requests next-hop resolution for peers and backends.
     pub(super) fn resolve(&self, config: &Config, ports: &ServicePorts) {
-        update(&self.destinations, plan::wanted(config, ports));
+        send_if_changed(&self.destinations, plan::wanted(config, ports));
     }
 
     /// Starts watching the host's firewall rules. If `affects_plan` is false, the rules are read only once something is
@@ -161,11 +164,11 @@ impl Sources {
 
     /// Probes the uplinks' segments for other interfaces of this host that answer ARP.
     pub(super) fn look_for_arp_flux(&self, uplinks: &[&String]) {
-        update(&self.flux_probe, FluxProbe::of(uplinks, &self.links.borrow()));
+        send_if_changed(&self.flux_probe, FluxProbe::of(uplinks, &self.links.borrow()));
     }
 
     /// Sets the peers to probe, and whether the paths to them are tested with TCP too.
-    pub(super) fn probe(&self, config: &Config, mut targets: Targets) {
+    pub(super) fn set_probe_targets(&self, config: &Config, mut targets: Targets) {
         // The election listens on the peer port, so it must stay open even without peers to probe.
         if targets.peers.is_empty()
             && let Some(port) = self.election_port
@@ -174,22 +177,24 @@ impl Sources {
             targets.port = port;
         }
 
+        // Paths to peers are tested with TCP if this host may forward TCP over them, unless WireGuard is in use.
         let has_services_and_paths = !config.services.is_empty() && !targets.paths.is_empty();
         let may_forward_tcp =
             self.expects_services || plan::may_forward_tcp(config) || has_services_and_paths;
-        update(&self.detector.tests_tcp, may_forward_tcp && config.wireguard.is_none());
-        update(&self.targets, targets);
+        send_if_changed(&self.detector.tests_tcp, may_forward_tcp && config.wireguard.is_none());
+        send_if_changed(&self.targets, targets);
     }
 
-    /// Lets the peers go that have left in this applied view.
+    /// Lets the failure detector tell the peers that are shutting down that this host has stopped forwarding to them.
+    /// `view` must have been applied.
     pub(super) fn confirm_departures(&self, view: &View) {
         let left = view.probes.iter().filter(|(_, probe)| **probe == Probe::Left);
-        update(&self.detector.departed, left.map(|(address, _)| *address).collect());
+        send_if_changed(&self.detector.departed, left.map(|(address, _)| *address).collect());
     }
 
     /// Probes hosts at once that are back from a silence.
     pub(super) fn probe_returned(&self, returned: probes::Returned) {
-        update(&self.detector.returned, returned);
+        send_if_changed(&self.detector.returned, returned);
     }
 
     /// Starts probing the peers, and waits at most [`FIRST_PROBE_TIMEOUT`] for the results.
@@ -201,7 +206,7 @@ impl Sources {
         // serves none.
         let targets = Targets { served: None, ..plan::targets(view, &plan::DataPlane::default()) };
         let count = targets.peers.len();
-        self.probe(&view.config, targets);
+        self.set_probe_targets(&view.config, targets);
 
         let results = self.probes.wait_for(|probes| {
             probes.len() == count && probes.values().all(|probe| *probe != Probe::Pending)
@@ -214,23 +219,23 @@ impl Sources {
     }
 
     pub(super) fn set_pace(&self, pace: Pace) {
-        update(&self.detector.pace, pace);
+        send_if_changed(&self.detector.pace, pace);
     }
 
     /// Sets the hosts to which the failure detector sends heartbeats.
     ///
-    /// If clients send their traffic to this host (`is_entry`), all of `hosts` are checked at the full rate. Otherwise
-    /// only the `suspects` are, and the rest get fewer heartbeats.
+    /// If clients send their traffic to this host, all of `hosts` are checked at the full rate. Otherwise only the
+    /// `suspects` are, and the rest get fewer heartbeats.
     pub(super) fn set_heartbeat_targets(
         &self,
         hosts: BTreeSet<IpAddr>,
-        is_entry: bool,
+        receives_clients: bool,
         suspects: &BTreeSet<IpAddr>,
     ) {
-        let urgent = if is_entry { hosts.clone() } else { &hosts & suspects };
+        let at_full_rate = if receives_clients { hosts.clone() } else { &hosts & suspects };
         self.detector.heartbeats.send_if_modified(|wanted| {
-            let has_changed = wanted.for_tables != urgent || wanted.background != hosts;
-            wanted.for_tables = urgent;
+            let has_changed = wanted.for_tables != at_full_rate || wanted.background != hosts;
+            wanted.for_tables = at_full_rate;
             wanted.background = hosts;
             has_changed
         });
@@ -267,10 +272,13 @@ impl Sources {
             policy: DeliveryPolicy::of(view),
             route_ban: self.unrouted.borrow().banned.filter(|_| view.has_service_proxy),
         };
-        update(&self.planned_rules, planned);
+        send_if_changed(&self.planned_rules, planned);
 
         let frontends = desired.dataplane.frontends.clone();
-        update(&self.balanced, Balanced { frontends, by_nftables: view.forwards.is_some() });
+        send_if_changed(
+            &self.balanced,
+            Balanced { frontends, by_nftables: view.forwards.is_some() },
+        );
         self.firewall.borrow().warnings.values().cloned().collect()
     }
 
@@ -302,6 +310,7 @@ impl Sources {
         self.checks
     }
 
+    /// Saves the results of the health checks and of the path probes, for the next agent to start from.
     pub(super) fn save_verdicts(&mut self) {
         self.saved_verdicts.update(&self.health.borrow());
         self.saved_paths.update(&self.probes.borrow(), &self.stateful_paths.borrow());
@@ -350,8 +359,13 @@ impl Sources {
     }
 }
 
-/// Wakes the receivers only for a value that differs.
-pub(super) fn update<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
+/// The channel of a source that has not been started. It holds the default value for ever.
+fn unstarted_source<T: Default>() -> watch::Receiver<T> {
+    watch::Sender::default().subscribe()
+}
+
+/// Stores `new` in a watch channel, and wakes the receivers only if it differs from the old value.
+pub(super) fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
     sender.send_if_modified(|value| std::mem::replace(value, new) != *value);
 }
 

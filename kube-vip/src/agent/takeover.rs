@@ -38,14 +38,7 @@ impl Takeover {
             return None;
         }
 
-        let mut pending = BTreeSet::new();
-        for (vip, ..) in state.desired.dataplane.frontends.keys() {
-            let is_owned = matches!(state.view.standings.get(vip), Some(VipRole::Owner { .. }));
-            // Frames for a virtual MAC are ignored once its macvlan is gone, so they reset nothing.
-            if is_owned && state.config.vips.macvlan(vip).is_none() {
-                pending.insert(*vip);
-            }
-        }
+        let pending = vips_to_wait_for(state);
         if pending.is_empty() {
             return None;
         }
@@ -53,7 +46,9 @@ impl Takeover {
         let socket = PacketSocket::open_for_claims()
             .inspect_err(|error| warn!("failed to listen for the next owner: {error}"))
             .ok()?;
-        // The next owner announces all VIPs at once. Missing some only delays the exit.
+
+        // The next owner announces all VIPs at once, so make room for that many frames. Missing some of them only
+        // delays the exit.
         let _ = socket.reserve(pending.len());
 
         let own_macs = state.view.links.values().map(|link| link.mac).collect();
@@ -78,12 +73,15 @@ impl Takeover {
 }
 
 impl Agent {
-    /// Keeps forwarding until every VIP has moved, no peer is left to take one, or [`TIMEOUT`] has passed.
+    /// At shutdown, keeps forwarding until other hosts have taken over all of `takeover`'s pending VIPs, no peer is
+    /// left to take one, or [`TIMEOUT`] has passed.
     pub(super) async fn await_takeover(&mut self, mut takeover: Takeover) {
         let deadline = Instant::now() + TIMEOUT;
 
         while self.sources.probes.borrow().values().any(has_live_agent) {
             self.record_heartbeat();
+
+            // A new owner shows itself by an announcement on the link or, for a routed VIP, through the election.
             takeover.read_announcements();
             if self.configs.active.routing.is_some() {
                 let roles = self.election.standings(&self.configs.active);
@@ -103,6 +101,20 @@ impl Agent {
             }
         }
     }
+}
+
+/// The VIPs that this host owns and balances, and whose connections its kernel would reset without the eBPF programs.
+fn vips_to_wait_for(state: &State) -> BTreeSet<IpAddr> {
+    let mut vips = BTreeSet::new();
+    for (vip, ..) in state.desired.dataplane.frontends.keys() {
+        let is_owned = matches!(state.view.standings.get(vip), Some(VipRole::Owner { .. }));
+
+        // Frames for a virtual MAC are ignored once its macvlan is gone, so they reset nothing.
+        if is_owned && state.config.vips.macvlan(vip).is_none() {
+            vips.insert(*vip);
+        }
+    }
+    vips
 }
 
 fn has_live_agent(probe: &Probe) -> bool {

@@ -45,19 +45,22 @@ impl Tasks {
 }
 
 impl Agent {
-    /// Spawns the background tasks that serve the data plane. They send to `claims` each announcement of a VIP by
-    /// another host.
+    /// Spawns the background tasks that read the eBPF programs' events, keep the next hops of NAT replies current,
+    /// replicate session affinity, and free the memory of the start. Each announcement of a VIP by another host is sent
+    /// to `claims`.
     pub(super) async fn spawn_tasks(&self, claims: mpsc::Sender<Claim>) -> Tasks {
         let mut state = self.state.lock().await;
+
+        // The event listener reports the clients whose packets arrive from a new MAC address.
         let (moved, moved_clients) = mpsc::channel(EVENT_QUEUE_LEN);
         let refused = state.connections.refusal_signal();
         let mut tasks = Tasks { set: JoinSet::new(), claims, moved, refused };
 
         let Drivers { dataplane, peers, .. } = &mut state.drivers;
         tasks.spawn_event_listener(dataplane);
-        if let Some(records) = dataplane.records() {
+        if let Some(flow_maps) = dataplane.records() {
             let links = self.sources.links.clone();
-            tasks.set.spawn(nat_next_hops::verify_moved_clients(records, links, moved_clients));
+            tasks.set.spawn(nat_next_hops::verify_moved_clients(flow_maps, links, moved_clients));
         }
 
         let peers = peers.as_ref().map(Arc::downgrade);
@@ -76,18 +79,18 @@ impl Agent {
     ) -> impl Future<Output = ()> + use<> {
         let reader = self.snapshot.reader(&self.state);
         let heartbeat = self.heartbeat.subscribe();
-        let orders = self.election.member().map(|member| member.orders());
+        let admin_client = self.election.member().map(|member| member.orders());
 
         async move {
-            let answer_host_command = |command, responder| {
-                host_requests::reply(reader.clone(), upgrades.clone(), command, responder)
-            };
             tokio::join!(
+                // The handlers are for ordinary requests, `doctor NAME`, conditions, and commands for this host.
                 socket.serve_with_doctor(
-                    |request| requests::reply(&reader, &heartbeat, orders.as_ref(), request),
+                    |request| requests::reply(&reader, &heartbeat, admin_client.as_ref(), request),
                     |name| diagnose::steps(reader.clone(), name),
                     |scope| diagnose::conditions(reader.clone(), scope),
-                    answer_host_command,
+                    |command, responder| {
+                        host_requests::reply(reader.clone(), upgrades.clone(), command, responder)
+                    },
                 ),
                 requests::serve_queries(&reader, queries),
                 requests::dump(&reader, dump),

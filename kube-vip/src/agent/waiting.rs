@@ -39,8 +39,11 @@ async fn serve_http(manager: &Manager) {
     sleep(HTTP_DELAY).await;
 
     let (sender, mut queries) = mpsc::channel(1);
+
+    // There is no main loop yet, so its heartbeat must never count as stalled.
     let (_, heartbeat) = watch::channel(Instant::now());
-    let mut server = HttpServer::new(sender, heartbeat, Duration::MAX);
+    let stall_timeout = Duration::MAX;
+    let mut server = HttpServer::new(sender, heartbeat, stall_timeout);
     server.listen(manager.health_check_port, manager.prometheus_server, manager.prometheus_details);
 
     while let Some(query) = queries.recv().await {

@@ -52,17 +52,12 @@ pub(super) async fn run(
     let (query_sender, mut queries) = mpsc::channel(1);
     let mut http = HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT);
     let mut config_status = ConfigStatus { path: name, refused: None };
+    let no_bind_errors = Vec::new();
     let current_status =
-        watch::Sender::new(status::of_witness(&config, &config_status, &member, Vec::new()));
+        watch::Sender::new(status::of_witness(&config, &config_status, &member, no_bind_errors));
 
-    // The control socket's four handlers: ordinary requests, `doctor NAME`, conditions, and commands for this host.
-    let orders = member.orders();
-    let serve = socket.serve_with_doctor(
-        |request| ready(reply(request, &current_status.borrow(), *heartbeat.borrow(), &orders)),
-        |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
-        |_| ready(ConditionsResponse::Conditions(conditions(&current_status.borrow()))),
-        |_, responder| responder.refuse("this agent is a witness"),
-    );
+    let admin_client = member.orders();
+    let serve = serve_socket(&socket, &current_status, &heartbeat, &admin_client);
     tokio::pin!(serve);
 
     tokio::spawn(memory::release_startup_pages());
@@ -77,21 +72,20 @@ pub(super) async fn run(
             _ = tick.tick() => member.tick(&config, &ports).await,
             () = member.changed(LoopIteration::since(Instant::now())) => {}
             Some(change) = changes.recv() => {
-                config_status.refused = None;
-                if let Err(error) = reload(change, &mut config, &mut member) {
-                    error!("configuration refused; keeping the previous one: {error:#}");
-                    config_status.refused = Some(format!("{error:#}"));
-                }
+                let result = reload(change, &mut config, &mut member);
+                record_reload(result, &mut config_status);
             }
             Some(query) = queries.recv() => answer_query(query, &current_status.borrow()),
         }
 
+        // After each event, bring the HTTP endpoints and the status up to date.
         heartbeat.send_replace(Instant::now());
+        let bind_errors = http.apply(&config);
         current_status.send_replace(status::of_witness(
             &config,
             &config_status,
             &member,
-            http.apply(&config),
+            bind_errors,
         ));
     }
 
@@ -99,16 +93,42 @@ pub(super) async fn run(
     Ok(())
 }
 
+/// Serves a witness's control socket from its current `status`. Commands about load balancing are refused.
+async fn serve_socket(
+    socket: &AgentSocket,
+    status: &watch::Sender<Status>,
+    heartbeat: &watch::Sender<Instant>,
+    admin_client: &watch::Receiver<Option<AdminClient>>,
+) {
+    // The handlers are for ordinary requests, `doctor NAME`, conditions, and commands for this host.
+    let server = socket.serve_with_doctor(
+        |request| ready(reply(request, &status.borrow(), *heartbeat.borrow(), admin_client)),
+        |_| ready(StepsResponse::Refused("this agent balances nothing".to_owned())),
+        |_| ready(ConditionsResponse::Conditions(conditions(&status.borrow()))),
+        |_, responder| responder.refuse("this agent is a witness"),
+    );
+    server.await;
+}
+
+/// Stores for the status whether a reload was refused, and logs the reason if so.
+fn record_reload(result: anyhow::Result<()>, config_status: &mut ConfigStatus) {
+    config_status.refused = None;
+    if let Err(error) = result {
+        error!("configuration refused; keeping the previous one: {error:#}");
+        config_status.refused = Some(format!("{error:#}"));
+    }
+}
+
 fn conditions(status: &Status) -> Vec<Condition> {
     Condition::rank(diagnose(status))
 }
 
-/// Answers a control socket request on a witness. Admin commands are passed to the quorum through `orders`.
+/// Answers a control socket request on a witness. Admin commands are passed to the quorum through `admin_client`.
 fn reply(
     request: Request,
     status: &Status,
     heartbeat: Instant,
-    orders: &watch::Receiver<Option<AdminClient>>,
+    admin_client: &watch::Receiver<Option<AdminClient>>,
 ) -> Reply {
     let answer = match request {
         Request::Status => Answer::Status(Box::new(status.clone())),
@@ -117,7 +137,7 @@ fn reply(
         Request::Diagnose => {
             Answer::Findings(conditions(status).into_iter().map(Into::into).collect())
         }
-        Request::Order(order) => return requests::submit(orders, order),
+        Request::Order(order) => return requests::submit_to_quorum(admin_client, order),
     };
     Reply::Now(answer)
 }

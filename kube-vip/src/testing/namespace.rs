@@ -67,7 +67,9 @@ impl Peer {
         let thread = std::thread::spawn(move || {
             enter();
             ready.send(gettid()).unwrap();
-            queue.into_iter().for_each(|job| job());
+            for job in queue {
+                job();
+            }
         });
         let id = thread_id.recv().unwrap();
         ip(&format!("link add {here} type veth peer name {there} netns {id}"));

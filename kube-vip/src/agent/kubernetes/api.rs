@@ -63,6 +63,7 @@ pub(crate) fn status(server: &Access, cluster: Option<&Cluster>) -> KubernetesSt
 fn outage(server: &Access, cluster: Option<&Cluster>) -> OutageStatus {
     let mut status = match cluster {
         Some(Cluster { group: Some(group), .. }) => group_outage(group),
+        // Without messages between the agents, ownership ends when the Lease expires.
         Some(Cluster { lease: Some(_), .. }) => {
             OutageStatus { rule: Some(OutageRule::Strict), ..OutageStatus::default() }
         }
@@ -135,18 +136,19 @@ fn failover_delays(group: &AgentGroup) -> Vec<FailoverDelay> {
     delays
 }
 
-/// Why this agent's view of the cluster may be outdated. Only reported: no decision depends on it.
+/// Describes the API watches that are failing, because of which this agent's view of the cluster may be outdated.
+/// Returns `None` if all work. The text is only reported: no decision depends on it.
 pub(crate) fn staleness(server: &Access) -> Option<String> {
-    let mut stale_resources = server.freshness().resources();
-    stale_resources.retain(|_, staleness| staleness.is_some());
+    let mut failing_watches = server.freshness().resources();
+    failing_watches.retain(|_, staleness| staleness.is_some());
 
-    let stalest = stale_resources.values().flatten().max()?;
-    let error = &stalest.error;
-    let names = Vec::from_iter(stale_resources.keys().cloned()).join(", ");
+    let longest_failure = failing_watches.values().flatten().max()?;
+    let error = &longest_failure.error;
+    let resources = Vec::from_iter(failing_watches.keys().cloned()).join(", ");
     let saved = match server.freshness().saved_age() {
         Some(age) => format!(" (state saved {}s ago)", age.as_secs()),
         None => String::new(),
     };
 
-    Some(format!("stale view of {names}{saved}: failed to watch the API server: {error}"))
+    Some(format!("stale view of {resources}{saved}: failed to watch the API server: {error}"))
 }

@@ -10,7 +10,8 @@ use crate::election::kubernetes::{Candidacy, ElectionStore};
 use crate::settings::{ElectionBackend, Lease, Manager};
 use crate::sources::kubernetes::lease_name;
 
-/// Returns the election parameters; `None` with Raft or VRRP, or if neither control plane nor Services are enabled.
+/// Builds the parameters with which this node campaigns for the main Lease, or in etcd. Returns `None` with Raft or
+/// VRRP, or if neither the control plane nor Services are enabled.
 pub(super) async fn candidacy(
     manager: &Manager,
     server: &Access,
@@ -24,6 +25,7 @@ pub(super) async fn candidacy(
         (ElectionStore::Etcd { settings, .. }, _) => settings.election.clone(),
     };
 
+    // The main election runs even without VIPs, unless it is only for Services that each have a Lease of their own.
     let has_shared_lease = manager.services.as_ref().is_some_and(|services| !services.elect_each);
     let always_campaigns = manager.control_plane.is_some() || has_shared_lease;
     Ok(Some(Candidacy {
@@ -49,7 +51,8 @@ async fn election_store(
         (None, None) => return Ok(None),
     };
 
-    match manager.control_plane.as_ref().map(|plane| &plane.agreement) {
+    let backend = manager.control_plane.as_ref().map(|plane| &plane.agreement);
+    match backend {
         Some(ElectionBackend::Raft(raft)) => {
             raft::fetch_secret(server, &lease.fallback_namespace, raft).await?;
             Ok(None)
@@ -57,8 +60,9 @@ async fn election_store(
         Some(ElectionBackend::Vrrp(_)) => Ok(None),
         Some(ElectionBackend::Etcd(endpoints)) => {
             // etcd reuses the Lease's name and timing.
-            let Settings { lease, name, timing, .. } = settings(manager, lease, server.clone())?;
-            let election = format!("{}-{}", lease.namespace, lease.name);
+            let Settings { lease: lease_name, name, timing, .. } =
+                settings(manager, lease, server.clone())?;
+            let election = format!("{}-{}", lease_name.namespace, lease_name.name);
             let settings = etcd::Settings { election, name, timing };
 
             let clients = endpoints.clients(timing.request()).await?;
@@ -94,7 +98,8 @@ pub(super) async fn client(server: &Access, settings: &Settings) -> anyhow::Resu
     })
 }
 
-/// The Leases for Service addresses; `None` if Services are off or share the control plane's Lease.
+/// The Leases among which the Services' addresses are spread. Returns `None` if Services are disabled or share the
+/// control plane's Lease, and fails if they share it but `svc_leases` asks for several.
 pub(super) fn services_leases(manager: &Manager) -> anyhow::Result<Option<Shards>> {
     let Some(services) = &manager.services else { return Ok(None) };
     let leases = Shards { first: lease_name(&services.lease)?, number: services.leases };

@@ -23,7 +23,7 @@ use crate::election::kubernetes::{Candidacy, ElectionStore, RegistrySettings, Se
 use crate::features::{ClusterAccess, PoolInputs};
 use crate::settings::{Manager, ManagerOptions};
 use crate::sources::health::api_server;
-use crate::sources::kubernetes::{self, Publisher, Watches};
+use crate::sources::kubernetes::{self, PoolWatches, Publisher, Watches};
 use crate::status::api::Reporter;
 
 /// Time allowed for the last API writes at shutdown.
@@ -62,48 +62,45 @@ pub(crate) async fn join(
     let mut candidacy = candidacy(&manager, &server).await?;
     warn_of_unused_check(&manager);
 
-    let leases = services_leases(&manager)?;
+    let service_leases = services_leases(&manager)?;
     let publisher = Publisher::default();
     let (source, watches, pool_watches) = kubernetes::follow_with_features(
         manager.clone(),
         &options,
         &server,
-        leases.as_ref(),
+        service_leases.as_ref(),
         &publisher,
     )
     .await?;
 
-    let mut lease = None;
+    let mut main_lease = None;
     if let Some(candidacy) = &mut candidacy {
-        add_service_elections(candidacy, &manager, &options, leases, &watches)?;
-        lease = annotate_main_lease(candidacy, &manager, &source.config);
+        add_service_elections(candidacy, &manager, &options, service_leases, &watches)?;
+        main_lease = annotate_main_lease(candidacy, &manager, &source.config);
     }
 
-    let discovers_peers = lease.is_some() || source.config.election.vrrp().is_some();
+    let discovers_peers = main_lease.is_some() || source.config.election.vrrp().is_some();
     let discovery = if discovers_peers { discovery(&manager, &server, &watches) } else { None };
-    let pools = watches
-        .services
-        .clone()
-        .map(|services| PoolInputs { policy: pool_watches.policy.policy.clone(), services });
+    let pools_for_features = pool_inputs(&watches, &pool_watches);
 
     // After a restart, the watches may begin with state restored from disk. Tasks that write to the API get only what
     // the API server has confirmed.
     let confirmed_nodes = watches.nodes.clone().map(|nodes| server.saved().confirmed(nodes));
     let confirmed_services = watches.services.map(|services| server.saved().confirmed(services));
-    let inputs = pools::Inputs {
+    let allocator_inputs = pools::Inputs {
         nodes: confirmed_nodes,
         services: confirmed_services.clone(),
         reserved: watches.reserved,
         watches: pool_watches,
     };
-    let allocator = pools::allocator(&manager, &server, inputs).await?;
+    let allocator = pools::start_allocator(&manager, &server, allocator_inputs).await?;
     let reporter = Reporter::start(&manager, &server, confirmed_services.clone());
 
     let keep_on_exit = manager.keeps_data_plane;
     let cluster = Cluster {
         manager,
         options,
-        lease,
+        lease: main_lease,
         reporter,
         server: server.clone(),
         publisher,
@@ -111,7 +108,7 @@ pub(crate) async fn join(
         nodes: watches.nodes,
         services: confirmed_services,
         allocator,
-        pools,
+        pools: pools_for_features,
     };
     Ok(Setup {
         source,
@@ -121,6 +118,12 @@ pub(crate) async fn join(
         cluster: Some(cluster),
         api: Some(server),
     })
+}
+
+/// The watches of the address pools and of the Services, for the optional features. `None` if Services are disabled.
+fn pool_inputs(watches: &Watches, pool_watches: &PoolWatches) -> Option<PoolInputs> {
+    let services = watches.services.clone()?;
+    Some(PoolInputs { policy: pool_watches.policy.policy.clone(), services })
 }
 
 /// Adds the control plane's VIPs to the main Lease and returns its `NAMESPACE/NAME`; `None` without Lease election.
@@ -171,7 +174,8 @@ fn add_service_elections(
     Ok(())
 }
 
-/// Lists the control plane's VIPs on its Lease, including those given by name.
+/// The key and value of the Lease annotation that lists the control plane's VIPs, including those resolved from DNS
+/// names. `None` if this agent has no control plane.
 fn control_plane_annotation(manager: &Manager, config: &Config) -> Option<(String, String)> {
     let mut vips = manager.control_plane.as_ref()?.vips.clone();
     for (address, vip) in config.vips.iter() {

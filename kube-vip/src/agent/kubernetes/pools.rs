@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::Installation;
 use kube_vip_kubernetes::client::Access;
-use kube_vip_kubernetes::lease::LeaseName;
+use kube_vip_kubernetes::lease::{self, LeaseName};
 use kube_vip_kubernetes::nodes::Nodes;
 use kube_vip_kubernetes::pools::{Allocator, CLOUD_PROVIDER_LEASE, Scope, Settings};
 use kube_vip_kubernetes::services::Services;
 use tokio::sync::watch;
 
 use super::candidacy;
+use crate::agent::sources::send_if_changed;
 use crate::linux::boot_time;
-use crate::settings::Manager;
+use crate::settings::{Lease, Manager};
 use crate::sources::kubernetes::balancers::TakenLeases;
 use crate::sources::kubernetes::{PoolWatches, Reserved};
 
@@ -25,7 +26,7 @@ pub(super) struct Inputs {
 
 /// Starts the allocator, which gives Services their addresses from the pools on whichever node wins its own Lease.
 /// Returns `None` if pools are disabled.
-pub(super) async fn allocator(
+pub(super) async fn start_allocator(
     manager: &Manager,
     server: &Access,
     inputs: Inputs,
@@ -37,16 +38,9 @@ pub(super) async fn allocator(
     let Some(service_settings) = &manager.services else { return Ok(None) };
     let Some(config_map) = service_settings.pools.clone() else { return Ok(None) };
 
-    let mut election = candidacy::settings(manager, &service_settings.lease, server.clone())?;
-    election.lease =
-        LeaseName { namespace: "kube-system".to_owned(), name: CLOUD_PROVIDER_LEASE.to_owned() };
-    // There may be two instances on a node.
-    election.name = format!("{}_{}", manager.node, manager.instance);
-    // A `fenced` leader need not step down before its term ends. That is safe here, because the allocator sends no
-    // write that could arrive after the term.
-    election.fenced = true;
-
+    let election = election_settings(manager, &service_settings.lease, server)?;
     let client = candidacy::client(server, &election).await?;
+
     let class = service_settings.class.clone();
     let settings = Settings {
         election,
@@ -70,6 +64,25 @@ pub(super) async fn allocator(
     Ok(Some(Allocator::within(client, settings, watches.policy, Some(scope))))
 }
 
+/// The settings with which the nodes elect the one that allocates addresses. The timing is that of `services_lease`.
+fn election_settings(
+    manager: &Manager,
+    services_lease: &Lease,
+    server: &Access,
+) -> anyhow::Result<lease::Settings> {
+    let mut election = candidacy::settings(manager, services_lease, server.clone())?;
+    election.lease =
+        LeaseName { namespace: "kube-system".to_owned(), name: CLOUD_PROVIDER_LEASE.to_owned() };
+
+    // The node's name alone is not unique, because a node may run two instances of kube-vip.
+    election.name = format!("{}_{}", manager.node, manager.instance);
+
+    // A `fenced` leader need not step down before its term ends. That is safe here, because the allocator sends no
+    // write that could arrive after the term.
+    election.fenced = true;
+    Ok(election)
+}
+
 /// Returns a channel with the name of the Lease that the allocator must campaign for. It holds `None` until the
 /// Services have been listed.
 fn watch_lease_name(
@@ -82,6 +95,7 @@ fn watch_lease_name(
         let _ = watched_services.wait_for(Option::is_some).await;
         drop(watched_services);
 
+        // Marking the channel as changed makes the loop run once right away.
         leases_of_other_balancers.mark_changed();
         while leases_of_other_balancers.changed().await.is_ok() {
             // The cloud provider's Lease is the default. A named installation has its own, and so has one that runs
@@ -93,10 +107,7 @@ fn watch_lease_name(
             } else {
                 CLOUD_PROVIDER_LEASE.to_owned()
             };
-            sender.send_if_modified(|current| {
-                let previous = current.replace(lease);
-                previous != *current
-            });
+            send_if_changed(&sender, Some(lease));
         }
     });
     receiver

@@ -37,7 +37,8 @@ async fn connect(server: &Access) -> anyhow::Result<Client> {
     Ok(server.client(config)?)
 }
 
-/// Copies the Kubernetes Secret to the secret file, unless that file exists.
+/// Copies the Raft quorum's shared secret from a Kubernetes Secret to the secret file, waiting for the API server if
+/// necessary. Does nothing if that file exists, or if no such Secret or file is configured.
 pub(super) async fn fetch_secret(
     server: &Access,
     fallback_namespace: &str,
@@ -54,18 +55,23 @@ pub(super) async fn fetch_secret(
     info!("fetching the quorum secret from Secret {namespace}/{name} (first start only)");
 
     let client = wait_for_client(server).await;
-    let mut last_error = String::new();
-    let text = loop {
-        match secrets::text(&client, &namespace, name, KEY).await {
-            Ok(text) => break text,
-            Err(error) => warn_once(&mut last_error, format!("{:#}", anyhow::Error::from(error))),
-        }
-        sleep(RETRY_INTERVAL).await;
-    };
+    let text = wait_for_secret(&client, &namespace, name).await;
 
     let secrets: Secrets =
         text.parse().with_context(|| format!("invalid Secret {namespace}/{name}"))?;
     save(path, &secrets).with_context(|| format!("failed to write {}", path.display()))
+}
+
+/// Retries until the Kubernetes Secret can be read, and returns its value for [`KEY`].
+async fn wait_for_secret(client: &Client, namespace: &str, name: &str) -> String {
+    let mut last_error = String::new();
+    loop {
+        match secrets::text(client, namespace, name, KEY).await {
+            Ok(text) => return text,
+            Err(error) => warn_once(&mut last_error, format!("{:#}", anyhow::Error::from(error))),
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
 }
 
 fn save(path: &Path, secrets: &Secrets) -> io::Result<()> {

@@ -14,7 +14,11 @@ use crate::instance;
 use crate::linux::{StateFile, run_dir, state_file};
 use crate::settings::Manager;
 
-/// Lets `server`'s watches save and restore their objects.
+/// A certificate in DER encoding.
+type Certificate = Vec<u8>;
+
+/// Returns `server` set up to save the objects that it watches in the run directory, and to restore them after a
+/// restart. If that directory would not outlive the container, returns `server` unchanged.
 pub(in crate::agent) async fn enable(server: Access, manager: &Manager) -> Access {
     let dir = run_dir();
     if run_dir::lacks_volume() {
@@ -49,16 +53,7 @@ pub(in crate::agent) async fn close(state: &SavedState, instance: &str, mode: Sh
 /// A hash of the cluster's identity and of the settings that select what is watched. It labels the saved cluster state,
 /// so that state is not restored for another cluster or other settings.
 async fn scope_digest(manager: &Manager) -> String {
-    // The control plane's options are left out, so that finding the API server needs no DNS, which may be down too.
-    let options = ClientOptions {
-        kubeconfig: Some(manager.kubernetes.config.clone()),
-        address: manager.kubernetes.address.clone(),
-        ..ClientOptions::default()
-    };
-    let cluster = connect(&options)
-        .await
-        .ok()
-        .map(|config| (config.cluster_url.to_string(), config.root_cert));
+    let cluster = cluster_identity(manager).await;
 
     let plane = manager.control_plane.as_ref();
     let services = manager.services.as_ref();
@@ -84,6 +79,18 @@ async fn scope_digest(manager: &Manager) -> String {
 
     let metallb = services.and_then(|services| services.metallb.as_deref()).unwrap_or_default();
     hex::encode(Sha256::digest(format!("{settings}{metallb}")))
+}
+
+/// The API server's URL and root certificates, which identify the cluster. `None` if no client configuration is found.
+async fn cluster_identity(manager: &Manager) -> Option<(String, Option<Vec<Certificate>>)> {
+    // The control plane's options are left out, so that finding the API server needs no DNS, which may be down too.
+    let options = ClientOptions {
+        kubeconfig: Some(manager.kubernetes.config.clone()),
+        address: manager.kubernetes.address.clone(),
+        ..ClientOptions::default()
+    };
+    let config = connect(&options).await.ok()?;
+    Some((config.cluster_url.to_string(), config.root_cert))
 }
 
 struct Files {

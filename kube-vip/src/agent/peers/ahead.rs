@@ -50,21 +50,20 @@ impl PeersAhead {
         now: Instant,
     ) -> bool {
         let before = self.peers();
+
+        // Forget what has expired, and the peers whose digests match again.
         self.ahead_until.retain(|_, deadline| now < *deadline);
         self.still_ahead.retain(|peer| mismatches.contains_key(peer));
         self.unreported.retain(|peer| mismatches.contains_key(peer));
 
-        let previous = std::mem::take(&mut self.mismatches);
+        let old_mismatches = std::mem::take(&mut self.mismatches);
         for (peer, mismatch) in mismatches {
-            let since = match previous.get(&peer) {
+            let since = match old_mismatches.get(&peer) {
                 Some((old, since)) if *old == mismatch => *since,
                 _ => now,
             };
 
-            // These peers are added to each hash slot's list of fallback hosts, which has only `DEPTH` entries.
-            let has_room = self.ahead_until.len() < DEPTH;
-            let was_ahead = self.ahead_until.contains_key(&peer);
-            if now >= since + lag && (was_ahead || has_room) {
+            if now >= since + lag && self.has_room_for(&peer) {
                 self.still_ahead.insert(peer.clone());
             }
             if self.still_ahead.contains(&peer) {
@@ -75,6 +74,12 @@ impl PeersAhead {
         self.peers() != before
     }
 
+    /// Whether `peer` may count as ahead. Such peers are added to each hash slot's list of fallback hosts, which has
+    /// only [`DEPTH`] entries.
+    fn has_room_for(&self, peer: &str) -> bool {
+        self.ahead_until.len() < DEPTH || self.ahead_until.contains_key(peer)
+    }
+
     /// Notes that this host may lack the reports of all peers with a mismatch, because it has just been cut off.
     /// Returns whether [`Self::peers`] has changed.
     pub(super) fn mark_unreported(&mut self) -> bool {
@@ -83,11 +88,13 @@ impl PeersAhead {
         self.peers() != before
     }
 
+    /// The peers that know, or recently knew, of Pods which this host has missed. Each comes with whether this host has
+    /// received its reports of UDP sessions.
     pub(super) fn peers(&self) -> BTreeMap<String, Lead> {
         let mut peers = BTreeMap::new();
         for peer in self.ahead_until.keys() {
-            let hides_sessions = self.still_ahead.contains(peer) && self.unreported.contains(peer);
-            let lead = if hides_sessions { Lead::Unreported } else { Lead::Reported };
+            let lacks_reports = self.still_ahead.contains(peer) && self.unreported.contains(peer);
+            let lead = if lacks_reports { Lead::Unreported } else { Lead::Reported };
             peers.insert(peer.clone(), lead);
         }
         peers

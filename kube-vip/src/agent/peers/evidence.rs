@@ -37,7 +37,7 @@ pub(super) struct Evidence<'a> {
     pub(super) peer: &'a Peer,
     /// Its kernel has stopped answering. Heartbeats show that before the probes and the neighbour table.
     pub(super) is_down: bool,
-    seen: &'a Observations<'a>,
+    observations: &'a Observations<'a>,
 }
 
 impl<'a> Evidence<'a> {
@@ -47,12 +47,12 @@ impl<'a> Evidence<'a> {
     /// answers again. It may have rebooted and lost its Pods, and nothing could report that.
     pub(super) fn new(
         peer: &'a Peer,
-        seen: &'a Observations<'a>,
+        observations: &'a Observations<'a>,
         was_down: bool,
         now: Instant,
     ) -> Self {
-        let mut evidence = Self { peer, is_down: false, seen };
-        let stays_down = was_down && (seen.is_absent_in_api_outage)(&peer.id);
+        let mut evidence = Self { peer, is_down: false, observations };
+        let stays_down = was_down && (observations.is_absent_in_api_outage)(&peer.id);
         evidence.is_down = stays_down || evidence.has_just_failed(now);
         evidence
     }
@@ -63,24 +63,25 @@ impl<'a> Evidence<'a> {
 
         // Ping is only trusted until the data plane probes and the neighbour table, which are slower, have had time to
         // notice a real failure. After that, the host may merely have begun to filter ping.
-        let trusts_ping_for = RESET_AFTER * self.seen.probe_interval_factor;
+        let trusts_ping_for = RESET_AFTER * self.observations.probe_interval_factor;
         let is_recent = now < since + trusts_ping_for;
         is_recent && !self.has_answered_since(since)
     }
 
     pub(super) fn is_unreachable(&self) -> bool {
-        self.is_down || !has_next_hop(self.seen.hops, self.peer)
+        self.is_down || !has_next_hop(self.observations.hops, self.peer)
     }
 
+    /// Whether the peer is unreachable, although the last plan still had a next hop to it.
     pub(super) fn has_become_unreachable(&self) -> bool {
-        self.is_unreachable() && has_next_hop(&self.seen.previous_view.hops, self.peer)
+        self.is_unreachable() && has_next_hop(&self.observations.previous_view.hops, self.peer)
     }
 
     /// Whether the peer's kernel seems to run: the MAC address of its next hop is resolved, which on the same link
     /// takes an answer to ARP or ND, and it has not stopped answering ping.
     pub(super) fn is_kernel_up(&self) -> bool {
         let has_stopped_answering_ping = self.stopped_answering_ping_at().is_some();
-        has_next_hop(self.seen.hops, self.peer) && !has_stopped_answering_ping
+        has_next_hop(self.observations.hops, self.peer) && !has_stopped_answering_ping
     }
 
     /// Whether the peer's kernel answers ping, while both its eBPF programs and its agent are gone.
@@ -88,9 +89,9 @@ impl<'a> Evidence<'a> {
     /// The programs answer the probes, but a firewall could drop those too. So the agent's own messages, which are
     /// broadcast past any firewall, must have stopped as well.
     pub(super) fn is_up_without_kube_vip(&self) -> bool {
-        ignores_probes(self.seen.probes, self.peer)
-            && answers_ping(self.seen.pings, self.peer)
-            && (self.seen.lacks_agent)(&self.peer.id)
+        ignores_probes(self.observations.probes, self.peer)
+            && answers_ping(self.observations.pings, self.peer)
+            && (self.observations.lacks_agent)(&self.peer.id)
     }
 
     /// Whether its data plane has answered at any address.
@@ -112,33 +113,36 @@ impl<'a> Evidence<'a> {
     /// them while the peer is silent.
     pub(super) fn last_known_paths(&self) -> SilentHost {
         let on_other_links =
-            self.seen.config.link_addresses.get(&self.peer.id).into_iter().flatten();
-        SilentHost::new(self.seen.previous_view, self.peer.addresses.iter().chain(on_other_links))
+            self.observations.config.link_addresses.get(&self.peer.id).into_iter().flatten();
+        SilentHost::new(
+            self.observations.previous_view,
+            self.peer.addresses.iter().chain(on_other_links),
+        )
     }
 
     /// Whether the peer runs a Kubernetes API server that this host balances to. In Kubernetes, the configured load
     /// balancers are those of the control plane.
     pub(super) fn has_api_server(&self) -> bool {
-        let balancers = self.seen.config.load_balancers.iter();
+        let balancers = self.observations.config.load_balancers.iter();
         let mut backends = balancers.flat_map(|balancer| &*balancer.backends);
-        self.seen.is_kubernetes
+        self.observations.is_kubernetes
             && backends.any(|backend| self.peer.addresses.contains(&backend.address))
     }
 
     pub(super) fn has_services(&self) -> bool {
-        !self.seen.previous_view.ports.is_empty()
+        !self.observations.previous_view.ports.is_empty()
     }
 
     pub(super) fn probe_interval_factor(&self) -> u32 {
-        self.seen.probe_interval_factor.max(1)
+        self.observations.probe_interval_factor.max(1)
     }
 
     fn stopped_answering_ping_at(&self) -> Option<Instant> {
-        self.peer.addresses.iter().find_map(|address| self.seen.down.get(address).copied())
+        self.peer.addresses.iter().find_map(|address| self.observations.down.get(address).copied())
     }
 
     fn probes(&self) -> impl Iterator<Item = &Probe> {
-        self.peer.addresses.iter().filter_map(|address| self.seen.probes.get(address))
+        self.peer.addresses.iter().filter_map(|address| self.observations.probes.get(address))
     }
 }
 

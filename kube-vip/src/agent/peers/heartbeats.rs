@@ -14,7 +14,7 @@ const HINT_PREFIX: &str = "down://";
 const MAX_HINTS: usize = 256;
 
 /// Tells the failure detector which nodes to send heartbeats to, and how often.
-pub(in crate::agent) fn monitor(view: &View, sources: &Sources) {
+pub(in crate::agent) fn update_heartbeat_targets(view: &View, sources: &Sources) {
     // A large cluster gets a slower pace, which means less frequent checks.
     sources.set_pace(Pace::of(view));
 

@@ -39,8 +39,9 @@ impl Hosts {
         self.down.iter().chain(inherited).copied().collect()
     }
 
-    /// Advances each peer's liveness from the observations. Returns whether the view must be rebuilt.
-    pub(super) fn update(&mut self, seen: &Observations<'_>, now: Instant) -> bool {
+    /// Advances each peer's liveness from the observations, and logs the peers that have just stopped answering.
+    /// Returns whether anything has changed, so that a new plan is needed.
+    pub(super) fn update(&mut self, observations: &Observations<'_>, now: Instant) -> bool {
         // What the previous agent on this host knew of the peers counts only for a while.
         if self.inherited.as_ref().is_some_and(|(_, expires_at)| *expires_at <= now) {
             self.inherited = None;
@@ -48,27 +49,21 @@ impl Hosts {
 
         let mut states = BTreeMap::new();
         let mut down = BTreeSet::new();
-        for peer in &seen.config.remote_peers {
-            let was_down = peer.addresses.iter().any(|address| self.down.contains(address));
-            let was_down_before_restart = self.was_down_before_restart(peer, seen.probes);
-            let is_known_as_down = was_down || was_down_before_restart;
-            let evidence = Evidence::new(peer, seen, is_known_as_down, now);
-
+        for peer in &observations.config.remote_peers {
+            let evidence = self.collect_evidence(peer, observations, now);
             if evidence.is_down {
                 down.extend(&peer.addresses);
             }
-            if evidence.is_down && !was_down {
-                warn!(node = %peer.id, "the node has stopped answering; new connections avoid its backends");
-            }
 
-            let state = self.states.get(&peer.id).cloned().unwrap_or_default();
-            let state = state.advance(&evidence, now);
+            // Live peers are not stored.
+            let old_state = self.states.get(&peer.id).cloned().unwrap_or(Liveness::Live);
+            let state = old_state.advance(&evidence, now);
             if state != Liveness::Live {
                 states.insert(peer.id.clone(), state);
             }
         }
 
-        self.discount_own_isolation(&mut states, seen.config, now);
+        self.restart_timers_after_isolation(&mut states, observations.config, now);
 
         let has_changed = states != self.states || down != self.down;
         self.states = states;
@@ -76,25 +71,38 @@ impl Hosts {
         has_changed
     }
 
-    /// Restarts the timers of the peers that are still silent in `next` when this host is back from being cut off. It
-    /// cannot know when they fell silent, and the other hosts may still keep their connections.
-    fn discount_own_isolation(
+    /// Collects what the observations show of `peer`, and logs a warning if it has just gone down.
+    fn collect_evidence<'a>(
         &self,
-        next: &mut BTreeMap<String, Liveness>,
+        peer: &'a Peer,
+        observations: &'a Observations<'a>,
+        now: Instant,
+    ) -> Evidence<'a> {
+        let was_down = peer.addresses.iter().any(|address| self.down.contains(address));
+        let was_down_before_restart = self.was_down_before_restart(peer, observations.probes);
+        let evidence = Evidence::new(peer, observations, was_down || was_down_before_restart, now);
+
+        if evidence.is_down && !was_down {
+            warn!(node = %peer.id, "the node has stopped answering; new connections avoid its backends");
+        }
+        evidence
+    }
+
+    /// Handles the first peer that answers again after all had been silent, which suggests that this host was the one
+    /// cut off. Restarts the outage timers of the peers that fell silent together with it and are still silent in
+    /// `new_states`, because the other hosts may still keep their connections.
+    fn restart_timers_after_isolation(
+        &self,
+        new_states: &mut BTreeMap<String, Liveness>,
         config: &Config,
         now: Instant,
     ) {
-        // A peer that has rebooted explains its own silence.
-        let returned = self.outages().find(|(name, outage)| {
-            let has_ended = next.get(*name).and_then(Liveness::outage).is_none();
-            has_ended && outage.host.silence != Silence::Rebooted
-        });
-        let Some((_, ended_outage)) = returned else { return };
+        let Some(ended_outage) = self.find_ended_outage(new_states) else { return };
         if !self.has_only_silent_peers(config) {
             return;
         }
 
-        for state in next.values_mut() {
+        for state in new_states.values_mut() {
             if let Liveness::Silent(outage) = state
                 && outage.began_with(ended_outage)
             {
@@ -103,14 +111,28 @@ impl Hosts {
         }
     }
 
+    /// The outage of the first peer that is back in `new_states`. A peer that has rebooted is skipped, because that
+    /// explains its silence without any fault of the network.
+    fn find_ended_outage(&self, new_states: &BTreeMap<String, Liveness>) -> Option<&Outage> {
+        for (name, outage) in self.outages() {
+            let has_ended = new_states.get(name).and_then(Liveness::outage).is_none();
+            if has_ended && outage.host.silence != Silence::Rebooted {
+                return Some(outage);
+            }
+        }
+        None
+    }
+
     /// Whether the previous agent on this host knew `peer` to be down, and no answer to a probe has disproved that
     /// since.
     fn was_down_before_restart(&self, peer: &Peer, probes: &Probes) -> bool {
-        let Some((addresses, _)) = &self.inherited else { return false };
-        let has_answered = |address| matches!(probes.get(address), Some(Probe::Answered(_)));
+        let Some((inherited_down, _)) = &self.inherited else { return false };
+        if !peer.addresses.iter().any(|address| inherited_down.contains(address)) {
+            return false;
+        }
 
-        peer.addresses.iter().any(|address| addresses.contains(address))
-            && !peer.addresses.iter().any(has_answered)
+        let mut results = peer.addresses.iter().filter_map(|address| probes.get(address));
+        !results.any(|probe| matches!(probe, Probe::Answered(_)))
     }
 
     pub(super) fn down(&self) -> &BTreeSet<IpAddr> {
@@ -189,9 +211,8 @@ impl Hosts {
     }
 
     fn has_only_silent_peers(&self, config: &Config) -> bool {
-        let is_silent =
-            |peer: &Peer| self.states.get(&peer.id).and_then(Liveness::outage).is_some();
-        config.probed_peers().all(is_silent)
+        let mut peers = config.probed_peers();
+        peers.all(|peer| self.states.get(&peer.id).and_then(Liveness::outage).is_some())
     }
 
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {

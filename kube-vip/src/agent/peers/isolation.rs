@@ -24,10 +24,11 @@ pub(super) struct Isolation {
 }
 
 impl Isolation {
-    /// Returns whether [`Self::stopped_peers`] has changed.
+    /// Updates the set of peers whose agents stopped while this host was cut off from all peers. A peer stays in it
+    /// until its agent runs again. Returns whether the set has changed.
     pub(super) fn update(&mut self, view: &View, probes: &Probes, now: Instant) -> bool {
         self.update_period(view, now);
-        let Some((start, end)) = self.period else { return false };
+        let Some((cut_off_from, cut_off_until)) = self.period else { return false };
 
         let mut stopped_peers = BTreeSet::new();
         for peer in view.config.probed_peers() {
@@ -35,9 +36,11 @@ impl Isolation {
             let is_stopped = match last_answer(peer, probes) {
                 None => was_stopped,
                 Some(answer) if answer.is_agent_running() => false,
+                // The peer's eBPF programs answer without their agent, and say when it last ran.
                 Some(answer) => {
-                    was_stopped
-                        || (answer.has_agent_run_since(start) && answer.agent_may_have_missed(end))
+                    let stopped_during_isolation = answer.has_agent_run_since(cut_off_from)
+                        && answer.agent_may_have_missed(cut_off_until);
+                    was_stopped || stopped_during_isolation
                 }
             };
             if is_stopped {
@@ -50,6 +53,8 @@ impl Isolation {
         has_changed
     }
 
+    /// Tracks the last period in which this host was cut off, meaning that all its peers were silent. A new period is
+    /// dated back by [`DETECTION_TIME`], and an ongoing one is extended to `now`.
     fn update_period(&mut self, view: &View, now: Instant) {
         let silent_hosts = view.silent_hosts();
         let is_cut_off = !silent_hosts.is_empty()

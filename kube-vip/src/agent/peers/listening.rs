@@ -30,8 +30,8 @@ impl Listening {
             Self::New => *self = Self::Until(now + LISTENING_TIME),
             Self::Until(deadline) if deadline <= now => {
                 if has_silent_peer(view, pings) {
-                    let started = deadline - LISTENING_TIME;
-                    *self = Self::AwaitingReportsUntil(started + RESET_AFTER);
+                    let agent_started_at = deadline - LISTENING_TIME;
+                    *self = Self::AwaitingReportsUntil(agent_started_at + RESET_AFTER);
                 } else {
                     *self = Self::Done;
                 }

@@ -30,10 +30,10 @@ pub(super) enum Liveness {
 }
 
 impl Liveness {
-    /// Returns the peer's next state, given the latest evidence.
+    /// Returns the peer's next state, given the latest evidence. An outage begins when the peer becomes unreachable,
+    /// and lasts until its data plane, if it had one, answers again.
     pub(super) fn advance(self, evidence: &Evidence<'_>, now: Instant) -> Self {
-        // An outage begins when the peer becomes unreachable.
-        let current = match self {
+        let in_outage = match self {
             Self::Live | Self::Left if evidence.has_become_unreachable() => {
                 Self::Silent(Outage::begin(evidence, now))
             }
@@ -41,33 +41,41 @@ impl Liveness {
             in_outage => in_outage,
         };
 
-        // During an outage, the peer is `Returning` while it answers at all, and `Silent` while it does not.
-        let mut next = match current {
+        let mut next = in_outage.silent_or_returning(evidence, now);
+        next.update_verdict(evidence, now);
+
+        if next.outage().is_some_and(|outage| outage.has_ended(evidence)) {
+            return Self::live_or_left(evidence);
+        }
+        next
+    }
+
+    /// Moves a peer in an outage between two states: it is `Returning` while it answers at all, and `Silent` while it
+    /// does not. Only a peer that had a data plane can be `Returning`, since that state waits for a probe's answer.
+    fn silent_or_returning(self, evidence: &Evidence<'_>, now: Instant) -> Self {
+        match self {
             Self::Silent(outage)
                 if outage.host.had_data_plane() && outage.answers_again(evidence) =>
             {
-                Self::Returning(outage, now + PROBE_TIMEOUT * evidence.probe_interval_factor())
+                let probe_deadline = now + PROBE_TIMEOUT * evidence.probe_interval_factor();
+                Self::Returning(outage, probe_deadline)
             }
             Self::Returning(outage, _) if !outage.answers_again(evidence) => {
                 Self::Silent(outage.with_restarted_timer(now))
             }
             unchanged => unchanged,
-        };
+        }
+    }
 
-        // Decide whether the peer keeps its connections.
-        match &mut next {
+    /// If the peer is in an outage, decides whether it keeps its connections.
+    fn update_verdict(&mut self, evidence: &Evidence<'_>, now: Instant) {
+        match self {
             Self::Live | Self::Left => {}
             Self::Silent(outage) => outage.update_verdict(evidence, None, now),
-            Self::Returning(outage, deadline) => {
-                outage.update_verdict(evidence, Some(*deadline), now);
+            Self::Returning(outage, probe_deadline) => {
+                outage.update_verdict(evidence, Some(*probe_deadline), now);
             }
         }
-
-        // The outage is over only when the peer's data plane, if it had one, answers too.
-        if next.outage().is_some_and(|outage| outage.has_ended(evidence)) {
-            return Self::live_or_left(evidence);
-        }
-        next
     }
 
     /// The state of a peer that is in no outage: `Left` if its host runs on without kube-vip, and otherwise `Live`.

@@ -26,7 +26,7 @@ use tracing::debug;
 
 use self::ahead::PeersAhead;
 use self::evidence::Observations;
-pub(super) use self::heartbeats::monitor;
+pub(super) use self::heartbeats::update_heartbeat_targets;
 use self::hosts::Hosts;
 use self::isolation::Isolation;
 use self::listening::Listening;
@@ -69,23 +69,24 @@ impl PeerVerdicts {
         }
     }
 
-    /// Updates each peer's liveness, and whether its Service endpoints are up to date. Returns whether either has
-    /// changed.
+    /// Updates each peer's liveness, whether its Service endpoints match this host's, and whether its agent stopped
+    /// while this host was cut off. Returns whether any of that has changed.
     pub(super) fn tick(&mut self, state: &State, sources: &Sources) -> bool {
         let hops = sources.hops.borrow().clone();
-        let has_changed = self.find_silent_hosts(state, sources, &hops);
+        let has_liveness_changed = self.update_liveness(state, sources, &hops);
         let have_endpoints_changed = self.compare_endpoints(&state.view, sources);
         let has_isolation_changed = self.update_isolation(&state.view, sources);
 
-        has_changed || have_endpoints_changed || has_isolation_changed
+        has_liveness_changed || have_endpoints_changed || has_isolation_changed
     }
 
     fn update_isolation(&mut self, view: &View, sources: &Sources) -> bool {
         self.isolation.update(view, &sources.probes.borrow(), Instant::now().into_std())
     }
 
-    /// Compares the peers' endpoint digests with this host's. Returns whether the peers that are behind or ahead of
-    /// this host have changed.
+    /// Compares the hash ("digest") that each peer reports of its Service endpoints with this host's hash of them, to
+    /// find the peers that have missed changes and those that know of changes which this host has missed. Returns
+    /// whether either set has changed.
     fn compare_endpoints(&mut self, view: &View, sources: &Sources) -> bool {
         let reported = sources.detector.digests.peers.borrow().clone();
         let probes = sources.probes.borrow();
@@ -100,6 +101,8 @@ impl PeerVerdicts {
             if view.cut_off { Duration::ZERO } else { ahead::LAG * sources.pace().usual_factor() };
         let mismatches = self.peers_behind.mismatches(view, &probes, &reported);
         let mut has_ahead_changed = self.peers_ahead.update(mismatches, tolerated_lag, now);
+
+        // While it was cut off, this host has also missed the peers' reports of their UDP sessions.
         if view.cut_off || self.isolation.is_recent(now) {
             has_ahead_changed |= self.peers_ahead.mark_unreported();
         }
@@ -107,8 +110,9 @@ impl PeerVerdicts {
         has_ahead_changed || has_behind_changed
     }
 
-    /// Updates the liveness of all peers. Returns whether the set of silent hosts, or the state of one, has changed.
-    pub(super) fn find_silent_hosts(
+    /// Updates the liveness of all peers, has those that are back probed at once, and saves the dead ones for the next
+    /// agent. Returns whether anything has changed that the plan depends on.
+    pub(super) fn update_liveness(
         &mut self,
         state: &State,
         sources: &Sources,
@@ -136,22 +140,20 @@ impl PeerVerdicts {
             probe_interval_factor: sources.pace().usual_factor(),
         };
         let now = Instant::now();
-        let has_changed = self.hosts.update(&observations, now);
+        let mut has_changed = self.hosts.update(&observations, now);
 
         sources.probe_returned(self.hosts.returned());
         if group.is_some() {
             self.save_dead_hosts();
         }
 
-        // A silent peer may come back without its agent, and so with outdated tables. Its outdated ports must be known
-        // before the plan sends it connections again.
-        let has_silent_peers = !state.view.silent_hosts().is_empty();
-        if !has_silent_peers {
-            return has_changed;
+        // A silent peer may come back without its agent, and so with outdated tables. The Service ports that have
+        // changed meanwhile must be known before the plan sends it connections again.
+        if !state.view.silent_hosts().is_empty() {
+            let digests = sources.detector.digests.peers.borrow().clone();
+            has_changed |= self.peers_behind.update(&state.view, &probes, &digests, now.into_std());
         }
-
-        let reported = sources.detector.digests.peers.borrow().clone();
-        self.peers_behind.update(&state.view, &probes, &reported, now.into_std()) || has_changed
+        has_changed
     }
 
     /// Saves the addresses of the dead hosts if they have changed, so that a restarted agent avoids them from the
@@ -188,6 +190,7 @@ impl PeerVerdicts {
         }
         self.peers_behind.add_to(view);
 
+        // A peer whose agent stopped while this host was cut off may have newer endpoints too, but cannot say so.
         self.update_isolation(view, sources);
         let mut peers_ahead = self.peers_ahead.peers();
         for peer in self.isolation.stopped_peers() {

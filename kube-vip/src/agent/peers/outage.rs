@@ -14,7 +14,7 @@ const RESET_API_SERVER_AFTER: Duration = Duration::from_secs(3);
 
 /// A live data plane answers a probe within this time. Until then the host keeps the slots that no other can take,
 /// which also stalls the connections that pass it on their way to a draining backend.
-const LAST_BACKEND_TIME: Duration = rounds(2.0);
+const PROLONGED_AFTER: Duration = rounds(2.0);
 
 /// The least time that the kernel needs to give up on a neighbour.
 const NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -60,6 +60,7 @@ impl Outage {
         self
     }
 
+    /// Whether two peers fell silent at nearly the same time, which suggests a common cause.
     pub(super) fn began_with(&self, other: &Self) -> bool {
         let earlier = self.silent_since.min(other.silent_since);
         let later = self.silent_since.max(other.silent_since);
@@ -73,6 +74,7 @@ impl Outage {
         self.host.has_lost_api_server = false;
     }
 
+    /// Whether the peer shows any sign of life: its kernel answers, or its data plane has since the outage was noticed.
     pub(super) fn answers_again(&self, evidence: &Evidence<'_>) -> bool {
         evidence.is_kernel_up() || evidence.has_answered_since(self.noticed_at)
     }
@@ -112,28 +114,35 @@ impl Outage {
         self.host.has_lost_api_server =
             self.ran_api_server && !answers_again && silent_for >= RESET_API_SERVER_AFTER;
 
-        let is_reset_due = silent_for >= RESET_AFTER
-            || (self.host.has_lost_api_server && !evidence.has_services());
+        // Without Services, the API server's clients are the only ones, so there is no reason to wait any longer.
+        let has_lost_all_clients = self.host.has_lost_api_server && !evidence.has_services();
+        let is_reset_due = silent_for >= RESET_AFTER || has_lost_all_clients;
+
         let silence = if self.host.may_have_rebooted && !is_probe_pending {
             Silence::Rebooted
         } else if !answers_again && is_reset_due {
             Silence::Dead
-        } else if silent_for >= LAST_BACKEND_TIME {
+        } else if silent_for >= PROLONGED_AFTER {
             Silence::Prolonged
         } else {
             Silence::Brief
         };
+        self.set_silence(silence, &evidence.peer.id);
+    }
 
+    /// Stores the verdict on the peer `node`, and logs a warning if the peer loses its connections by it.
+    fn set_silence(&mut self, silence: Silence, node: &str) {
         let kept_connections_before = self.host.keeps_connections();
         self.host.silence = silence;
+
         if kept_connections_before && !self.host.keeps_connections() && self.host.had_data_plane() {
-            warn!(node = %evidence.peer.id, "the node is dead or has rebooted; resetting its connections");
+            warn!(%node, "the node is dead or has rebooted; resetting its connections");
         }
     }
 
     /// The time after which the verdict may change without new evidence.
     pub(super) fn time_to_next_update(&self, now: Instant) -> Option<Duration> {
-        let limits = [RESET_API_SERVER_AFTER, LAST_BACKEND_TIME, RESET_AFTER];
+        let limits = [RESET_API_SERVER_AFTER, PROLONGED_AFTER, RESET_AFTER];
         limits
             .into_iter()
             .filter_map(|limit| (self.silent_since + limit).checked_duration_since(now))

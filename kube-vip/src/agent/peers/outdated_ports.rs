@@ -14,11 +14,11 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use kube_vip_base::{Change, Symbol};
-use kube_vip_common::hash;
+use kube_vip_common::hash::of_client as hash_address;
 
 use super::ahead::Mismatch;
-use super::probe_answer::{has_agent, has_lost_agent, last_answer};
-use crate::config::{Affinity, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
+use super::probe_answer::{ProbeAnswer, has_agent, has_lost_agent, last_answer};
+use crate::config::{Affinity, Config, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
 use crate::view::{LostSessions, OutdatedPorts, Probes, View};
 
 /// Peers are given up after 30 s. By then the plan must know even of those that have missed nothing.
@@ -63,6 +63,14 @@ struct PortChange {
     only_adds_pods: bool,
 }
 
+/// A ready endpoint of a Service port.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Endpoint {
+    node: Symbol,
+    /// A hash of everything that the node's data plane must know to serve the endpoint.
+    fingerprint: u64,
+}
+
 impl PortChange {
     /// Whether a node that has missed this change must get no more connections of `port`.
     ///
@@ -72,6 +80,12 @@ impl PortChange {
         let balancer = view.ports.get(port);
         let has_affinity = balancer.is_some_and(|balancer| balancer.affinity == Affinity::ClientIp);
         !(has_affinity && self.only_adds_pods)
+    }
+
+    /// Whether `pod` was added with this change, at a time when the agent of the peer that gave `answer` was surely
+    /// not running.
+    fn is_pod_unknown(&self, pod: &IpAddr, answer: &ProbeAnswer) -> bool {
+        self.new_pods.get(pod).is_some_and(|added_at| answer.agent_has_surely_missed(*added_at))
     }
 }
 
@@ -87,16 +101,11 @@ impl StalePeers {
         reported: &ReportedDigests,
         now: Instant,
     ) -> bool {
-        let config = &view.config;
-        // Forget the nodes that have left and have no endpoints, which is a digest of zero.
-        self.digests.retain(|node, digest| {
-            *digest != 0 || **node == config.local_peer.id || config.remote_peer(node).is_some()
-        });
-
+        self.forget_departed_nodes(&view.config);
         self.forget_confirmed_changes(view, reported);
-        self.has_absent_agent = config.probed_peers().any(|peer| has_lost_agent(peer, probes));
+        self.has_absent_agent = view.config.probed_peers().any(|peer| has_lost_agent(peer, probes));
 
-        let mut outdated = self.missed_changes(view, probes);
+        let mut outdated = self.update_missed_changes(view, probes);
         self.add_ports_with_new_hosts(&mut outdated, view, probes, now);
         self.add_long_absences(&mut outdated, view, probes, now);
         self.add_starting_agents(&mut outdated, view, probes, reported, now);
@@ -107,6 +116,14 @@ impl StalePeers {
         self.outdated = outdated;
         self.lost_sessions = lost_sessions;
         has_changed
+    }
+
+    /// Forgets the digests of the nodes that have left the cluster and have no endpoints any more.
+    fn forget_departed_nodes(&mut self, config: &Config) {
+        self.digests.retain(|node, digest| {
+            let has_endpoints = *digest != 0;
+            has_endpoints || **node == config.local_peer.id || config.remote_peer(node).is_some()
+        });
     }
 
     /// Whether some peer's agent is away, or has restarted and not caught up yet. Each change of a Service must then be
@@ -123,41 +140,63 @@ impl StalePeers {
         !self.unconfirmed_restarts.is_empty()
     }
 
-    /// Compares `ports` with those of the last call. Updates each node's digest, and notes when a port has changed on a
-    /// node or gained a host. The first call only sets the digests.
+    /// Compares the Service `ports` with those of the last call. Updates each node's digest, which is a hash of its
+    /// endpoints, and notes when a port has changed on a node or gained a host. The first call only sets the digests.
     pub(super) fn record_changes(&mut self, ports: &ServicePorts, now: Instant) {
-        let old_ports = self.ports.replace(ports.clone());
-        let is_first = old_ports.is_none();
-        let old_ports = old_ports.unwrap_or_default();
+        let Some(old_ports) = self.ports.replace(ports.clone()) else {
+            self.set_first_digests(ports);
+            return;
+        };
 
-        // Has an entry for each node and port whose endpoints differ, which says whether they were only added to.
-        let mut only_added = BTreeMap::new();
+        // For each node and port whose endpoints differ, whether the node has kept all its old endpoints.
+        let mut changed = BTreeMap::new();
         for Change { key: port, old, new } in old_ports.changes(ports) {
-            let old_endpoints =
-                old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
-            let new_endpoints =
-                new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
-            if new_endpoints.is_empty() {
-                self.host_added_at.remove(port);
-            } else if !is_first && !hosts(&new_endpoints).is_subset(&hosts(&old_endpoints)) {
-                self.host_added_at.insert(*port, now);
-            }
+            let before = old.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
+            let after = new.map(|balancer| ready_endpoints(port, balancer)).unwrap_or_default();
+            self.record_added_host(port, &before, &after, now);
 
-            for (node, hash) in old_endpoints.symmetric_difference(&new_endpoints) {
-                // XOR adds the hash of a new endpoint, and cancels that of a removed one.
-                *self.digests.entry(*node).or_default() ^= hash;
-                if !is_first {
-                    only_added
-                        .entry((*node, *port))
-                        .or_insert_with(|| keeps_endpoints(node, &old_endpoints, &new_endpoints));
-                }
+            for endpoint in before.symmetric_difference(&after) {
+                self.toggle_in_digest(endpoint);
+                changed
+                    .entry((endpoint.node, *port))
+                    .or_insert_with(|| keeps_endpoints(endpoint.node, &before, &after));
             }
         }
 
-        for ((node, port), has_only_added) in only_added {
+        // Each change is stored with its node's final digest, so this needs a second pass.
+        for ((node, port), has_only_added) in changed {
             let old_pods = udp_pods(&old_ports, &port, &node);
             let pods = udp_pods(ports, &port, &node);
             self.add_unconfirmed_change(node, port, has_only_added, &old_pods, &pods, now);
+        }
+    }
+
+    fn set_first_digests(&mut self, ports: &ServicePorts) {
+        for (port, balancer) in ports.iter() {
+            for endpoint in ready_endpoints(port, balancer) {
+                self.toggle_in_digest(&endpoint);
+            }
+        }
+    }
+
+    /// Adds a new endpoint to its node's digest, or takes a removed one out of it. XOR does both.
+    fn toggle_in_digest(&mut self, endpoint: &Endpoint) {
+        *self.digests.entry(endpoint.node).or_default() ^= endpoint.fingerprint;
+    }
+
+    /// Notes the time if a change has given `port` an endpoint on a node that had none `before`. Forgets that time once
+    /// the port has no endpoints at all.
+    fn record_added_host(
+        &mut self,
+        port: &TransportAddr,
+        before: &BTreeSet<Endpoint>,
+        after: &BTreeSet<Endpoint>,
+        now: Instant,
+    ) {
+        if after.is_empty() {
+            self.host_added_at.remove(port);
+        } else if !hosts(after).is_subset(&hosts(before)) {
+            self.host_added_at.insert(*port, now);
         }
     }
 
@@ -177,6 +216,7 @@ impl StalePeers {
         let only_adds_pods =
             has_only_added && earlier.as_ref().is_none_or(|change| change.only_adds_pods);
 
+        // Keep the time at which each Pod was added, for as long as it exists.
         let mut new_pods = earlier.map(|change| change.new_pods).unwrap_or_default();
         new_pods.retain(|pod, _| pods.contains(pod));
         new_pods.extend(pods.difference(old_pods).map(|pod| (*pod, now)));
@@ -190,29 +230,35 @@ impl StalePeers {
         self.digests.get(&Symbol::from(node)).copied()
     }
 
-    /// Forgets the changes that the peers have confirmed. Each change records the digest that it leads to, so a peer
-    /// that has `reported` this digest has applied that change and all earlier ones.
+    /// Forgets the changes that the peers have confirmed, by reporting the hash ("digest") of their endpoints.
     ///
-    /// Also remembers each reported digest that this host has or has had itself, for [`Self::mismatches`].
+    /// Also remembers each `reported` digest that this host has or has had itself, for [`Self::mismatches`].
     fn forget_confirmed_changes(&mut self, view: &View, reported: &ReportedDigests) {
         self.last_shared_digests.retain(|node, _| view.config.remote_peer(node).is_some());
 
         for peer in view.config.probed_peers() {
             let Some(digest) = reported_digest(peer, reported) else { continue };
-            let mut is_shared_digest = self.digest(&peer.id) == Some(digest);
 
-            if let Some(changes) = self.unconfirmed_changes.get_mut(&Symbol::from(peer.id.as_str()))
-            {
-                let confirmed = changes.values().filter(|change| change.digest == digest);
-                if let Some(latest) = confirmed.map(|change| change.at).max() {
-                    changes.retain(|_, change| change.at > latest);
-                    is_shared_digest = true;
-                }
-            }
-            if is_shared_digest {
+            let is_current_digest = self.digest(&peer.id) == Some(digest);
+            let is_digest_of_a_change = self.forget_changes_up_to(&peer.id, digest);
+            if is_current_digest || is_digest_of_a_change {
                 self.last_shared_digests.insert(peer.id.clone(), digest);
             }
         }
+    }
+
+    /// Forgets the latest unconfirmed change that has given `node` this `digest`, and all earlier ones, because a node
+    /// with that digest has applied them. Returns whether there was such a change.
+    fn forget_changes_up_to(&mut self, node: &str, digest: u64) -> bool {
+        let Some(changes) = self.unconfirmed_changes.get_mut(&Symbol::from(node)) else {
+            return false;
+        };
+
+        let matching = changes.values().filter(|change| change.digest == digest);
+        let Some(confirmed_until) = matching.map(|change| change.at).max() else { return false };
+
+        changes.retain(|_, change| change.at > confirmed_until);
+        true
     }
 
     /// The peers whose running agents report a digest of their endpoints that this host has never computed for them.
@@ -221,7 +267,7 @@ impl StalePeers {
         &self,
         view: &View,
         probes: &Probes,
-        reported: &ReportedDigests,
+        reported_digests: &ReportedDigests,
     ) -> BTreeMap<String, Mismatch> {
         let mut mismatches = BTreeMap::new();
         if view.ports.is_empty() {
@@ -229,7 +275,7 @@ impl StalePeers {
         }
 
         for peer in view.config.probed_peers() {
-            let Some(reported) = reported_digest(peer, reported) else { continue };
+            let Some(reported) = reported_digest(peer, reported_digests) else { continue };
             let known = self.digest(&peer.id).unwrap_or(0);
 
             // A peer that still reports an earlier digest of this host's is merely behind.
@@ -243,14 +289,16 @@ impl StalePeers {
         mismatches
     }
 
-    /// Returns the ports that have changed on each peer since its agent stopped. Also forgets the changes after which a
-    /// peer's agent was still running, because it has presumably applied them.
-    fn missed_changes(&mut self, view: &View, probes: &Probes) -> OutdatedPorts {
+    /// Forgets the unconfirmed changes of Service ports that no peer can have missed. Returns the ports with remaining
+    /// changes, for each peer whose eBPF programs answer that their agent is not running.
+    fn update_missed_changes(&mut self, view: &View, probes: &Probes) -> OutdatedPorts {
         let mut outdated = OutdatedPorts::new();
+
+        // Each node's changes are taken out, and put back if they still matter.
         for (node, mut changes) in std::mem::take(&mut self.unconfirmed_changes) {
             let Some(peer) = view.config.remote_peer(&node) else { continue };
             let Some(answer) = last_answer(peer, probes) else {
-                // A silent peer may return without its agent.
+                // A silent peer may return without its agent, so keep its changes of the ports that still exist.
                 if view.silent_hosts().contains_key(&peer.id) {
                     changes.retain(|port, _| view.ports.contains_key(port));
                     self.unconfirmed_changes.insert(node, changes);
@@ -258,9 +306,11 @@ impl StalePeers {
                 continue;
             };
 
-            // The time at which an agent stopped is known only to a second, and varies between answers. So the changes
-            // of a peer that is outdated already are kept as they are, until its agent runs again.
-            if answer.is_agent_running() || !self.outdated.contains_key(&peer.id) {
+            // An agent that still ran after a change has presumably applied it. But the time at which an agent stopped
+            // varies by a second between answers, so a peer that was found outdated keeps its changes until the agent
+            // is back.
+            let stays_outdated = !answer.is_agent_running() && self.outdated.contains_key(&peer.id);
+            if !stays_outdated {
                 changes.retain(|_, change| answer.agent_may_have_missed(change.at));
             }
             if changes.is_empty() {
@@ -268,8 +318,7 @@ impl StalePeers {
             }
 
             if !answer.is_agent_running() {
-                let missed = changes.iter().filter(|(port, change)| change.outdates(port, view));
-                outdated.insert(peer.id.clone(), missed.map(|(port, _)| *port).collect());
+                outdated.insert(peer.id.clone(), ports_to_avoid(&changes, view));
             }
             self.unconfirmed_changes.insert(node, changes);
         }
@@ -293,9 +342,11 @@ impl StalePeers {
         }
 
         for (node, silent_at) in &self.last_silent_at {
-            let answer = view.config.remote_peer(node).and_then(|peer| last_answer(peer, probes));
-            let Some(answer) = answer else { continue };
-            if answer.is_agent_running() || !answer.agent_may_have_missed(*silent_at) {
+            let Some(peer) = view.config.remote_peer(node) else { continue };
+            let Some(answer) = last_answer(peer, probes) else { continue };
+            let is_back_without_agent =
+                !answer.is_agent_running() && answer.agent_may_have_missed(*silent_at);
+            if !is_back_without_agent {
                 continue;
             }
 
@@ -307,8 +358,8 @@ impl StalePeers {
         }
     }
 
-    /// Adds the peers whose agents have been gone for long. One whose agent left before this one started may have
-    /// missed anything, so all its ports are outdated.
+    /// Adds to `outdated` the peers whose agents have been gone for at least [`LONG_ABSENCE`]. One whose agent stopped
+    /// before this one started may have missed any change, so all its ports are outdated.
     fn add_long_absences(
         &mut self,
         outdated: &mut OutdatedPorts,
@@ -316,14 +367,14 @@ impl StalePeers {
         probes: &Probes,
         now: Instant,
     ) {
-        let first_update = *self.first_update.get_or_insert(now);
+        let own_start = *self.first_update.get_or_insert(now);
         for peer in view.config.probed_peers() {
             let Some(answer) = last_answer(peer, probes) else { continue };
             if answer.agent_absence < LONG_ABSENCE || view.ports.is_empty() {
                 continue;
             }
 
-            if answer.has_agent_run_since(first_update) {
+            if answer.has_agent_run_since(own_start) {
                 // This host has seen every change that the peer has missed. Even an empty entry matters: it lets the
                 // plan go on using the peer for all other ports, although its agent is gone.
                 outdated.entry(peer.id.clone()).or_default();
@@ -349,8 +400,10 @@ impl StalePeers {
         let previously_outdated = &self.outdated;
         for (node, ports) in previously_outdated {
             let Some(peer) = view.config.remote_peer(node) else { continue };
-            let known = self.digest(node).unwrap_or(0);
-            let has_confirmed = reported_digest(peer, reported).unwrap_or(0) == known;
+
+            // A node without endpoints has the digest zero.
+            let expected_digest = self.digest(node).unwrap_or(0);
+            let has_confirmed = reported_digest(peer, reported).unwrap_or(0) == expected_digest;
             if ports.is_empty() || has_confirmed || !has_agent(peer, probes) {
                 continue;
             }
@@ -380,12 +433,8 @@ impl StalePeers {
             }
 
             for (port, change) in changes {
-                let is_missed = |pod: &IpAddr| {
-                    let added_at = change.new_pods.get(pod);
-                    added_at.is_some_and(|added_at| answer.agent_has_surely_missed(*added_at))
-                };
                 let pods = udp_pods(&view.ports, port, node);
-                if !pods.is_empty() && pods.iter().all(is_missed) {
+                if !pods.is_empty() && pods.iter().all(|pod| change.is_pod_unknown(pod, &answer)) {
                     lost.entry(*port).or_default().insert(peer.id.clone());
                 }
             }
@@ -399,13 +448,22 @@ impl StalePeers {
     }
 }
 
+/// The ports for which a node that has missed these `changes` must get no more connections.
+fn ports_to_avoid(
+    changes: &BTreeMap<TransportAddr, PortChange>,
+    view: &View,
+) -> BTreeSet<TransportAddr> {
+    let missed = changes.iter().filter(|(port, change)| change.outdates(port, view));
+    missed.map(|(port, _)| *port).collect()
+}
+
 fn reported_digest(peer: &Peer, reported: &ReportedDigests) -> Option<u64> {
     peer.addresses.iter().find_map(|address| reported.get(address).copied())
 }
 
 fn has_other_host(view: &View, port: &TransportAddr, node: &str) -> bool {
     let Some(balancer) = view.ports.get(port) else { return false };
-    ready_endpoints(port, balancer).iter().any(|(host, _)| &**host != node)
+    ready_endpoints(port, balancer).iter().any(|endpoint| endpoint.node.as_str() != node)
 }
 
 /// The addresses of a UDP port's Pods on a node, including terminating ones. Empty for another protocol.
@@ -423,44 +481,52 @@ fn udp_pods(ports: &ServicePorts, port: &TransportAddr, node: &str) -> BTreeSet<
 }
 
 /// Whether a node had endpoints before a change, and still has all of them.
-fn keeps_endpoints(
-    node: &Symbol,
-    before: &BTreeSet<(Symbol, u64)>,
-    after: &BTreeSet<(Symbol, u64)>,
-) -> bool {
-    let mut previous = before.range((*node, 0)..=(*node, u64::MAX)).peekable();
-    previous.peek().is_some() && previous.all(|endpoint| after.contains(endpoint))
+fn keeps_endpoints(node: Symbol, before: &BTreeSet<Endpoint>, after: &BTreeSet<Endpoint>) -> bool {
+    let first = Endpoint { node, fingerprint: u64::MIN };
+    let last = Endpoint { node, fingerprint: u64::MAX };
+    let mut on_node = before.range(first..=last).peekable();
+    on_node.peek().is_some() && on_node.all(|endpoint| after.contains(endpoint))
 }
 
-fn hosts(endpoints: &BTreeSet<(Symbol, u64)>) -> BTreeSet<Symbol> {
-    endpoints.iter().map(|(node, _)| *node).collect()
+fn hosts(endpoints: &BTreeSet<Endpoint>) -> BTreeSet<Symbol> {
+    endpoints.iter().map(|endpoint| endpoint.node).collect()
 }
 
 /// The node and a fingerprint of each ready endpoint of `port`. The fingerprint hashes everything that the node's data
 /// plane must know to serve the endpoint, so it changes whenever the node needs an update.
 ///
-/// A terminating Pod is left out, so that traffic has left before it stops.
-fn ready_endpoints(port: &TransportAddr, balancer: &LoadBalancer) -> BTreeSet<(Symbol, u64)> {
-    let (vip, number, protocol) = *port;
-    // `hash::of_client` serves here as a hash of any IP address.
-    let frontend = hash::of_client(0, vip).mix(number.into()).mix(protocol as u64);
-
-    // The allowed source ranges are part of every fingerprint, because it is the Pod's node that enforces them.
-    let mut seed = frontend.mix(balancer.source_ranges.is_some().into()).value();
-    for range in balancer.source_ranges.iter().flatten() {
-        seed = hash::of_client(seed, range.addr()).mix(range.prefix_len().into()).value();
-    }
+/// A terminating Pod, whose weight is 0, is left out, so that traffic has left before it stops.
+fn ready_endpoints(port: &TransportAddr, balancer: &LoadBalancer) -> BTreeSet<Endpoint> {
+    let (vip, ..) = port;
+    let seed = hash_frontend(port, balancer);
 
     let mut endpoints = BTreeSet::new();
     for pod in balancer.backends.iter().filter(|pod| pod.weight > 0) {
         if let Some(node) = pod.node
             && pod.address.is_ipv4() == vip.is_ipv4()
         {
-            endpoints
-                .insert((node, hash::of_client(seed, pod.address).mix(pod.port.into()).value()));
+            let fingerprint = hash_address(seed, pod.address).mix(pod.port.into()).value();
+            endpoints.insert(Endpoint { node, fingerprint });
         }
     }
     endpoints
+}
+
+/// Hashes what all endpoints of a Service port have in common: its address, number and protocol, and the allowed source
+/// ranges. Those ranges count because it is the Pod's node that enforces them.
+fn hash_frontend(port: &TransportAddr, balancer: &LoadBalancer) -> u64 {
+    let (vip, number, protocol) = *port;
+    let has_source_ranges = balancer.source_ranges.is_some();
+    let mut hash = hash_address(0, vip)
+        .mix(number.into())
+        .mix(protocol as u64)
+        .mix(has_source_ranges.into())
+        .value();
+
+    for range in balancer.source_ranges.iter().flatten() {
+        hash = hash_address(hash, range.addr()).mix(range.prefix_len().into()).value();
+    }
+    hash
 }
 
 #[cfg(test)]
@@ -468,7 +534,6 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::config::Config;
     use crate::view::{Paths, Probe, ProbeReply};
 
     #[test]

@@ -40,14 +40,16 @@ impl Agent {
         state.drivers.build(&transition, outcome).await;
         self.record_heartbeat();
 
-        // The switch installs the fence, which stops this host from answering for a VIP whose ownership has expired.
-        // The election must learn of that, because eligibility depends on it.
+        // The switch also installs the fence, which stops this host from answering for a VIP whose ownership has
+        // expired. The election is updated right afterwards, because whether this host may own VIPs depends on it.
         state.drivers.switch(&transition, outcome);
         self.set_priority(state, view);
         self.set_eligibility(state, view);
 
         state.drivers.retire(&transition, outcome).await;
         self.update_peer_probes(state, view, desired);
+
+        // Peers that are shutting down wait to hear that this host has stopped forwarding to them.
         if outcome.failures.is_empty() {
             self.sources.confirm_departures(view);
         }
@@ -76,9 +78,9 @@ impl Agent {
     /// silent.
     fn update_peer_probes(&self, state: &State, view: &View, desired: &Desired) {
         if state.cluster.is_some() {
-            peers::monitor(view, &self.sources);
+            peers::update_heartbeat_targets(view, &self.sources);
         }
-        self.sources.probe(&view.config, plan::targets(view, &desired.dataplane));
+        self.sources.set_probe_targets(&view.config, plan::targets(view, &desired.dataplane));
 
         if let Some(peers) = &state.drivers.peers {
             peers.set_pace(&self.sources.pace());

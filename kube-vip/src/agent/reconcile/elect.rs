@@ -24,18 +24,22 @@ impl Agent {
     /// election results that the plan needs.
     pub(super) fn elect(&mut self, state: &mut State) -> Elected {
         let config = &self.configs.active;
+
+        // Copy the election's state for status requests, and pass any commands on to VRRP.
         state.quorum = self.election.member().map(|member| member.standing());
         if let Some(groups) = self.election.vrrp() {
             state.admin.send_to_vrrp(groups);
             state.vrrp = groups.status(config);
         }
 
+        // Run the election's pending work. While the first tables are built, this host acts as if no VIP had an owner.
         self.election.settle(config);
         let mut roles = match self.phase {
             Phase::Preparing => VipRoles::default(),
             Phase::Serving | Phase::Leaving => self.election.standings(config),
         };
 
+        // Do not use a VIP that some other host may already answer for.
         if let Some(detector) = &mut self.conflict_detector {
             let first_epoch = self.election.summary().first_epoch;
             detector
@@ -43,15 +47,22 @@ impl Agent {
             self.election.set_unverified(&detector.unverified());
         }
 
-        // All hosts must exclude the same unhealthy backends. The quorum decides which; without one, the VIPs' owner
-        // does.
-        let mut unready = self.election.member().and_then(|member| member.unready());
-        if unready.is_none() {
-            unready = self.sources.owner_readiness.borrow().clone().counts(&roles);
-        }
-
+        let unready = self.agreed_unready_backends(&roles);
         let summary = self.election.summary();
         Elected { roles, unready, seed: summary.seed, leads: summary.leads }
+    }
+
+    /// The unhealthy backends that all hosts must exclude alike. The Raft quorum decides which; without one, a peer
+    /// that owns all VIPs does. `None` means that this host's own health checks apply.
+    fn agreed_unready_backends(&mut self, roles: &VipRoles) -> Option<BTreeSet<String>> {
+        if let Some(member) = self.election.member()
+            && let Some(unready) = member.unready()
+        {
+            return Some(unready);
+        }
+
+        let owners_report = self.sources.owner_readiness.borrow().clone();
+        owners_report.counts(roles)
     }
 
     /// Tells the election how suitable an owner this host is. Its priority is lower while it has no eBPF programs,
@@ -59,27 +70,17 @@ impl Agent {
     ///
     /// Also updates the inputs from which Service Leases are assigned to nodes.
     pub(in crate::agent) fn set_priority(&mut self, state: &State, view: &View) {
-        let balances = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
+        let has_load_balancers = !view.ports.is_empty() || !state.config.load_balancers.is_empty();
         let priority = Priority {
             // The nftables data plane hides client addresses and loses connections on failover.
-            degraded: balances && !state.has_programs(),
+            degraded: has_load_balancers && !state.has_programs(),
             catching_up: self.is_catching_up(state),
             health: &self.sources.health.borrow(),
         };
         self.election.set_unreachable(self.sources.checks.unreachable());
         self.election.set_priority(&self.configs.active, priority);
         self.election.set_silent_peers(view.silent_hosts().keys().cloned().collect());
-
-        // Service Leases go only to peers that are connected and can forward.
-        let verdicts = state.connections.verdicts();
-        let mut peers = state.reached_peers();
-        peers.retain(|name| !verdicts.faulty_nodes.contains_key(name));
-
-        self.election.set_placement(Placement {
-            ports: plan::ports_for_election(view),
-            peers,
-            forwards: state.has_programs(),
-        });
+        self.election.set_placement(lease_placement(state, view));
     }
 
     /// Whether this host still waits for the current owner of some VIP to replicate its connections here.
@@ -113,11 +114,10 @@ impl Agent {
         for feature in &state.drivers.features {
             unservable.extend(feature.unservable(&state.config));
         }
-        unservable.extend(self.handover.update(
-            view,
-            &state.connections.verdicts(),
-            Instant::now(),
-        ));
+
+        // A node that cannot forward to Pods offers its Service addresses to the peers.
+        let offered = self.handover.update(view, &state.connections.verdicts(), Instant::now());
+        unservable.extend(offered);
 
         let eligibility = Eligibility {
             fenced: state.is_fenced(),
@@ -127,6 +127,16 @@ impl Agent {
         };
         self.election.set_eligibility(&self.configs.active, eligibility);
     }
+}
+
+/// The inputs from which the election assigns Service Leases to nodes. Only the peers that are connected and can
+/// forward to Pods are candidates.
+fn lease_placement(state: &State, view: &View) -> Placement {
+    let verdicts = state.connections.verdicts();
+    let mut peers = state.reached_peers();
+    peers.retain(|name| !verdicts.faulty_nodes.contains_key(name));
+
+    Placement { ports: plan::ports_for_election(view), peers, forwards: state.has_programs() }
 }
 
 /// The host's interfaces as the election should see them: `carrier` is overridden to say whether each is fit to carry

@@ -18,25 +18,28 @@ impl Agent {
     pub(super) async fn reconcile(&mut self) -> bool {
         let state = &mut *Arc::clone(&self.state).lock_owned().await;
         let mut outcome = Outcome::default();
-        // Whoever waits for this signal gets the lock only after the reconciliation has ended.
+
+        // Wake the commands that wait for a new plan. They get the state's lock only once this one has been applied.
         state.planned.send_replace(());
 
         let observed = self.observe(state, &mut outcome);
         let elected = self.elect(state);
 
-        let is_loading = observed.is_loading;
+        let is_loading_ipv6 = observed.is_loading_ipv6;
         let view = self.build_view(state, observed, elected);
         self.share_health(state, &view);
 
         let desired = self.planner.plan(&view, &state.view, &state.connections.verdicts());
         self.apply(state, &view, &desired, &mut outcome).await;
         self.report(state, view, desired, outcome);
+
+        // After an upgrade, the old agent still serves its proxied connections, and needs the health of their servers.
         if state.draining.is_running() {
             state.draining.set_verdicts(state.drivers.proxies.verdicts());
         }
 
         let has_succeeded = state.failures.is_empty();
-        if has_succeeded && !is_loading {
+        if has_succeeded && !is_loading_ipv6 {
             self.report_started(state).await;
         }
         has_succeeded

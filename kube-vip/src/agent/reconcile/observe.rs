@@ -9,6 +9,7 @@ use tracing::error;
 use super::elect::Elected;
 use crate::agent::handover::Handover;
 use crate::agent::state::{Agent, Phase, State};
+use crate::config::Config;
 use crate::drivers::Outcome;
 use crate::plan;
 use crate::sources::neighbours::Hops;
@@ -19,19 +20,21 @@ pub(super) struct Observed {
     /// `None` with eBPF, which does not need the kernel to forward.
     forwarding: Option<IpForwarding>,
     /// The programs with IPv6 are loading, and have not failed before.
-    pub(super) is_loading: bool,
+    pub(super) is_loading_ipv6: bool,
 }
 
 impl Agent {
     /// Gathers the inputs of a plan. Also sets the ARP and forwarding sysctls, and updates the peers' liveness.
     pub(super) fn observe(&mut self, state: &mut State, outcome: &mut Outcome) -> Observed {
+        // The first plan may hold the state's lock for long, so status requests get a copy to answer from meanwhile.
         if !self.planner.has_planned() {
             self.snapshot.save(state);
         }
+
         self.update_effective_config(state);
         state.connections.adopt_verdicts();
 
-        let is_loading = self.load_ipv6_programs(state, outcome);
+        let is_loading_ipv6 = self.load_ipv6_programs(state, outcome);
 
         // The sysctls are set before planning, because only the attempt shows whether IP forwarding can be enabled.
         self.set_arp_sysctls(state, outcome);
@@ -41,20 +44,21 @@ impl Agent {
         // vanish before an outage timer runs for its host.
         self.sources.mark_seen();
         let hops = self.sources.hops.borrow().clone();
-        self.peers.find_silent_hosts(state, &self.sources, &hops);
+        self.peers.update_liveness(state, &self.sources, &hops);
 
-        Observed { hops, forwarding, is_loading }
+        Observed { hops, forwarding, is_loading_ipv6 }
     }
 
-    /// Starts loading the programs with IPv6 if they are needed, and reports a failure. Returns whether they are still
-    /// awaited.
+    /// Starts loading eBPF programs with IPv6 support in the background, if the configuration needs it and the loaded
+    /// ones lack it. Reports a failed load, and returns whether a load is still awaited.
     fn load_ipv6_programs(&mut self, state: &mut State, outcome: &mut Outcome) -> bool {
         let needs_ipv6 = state.config.limits.ipv6;
         let is_pending = self.ipv6_upgrade.is_pending(&state.drivers.dataplane, needs_ipv6);
         let failure = if is_pending { self.ipv6_upgrade.refused.clone() } else { None };
         let is_awaited = is_pending && failure.is_none();
 
-        // Any Service can ask for IPv6, and none may make the agent unready.
+        // On a plain host, a failure makes the agent unready. In Kubernetes it is only a warning, because any Service
+        // can ask for IPv6.
         if state.cluster.is_none() {
             outcome.fail_with(failure);
         } else if failure != state.ipv6_failure {
@@ -66,29 +70,32 @@ impl Agent {
         is_awaited
     }
 
-    /// Sets the sysctls that keep the kernel from using or answering for a VIP in ARP on the wrong interface.
+    /// Sets the sysctls that keep the kernel from using or answering for a VIP in ARP on the wrong interface. Failures
+    /// are collected in `outcome`.
     fn set_arp_sysctls(&mut self, state: &State, outcome: &mut Outcome) {
         let config = &state.config;
         let uplinks: Vec<_> = config.interfaces().collect();
+        let macvlan_parents = macvlan_parents(config);
 
-        let mut macvlan_parents = BTreeSet::new();
-        for vip in config.vips.records().filter(|vip| vip.macvlan.is_some()) {
-            macvlan_parents.extend(config.interface_for(vip));
-        }
+        // With several uplinks or with macvlans, an ARP request could otherwise carry another interface's address.
         let has_macvlans = !macvlan_parents.is_empty();
         outcome.fail_with(self.sysctls.set_arp_announce(&uplinks, has_macvlans));
 
-        // ARP flux: other interfaces of this host on an uplink's segment answer for the VIPs too.
+        // Other interfaces of this host on an uplink's segment would answer for the VIPs too ("ARP flux").
         if config.vips.records().any(|vip| !vip.is_routed()) {
             self.sources.look_for_arp_flux(&uplinks);
         }
         let answering_interfaces = self.sources.arp_flux.borrow_and_update().clone();
         outcome.fail_with(self.sysctls.set_arp_ignore(&answering_interfaces));
 
+        // For a "confined" VIP, no other interface than its own may answer, whatever its segment.
         if config.features.rules.iter().any(|(vip, rule)| vip.is_ipv4() && rule.is_confined) {
             outcome.fail_with(self.sysctls.confine_arp(&self.sources.links.borrow()));
         }
-        if state.drivers.dataplane.has_rules() {
+
+        // With the nftables data plane, a macvlan's parent must be kept from answering for the macvlan's VIPs.
+        let uses_nftables = state.drivers.dataplane.has_rules();
+        if uses_nftables {
             outcome.fail_with(self.sysctls.set_arp_ignore(macvlan_parents));
         }
     }
@@ -122,6 +129,7 @@ impl Agent {
         view.set_departed_vips(self.election.departed_vips());
         self.peers.mark_dead_hosts(&mut view);
 
+        // Each optional feature adds its own observations, and may ask whether this host holds some Lease.
         let is_serving = self.phase == Phase::Serving;
         for feature in &state.drivers.features {
             feature.observe(&mut view, &|lease| is_serving && self.election.holds(lease));
@@ -130,15 +138,18 @@ impl Agent {
         self.peers.add_to(&mut view, &mut self.sources);
         self.keep_inherited_addresses(state, &mut view);
 
-        view.converged = self.update_convergence(state, &view, observed.is_loading);
+        // Decide whether this host may announce routes, and whether it may reset the connections that it does not know.
+        view.converged = self.update_convergence(state, &view, observed.is_loading_ipv6);
         view.cut_off =
             self.convergence.update_isolation(plan::has_lost_all_peers(&view), Instant::now());
         self.peers.mark_unknown_connections(&mut view, state, &self.sources);
         view
     }
 
-    /// Starts a view from the current configuration and the sources' latest results.
+    /// Starts a view from the current configuration and the latest observations of the host and its peers. Takes the
+    /// Service ports that were waiting for this plan.
     fn read_sources(&mut self, state: &State) -> View {
+        // IPv6 VIPs are left out until the eBPF programs for them are loaded.
         let config = if state.lacks_ipv6() {
             Arc::new(state.config.of_ipv4())
         } else {
@@ -152,6 +163,7 @@ impl Agent {
             Phase::Leaving => state.view.probes.clone(),
             Phase::Preparing | Phase::Serving => self.sources.probes.borrow().clone(),
         };
+
         view.set_stateful_paths(&self.sources.stateful_paths.borrow());
         view.health.clone_from(&self.sources.health.borrow());
         view.set_unreachable(&self.sources.checks.unreachable());
@@ -160,6 +172,7 @@ impl Agent {
         view.fenced = state.is_fenced();
         view.drained = should_withdraw_routes(state);
 
+        // The rest matters only in Kubernetes.
         if let Some(cluster) = &state.cluster {
             view.find_untested_peers(&state.view);
             view.set_expects_services(self.sources.expects_services);
@@ -178,37 +191,53 @@ impl Agent {
     /// That is safe only while the fence keeps this host from answering ARP and neighbour discovery for them.
     fn keep_inherited_addresses(&mut self, state: &State, view: &mut View) {
         let now = Instant::now();
-        self.inheritance.add_granted(&state.view, now);
+        let previous_view = &state.view;
+        self.inheritance.keep_owned_vips(previous_view, now);
 
         // The first plan attaches the programs, and with them the fence.
         let will_be_fenced = view.fenced || (!self.planner.has_planned() && state.has_programs());
         if self.phase == Phase::Leaving || !will_be_fenced {
-            self.inheritance.end();
+            self.inheritance.clear();
         }
         self.inheritance.update(view, now);
     }
 
-    /// Returns whether this host knows enough to announce routes for its VIPs. `is_loading` means that eBPF programs
-    /// are still being loaded.
-    fn update_convergence(&mut self, state: &State, view: &View, is_loading: bool) -> bool {
+    /// Returns whether this host knows enough to announce routes for its VIPs. `is_loading_ipv6` means that the eBPF
+    /// programs for IPv6 are still being loaded.
+    fn update_convergence(&mut self, state: &State, view: &View, is_loading_ipv6: bool) -> bool {
         let Some(routing) = &view.config.routing else { return false };
 
-        // Only the eBPF data plane forwards connections to peers. `forwards` is set only for the nftables one.
-        let needs_peers = view.forwards.is_none();
-        let awaits_peers = needs_peers && (routing.awaits_hosts || has_unprobed_peer(state, view));
+        // Only the eBPF data plane forwards connections to peers, so only it must have listed and probed them all.
+        let uses_ebpf = view.forwards.is_none();
+        let awaits_peers = uses_ebpf && (routing.awaits_hosts || has_unprobed_peer(state, view));
 
         let is_complete = self.planner.has_planned()
-            && !is_loading
+            && !is_loading_ipv6
             && !awaits_peers
-            && plan::is_server_up(view).is_some()
+            && is_api_server_health_known(view)
             && view.inherited_addresses().is_empty();
         self.convergence.evaluate(is_complete, state.has_routes(), Instant::now())
     }
 }
 
+/// The interfaces on which some VIP has a macvlan.
+fn macvlan_parents(config: &Config) -> BTreeSet<&String> {
+    let mut parents = BTreeSet::new();
+    for vip in config.vips.records().filter(|vip| vip.macvlan.is_some()) {
+        parents.extend(config.interface_for(vip));
+    }
+    parents
+}
+
+/// Whether some address of a peer that is to be probed has no result yet.
 pub(super) fn has_unprobed_peer(state: &State, view: &View) -> bool {
     let peers = plan::targets(view, &state.desired.dataplane).peers;
     peers.keys().any(|address| matches!(view.probes.get(address), None | Some(Probe::Pending)))
+}
+
+/// Whether the health check of the local API server has a result, or there is no such check.
+fn is_api_server_health_known(view: &View) -> bool {
+    plan::is_server_up(view).is_some()
 }
 
 /// Whether this host's routes must be withdrawn: it was drained by its configuration or by a command, or it cannot

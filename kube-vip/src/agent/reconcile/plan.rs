@@ -67,6 +67,8 @@ impl Planner {
             }
         }
 
+        // The baseline is the plan as if all backends worked. The connection monitor's verdicts then take the failing
+        // ones out of it.
         let is_baseline_updated = plan::follow(view, baseline, changed);
         if !is_baseline_updated {
             return false;

@@ -12,10 +12,11 @@ use crate::agent::state::{Agent, Phase, State};
 use crate::agent::status::{all_down_cause, services_not_listed};
 use crate::drivers::Outcome;
 use crate::plan::{self, Desired, HeldAddress};
+use crate::status::Condition;
 use crate::view::{View, VipRole};
 
 impl Agent {
-    /// Reports the result of a reconciliation, and stores it in `state`.
+    /// Reports the result of a reconciliation to the Kubernetes API, the log and the peers, and stores it in `state`.
     pub(super) fn report(
         &mut self,
         state: &mut State,
@@ -26,16 +27,10 @@ impl Agent {
         self.report_to_cluster(state, &view, &desired, &mut outcome);
         self.sources.save_verdicts();
 
-        for failure in &outcome.failures {
-            if !state.failures.contains(failure) {
-                error!("{}", failure.message);
-            }
-        }
+        log_new_failures(&state.failures, &outcome.failures);
         log_all_down(&state.desired, &desired);
 
-        let had_no_roles = state.view.standings.is_empty();
-        let has_service_proxy_changed = state.view.has_service_proxy != view.has_service_proxy;
-        let is_starting = !state.has_started || had_no_roles || has_service_proxy_changed;
+        let is_starting = is_starting(state, &view);
         self.record(state, view, desired, outcome);
         self.publish_endpoint_digest(state);
 
@@ -68,13 +63,7 @@ impl Agent {
         desired: &Desired,
         outcome: &mut Outcome,
     ) {
-        // IPv6 counts as untested until this host has loaded its IPv6 programs and has probed all peers. A peer may
-        // still be loading its own, and would lose the first clients.
-        if self.awaits_ipv6(state) {
-            self.has_untested_ipv6 = true;
-        } else if self.has_untested_ipv6 {
-            self.has_untested_ipv6 = has_unprobed_peer(state, view);
-        }
+        self.update_untested_ipv6(state, view);
 
         let path_event = state.path_events.due_event(view, Instant::now());
         let Some(cluster) = &mut state.cluster else { return };
@@ -83,9 +72,10 @@ impl Agent {
             cluster.reporter.event(event);
         }
 
-        // Dual-stack Services must not be published with one address.
+        // The Services' status waits until IPv6 works, so that no dual-stack Service is published with one address.
         if !self.has_untested_ipv6 {
-            cluster.reporter.apply(view, desired, self.phase == Phase::Leaving);
+            let is_leaving = self.phase == Phase::Leaving;
+            cluster.reporter.apply(view, desired, is_leaving);
         }
 
         if let Some(event) = path_event {
@@ -93,7 +83,18 @@ impl Agent {
         }
     }
 
-    /// Stores the result for the status and for the next plan.
+    /// Counts IPv6 as untested until this host has loaded its eBPF programs for IPv6, and has then probed all peers. A
+    /// peer may still be loading its own programs, and would lose the first clients.
+    fn update_untested_ipv6(&mut self, state: &State, view: &View) {
+        if self.awaits_ipv6(state) {
+            self.has_untested_ipv6 = true;
+        } else if self.has_untested_ipv6 {
+            self.has_untested_ipv6 = has_unprobed_peer(state, view);
+        }
+    }
+
+    /// Stores the result of a reconciliation in `state`, for the status and for the next plan. On the way, it binds the
+    /// HTTP endpoints and requests a check of the host's firewall rules, since their problems belong to that result.
     fn record(&mut self, state: &mut State, view: View, desired: Desired, outcome: Outcome) {
         let conflict = self.conflict_detector.as_ref().and_then(ConflictDetector::notice);
         state.election_notice = conflict.or_else(|| self.election.summary().notice);
@@ -101,6 +102,7 @@ impl Agent {
         state.bind_errors = self.http.apply(&state.config);
         state.firewall_warnings = self.sources.check_firewall(&view, &desired);
 
+        // Extend the history of the peers' MAC addresses and of the VIPs' owners.
         state.peer_macs.update(&view.hops, &desired.dataplane.senders);
         state.owners.note(&desired.dataplane.vips);
 
@@ -147,6 +149,22 @@ impl Agent {
 
 fn describe_foreign(HeldAddress { address, interface }: &HeldAddress) -> String {
     format!("{address} was on {interface} before kube-vip started and will not be removed on exit")
+}
+
+/// Whether the agent is still starting up: it has applied no complete plan, the last plan had no election
+/// results, or a service proxy has been detected or lost in the `new_view`.
+fn is_starting(state: &State, new_view: &View) -> bool {
+    let had_no_roles = state.view.standings.is_empty();
+    let has_service_proxy_changed = state.view.has_service_proxy != new_view.has_service_proxy;
+    !state.has_started || had_no_roles || has_service_proxy_changed
+}
+
+fn log_new_failures(before: &[Condition], now: &[Condition]) {
+    for failure in now {
+        if !before.contains(failure) {
+            error!("{}", failure.message);
+        }
+    }
 }
 
 /// Logs when all backends of a frontend go down, and when any recovers.

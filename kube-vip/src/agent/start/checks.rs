@@ -1,5 +1,7 @@
 //! Checks a configuration against the host, and changes nothing.
 
+use std::net::IpAddr;
+
 use anyhow::{Context as _, bail};
 use ipnet::IpNet;
 
@@ -55,10 +57,8 @@ fn remove_keepaliveds_vips(config: &Config, links: &mut Links) -> Vec<String> {
     let mut warnings = Vec::new();
     for vip in config.election.vrrp_groups().iter().flat_map(|group| &group.vips) {
         for (name, link) in links.iter_mut() {
-            let is_vip =
-                |net: &IpNet| net.addr() == *vip && net.prefix_len() < net.max_prefix_len();
-            if link.addresses.iter().any(is_vip) {
-                link.addresses.retain(|net| !is_vip(net));
+            if link.addresses.iter().any(|net| is_assigned_with_subnet(net, vip)) {
+                link.addresses.retain(|net| !is_assigned_with_subnet(net, vip));
                 warnings.push(format!(
                     "{vip} is an address of {name}, so the agent cannot start yet; if keepalived holds it, stop that first"
                 ));
@@ -66,4 +66,8 @@ fn remove_keepaliveds_vips(config: &Config, links: &mut Links) -> Vec<String> {
         }
     }
     warnings
+}
+
+fn is_assigned_with_subnet(net: &IpNet, vip: &IpAddr) -> bool {
+    net.addr() == *vip && net.prefix_len() < net.max_prefix_len()
 }

@@ -14,7 +14,7 @@ use crate::config::Config;
 use crate::drivers::addresses::Addresses;
 use crate::drivers::dataplane::ebpf::attach::egress_attach_error;
 use crate::drivers::dataplane::ebpf::hidden_pins;
-use crate::drivers::dataplane::{ClockWriter, Driver, Sysctls};
+use crate::drivers::dataplane::{ClockWriter, Driver, PreloadedPrograms, Sysctls};
 use crate::plan::HeldAddress;
 use crate::sources::links::Links;
 
@@ -51,29 +51,20 @@ impl FencedHost {
         remove_unfenced(&mut addresses, config).await;
 
         let uplinks = uplinks(config, links);
-        let driver = if let Some(reason) = ebpf_obstacle(config, &uplinks).await {
-            drop(preloaded);
-            Driver::without_ebpf(&config.instance, reason)
-        } else {
-            let balances = !config.load_balancers.is_empty() || !config.services.is_empty();
-            let hook = likely_hook(config.xdp_mode, balances, config.interfaces(), links);
-            match Driver::with_ebpf(hook, &config.instance, &config.limits, preloaded) {
-                Ok(driver) => driver,
-                Err(reason) if needs_programs => anyhow::bail!("eBPF is unavailable: {reason}"),
-                Err(reason) => Driver::without_ebpf(&config.instance, reason),
-            }
-        };
+        let driver = open_driver(config, links, &uplinks, preloaded, needs_programs).await?;
         let mut dataplane = Rollback::new(driver, &config.vips, links);
 
         // Until the clock is set, the eBPF programs report to peers that no agent is running.
         let mut clock_writer = dataplane.clock_writer();
         clock_writer.set()?;
 
-        // A previous agent has already run conflict detection for inherited VIPs. A Lease records which ones.
+        // If the data plane is inherited, the previous agent has already checked its VIPs for address conflicts. A
+        // Lease records which VIPs have been checked, so detection can run there all the same.
         let is_inherited = dataplane.unavailable.is_none() && !dataplane.started_empty();
         let detects_conflicts = has_lease || !is_inherited;
         let conflict_detector = detects_conflicts.then(|| ConflictDetector::start(config, links));
 
+        // Fence the elected VIPs. If they can fail over, the nftables rules must not outlive a dead agent.
         if config.election.fails_over() {
             dataplane.expire_rules();
         }
@@ -90,6 +81,29 @@ impl FencedHost {
         self.dataplane.set_progress(move || {
             heartbeat.send_replace(Instant::now());
         });
+    }
+}
+
+/// Opens the data plane's driver with eBPF, and falls back to nftables if the host does not allow that. With
+/// `needs_programs`, a failure to load the eBPF programs is an error instead.
+async fn open_driver(
+    config: &Config,
+    links: &Links,
+    uplinks: &Uplinks,
+    preloaded: Option<PreloadedPrograms>,
+    needs_programs: bool,
+) -> anyhow::Result<Driver> {
+    if let Some(reason) = ebpf_obstacle(config, uplinks).await {
+        drop(preloaded);
+        return Ok(Driver::without_ebpf(&config.instance, reason));
+    }
+
+    let balances = !config.load_balancers.is_empty() || !config.services.is_empty();
+    let hook = likely_hook(config.xdp_mode, balances, config.interfaces(), links);
+    match Driver::with_ebpf(hook, &config.instance, &config.limits, preloaded) {
+        Ok(driver) => Ok(driver),
+        Err(reason) if needs_programs => anyhow::bail!("eBPF is unavailable: {reason}"),
+        Err(reason) => Ok(Driver::without_ebpf(&config.instance, reason)),
     }
 }
 

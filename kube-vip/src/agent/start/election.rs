@@ -37,25 +37,28 @@ impl ElectionSetup<'_> {
     /// Starts the election of VIP owners. Returns it with the task that replicates flows to the other candidates, if
     /// there is one.
     pub(super) async fn start(mut self) -> anyhow::Result<(Box<dyn Election>, Option<Arc<Peers>>)> {
-        let group = self.start_group()?;
-        let identity = group.as_ref().map(|group| Identity {
+        // With a Kubernetes Lease, the agents also message each other directly. They know each other by these keys.
+        let agent_group = self.start_group()?;
+        let identity = agent_group.as_ref().map(|group| Identity {
             claim_key: group.handle.public_key(),
             mesh_keys: group.mesh_keys.clone(),
         });
-        let mut election = self.start_election(group).await?;
+        let mut election = self.start_election(agent_group).await?;
 
-        // The peers are those of the VRRP groups, which need a shared secret for replication, or the members of the
-        // quorum, or are discovered through Kubernetes.
+        // Flows are replicated within the VRRP groups, which needs a shared secret, or among the members of the Raft
+        // quorum, or else to the agents that are discovered through Kubernetes.
         let peers = if self.config.election.secret().is_some()
-            && let Some(groups) = election.vrrp()
+            && let Some(vrrp_groups) = election.vrrp()
         {
-            groups.replicate(self.config, self.dataplane.travels()).await?
+            let replication_maps = self.dataplane.travels();
+            vrrp_groups.replicate(self.config, replication_maps).await?
         } else if let Some(member) = election.member() {
             self.replicate_in_quorum(member)
         } else {
             self.discover_peers(identity)
         };
 
+        // The same connections carry the owner's report of the unhealthy backends.
         if let Some(peers) = &peers {
             self.sources.owner_readiness = peers.owner_readiness();
         }

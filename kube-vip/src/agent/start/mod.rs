@@ -4,11 +4,13 @@ mod checks;
 mod dataplane;
 mod election;
 
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
 use kube_vip_kubernetes::client::Access;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio::time::Instant;
 use tracing::warn;
@@ -19,6 +21,7 @@ use self::election::ElectionSetup;
 use super::backlog::Collector;
 use super::clock::{self, SharedWriter};
 use super::configuration::Configs;
+use super::conflict_detection::ConflictDetector;
 use super::convergence::Convergence;
 use super::drivers::{self, Drivers};
 use super::handover::Handover;
@@ -34,23 +37,23 @@ use super::signals::Signals;
 use super::sources::Sources;
 use super::state::{Agent, Phase, State};
 use super::status::SavedSnapshot;
-use super::tasks::EVENT_QUEUE_LEN;
+use super::tasks::{EVENT_QUEUE_LEN, Tasks};
 use super::upgrade::{Link, Predecessor};
-use crate::config::Config;
+use crate::config::{Config, ConfigError};
 use crate::connections::Monitor;
 use crate::drivers::conntrack::Conntrack;
-use crate::drivers::dataplane::Ipv6Upgrade;
+use crate::drivers::dataplane::{Ipv6Upgrade, Sessions, Sysctls};
 use crate::drivers::peers::{Discovery, Peers};
 use crate::drivers::proxy::Proxies;
 use crate::election::kubernetes::{Candidacy, ElectionStore};
-use crate::election::{LoopIteration, STALL_TIMEOUT};
+use crate::election::{Election, LoopIteration, STALL_TIMEOUT};
 use crate::features::{self, Startup};
 use crate::linux::{capabilities, descriptors, run_dir};
 use crate::plan::Pace;
-use crate::sources::Source;
 use crate::sources::links::{self, Links};
+use crate::sources::{Change, Source};
 use crate::status::api::ConnectionEvents;
-use crate::status::{AgentSocket, HttpServer, VipLocks};
+use crate::status::{AgentSocket, HttpQuery, HttpServer, InstanceLock, VipLocks};
 use crate::view::View;
 
 /// Queue length for queries from the HTTP endpoints.
@@ -101,23 +104,23 @@ pub(super) async fn run(
 ) -> anyhow::Result<Option<Predecessor>> {
     let Setup { source, keep_on_exit, candidacy, discovery, mut cluster, api } = setup;
     let Source { name, config, ports, changes } = source;
+
+    // The start takes seconds. Collect the configuration changes that arrive meanwhile.
     let collector = Collector::start(config.clone(), ports.clone(), changes);
 
     let CheckedHost { links, dir, mut configs } = check_host(config, preload).await?;
     let config = Arc::clone(&configs.active);
 
-    let predecessor = upgrade_role.predecessor();
     // In an upgrade, the predecessor must release the locks first. If it had eBPF programs, this agent needs them too.
+    let predecessor = upgrade_role.predecessor();
     let needs_programs = match predecessor {
         Some(link) => link.await_release()?,
         None => false,
     };
 
-    // Claim the instance and its VIPs.
-    let _lock = preload.lock(&dir, &config.instance)?;
-    configs.locks.change(config.vips.addresses().copied())?;
-    let socket = AgentSocket::bind(&dir, &config.instance).await?;
-    let dump = signal(SignalKind::user_defined1())?;
+    let (_instance_lock, socket) =
+        claim_instance(&config, &dir, &mut configs.locks, preload).await?;
+    let dump_signal = signal(SignalKind::user_defined1())?;
     for warning in config.warnings() {
         warn!("{warning}");
     }
@@ -172,13 +175,14 @@ pub(super) async fn run(
     };
     sources.start_checks(&config).await;
 
+    // In Kubernetes, start to save the watched objects to disk.
     let saved_state = api.as_ref().map(|api| api.saved().clone()).unwrap_or_default();
     saved_state.start_saving();
     let instance = config.instance.clone();
     drop(config);
 
     // Assemble the agent.
-    let (connections, monitoring) = Monitor::new(
+    let (connections, monitor_task) = Monitor::new(
         &view,
         sources.links.clone(),
         drivers.dataplane.handshakes(),
@@ -189,49 +193,21 @@ pub(super) async fn run(
     let plan_requested = Arc::clone(&state.plan_requested);
 
     let (query_sender, queries) = mpsc::channel(QUERY_QUEUE_LEN);
-    let mut agent = Agent {
-        phase: Phase::Serving,
-        last_iteration: LoopIteration::since(Instant::now()),
+    let components = Components {
         configs,
         sources,
-        peers: PeerVerdicts::new(&instance),
-        convergence: Convergence::default(),
-        inheritance: Inheritance::new(&state.view, Instant::now()),
         election,
         conflict_detector: host.conflict_detector,
-        local_connections: LocalConnections::default(),
-        handover: Handover::default(),
-        planner: Planner::new(state.connections.inputs()),
         sysctls: host.sysctls,
         sessions,
-        ipv6_upgrade: Ipv6Upgrade::default(),
-        is_audit_due: true,
-        snapshot: SavedSnapshot::default(),
-        has_untested_ipv6: false,
-        connection_events: ConnectionEvents::default(),
-        http: HttpServer::new(query_sender, heartbeat.subscribe(), STALL_TIMEOUT),
         heartbeat,
-        state: Arc::new(Mutex::new(state)),
     };
+    let mut agent = Agent::new(components, state, query_sender);
 
-    // Start the background tasks.
-    let (claim_sender, claims) = mpsc::channel(EVENT_QUEUE_LEN);
-    let mut tasks = agent.spawn_tasks(claim_sender).await;
-    let (upgrade_sender, upgrades) = mpsc::channel(1);
-    let is_upgradable = !matches!(upgrade_role, UpgradeRole::NotUpgradable);
-    let upgrade_sender = is_upgradable.then_some(upgrade_sender);
-    let requests = agent.serve_requests(socket, queries, dump, upgrade_sender);
-    tasks.set.spawn(monitoring);
-
-    // The clock outlives the other tasks, because peers forward to this host until it has left.
+    let inputs = Inputs { socket, queries, dump_signal, changes, contested_vips, plan_requested };
     let clock_writer = Arc::new(Mutex::new(host.clock_writer));
-    let clock_stalled = agent.spawn_clock(&clock_writer);
-
-    // In an upgrade, status requests are served only after the takeover, so that they never see an agent without VIPs.
-    if let Some(link) = predecessor {
-        agent.succeed(link).await;
-    }
-    tasks.set.spawn(requests);
+    let (mut tasks, mut events) =
+        agent.start_serving(inputs, monitor_task, &clock_writer, &upgrade_role).await;
 
     // Catch up with the configuration changes that arrived during the start.
     for update in backlog.into_updates() {
@@ -241,8 +217,6 @@ pub(super) async fn run(
         agent.prebuild_tables().await;
     }
 
-    let mut events =
-        Events { changes, claims, contested_vips, clock_stalled, plan_requested, upgrades };
     let exit = agent.main_loop(&mut events, &mut tasks, signals, keep_on_exit).await;
     tasks.set.shutdown().await;
 
@@ -277,6 +251,19 @@ async fn check_host(config: Config, preload: &mut Preload) -> anyhow::Result<Che
     Ok(CheckedHost { links, dir, configs })
 }
 
+/// Locks the instance and its VIPs against other agents on this host, and binds the control socket in `dir`.
+async fn claim_instance(
+    config: &Config,
+    dir: &Path,
+    vip_locks: &mut VipLocks,
+    preload: &mut Preload,
+) -> anyhow::Result<(InstanceLock, AgentSocket)> {
+    let instance_lock = preload.lock(dir, &config.instance)?;
+    vip_locks.change(config.vips.addresses().copied())?;
+    let socket = AgentSocket::bind(dir, &config.instance).await?;
+    Ok((instance_lock, socket))
+}
+
 /// Starts the background tasks that observe the network for this agent. If traffic may arrive at once, also waits
 /// briefly for the first probes of the peers.
 async fn start_sources(
@@ -288,20 +275,23 @@ async fn start_sources(
     sources.expects_services =
         cluster.is_some_and(|cluster| preload::balances_services(&cluster.manager));
 
-    // Firewall rules affect the plan only in Kubernetes. A plain host keeps the fast path, for which its rules were
-    // written.
-    sources.watch_firewall(cluster.is_some_and(has_load_balancers)).await;
+    // The host's firewall rules affect the plan only in Kubernetes. On a plain host they merely cause warnings, because
+    // they were written for the fast path.
+    let firewall_affects_plan = cluster.is_some_and(has_load_balancers);
+    sources.watch_firewall(firewall_affects_plan).await;
 
-    // A service proxy, such as kube-proxy, learns a Service's address from the status that this agent writes.
+    // A service proxy, such as kube-proxy, matters only if this agent writes the Services' status, from which the proxy
+    // learns their addresses.
     if let Some(cluster) = cluster
         && cluster.manager.services.as_ref().is_some_and(|services| services.writes)
     {
         sources.look_for_service_proxy(cluster.server.clone());
     }
 
-    // The first plan must not return to a node that the previous agent knew to be dead.
+    // Start the heartbeats early, so that the first plan does not send connections to a node that the previous agent
+    // knew to be dead.
     if host.is_inherited && cluster.is_some() && Pace::of(view).is_small() {
-        peers::monitor(view, &sources);
+        peers::update_heartbeat_targets(view, &sources);
     }
 
     let has_programs = host.dataplane.unavailable.is_none();
@@ -324,7 +314,93 @@ fn has_load_balancers(Cluster { manager, .. }: &Cluster) -> bool {
     manager.services.is_some() || control_plane.is_some_and(|plane| plane.balancer.is_some())
 }
 
+/// The parts of an [`Agent`] that are started before it.
+struct Components {
+    configs: Configs,
+    sources: Sources,
+    election: Box<dyn Election>,
+    conflict_detector: Option<ConflictDetector>,
+    sysctls: Sysctls,
+    sessions: Sessions,
+    heartbeat: watch::Sender<Instant>,
+}
+
+/// Where an agent's requests and events come from.
+struct Inputs {
+    socket: AgentSocket,
+    queries: mpsc::Receiver<HttpQuery>,
+    dump_signal: Signal,
+    changes: mpsc::Receiver<Result<Change, ConfigError>>,
+    contested_vips: mpsc::Receiver<Vec<IpAddr>>,
+    plan_requested: Arc<Notify>,
+}
+
 impl Agent {
+    /// Assembles an agent that has made no plan yet. Its HTTP endpoints send their queries to `query_sender`.
+    fn new(components: Components, state: State, query_sender: mpsc::Sender<HttpQuery>) -> Self {
+        Self {
+            phase: Phase::Serving,
+            last_iteration: LoopIteration::since(Instant::now()),
+            configs: components.configs,
+            sources: components.sources,
+            peers: PeerVerdicts::new(&state.config.instance),
+            convergence: Convergence::default(),
+            inheritance: Inheritance::new(&state.view, Instant::now()),
+
+            election: components.election,
+            conflict_detector: components.conflict_detector,
+            local_connections: LocalConnections::default(),
+            handover: Handover::default(),
+
+            planner: Planner::new(state.connections.inputs()),
+            sysctls: components.sysctls,
+            sessions: components.sessions,
+            ipv6_upgrade: Ipv6Upgrade::default(),
+            is_audit_due: true,
+
+            snapshot: SavedSnapshot::default(),
+            has_untested_ipv6: false,
+            connection_events: ConnectionEvents::default(),
+            http: HttpServer::new(query_sender, components.heartbeat.subscribe(), STALL_TIMEOUT),
+            heartbeat: components.heartbeat,
+            state: Arc::new(Mutex::new(state)),
+        }
+    }
+
+    /// Starts the tasks that run beside the main loop, including the `connection_monitor`. In an upgrade, also takes
+    /// over from the old agent. Returns those tasks, and the events for which the main loop must wait.
+    async fn start_serving(
+        &mut self,
+        inputs: Inputs,
+        connection_monitor: impl Future<Output = ()> + Send + 'static,
+        clock_writer: &SharedWriter,
+        upgrade_role: &UpgradeRole,
+    ) -> (Tasks, Events) {
+        let Inputs { socket, queries, dump_signal, changes, contested_vips, plan_requested } =
+            inputs;
+        let (claim_sender, claims) = mpsc::channel(EVENT_QUEUE_LEN);
+        let mut tasks = self.spawn_tasks(claim_sender).await;
+
+        let (upgrade_sender, upgrades) = mpsc::channel(1);
+        let is_upgradable = !matches!(upgrade_role, UpgradeRole::NotUpgradable);
+        let upgrade_sender = is_upgradable.then_some(upgrade_sender);
+        let request_server = self.serve_requests(socket, queries, dump_signal, upgrade_sender);
+        tasks.set.spawn(connection_monitor);
+
+        // The eBPF programs' clock must outlive `tasks`, because peers forward to this host until it has left.
+        let clock_stalled = self.spawn_clock(clock_writer);
+
+        // In an upgrade, requests are served only after the takeover, so that they never see an agent without VIPs.
+        if let Some(link) = upgrade_role.predecessor() {
+            self.complete_upgrade(link).await;
+        }
+        tasks.set.spawn(request_server);
+
+        let events =
+            Events { changes, claims, contested_vips, clock_stalled, plan_requested, upgrades };
+        (tasks, events)
+    }
+
     /// Spawns the task that advances the eBPF programs' clock, and returns the signal that the clock has stalled.
     fn spawn_clock(&self, writer: &SharedWriter) -> Arc<Notify> {
         let stalled = Arc::new(Notify::new());
@@ -338,7 +414,7 @@ impl Agent {
 
     /// Completes an upgrade: takes over from the old agent at `link`, and applies the first plan. The old agent is then
     /// told to stop accepting, and is followed until its last connection has ended.
-    async fn succeed(&mut self, link: &Link) {
+    async fn complete_upgrade(&mut self, link: &Link) {
         self.take_over(link).await;
         self.reconcile().await;
         self.state.lock().await.draining.follow(link.clone());

@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
+
+use kube_vip_base::CowMap;
 
 use super::services::services;
 use super::{Snapshot, blocked_replies, frontends, vips};
-use crate::config::{Protocol, Service, ServiceCondition};
+use crate::config::{Protocol, Service, ServiceCondition, TransportAddr};
 use crate::plan::{DataPlane, ForwardingPath, Frontend};
 use crate::status::diagnosis::diagnose;
 use crate::status::{Code, Condition, ServiceStatus, Status};
@@ -15,8 +18,9 @@ const SAMPLE_SIZE: usize = 50;
 /// Adds the problems and notices that the agent already knows to `found`, which holds the findings of active probes, if
 /// any. Conditions that say less than another one in the list are left out.
 pub(in crate::agent) fn add_conditions(found: &mut Vec<Condition>, snapshot: &Snapshot) {
-    // A probe knows better why a peer is unreachable.
     let mut known = diagnose(&status_of_suspects(snapshot));
+
+    // If a probe has found a peer unreachable, its finding replaces the agent's own, because it knows the cause better.
     for probed in found.iter().filter(|condition| condition.code == Code::PeerUnreachable) {
         known.retain(|condition| {
             condition.code != probed.code || condition.subject != probed.subject
@@ -58,16 +62,16 @@ fn details_of(code: Code) -> &'static [Code] {
 /// kinds are limited to [`SAMPLE_SIZE`] entries.
 fn status_of_suspects(snapshot: &Snapshot) -> Status {
     let planned = &snapshot.desired.dataplane;
-    let contested =
+    let with_conflicts =
         planned.vips.iter().filter(|(address, _)| snapshot.conflicts.contains_key(address));
     let unowned = planned.vips.iter().filter(|(_, vip)| vip.owner.is_none());
 
-    // The first frontend shows whether anything needs balancing.
+    // One frontend is always included, because the diagnosis must know whether anything needs balancing.
     let first = planned.frontends.iter().take(1);
     let degraded = planned.frontends.iter().filter(|(_, frontend)| is_degraded(frontend));
 
     Status {
-        vips: vips(snapshot, contested.chain(unowned.take(SAMPLE_SIZE))),
+        vips: vips(snapshot, with_conflicts.chain(unowned.take(SAMPLE_SIZE))),
         services: [troubled_services(snapshot), failing_services(snapshot)].concat(),
         frontends: frontends(snapshot, first.chain(degraded.take(SAMPLE_SIZE))),
         ..snapshot.base_status()
@@ -85,13 +89,16 @@ fn is_degraded(frontend: &Frontend) -> bool {
 /// The status of the Services for which the configuration source has reported problems. At most [`SAMPLE_SIZE`] are
 /// returned for each combination of reasons.
 fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
-    let mut counts = BTreeMap::new();
+    let mut count_by_reasons = BTreeMap::new();
     let mut sample = Vec::new();
 
-    for service in snapshot.config.services.values().filter(|service| !service.troubles.is_empty())
-    {
+    for service in snapshot.config.services.values() {
+        if service.troubles.is_empty() {
+            continue;
+        }
+
         let reasons = Vec::from_iter(service.troubles.iter().map(|condition| condition.reason));
-        let count = counts.entry(reasons).or_insert(0);
+        let count = count_by_reasons.entry(reasons).or_insert(0);
         *count += 1;
         if *count <= SAMPLE_SIZE {
             sample.push(service);
@@ -105,6 +112,7 @@ fn troubled_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
 fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     let mut failing = Vec::new();
     for service in snapshot.config.services.values() {
+        // Building a status is expensive, so a cheaper test comes first.
         if is_suspect(snapshot, service) {
             let statuses = services(snapshot, std::iter::once(service));
             failing.extend(statuses.into_iter().filter(may_fail));
@@ -116,12 +124,15 @@ fn failing_services(snapshot: &Snapshot) -> Vec<ServiceStatus> {
     failing
 }
 
+/// Whether a Service has a problem that can make connections fail. Being left to the service proxy counts only with
+/// `externalTrafficPolicy: Local`.
 fn may_fail(service: &ServiceStatus) -> bool {
     let mut reasons = service.troubles.iter().map(|problem| &problem.reason);
     reasons.any(|reason| service.policy == "Local" || reason != ServiceCondition::DELEGATED)
 }
 
-/// Whether a Service may have a problem although the source reports none.
+/// Whether a Service may have a problem although the configuration source reports none: this host leaves it to the
+/// service proxy, or all Pods of one of its ports are on nodes that have stopped answering.
 fn is_suspect(snapshot: &Snapshot, service: &Service) -> bool {
     if !service.troubles.is_empty() {
         return false;
@@ -141,9 +152,7 @@ fn has_port_on_silent_nodes(snapshot: &Snapshot, vip: IpAddr) -> bool {
         return false;
     }
 
-    let lowest_key = (vip, 0, Protocol::Tcp);
-    let ports = snapshot.view.ports.starting_at(&lowest_key);
-    for (_, balancer) in ports.take_while(|((address, ..), _)| *address == vip) {
+    for balancer in ports_of_vip(&snapshot.view.ports, vip) {
         let mut ready_pods = balancer.backends.iter().filter(|pod| pod.weight > 0);
         let are_all_silent =
             ready_pods.all(|pod| pod.node.is_some_and(|node| silent.contains_key(node.as_str())));
@@ -161,8 +170,17 @@ fn is_proxied_here(planned: &DataPlane, vip: IpAddr) -> bool {
         return false;
     }
 
-    // Walk the frontends of this VIP, from its lowest key. Without any, the service proxy has all of its ports.
-    let ports = planned.frontends.starting_at(&(vip, 0, Protocol::Tcp));
-    let mut ports = ports.take_while(|((address, ..), _)| *address == vip).peekable();
-    ports.peek().is_none() || ports.any(|(_, frontend)| frontend.delegated.is_some())
+    // If the VIP has no frontend at all, the service proxy has all of its ports.
+    let mut frontends = ports_of_vip(&planned.frontends, vip).peekable();
+    frontends.peek().is_none() || frontends.any(|frontend| frontend.delegated.is_some())
+}
+
+/// The values that `by_port` has for the ports of one VIP. Keys are sorted by address first, so these are adjacent.
+fn ports_of_vip<T>(
+    by_port: &CowMap<TransportAddr, Arc<T>>,
+    vip: IpAddr,
+) -> impl Iterator<Item = &Arc<T>> {
+    let lowest_key = (vip, 0, Protocol::Tcp);
+    let entries = by_port.starting_at(&lowest_key);
+    entries.take_while(move |((address, ..), _)| *address == vip).map(|(_, value)| value)
 }

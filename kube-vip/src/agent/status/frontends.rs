@@ -43,11 +43,13 @@ pub(super) fn frontends<'a>(
 
 /// Returns a warning if all backends of the frontend fail their health checks. "Failing open" means that they still get
 /// connections.
-pub(super) fn all_down((port, frontend): (&TransportAddr, &Arc<Frontend>)) -> Option<String> {
+pub(super) fn all_down_warning(
+    (port, frontend): (&TransportAddr, &Arc<Frontend>),
+) -> Option<String> {
     let backends = &frontend.backends;
     let effect = if frontend.all_down {
         "failing open"
-    } else if !backends.is_empty() && backends.values().all(has_failed) {
+    } else if !backends.is_empty() && backends.values().all(fails_health_check) {
         "new connections fail"
     } else {
         return None;
@@ -66,7 +68,7 @@ pub(in crate::agent) fn all_down_cause(frontend: &Frontend) -> &'static str {
     }
 }
 
-fn has_failed(backend: &plan::Backend) -> bool {
+fn fails_health_check(backend: &plan::Backend) -> bool {
     let is_checked = backend.health.as_deref().is_some_and(|health| !health.is_pending());
     is_checked && backend.excluded
 }
@@ -80,16 +82,17 @@ fn is_down_only_elsewhere(backend: &plan::Backend) -> bool {
 
 /// Returns a warning if a user-space proxy has no healthy backend. "Failing open" means that the unhealthy ones are
 /// still used.
-pub(super) fn proxy_down((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
+pub(super) fn proxy_down_warning((address, proxy): (&SocketAddr, &Proxy)) -> Option<String> {
     let name = &proxy.name;
     if proxy.all_down {
         return Some(format!("{name} at {address}: all backends are unhealthy; failing open"));
     }
-    if proxy.upstreams.iter().any(|upstream| upstream.share() > 0) {
+    let has_usable_backend = proxy.upstreams.iter().any(|upstream| upstream.share() > 0);
+    if has_usable_backend {
         return None;
     }
 
-    // Only the backends of an HTTP proxy have an authority.
+    // Only the backends of an HTTP proxy have a URL, and so an authority (`host:port`).
     let is_tcp = proxy.upstreams.first()?.backend.authority.is_empty();
     let answer = if is_tcp { "a reset" } else { "503" };
     Some(format!("{name} at {address}: no backend available; clients get {answer}"))
@@ -106,6 +109,7 @@ pub(super) fn proxies(state: &State) -> Vec<ProxyStatus> {
 
 /// Builds the status of the user-space proxy that listens on `address`.
 fn proxy_status(state: &State, address: &SocketAddr, proxy: &Proxy) -> ProxyStatus {
+    // Only a proxy that listens has traffic counters.
     let traffic = state.drivers.proxies.traffic(address);
     let listening = traffic.is_some();
     let traffic = traffic.unwrap_or_default();
@@ -130,7 +134,12 @@ fn proxy_status(state: &State, address: &SocketAddr, proxy: &Proxy) -> ProxyStat
 }
 
 /// Why a healthy backend gets no connections, if it is a backup.
-fn standby(config: &Config, balancer: &str, backend: &SocketAddr, weight: u16) -> Option<String> {
+fn standby_reason(
+    config: &Config,
+    balancer: &str,
+    backend: &SocketAddr,
+    weight: u16,
+) -> Option<String> {
     let is_backup = config.options_of(balancer).backup_rank(backend).is_some();
     (is_backup && weight == 0).then(|| "backup, not in use".to_owned())
 }
@@ -152,14 +161,14 @@ fn upstream_status(
 ) -> ProxyBackendStatus {
     let backend = &upstream.backend;
     let reason = exclusion_reason(upstream)
-        .or_else(|| standby(&state.config, &proxy.name, &backend.address, backend.weight));
+        .or_else(|| standby_reason(&state.config, &proxy.name, &backend.address, backend.weight));
 
     ProxyBackendStatus {
         url: backend.url(),
         address: backend.address,
         state: if upstream.excluded { BackendState::NotReady } else { BackendState::Ready },
         reason,
-        health: upstream.health.as_ref().map(health),
+        health: upstream.health.as_ref().map(health_status),
         weight: backend.weight,
         share: f64::from(upstream.share()) / f64::from(total_weight.max(1)),
     }
@@ -177,7 +186,7 @@ fn exclusion_reason(upstream: &Upstream) -> Option<String> {
     }
 }
 
-fn health(health: &Health) -> HealthStatus {
+fn health_status(health: &Health) -> HealthStatus {
     HealthStatus {
         up: health.up,
         for_seconds: health.since.elapsed().as_secs(),
@@ -185,41 +194,66 @@ fn health(health: &Health) -> HealthStatus {
     }
 }
 
-/// Builds the status of each backend of the frontend at `key`: its readiness, its share of the connections and its
-/// traffic.
+/// Builds the status of each backend of the frontend at `key`.
 fn backends(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend) -> Vec<BackendStatus> {
     let backends = frontend.served_by();
     let total_weight: u32 = backends.values().map(effective_weight).sum();
     let common_fault = frontend_fault(snapshot, key, frontend);
-    let (_, _, protocol) = *key;
 
     let mut all = Vec::new();
     for (address, backend) in backends.iter() {
         let fault = backend_fault(snapshot, backend, common_fault.as_ref());
-        let (connections, reason) = connection_status(snapshot, key, *address, fault);
-        let is_ready = reason.is_none() && !backend.excluded;
-        let traffic = snapshot.traffic.backend(&dataplane::server(protocol, *address));
-
-        all.push(BackendStatus {
-            address: address.ip(),
-            port: address.port(),
-            node: backend.node.as_deref().map(str::to_owned),
-            way: backend_path(&backend.way),
-            state: if is_ready { BackendState::Ready } else { BackendState::NotReady },
-            reason: reason
-                .or_else(|| standby(&snapshot.config, &frontend.name, address, backend.weight)),
-            health: backend.health.as_deref().map(health),
-            agreed: backend.agreed,
-            weight: backend.weight,
-            share: f64::from(effective_weight(backend)) / f64::from(total_weight.max(1)),
-            packets: traffic.sent.packets,
-            bytes: traffic.sent.bytes,
-            reply_packets: traffic.replies.packets,
-            reply_bytes: traffic.replies.bytes,
-            connections,
-        });
+        all.push(backend_status(
+            snapshot,
+            key,
+            &frontend.name,
+            *address,
+            backend,
+            fault,
+            total_weight,
+        ));
     }
     all
+}
+
+/// Builds the status of the backend at `address`: its readiness, its share of the connections and its traffic.
+///
+/// `fault` is the reason why the plan gives it no new connections, if any. `total_weight` is the sum over all backends
+/// of its frontend.
+fn backend_status(
+    snapshot: &Snapshot,
+    frontend_key: &TransportAddr,
+    frontend_name: &str,
+    address: SocketAddr,
+    backend: &plan::Backend,
+    fault: Option<Fault>,
+    total_weight: u32,
+) -> BackendStatus {
+    let (connections, unready_reason) = connection_status(snapshot, frontend_key, address, fault);
+    let is_ready = unready_reason.is_none() && !backend.excluded;
+    let reason = unready_reason
+        .or_else(|| standby_reason(&snapshot.config, frontend_name, &address, backend.weight));
+
+    let (_, _, protocol) = *frontend_key;
+    let traffic = snapshot.traffic.backend(&dataplane::server(protocol, address));
+
+    BackendStatus {
+        address: address.ip(),
+        port: address.port(),
+        node: backend.node.as_deref().map(str::to_owned),
+        way: backend_path(&backend.way),
+        state: if is_ready { BackendState::Ready } else { BackendState::NotReady },
+        reason,
+        health: backend.health.as_deref().map(health_status),
+        agreed: backend.agreed,
+        weight: backend.weight,
+        share: f64::from(effective_weight(backend)) / f64::from(total_weight.max(1)),
+        packets: traffic.sent.packets,
+        bytes: traffic.sent.bytes,
+        reply_packets: traffic.replies.packets,
+        reply_bytes: traffic.replies.bytes,
+        connections,
+    }
 }
 
 /// The backend's weight for new connections, which is 0 if this host has no path to it.
@@ -250,6 +284,7 @@ fn frontend_fault(snapshot: &Snapshot, key: &TransportAddr, frontend: &Frontend)
         return Some((Code::BackendUnreachable, reason.clone()));
     }
 
+    // Only the frontend of a Service has Pods.
     let (vip, ..) = key;
     let mut endpoints = frontend.pods.as_ref()?.balancer.serving_endpoints();
     if endpoints.any(|pod| pod.address.is_ipv4() == vip.is_ipv4()) {
@@ -283,21 +318,28 @@ fn backend_fault(
         return None;
     }
 
-    let health = backend.health.as_deref();
-    let is_down_here = health.is_some_and(|health| !health.up);
-    let is_reported_down = backend.agreed == Some(false);
-    let reason = if is_down_here || !is_reported_down {
-        check_failure(health?)?
-    } else if snapshot.summary.quorum.is_some() {
-        "reported down by a majority of hosts".to_owned()
-    } else {
-        "reported down by the owner".to_owned()
-    };
-
+    let reason = unhealthy_reason(snapshot, backend)?;
     if is_down_only_elsewhere(backend) {
         return Some((Code::BackendDownElsewhere, reason));
     }
     Some((Code::BackendUnhealthy, reason))
+}
+
+/// Why a backend counts as unhealthy: the error of this host's own health check, or else the verdict that the hosts
+/// have agreed on.
+fn unhealthy_reason(snapshot: &Snapshot, backend: &plan::Backend) -> Option<String> {
+    let own_check = backend.health.as_deref();
+    let is_down_here = own_check.is_some_and(|health| !health.up);
+    let is_reported_down = backend.agreed == Some(false);
+    if is_down_here || !is_reported_down {
+        return check_failure(own_check?);
+    }
+
+    if snapshot.summary.quorum.is_some() {
+        Some("reported down by a majority of hosts".to_owned())
+    } else {
+        Some("reported down by the owner".to_owned())
+    }
 }
 
 /// Returns what the connection monitor knows of `backend`, and why the backend is not ready, if it is not.
@@ -310,20 +352,20 @@ fn connection_status(
     fault: Option<Fault>,
 ) -> (ConnectionStatus, Option<String>) {
     let monitor = &snapshot.connections;
-    let (mut cause, mut reason) = fault.unzip();
+    let port = Port::of(key);
+    let has_failed_probe = port.is_some_and(|port| {
+        matches!(monitor.verdicts().verdict(port, backend), Some(Verdict::Fails(_)))
+    });
 
-    let mut problem = None;
-    if let Some(port) = Port::of(key) {
-        let has_failed =
-            matches!(monitor.verdicts().verdict(port, backend), Some(Verdict::Fails(_)));
-        if has_failed || reason.is_none() {
-            problem = monitor.problem(port, backend);
-        }
-        if has_failed && let Some(condition) = &problem {
-            cause = None;
-            reason = Some(condition.message.clone());
-        }
-    }
+    // The monitor's lesser problems are shown only for a backend that has no other fault.
+    let problem = match port {
+        Some(port) if has_failed_probe || fault.is_none() => monitor.problem(port, backend),
+        _ => None,
+    };
+    let (fault_code, unready_reason) = match &problem {
+        Some(problem) if has_failed_probe => (None, Some(problem.message.clone())),
+        _ => fault.unzip(),
+    };
 
     let (_, _, protocol) = *key;
     let server = dataplane::server(protocol, backend);
@@ -332,7 +374,7 @@ fn connection_status(
         shared: snapshot.traffic.is_shared(&server),
         problem: problem.clone().map(Into::into),
         probed: problem.map(Box::new),
-        cause,
+        cause: fault_code,
     };
-    (status, reason)
+    (status, unready_reason)
 }

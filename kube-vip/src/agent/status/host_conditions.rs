@@ -3,7 +3,7 @@
 use super::{frontends, peers, quorum, services_not_listed};
 use crate::agent::kubernetes::api;
 use crate::agent::state::State;
-use crate::config::NoticeKind;
+use crate::config::{LoadBalancer, NoticeKind};
 use crate::drivers::dataplane::{self, Balancer};
 use crate::linux::reverse_path;
 use crate::plan;
@@ -25,21 +25,23 @@ const WARNINGS: [Code; 11] = [
 ];
 
 #[derive(Default)]
-pub(in crate::agent) struct HostConditions(Vec<Condition>);
+pub(in crate::agent) struct HostConditions {
+    conditions: Vec<Condition>,
+}
 
 impl HostConditions {
     /// Collects the host's conditions. Their order matters: `/readyz` names the first that blocks readiness.
     pub(in crate::agent) fn of(state: &State) -> Self {
         let mut all = Self::default();
         all.add_configuration(state);
-        all.0.extend_from_slice(&state.failures);
+        all.conditions.extend_from_slice(&state.failures);
         all.add_election(state);
         all.add_host(state);
 
         if !state.has_started {
             all.add(Code::Starting, ["the agent is starting"]);
         }
-        all.0.extend(services_not_listed(state));
+        all.conditions.extend(services_not_listed(state));
         all.add_data_plane(state);
         all.add_announcements(state);
         all.add_backends(state);
@@ -48,11 +50,11 @@ impl HostConditions {
     }
 
     pub(in crate::agent) fn all(&self) -> &[Condition] {
-        &self.0
+        &self.conditions
     }
 
     pub(in crate::agent) fn blocking(&self) -> impl Iterator<Item = &Condition> {
-        self.0.iter().filter(|condition| condition.code.blocks_readiness())
+        self.conditions.iter().filter(|condition| condition.code.blocks_readiness())
     }
 
     pub(super) fn is_ready(&self) -> bool {
@@ -62,24 +64,33 @@ impl HostConditions {
     /// The result for the health endpoints: why the agent is broken, and why it is not ready. Each is `None` if there
     /// is no such reason.
     pub(in crate::agent) fn health(&self) -> AgentHealth {
-        let broken = self
-            .blocking()
-            .find(|each| matches!(each.code, Code::InterfaceMissing | Code::DataPlaneBroken));
-        AgentHealth { broken: broken.map(text), unready: self.blocking().next().map(text) }
+        let broken = self.blocking().find(|condition| {
+            matches!(condition.code, Code::InterfaceMissing | Code::DataPlaneBroken)
+        });
+        AgentHealth {
+            broken: broken.map(display_text),
+            unready: self.blocking().next().map(display_text),
+        }
     }
 
     pub(super) fn warnings(&self) -> Vec<Condition> {
-        let warnings = self.0.iter().filter(|condition| is_warning(condition));
-        warnings.map(|warning| Condition { message: text(warning), ..warning.clone() }).collect()
+        let warnings = self.conditions.iter().filter(|condition| is_warning(condition));
+        warnings
+            .map(|warning| Condition { message: display_text(warning), ..warning.clone() })
+            .collect()
     }
 
     pub(super) fn notices(&self) -> Vec<String> {
-        self.0.iter().filter(|condition| !WARNINGS.contains(&condition.code)).map(text).collect()
+        self.conditions
+            .iter()
+            .filter(|condition| !WARNINGS.contains(&condition.code))
+            .map(display_text)
+            .collect()
     }
 
     fn add(&mut self, code: Code, messages: impl IntoIterator<Item = impl Into<String>>) {
         for message in messages {
-            self.0.push(code.about(HOST, message));
+            self.conditions.push(code.about(HOST, message));
         }
     }
 
@@ -101,7 +112,7 @@ impl HostConditions {
     fn add_election(&mut self, state: &State) {
         if let Some(node) = &state.quorum {
             self.add(Code::NoQuorum, quorum::error(node));
-            self.add(Code::WeakFence, unfenced(state));
+            self.add(Code::WeakFence, missing_fence_notice(state));
         }
 
         // Only the main Lease counts, so that no Service can make the agent unready.
@@ -109,11 +120,13 @@ impl HostConditions {
             && let Some(lease) = &cluster.lease
             && let Some(error) = cluster.server.lease_error(lease)
         {
-            self.0.push(Code::LeaseUnusable.about(lease, error));
+            self.conditions.push(Code::LeaseUnusable.about(lease, error));
         }
 
         for group in &state.vrrp {
-            self.0.extend(group.problems().map(|text| Code::VrrpDegraded.about(&group.name, text)));
+            for problem in group.problems() {
+                self.conditions.push(Code::VrrpDegraded.about(&group.name, problem));
+            }
         }
         self.add(Code::ElectionNotice, &state.election_notice);
     }
@@ -122,12 +135,12 @@ impl HostConditions {
     /// path filtering.
     fn add_host(&mut self, state: &State) {
         let State { config, view, .. } = state;
-        self.0.extend(state.connections.node_fault());
-        self.0.extend(links::conditions(config, &view.links));
+        self.conditions.extend(state.connections.node_fault());
+        self.conditions.extend(links::conditions(config, &view.links));
 
         self.add(Code::OtherLinkDown, view.dead_links().problems(&view.links));
         self.add(Code::FirewallRuleBypassed, &state.firewall_warnings);
-        self.0.extend(state.drivers.dataplane.delivery_condition());
+        self.conditions.extend(state.drivers.dataplane.delivery_condition());
         self.add(Code::ForeignAddress, &state.foreign_addresses);
         self.add(Code::StrictReversePath, reverse_path::notices(config.interfaces()));
     }
@@ -138,25 +151,31 @@ impl HostConditions {
         let driver = &state.drivers.dataplane;
         if let Some(reason) = &driver.unavailable {
             let condition = diagnosis::no_ebpf(reason, dataplane::remedy().as_deref());
-            self.0.push(condition.with_severity(Severity::Note));
+            self.conditions.push(condition.with_severity(Severity::Note));
         }
 
-        self.0.extend(driver.conditions());
+        self.conditions.extend(driver.conditions());
         self.add(Code::Ipv6Unavailable, &state.ipv6_failure);
-        self.0.extend(no_service_proxy(state));
+        self.conditions.extend(no_service_proxy(state));
 
-        let Balancer::Nobody(reason) = driver.balancer() else { return };
+        if let Balancer::Nobody(reason) = driver.balancer() {
+            self.add_missing_balancer(state, &reason);
+        }
+    }
 
+    /// Adds what fails because neither eBPF nor nftables can balance on this host, for the given `reason`.
+    fn add_missing_balancer(&mut self, state: &State, reason: &str) {
         // Services still work through the service proxy, such as kube-proxy, but the other load balancers have no
         // fallback.
-        if driver.has_rules() && !state.desired.dataplane.frontends.is_empty() {
+        let uses_nftables = state.drivers.dataplane.has_rules();
+        if uses_nftables && !state.desired.dataplane.frontends.is_empty() {
             self.add(Code::NothingBalances, [format!("nothing balances: {reason}")]);
         }
+
+        // A guarded VIP must drop the traffic to its other ports.
         if state.config.vips.records().any(|vip| vip.guarded) {
-            self.add(
-                Code::ServiceSecurityOff,
-                [format!("failed to enforce enable_service_security: {reason}")],
-            );
+            let message = format!("failed to enforce enable_service_security: {reason}");
+            self.add(Code::ServiceSecurityOff, [message]);
         }
     }
 
@@ -164,11 +183,11 @@ impl HostConditions {
     fn add_announcements(&mut self, state: &State) {
         let applied = state.applied();
         for feature in &state.drivers.features {
-            self.0.extend(feature.unready(&applied));
+            self.conditions.extend(feature.unready(&applied));
         }
 
         for announcer in &state.drivers.announcers {
-            self.0.extend(announcer.condition());
+            self.conditions.extend(announcer.condition());
         }
     }
 
@@ -179,25 +198,32 @@ impl HostConditions {
 
         for balancer in &state.config.load_balancers {
             if plan::is_port_left_to_host(balancer, &state.view) {
-                let name = &balancer.name;
-                let message = format!(
-                    "{name}: no backend accepts connections, so port {} is not balanced; check that \
-                     `port` is the API servers' port",
-                    balancer.port
-                );
-                // A local listener may serve the port.
-                let condition = Code::AllBackendsDown.about(name, message);
-                self.0.push(Condition { severity: Severity::Note, ..condition });
+                self.conditions.push(unbalanced_port_note(balancer));
             }
         }
 
         let desired = &state.desired;
         self.add(
             Code::AllBackendsDown,
-            desired.dataplane.frontends.iter().filter_map(frontends::all_down),
+            desired.dataplane.frontends.iter().filter_map(frontends::all_down_warning),
         );
-        self.add(Code::AllBackendsDown, desired.proxies.iter().filter_map(frontends::proxy_down));
+        self.add(
+            Code::AllBackendsDown,
+            desired.proxies.iter().filter_map(frontends::proxy_down_warning),
+        );
     }
+}
+
+/// Reports that a load balancer's port is left to the host, because no backend accepts connections. That is only a
+/// note, since a local listener may serve the port.
+fn unbalanced_port_note(balancer: &LoadBalancer) -> Condition {
+    let name = &balancer.name;
+    let message = format!(
+        "{name}: no backend accepts connections, so port {} is not balanced; check that \
+         `port` is the API servers' port",
+        balancer.port
+    );
+    Condition { severity: Severity::Note, ..Code::AllBackendsDown.about(name, message) }
 }
 
 /// Whether `condition` is listed among the status's warnings. An outage of all backends is, and also stays among the
@@ -209,7 +235,7 @@ fn is_warning(condition: &Condition) -> bool {
 }
 
 /// The text to show for a condition: its message, followed by the remedy for those codes that always come with one.
-fn text(condition: &Condition) -> String {
+fn display_text(condition: &Condition) -> String {
     match condition.code {
         Code::NotForwarding | Code::FirewallDropsAllPods | Code::NoServiceProxy => {
             condition.summary()
@@ -234,7 +260,7 @@ fn no_service_proxy(state: &State) -> Option<Condition> {
 }
 
 /// Explains that this quorum member cannot own VIPs; `None` if it has a fence.
-fn unfenced(state: &State) -> Option<String> {
+fn missing_fence_notice(state: &State) -> Option<String> {
     if state.is_fenced() {
         return None;
     }

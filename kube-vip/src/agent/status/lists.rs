@@ -15,30 +15,40 @@ pub(in crate::agent) fn services_not_listed(state: &State) -> Option<Condition> 
     let server = &cluster.server;
 
     // Endpoints are listed only after the Services.
-    if has_answer(server, "endpointslices", OK) || has_answer(server, "endpoints", OK) {
+    if was_list_answered(server, "endpointslices", OK) || was_list_answered(server, "endpoints", OK)
+    {
         return None;
     }
 
-    for (resource, kinds) in
-        [("endpoints", "EndpointSlices or Endpoints"), ("services", "Services")]
-    {
-        if has_answer(server, resource, FORBIDDEN) && !has_answer(server, resource, OK) {
-            let message = format!("failed to serve Services: no permission to list {kinds}");
-            let remedy = "apply the output of `kube-vip manifest rbac`";
-            return Some(Code::Starting.condition(HOST, message, remedy));
-        }
+    if let Some(kinds) = forbidden_kinds(server) {
+        let message = format!("failed to serve Services: no permission to list {kinds}");
+        let remedy = "apply the output of `kube-vip manifest rbac`";
+        return Some(Code::Starting.condition(HOST, message, remedy));
     }
 
-    // Do not wait for an API server that has never answered: while a cluster is created, it waits for this agent. State
-    // restored from disk will do, too.
+    // Do not wait if the cluster's state was restored from disk. Nor wait for an API server that has never answered:
+    // while a cluster is created, that server waits for this agent.
     if server.saved().is_in_use() || !server.requests().has_succeeded() {
         return None;
     }
     Some(Code::Starting.about(HOST, "the API server has not listed the Services' endpoints yet"))
 }
 
+/// Names the kinds of objects that Services need, but that RBAC has never allowed this agent to list.
+fn forbidden_kinds(server: &Access) -> Option<&'static str> {
+    let needed = [("endpoints", "EndpointSlices or Endpoints"), ("services", "Services")];
+    for (resource, kinds) in needed {
+        if was_list_answered(server, resource, FORBIDDEN)
+            && !was_list_answered(server, resource, OK)
+        {
+            return Some(kinds);
+        }
+    }
+    None
+}
+
 /// Whether any list of `resource` was answered with `status`.
-fn has_answer(server: &Access, resource: &str, status: u16) -> bool {
+fn was_list_answered(server: &Access, resource: &str, status: u16) -> bool {
     let counts = server.requests().counts();
     counts
         .keys()

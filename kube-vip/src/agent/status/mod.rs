@@ -138,7 +138,7 @@ fn fence(state: &State) -> FenceStatus {
     let strength = match state.drivers.dataplane.strength(&state.config.interface) {
         FenceMechanism::Programs => FenceStrength::Programs,
         FenceMechanism::Rules => FenceStrength::Nftables,
-        // A pre-existing address never expires.
+        // Without a fence, only an address's lifetime ends ownership. One that was there before the agent has none.
         FenceMechanism::Lifetime if state.foreign_addresses.is_empty() => FenceStrength::Lifetime,
         FenceMechanism::Lifetime | FenceMechanism::None => FenceStrength::None,
     };
@@ -216,9 +216,10 @@ fn clients(state: &State) -> ClientsStatus {
 
 /// Builds the status of flow replication, with the progress towards each peer.
 fn replication(state: &State, mut report: Report) -> ReplicationStatus {
-    if !plan::Pace::of(&state.view).is_attentive() {
-        // In a large cluster this host has no keepalives, so the state of an idle connection is unknown. List only the
-        // peers that lag.
+    // In a large cluster, a host that no client sends to has no keepalives, so it does not know the state of an idle
+    // connection to a peer. It lists only the peers that lag.
+    let has_keepalives = plan::Pace::of(&state.view).is_attentive();
+    if !has_keepalives {
         report.sent.retain(|_, progress| progress.behind > 0);
     }
 

@@ -16,20 +16,23 @@ pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
     let search = search.trim().to_lowercase();
 
     let matching_frontends = planned.frontends.iter().filter(|((vip, ..), frontend)| {
-        matches(vip, &search) || frontend.name.to_lowercase().contains(&search)
+        address_matches(vip, &search) || frontend.name.to_lowercase().contains(&search)
     });
     let frontends = frontends(snapshot, matching_frontends.take(MAX_ROWS));
 
-    let listed: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
-    let addresses =
-        planned.vips.iter().filter(|(vip, _)| listed.contains(vip) || matches(vip, &search));
+    // Show the VIPs of those frontends too, even if only a frontend's name has matched.
+    let frontend_vips: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
+    let matching_vips = planned
+        .vips
+        .iter()
+        .filter(|(vip, _)| frontend_vips.contains(vip) || address_matches(vip, &search));
 
     let mut conditions = Vec::new();
     add_conditions(&mut conditions, snapshot);
 
     Overview {
         status: Status {
-            vips: vips(snapshot, addresses.take(MAX_ROWS)),
+            vips: vips(snapshot, matching_vips.take(MAX_ROWS)),
             frontends,
             ..snapshot.base_status()
         },
@@ -41,6 +44,6 @@ pub(in crate::agent) fn overview(snapshot: &Snapshot, search: &str) -> Overview 
     }
 }
 
-fn matches(address: &IpAddr, search: &str) -> bool {
+fn address_matches(address: &IpAddr, search: &str) -> bool {
     search.is_empty() || address.to_string().contains(search)
 }

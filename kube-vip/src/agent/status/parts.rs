@@ -82,22 +82,23 @@ pub(in crate::agent) fn of_service(snapshot: &Snapshot, query: &str) -> anyhow::
     })
 }
 
-/// The status with only the ports and addresses of a configured load balancer.
+/// The status with only the ports, proxies and addresses of the configured load balancer `name`, whose case is ignored.
+/// `None` if there is no such load balancer.
 pub(in crate::agent) fn of_balancer(snapshot: &Snapshot, name: &str) -> Option<Status> {
     let planned = &snapshot.desired.dataplane;
     let mut balancers = snapshot.config.load_balancers.iter();
     let balancer = balancers.find(|balancer| balancer.name.eq_ignore_ascii_case(name.trim()))?;
     let name = &balancer.name;
 
-    let named = planned.frontends.iter().filter(|(_, frontend)| frontend.name == *name);
-    let frontends = frontends(snapshot, named);
+    let own_frontends = planned.frontends.iter().filter(|(_, frontend)| frontend.name == *name);
+    let frontends = frontends(snapshot, own_frontends);
 
     let addresses: BTreeSet<_> = frontends.iter().map(|frontend| frontend.address).collect();
-    let used = planned.vips.iter().filter(|(address, _)| addresses.contains(address));
+    let own_vips = planned.vips.iter().filter(|(address, _)| addresses.contains(address));
 
     let mut proxies = snapshot.summary.proxies.clone();
     proxies.retain(|proxy| *proxy.name == **name);
-    Some(Status { vips: vips(snapshot, used), frontends, proxies, ..snapshot.base_status() })
+    Some(Status { vips: vips(snapshot, own_vips), frontends, proxies, ..snapshot.base_status() })
 }
 
 /// Returns the status as streams of chunks, or `None` if it is small enough to send at once. Counters are read as each
@@ -139,12 +140,12 @@ where
     let snapshot = Arc::clone(snapshot);
     let all = all.clone();
 
-    let starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
-    let parts = starts.then(move |start| {
+    let chunk_starts = stream::iter((0..all.len()).step_by(CHUNK_SIZE));
+    let parts = chunk_starts.then(move |start| {
         let chunk: Vec<_> = all.iter().skip(start).take(CHUNK_SIZE).collect();
         let part = convert(&snapshot, &chunk);
 
-        // Yield, so that the elections on this thread are not held up.
+        // Yield before returning the chunk, so that an election task on this thread is not held up.
         yield_now().map(|()| part)
     });
     parts.boxed()

@@ -5,10 +5,11 @@ use std::net::IpAddr;
 
 use super::Snapshot;
 use crate::agent::state::State;
+use crate::config::Peer;
 use crate::plan::{self, HopKind};
 use crate::status::{Code, Condition, PeerPath, PeerStatus};
 use crate::text::words::abridge;
-use crate::view::{Hop, PathState, Probe, Probes};
+use crate::view::{Hop, PathState, Probe, Probes, View};
 
 /// The status of each address of each peer.
 pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
@@ -20,10 +21,12 @@ pub(super) fn peers(state: &State) -> Vec<PeerStatus> {
         }
     }
 
-    plan::peer_obstacles(&state.config, state.desired.dataplane.digest, &probes)
-        .into_iter()
-        .map(|(id, address, obstacle)| peer_status(state, &probes, id, address, obstacle))
-        .collect()
+    let seed_digest = state.desired.dataplane.digest;
+    let mut all = Vec::new();
+    for (id, address, obstacle) in plan::peer_obstacles(&state.config, seed_digest, &probes) {
+        all.push(peer_status(state, &probes, id, address, obstacle));
+    }
+    all
 }
 
 /// Builds the status of the peer `id` at one of its addresses: how packets are forwarded to it, or why they cannot be.
@@ -42,22 +45,25 @@ fn peer_status(
         _ => None,
     };
 
-    // `verified` uses the probe results that the last plan was based on, so that it agrees with `way`.
-    let planned_probes = &state.view.probes;
+    let path = match hop.map(|hop| hop.through) {
+        Some(HopKind::Link) => PeerPath::Link,
+        Some(HopKind::Tunnel) => PeerPath::Tunnel,
+        Some(HopKind::Nat) | None => PeerPath::None,
+    };
+
+    // `path` comes from the last plan, so judge it by that plan's probe results instead of the latest ones.
+    let is_path_verified = state.view.probes.get(&address).is_some_and(has_verified_path);
     let peer = state.config.remote_peer(id);
+    let degradation =
+        peer.and_then(|peer| plan::path_degradation(&state.view, peer, address.is_ipv4()));
 
     PeerStatus {
         id: id.to_owned(),
         address,
-        way: match hop.map(|hop| hop.through) {
-            Some(HopKind::Link) => PeerPath::Link,
-            Some(HopKind::Tunnel) => PeerPath::Tunnel,
-            Some(HopKind::Nat) | None => PeerPath::None,
-        },
+        way: path,
         mtu: hop.map(|hop| hop.mtu),
-        verified: planned_probes.get(&address).is_some_and(has_verified_path),
-        degraded: peer
-            .and_then(|peer| plan::path_degradation(&state.view, peer, address.is_ipv4())),
+        verified: is_path_verified,
+        degraded: degradation,
         reason: unusable_reason(state, probes, id, address, obstacle),
         version: answer.map(|answer| format_version(answer.version)),
         answered_ms: answer.map(|answer| answer.at.elapsed().as_millis() as u64),
@@ -89,7 +95,8 @@ fn unusable_reason(
     let has_answered = matches!(probes.get(&address), Some(Probe::Answered(_)));
     let is_down = matches!(state.view.hops.get(&address), Some(Hop::Unresolved { .. }));
 
-    // Only eBPF programs answer probes, and only they need an answer.
+    // Probes are answered by a peer's eBPF programs. A missing answer is a problem only if this host forwards with eBPF
+    // too, and uses that address.
     let probe_matters = (has_answered || state.has_programs())
         && !is_unused_ipv6_address(state, probes, id, address);
     if probe_matters && let Some(obstacle) = obstacle {
@@ -99,7 +106,9 @@ fn unusable_reason(
         return Some(obstacle);
     }
 
-    if is_down && state.drivers.dataplane.has_rules() {
+    // With nftables, only an unresolved next hop shows that the peer is down.
+    let uses_nftables = state.drivers.dataplane.has_rules();
+    if is_down && uses_nftables {
         return Some(format!("{id} is down or unreachable"));
     }
     None
@@ -108,7 +117,7 @@ fn unusable_reason(
 /// Whether `address` is an IPv6 address of the peer that no VIP needs. An agent that starts without an IPv6 VIP loads
 /// no IPv6 programs, so only its IPv4 address answers.
 fn is_unused_ipv6_address(state: &State, probes: &Probes, id: &str, address: IpAddr) -> bool {
-    // IPv6 addresses sort last.
+    // The VIPs are sorted, with IPv6 addresses last.
     let has_ipv6_vip = state.desired.dataplane.vips.keys().next_back().is_some_and(IpAddr::is_ipv6);
     if address.is_ipv4() || has_ipv6_vip {
         return false;
@@ -132,9 +141,7 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
     let mut down = Vec::new();
     for name in state.config.features.agentless_nodes.iter() {
         let Some(peer) = state.config.remote_peer(name) else { continue };
-        let hops: Vec<_> =
-            peer.addresses.iter().filter_map(|address| state.view.hops.get(address)).collect();
-        if !hops.is_empty() && hops.iter().all(|hop| matches!(hop, Hop::Unresolved { .. })) {
+        if has_only_unresolved_hops(&state.view, peer) {
             down.push(name);
         }
     }
@@ -147,6 +154,12 @@ pub(super) fn agentless_warning(state: &State) -> Option<String> {
         "nodes with Pods but no agent are down or unreachable: {names}; check them with \
          `kubectl get nodes`"
     ))
+}
+
+/// Whether this host tracks some next hop to `peer`, and none of them resolves.
+fn has_only_unresolved_hops(view: &View, peer: &Peer) -> bool {
+    let mut hops = peer.addresses.iter().filter_map(|address| view.hops.get(address)).peekable();
+    hops.peek().is_some() && hops.all(|hop| matches!(hop, Hop::Unresolved { .. }))
 }
 
 /// Returns a condition for each VIP whose owner cannot reply to clients, because the network drops its packets that
@@ -186,27 +199,31 @@ impl<'a> Sender<'a> {
     }
 }
 
-/// The hosts whose packets from a VIP are dropped.
+/// The hosts whose packets the network drops if they have a VIP as their source address, for each IP version. A peer
+/// says so of itself in its answers to probes, and this host finds it out by its own probes.
 fn blocked_hosts(snapshot: &Snapshot) -> BTreeSet<Sender<'_>> {
     let this_host = snapshot.config.local_peer.id.as_str();
     let mut blocked = BTreeSet::new();
-    let mut open = BTreeSet::new();
+    let mut unblocked = BTreeSet::new();
 
     for peer in &snapshot.config.remote_peers {
         for address in &peer.addresses {
             let Some(Probe::Answered(answer)) = snapshot.view.probes.get(address) else { continue };
-            if answer.paths.report.is_some_and(|report| report.replies_blocked) {
+
+            let peers_own_report = answer.paths.report;
+            if peers_own_report.is_some_and(|report| report.replies_blocked) {
                 blocked.insert(Sender::new(&peer.id, address));
             }
 
-            if answer.paths.from_vip == PathState::Blocked {
+            let path_from_this_host = answer.paths.from_vip;
+            if path_from_this_host == PathState::Blocked {
                 blocked.insert(Sender::new(this_host, address));
-            } else if answer.paths.from_vip == PathState::Open {
-                open.insert(Sender::new(this_host, address));
+            } else if path_from_this_host == PathState::Open {
+                unblocked.insert(Sender::new(this_host, address));
             }
         }
     }
 
     // This host is not blocked if its packets from a VIP reach any peer.
-    &blocked - &open
+    &blocked - &unblocked
 }

@@ -30,6 +30,7 @@ pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus
         return None;
     }
 
+    // The route is announced unless there is no router for it, the plan withholds it, or no router receives any route.
     let withheld = plan::withheld(&snapshot.view, &snapshot.desired.dataplane.vips, address);
     let reason = if config.lacks_router_for(address) {
         Some("this node is not selected for it, or has no router for its pool and IP version")
@@ -47,11 +48,13 @@ pub(super) fn route(snapshot: &Snapshot, address: &IpAddr) -> Option<RouteStatus
     })
 }
 
+/// Converts the report of a BGP session for the status.
 fn router(report: SessionReport) -> RouterStatus {
+    let (address, port) = report.address;
     RouterStatus {
         name: report.router,
-        address: report.address.0,
-        port: report.address.1,
+        address,
+        port,
         asn: report.remote_as,
         state: match report.state {
             Bgp::Idle => SessionState::Idle,

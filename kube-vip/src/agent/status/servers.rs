@@ -27,18 +27,15 @@ pub(in crate::agent) async fn server_report(reader: &Reader) -> ServerReport {
     let mut report = ServerReport { lost_log_lines: dropped_lines(), ..ServerReport::default() };
     add_proxied(&mut rows, &mut report, &state);
     let ports = add_balanced(&mut rows, &state);
-    let counter = state.drivers.dataplane.connection_counter().filter(|_| !ports.is_empty());
+    let counter =
+        if ports.is_empty() { None } else { state.drivers.dataplane.connection_counter() };
     drop(state);
 
     // Counting scans the flow tables, so it runs without the lock. If it fails, all counts are unknown.
     if let Some(counter) = counter {
         match spawn_blocking(move || counter.count()).await {
             Ok(Ok(counts)) => add_counts(&mut rows, &ports, counts),
-            _ => {
-                for row in rows.values_mut() {
-                    row.connections = None;
-                }
-            }
+            _ => mark_counts_unknown(&mut rows),
         }
     }
 
@@ -51,14 +48,17 @@ fn add_proxied(rows: &mut Rows, report: &mut ServerReport, state: &State) {
     for proxy in state.desired.proxies.values() {
         for Upstream { backend, health, .. } in &proxy.upstreams {
             let is_down = health.as_ref().is_some_and(|health| !health.up);
-            row(rows, &proxy.name, backend.address, Protocol::Tcp).state =
-                server_state(state, &proxy.name, backend.address, backend.weight, is_down);
+            let row = row(rows, &proxy.name, backend.address, Protocol::Tcp);
+            row.state = server_state(state, &proxy.name, backend.address, backend.weight, is_down);
         }
     }
 
+    // After an upgrade, the connections that an older agent still serves count too.
     for (name, load) in state.draining.loads_with(&state.drivers.proxies) {
-        for (server, open) in load.open.into_iter().filter(|(_, open)| *open > 0) {
-            row(rows, &name, server, Protocol::Tcp).connections = Some(open);
+        for (server, open_connections) in load.open {
+            if open_connections > 0 {
+                row(rows, &name, server, Protocol::Tcp).connections = Some(open_connections);
+            }
         }
         report.queued.insert(name, load.queued);
     }
@@ -77,7 +77,8 @@ fn add_balanced(rows: &mut Rows, state: &State) -> Ports {
             let row = row(rows, &name, *server, protocol);
             row.state = server_state(state, &name, *server, backend.weight, is_down(backend));
 
-            // Only the server's own host keeps records of directly forwarded connections.
+            // The count is unknown here if the connections are forwarded to the server's host, which alone keeps
+            // records of them, or if this host has no eBPF programs.
             if is_forwarded(backend) {
                 row.connections = None;
                 row.counted_on = backend.node.as_deref().map(str::to_owned);
@@ -93,12 +94,19 @@ fn add_balanced(rows: &mut Rows, state: &State) -> Ports {
 /// Adds the data plane's connection counts to the servers' rows. `counts` is keyed by frontend address, IP protocol
 /// number and server. A row whose count is unknown stays so.
 fn add_counts(rows: &mut Rows, ports: &Ports, counts: BTreeMap<(SocketAddr, u8, SocketAddr), u64>) {
-    for ((port, protocol, server), count) in counts {
-        if let Some((name, protocol)) = ports.get(&(port, protocol))
-            && let Some(connections) = &mut row(rows, name, server, *protocol).connections
-        {
+    for ((frontend, protocol_number, server), count) in counts {
+        let Some((balancer, protocol)) = ports.get(&(frontend, protocol_number)) else { continue };
+
+        let row = row(rows, balancer, server, *protocol);
+        if let Some(connections) = &mut row.connections {
             *connections += count;
         }
+    }
+}
+
+fn mark_counts_unknown(rows: &mut Rows) {
+    for row in rows.values_mut() {
+        row.connections = None;
     }
 }
 

@@ -28,15 +28,11 @@ pub(super) fn services<'a>(
 
 /// Builds a Service's status as this node sees it: owner, Pods, traffic, routes and problems.
 fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStatus {
-    let planned = &snapshot.desired.dataplane;
     let mut status = summarise(
         service,
         &snapshot.view.ports,
-        |vip| Some(planned.vips.get(vip)?.owner?.to_string()),
-        |port| match planned.frontends.get(port) {
-            Some(frontend) => snapshot.traffic.frontend(*port, frontend.size).packets,
-            None => 0,
-        },
+        |vip| owner_name(snapshot, vip),
+        |port| packet_count(snapshot, port),
     );
 
     let routes = service.vips.iter().filter_map(|vip| routing::route(snapshot, vip));
@@ -47,6 +43,19 @@ fn service_status(snapshot: &Snapshot, service: &config::Service) -> ServiceStat
     status
 }
 
+fn owner_name(snapshot: &Snapshot, address: &IpAddr) -> Option<String> {
+    let vip = snapshot.desired.dataplane.vips.get(address)?;
+    Some(vip.owner?.to_string())
+}
+
+/// The packets that the data plane has counted for a port; 0 if it has no frontend for it.
+fn packet_count(snapshot: &Snapshot, port: &TransportAddr) -> u64 {
+    match snapshot.desired.dataplane.frontends.get(port) {
+        Some(frontend) => snapshot.traffic.frontend(*port, frontend.size).packets,
+        None => 0,
+    }
+}
+
 /// Adds the Service's problems that only this node can see to those that the configuration source has reported.
 fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &config::Service) {
     let inputs = snapshot.connections.inputs();
@@ -55,6 +64,7 @@ fn add_problems(status: &mut ServiceStatus, snapshot: &Snapshot, service: &confi
     status.troubles.extend(no_live_node(snapshot, status));
     status.troubles.extend(no_local_pod(snapshot, service, status));
 
+    // Add the worst failure that the connection monitor has found among the Service's backends.
     let probed_ports = ports(service).filter_map(|port| Port::of(&port));
     if let Some((reason, text)) = snapshot.connections.verdicts().condition(&inputs, probed_ports) {
         status.troubles.push(ServiceProblem { reason: reason.to_owned(), text });
@@ -90,15 +100,20 @@ fn no_proxy_endpoints(
     if !status.pods.is_empty() || is_delegated(service) {
         return None;
     }
-    let is_reported = has_problem(status, Code::NoEndpoints.name());
-    if is_reported {
+    let is_reported_already = has_problem(status, Code::NoEndpoints.name());
+    if is_reported_already {
         return None;
     }
 
+    // A port is left to the service proxy if this node has no eBPF programs, or if it is set to bypass them.
     let mut balancers = ports(service).filter_map(|port| snapshot.view.ports.get(&port));
-    let is_proxied =
-        balancers.any(|port| !snapshot.has_programs || port.forwarding == Forwarding::Bypass);
-    is_proxied.then(|| ServiceProblem {
+    let is_proxied = balancers
+        .any(|balancer| !snapshot.has_programs || balancer.forwarding == Forwarding::Bypass);
+    if !is_proxied {
+        return None;
+    }
+
+    Some(ServiceProblem {
         reason: Code::AnnouncedWithoutEndpoints.name().to_owned(),
         text: "the address is announced, but no endpoint is ready; check the selector and the readiness probes".to_owned(),
     })
@@ -113,8 +128,8 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
     }
 
     for node in &nodes {
-        let host = snapshot.view.silent_hosts().get(*node)?;
-        if !matches!(host.silence, Silence::Prolonged | Silence::Dead) {
+        let silence = snapshot.view.silent_hosts().get(*node).map(|host| host.silence);
+        if !matches!(silence, Some(Silence::Prolonged | Silence::Dead)) {
             return None;
         }
     }
@@ -128,46 +143,58 @@ fn no_live_node(snapshot: &Snapshot, status: &ServiceStatus) -> Option<ServicePr
     })
 }
 
-/// Reports a Service with `externalTrafficPolicy: Local` that this node owns without having one of its Pods. That is a
-/// problem only if its traffic goes through the service proxy or a tunnel, which drop it.
+/// Reports a Service with `externalTrafficPolicy: Local` that this node owns without having one of its Pods, if its
+/// traffic is dropped for that reason.
 fn no_local_pod(
     snapshot: &Snapshot,
-    configured: &config::Service,
-    service: &ServiceStatus,
+    service: &config::Service,
+    status: &ServiceStatus,
 ) -> Option<ServiceProblem> {
     let config = &snapshot.config;
     let node = &config.local_peer.id;
     let is_owner_without_pod =
-        service.owner.as_ref() == Some(node) && !service.pods.contains_key(node);
-    if service.policy != "Local"
-        || !is_owner_without_pod
-        || has_problem(service, Code::NoEndpoints.name())
-    {
+        status.owner.as_ref() == Some(node) && !status.pods.contains_key(node);
+    if status.policy != "Local" || !is_owner_without_pod {
         return None;
     }
 
-    let is_proxied = !snapshot.has_programs
-        || has_problem(service, ServiceCondition::DELEGATED)
-        || ports(configured).any(|port| snapshot.view.proxy_ports().contains_key(&port));
-    let is_tunnelled = !service.pods.is_empty()
-        && service.addresses.iter().any(|vip| config.tunnel(vip).is_some());
-    if !is_proxied && !is_tunnelled {
+    let is_reported_already = has_problem(status, Code::NoEndpoints.name());
+    if is_reported_already || !needs_local_pod(snapshot, service, status) {
         return None;
     }
 
-    let address = service.addresses.first();
-    let has_tunnel = address.is_some_and(|vip| config.tunnel(vip).is_some());
-    let own_lease = LeaseName::of_service(&configured.name);
-    let has_own_lease = address.is_some_and(|vip| config.vips.lease(vip) == Some(&own_lease));
-    let remedy = if has_tunnel || has_own_lease {
-        "run a Pod on a node with an agent"
-    } else {
-        "set svc_election=true"
-    };
-    let text = shared_address(config, &configured.name).unwrap_or_else(|| {
+    // If another Service shares the address, that is the better explanation.
+    let text = shared_address(config, &service.name).unwrap_or_else(|| {
+        let remedy = local_pod_remedy(config, service);
         format!("owner {node} has no Pod, so policy Local drops the traffic; {remedy}")
     });
     Some(ServiceProblem { reason: Code::NoLocalEndpoints.name().to_owned(), text })
+}
+
+/// Whether a Service's traffic goes through the service proxy or a WireGuard tunnel. Under the traffic policy
+/// `Local`, both drop it on a node without a Pod.
+fn needs_local_pod(snapshot: &Snapshot, service: &config::Service, status: &ServiceStatus) -> bool {
+    let is_proxied = !snapshot.has_programs
+        || has_problem(status, ServiceCondition::DELEGATED)
+        || ports(service).any(|port| snapshot.view.proxy_ports().contains_key(&port));
+    let is_tunnelled = !status.pods.is_empty()
+        && service.vips.iter().any(|vip| snapshot.config.tunnel(vip).is_some());
+    is_proxied || is_tunnelled
+}
+
+/// What to do about a Service with `externalTrafficPolicy: Local` whose owner has none of its Pods. An election for
+/// each Service is suggested unless its first address has a Lease of its own already, or a tunnel.
+fn local_pod_remedy(config: &config::Config, service: &config::Service) -> &'static str {
+    let address = service.vips.first();
+    let has_tunnel = address.is_some_and(|vip| config.tunnel(vip).is_some());
+    let own_lease = LeaseName::of_service(&service.name);
+    let has_own_lease = address.is_some_and(|vip| config.vips.lease(vip) == Some(&own_lease));
+
+    if has_tunnel || has_own_lease {
+        "run a Pod on a node with an agent"
+    } else {
+        "set svc_election=true"
+    }
 }
 
 /// Reports the Service's ports that this node leaves to the service proxy, such as kube-proxy. There is one problem for
@@ -177,28 +204,36 @@ fn delegations(
     frontends: &Frontends,
     service: &config::Service,
 ) -> Vec<ServiceProblem> {
-    let mut by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
+    let mut ports_by_cause: BTreeMap<&str, BTreeSet<_>> = BTreeMap::new();
     for port @ (_, number, protocol) in ports(service) {
-        let Some(balancer) = snapshot.view.ports.get(&port) else { continue };
-        let cause = if balancer.forwarding == Forwarding::Bypass {
-            announce_only_cause(service, balancer)
-        } else {
-            frontends.get(&port).and_then(|frontend| frontend.delegated.as_deref())
-        };
-
-        if let Some(cause) = cause {
-            by_cause.entry(cause).or_default().insert((number, protocol.name()));
+        if let Some(cause) = delegation_cause(snapshot, frontends, service, &port) {
+            ports_by_cause.entry(cause).or_default().insert((number, protocol.name()));
         }
     }
 
     let mut problems = Vec::new();
-    for (cause, ports) in by_cause {
+    for (cause, ports) in ports_by_cause {
         let ports: Vec<_> =
             ports.iter().map(|(number, protocol)| format!("{number}/{protocol}")).collect();
         let text = format!("{} left to the service proxy: {cause}", ports.join(", "));
         problems.push(ServiceProblem { reason: ServiceCondition::DELEGATED.to_owned(), text });
     }
     problems
+}
+
+/// Why this node leaves a Service's `port` to the service proxy. `None` if it does not, or if the configuration source
+/// reports the cause itself.
+fn delegation_cause<'a>(
+    snapshot: &Snapshot,
+    frontends: &'a Frontends,
+    service: &config::Service,
+    port: &TransportAddr,
+) -> Option<&'a str> {
+    let balancer = snapshot.view.ports.get(port)?;
+    if balancer.forwarding == Forwarding::Bypass {
+        return announce_only_cause(service, balancer);
+    }
+    frontends.get(port)?.delegated.as_deref()
 }
 
 /// For a port that bypasses load balancing, returns the announce-only setting as the cause. Returns `None` if there is
@@ -264,6 +299,7 @@ fn pods<'a>(balancers: impl Iterator<Item = &'a LoadBalancer>) -> BTreeMap<Strin
 
     let mut pods = BTreeMap::new();
     for (node, addresses) in by_node {
+        // A dual-stack Pod has an address of each family, so count only the family with more addresses.
         let ipv4 = addresses.iter().filter(|address| address.is_ipv4()).count();
         let ipv6 = addresses.len() - ipv4;
         pods.insert(node.to_owned(), ipv4.max(ipv6));

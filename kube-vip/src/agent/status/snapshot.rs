@@ -130,29 +130,31 @@ impl Snapshot {
 
 /// The snapshot from before the change that is being applied.
 #[derive(Default)]
-pub(in crate::agent) struct SavedSnapshot(watch::Sender<Option<Arc<Snapshot>>>);
+pub(in crate::agent) struct SavedSnapshot {
+    latest: watch::Sender<Option<Arc<Snapshot>>>,
+}
 
 impl SavedSnapshot {
     /// Saves a snapshot of `state`, from which status requests are answered while a long change holds the lock. Does
     /// nothing if there are few Services, or if the last snapshot is still recent.
     pub(in crate::agent) fn save(&self, state: &State) {
         let service_count = state.config.services.len().max(state.view.config.services.len());
-        let last_saved = self.0.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
+        let last_saved = self.latest.borrow().as_ref().and_then(|snapshot| snapshot.saved_at);
         let has_recent_snapshot = last_saved.is_some_and(|time| time.elapsed() < MAX_WAIT);
         if service_count < MIN_SERVICES || has_recent_snapshot {
             return;
         }
 
         let snapshot = Snapshot { saved_at: Some(Instant::now()), ..Snapshot::of(state, None) };
-        self.0.send_replace(Some(Arc::new(snapshot)));
+        self.latest.send_replace(Some(Arc::new(snapshot)));
     }
 
     pub(in crate::agent) fn clear(&self) {
-        self.0.send_replace(None);
+        self.latest.send_replace(None);
     }
 
     pub(in crate::agent) fn reader(&self, state: &Arc<Mutex<State>>) -> Reader {
-        Reader { state: Arc::clone(state), saved: self.0.subscribe() }
+        Reader { state: Arc::clone(state), saved: self.latest.subscribe() }
     }
 }
 
@@ -173,15 +175,16 @@ pub(in crate::agent) struct Reader {
 
 impl Reader {
     pub(in crate::agent) async fn read(&self, service: Option<&str>) -> Arc<Snapshot> {
-        let take = |state: &State| Arc::new(Snapshot::of(state, service));
-        current_or_saved(&self.state, take, self.saved.clone()).await
+        let copy = |state: &State| Arc::new(Snapshot::of(state, service));
+        current_or_saved(&self.state, copy, self.saved.clone()).await
     }
 }
 
-/// Applies `take` to the locked `state`. If the lock takes longer than [`MAX_WAIT`], a `saved` value will do instead.
+/// Locks `state` and returns the result of `copy` for it. If the lock is still held after [`MAX_WAIT`], returns the
+/// `saved` value instead, as soon as there is one.
 async fn current_or_saved<S, T: Clone>(
     state: &Mutex<S>,
-    take: impl FnOnce(&S) -> T,
+    copy: impl FnOnce(&S) -> T,
     mut saved: watch::Receiver<Option<T>>,
 ) -> T {
     let fallback = async {
@@ -190,7 +193,7 @@ async fn current_or_saved<S, T: Clone>(
     };
     tokio::select! {
         biased;
-        state = state.lock() => take(&state),
+        state = state.lock() => copy(&state),
         Some(saved) = fallback => saved,
     }
 }

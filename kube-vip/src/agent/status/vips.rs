@@ -30,14 +30,17 @@ fn vip_status(snapshot: &Snapshot, address: &IpAddr, vip: &plan::Vip) -> VipStat
 
     let tunnel = snapshot.config.tunnel(address).map(|tunnel| &tunnel.name);
     let interface = tunnel.or(snapshot.config.interface_of(address));
+
+    // A quorum member that reaches no majority cannot know the current owner.
     let owner = if snapshot.is_cut_off { None } else { vip.owner };
     let Changes { transitions, takeovers } = snapshot.owners.changes(address);
 
+    // Where the kernel enforces ownership (`is_fenced`), the election's grant counts only while the kernel has a lease.
+    let is_owned = vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced);
+
     VipStatus {
         address: *address,
-        // Where the kernel enforces ownership (`is_fenced`), the election's grant counts only while the kernel has a
-        // lease.
-        owned: vip.grant.is_some() && (lease.is_some() || !snapshot.is_fenced),
+        owned: is_owned,
         owner: owner.map(|owner| owner.to_string()),
         held: vip.held,
         unassigned: plan::is_unassigned(&snapshot.view, address),

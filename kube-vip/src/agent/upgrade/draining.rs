@@ -42,11 +42,13 @@ impl Agent {
         let answer = link.send(&Message::TakeOver).and_then(|()| link.receive(Some(STEP_TIMEOUT)));
 
         let state = &mut *self.state.lock().await;
-        let mut resumptions = Vec::new();
+        let mut vrrp_states = Vec::new();
         match answer {
             Ok((Message::State { vrrp, proxy, loads }, sockets)) => {
-                resumptions = vrrp;
+                vrrp_states = vrrp;
                 state.drivers.proxies.take_over(proxy, sockets);
+
+                // The old agent goes on serving its open connections, whose counts are `loads`.
                 *state.draining.lock() = Some(Exchange { loads, ..Exchange::default() });
             }
             Ok(_) => warn!("the previous agent has handed nothing over: {}", link::unexpected()),
@@ -54,7 +56,7 @@ impl Agent {
         }
 
         if let Some(groups) = self.election.vrrp() {
-            groups.resume(&self.configs.active, &resumptions);
+            groups.resume(&self.configs.active, &vrrp_states);
         }
     }
 }
@@ -64,23 +66,25 @@ impl Draining {
     /// connections, and answers each report with this agent's health verdicts.
     pub(in crate::agent) fn follow(&self, link: Link) {
         let draining = self.clone();
-        let answer_reports = move || {
-            let _ = link.send(&Message::Serving);
-            while let Ok((Message::Loads(loads), _)) = link.receive(None) {
-                let verdicts = draining.exchange(loads);
-                let _ = link.send(&Message::Verdicts(verdicts));
-            }
-
-            *draining.lock() = None;
-            info!("the previous agent has exited");
-        };
 
         // A thread instead of a task, because the runtime is shut down if this agent is upgraded in turn.
-        if let Err(error) = std::thread::Builder::new().name("upgrade".into()).spawn(answer_reports)
-        {
+        let thread = std::thread::Builder::new().name("upgrade".into());
+        if let Err(error) = thread.spawn(move || draining.answer_reports(&link)) {
             warn!(%error, "failed to follow the previous agent, whose connections end now");
             *self.lock() = None;
         }
+    }
+
+    /// Tells the old agent that this one is serving, and answers its reports until it exits. This blocks.
+    fn answer_reports(&self, link: &Link) {
+        let _ = link.send(&Message::Serving);
+        while let Ok((Message::Loads(loads), _)) = link.receive(None) {
+            let verdicts = self.exchange(loads);
+            let _ = link.send(&Message::Verdicts(verdicts));
+        }
+
+        *self.lock() = None;
+        info!("the previous agent has exited");
     }
 
     pub(in crate::agent) fn is_running(&self) -> bool {

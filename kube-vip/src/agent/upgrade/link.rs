@@ -52,11 +52,13 @@ pub(super) enum Message {
 }
 
 #[derive(Clone)]
-pub(crate) struct Link(Arc<UnixStream>);
+pub(crate) struct Link {
+    stream: Arc<UnixStream>,
+}
 
 impl Link {
     pub(super) fn new(stream: UnixStream) -> Self {
-        Self(Arc::new(stream))
+        Self { stream: Arc::new(stream) }
     }
 
     /// If an upgrade has started this process, returns the socket to the old agent. It is passed as standard input,
@@ -94,28 +96,35 @@ impl Link {
         bytes.extend(u32::try_from(descriptors.len())?.to_be_bytes());
         bytes.extend(json);
 
-        self.0.set_write_timeout(Some(STEP_TIMEOUT))?;
-        (&*self.0).write_all(&bytes).map_err(describe_io_error)?;
+        self.stream.set_write_timeout(Some(STEP_TIMEOUT))?;
+        (&*self.stream).write_all(&bytes).map_err(describe_io_error)?;
 
         for batch in descriptors.chunks(DESCRIPTORS_PER_BATCH) {
-            let numbers: Vec<RawFd> = batch.iter().map(OwnedFd::as_raw_fd).collect();
-            let rights = [ControlMessage::ScmRights(&numbers)];
-            let byte = [IoSlice::new(&[0])];
-            sendmsg::<()>(self.0.as_raw_fd(), &byte, &rights, MsgFlags::MSG_NOSIGNAL, None)
-                .context("failed to pass the listening sockets")?;
+            self.send_descriptors(batch)?;
         }
+        Ok(())
+    }
+
+    /// Passes one batch of descriptors. A control message needs data to travel with, so one filler byte is sent too.
+    fn send_descriptors(&self, batch: &[OwnedFd]) -> Result<()> {
+        let raw_descriptors: Vec<RawFd> = batch.iter().map(OwnedFd::as_raw_fd).collect();
+        let control = [ControlMessage::ScmRights(&raw_descriptors)];
+        let filler = [IoSlice::new(&[0])];
+
+        sendmsg::<()>(self.stream.as_raw_fd(), &filler, &control, MsgFlags::MSG_NOSIGNAL, None)
+            .context("failed to pass the listening sockets")?;
         Ok(())
     }
 
     /// Reads the next message and the descriptors that come with it. [`Message::Failed`] is returned as an error.
     pub(super) fn receive(&self, timeout: Option<Duration>) -> Result<(Message, Vec<OwnedFd>)> {
-        self.0.set_read_timeout(timeout)?;
-        let length = self.read_number()?;
-        let descriptor_count = self.read_number()?;
-        ensure!(length <= MAX_MESSAGE_BYTES, "it has sent no message of kube-vip");
+        self.stream.set_read_timeout(timeout)?;
+        let json_length = self.read_u32()?;
+        let descriptor_count = self.read_u32()?;
+        ensure!(json_length <= MAX_MESSAGE_BYTES, "it has sent no message of kube-vip");
 
-        let mut json = vec![0; length];
-        (&*self.0).read_exact(&mut json).map_err(describe_io_error)?;
+        let mut json = vec![0; json_length];
+        (&*self.stream).read_exact(&mut json).map_err(describe_io_error)?;
 
         let mut descriptors = Vec::new();
         while descriptors.len() < descriptor_count {
@@ -128,16 +137,17 @@ impl Link {
         }
     }
 
-    /// Returns whether the other process has closed its end in time.
+    /// Discards what the other process sends until it closes its end. Returns `false` if it is silent for `timeout`
+    /// without closing.
     pub(super) fn wait_until_closed(&self, timeout: Duration) -> bool {
-        let _ = self.0.set_read_timeout(Some(timeout));
-        let result = io::copy(&mut &*self.0, &mut io::sink());
+        let _ = self.stream.set_read_timeout(Some(timeout));
+        let result = io::copy(&mut &*self.stream, &mut io::sink());
         !result.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    fn read_number(&self) -> Result<usize> {
+    fn read_u32(&self) -> Result<usize> {
         let mut bytes = [0; 4];
-        (&*self.0).read_exact(&mut bytes).map_err(describe_io_error)?;
+        (&*self.stream).read_exact(&mut bytes).map_err(describe_io_error)?;
         Ok(u32::from_be_bytes(bytes) as usize)
     }
 
@@ -149,7 +159,8 @@ impl Link {
         let mut parts = [IoSliceMut::new(&mut byte)];
         let mut control = nix::cmsg_space!([RawFd; DESCRIPTORS_PER_BATCH]);
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-        let message = recvmsg::<()>(self.0.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
+        let message =
+            recvmsg::<()>(self.stream.as_raw_fd(), &mut parts, Some(&mut control), flags)?;
 
         let Some(ControlMessageOwned::ScmRights(numbers)) =
             message.cmsgs().context(FAILURE)?.next()

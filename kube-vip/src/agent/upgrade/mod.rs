@@ -49,6 +49,7 @@ pub(super) async fn begin(upgrades: Option<mpsc::Sender<Upgrade>>, responder: Re
         return responder.refuse(reason).await;
     }
 
+    // The path by which this process was started leads to the newly installed program.
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     let started = spawn_blocking(move || Successor::start(&program)).await;
     match started.unwrap_or_else(|error| Err(error.into())) {

@@ -33,14 +33,14 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Its parts need nothing from the agent's runtime, which must be shut down to free all other sockets.
 pub(crate) struct Predecessor {
     upgrade: Upgrade,
-    services: Services,
+    live_parts: LiveParts,
     heartbeat: watch::Sender<Instant>,
     /// `None` unless the eBPF programs outlive an agent.
     upkeep: Option<Upkeep>,
 }
 
 /// What goes on working until a successor has taken it over.
-struct Services {
+struct LiveParts {
     /// `None` except under VRRP.
     election: Option<Box<dyn Election>>,
     fence: Fence,
@@ -89,19 +89,19 @@ impl Agent {
         // does it.
         let mut upkeep = None;
         if dataplane.is_pinned() {
-            let idle = Addresses::new(&state.config.instance);
-            let addresses = std::mem::replace(&mut state.drivers.addresses, idle);
+            let placeholder = Addresses::new(&state.config.instance);
+            let addresses = std::mem::replace(&mut state.drivers.addresses, placeholder);
             upkeep = Some(Upkeep { clock, addresses, held: state.desired.addresses.clone() });
         } else if state.config.election.fails_over() {
-            // The successor replaces this fence.
+            // The new agent replaces an unpinned fence with its own, so this one must stop answering for the VIPs.
             stop_answering(&fence);
         }
         dataplane.release();
 
         let proxies = std::mem::take(&mut state.drivers.proxies);
         let draining = state.draining.clone();
-        let services = Services { election, fence, has_programs, proxies, draining };
-        Predecessor { upgrade, services, heartbeat: self.heartbeat, upkeep }
+        let live_parts = LiveParts { election, fence, has_programs, proxies, draining };
+        Predecessor { upgrade, live_parts, heartbeat: self.heartbeat, upkeep }
     }
 }
 
@@ -111,37 +111,26 @@ impl Predecessor {
     ///
     /// This blocks its thread, so it must not run as a task.
     pub(crate) async fn run(self) -> Result<()> {
-        let Self { upgrade: Upgrade { successor, responder }, mut services, heartbeat, upkeep } =
+        let Self { upgrade: Upgrade { successor, responder }, mut live_parts, heartbeat, upkeep } =
             self;
 
+        // The main loop has ended, so these tasks handle signals, and keep VRRP and the data plane alive.
         let mut tasks = JoinSet::new();
         tasks.spawn(exit_on_signal(Signals::listen()?));
         let upkeep = upkeep.map(|upkeep| tokio::spawn(upkeep.run(heartbeat.subscribe())));
         tasks.spawn(send_heartbeats(heartbeat));
 
-        let (successor, response) = match services.hand_over(&successor, upkeep.as_ref()).await {
-            Ok(()) => {
-                let pid = successor.pid;
-                let version = successor.version.clone();
-                (successor, HostResponse::Upgraded { pid, version })
-            }
-            Err(error) => {
-                let reason = describe_failure(&error);
-                error!("{reason}");
-                let old_version = services.fall_back(successor, upkeep.as_ref()).await?;
-                (old_version, HostResponse::Failed(reason))
-            }
-        };
-
+        let (successor, response) =
+            live_parts.hand_over_or_fall_back(successor, upkeep.as_ref()).await?;
         if let Err(error) = systemd::set_main_process(successor.pid) {
             warn!(%error, "failed to notify systemd, which will restart the unit when this process exits");
         }
-        services.proxies.stop_accepting();
+        live_parts.proxies.stop_accepting();
         responder.send(&response).await;
 
         // VRRP's notify commands may still be running, so the election stops in the background while connections drain.
-        let election = services.election.take().map(|election| tokio::spawn(election.stop()));
-        services.drain(&successor).await;
+        let election = live_parts.election.take().map(|election| tokio::spawn(election.stop()));
+        live_parts.drain(&successor).await;
         if let Some(election) = election {
             let _ = election.await;
         }
@@ -149,7 +138,29 @@ impl Predecessor {
     }
 }
 
-impl Services {
+impl LiveParts {
+    /// Hands over to the new agent or, if that fails, to another process of the old version. Returns the agent that
+    /// has taken over, and the response for the `kube-vip upgrade` command.
+    async fn hand_over_or_fall_back(
+        &mut self,
+        successor: Successor,
+        upkeep: Option<&JoinHandle<()>>,
+    ) -> Result<(Successor, HostResponse)> {
+        match self.hand_over(&successor, upkeep).await {
+            Ok(()) => {
+                let version = successor.version.clone();
+                let response = HostResponse::Upgraded { pid: successor.pid, version };
+                Ok((successor, response))
+            }
+            Err(error) => {
+                let reason = describe_failure(&error);
+                error!("{reason}");
+                let old_version = self.fall_back(successor, upkeep).await?;
+                Ok((old_version, HostResponse::Failed(reason)))
+            }
+        }
+    }
+
     /// Lets the new agent start, passes it the listening sockets and the VRRP state, and waits until it serves.
     ///
     /// `upkeep` is the task that keeps the data plane alive meanwhile. It is stopped once the new agent takes over.
@@ -164,7 +175,8 @@ impl Services {
             return Err(link::unexpected());
         };
 
-        let (proxy, sockets) = self.proxies.hand_over().context("failed to share the listeners")?;
+        let (proxy_state, sockets) =
+            self.proxies.hand_over().context("failed to share the listeners")?;
         let loads = self.draining.loads_with(&self.proxies);
         if let Some(upkeep) = upkeep {
             upkeep.abort();
@@ -174,9 +186,10 @@ impl Services {
         if let Some(groups) = self.election.as_mut().and_then(|election| election.vrrp()) {
             vrrp = groups.suspend().await;
         }
-        link.send_with(&Message::State { vrrp, proxy, loads }, &sockets)?;
+        link.send_with(&Message::State { vrrp, proxy: proxy_state, loads }, &sockets)?;
 
-        match link.receive(Some(STEP_TIMEOUT))?.0 {
+        let (answer, _) = link.receive(Some(STEP_TIMEOUT))?;
+        match answer {
             Message::Serving => Ok(()),
             _ => Err(link::unexpected()),
         }
@@ -193,21 +206,27 @@ impl Services {
 
         // Let the replacement start even without eBPF: a slower data plane is better than no agent.
         self.has_programs = false;
-        let error = match Successor::start(Path::new(OWN_PROGRAM)) {
-            Ok(successor) => {
-                let Err(error) = self.hand_over(&successor, upkeep).await else {
-                    return Ok(successor);
-                };
-                self.take_back(successor);
-                error
-            }
-            Err(error) => error,
-        };
+        let restarted = self.hand_over_to_own_program(upkeep).await;
 
-        if let Some(election) = self.election.take() {
+        if restarted.is_err()
+            && let Some(election) = self.election.take()
+        {
             election.stop().await;
         }
-        Err(error.context("the old version failed to start again too"))
+        restarted.context("the old version failed to start again too")
+    }
+
+    /// Starts this process's own program again, and hands over to that process. Ends it if the handover fails.
+    async fn hand_over_to_own_program(
+        &mut self,
+        upkeep: Option<&JoinHandle<()>>,
+    ) -> Result<Successor> {
+        let successor = Successor::start(Path::new(OWN_PROGRAM))?;
+        if let Err(error) = self.hand_over(&successor, upkeep).await {
+            self.take_back(successor);
+            return Err(error);
+        }
+        Ok(successor)
     }
 
     /// Ends a new agent that has failed to take over, and resumes speaking VRRP in its place.

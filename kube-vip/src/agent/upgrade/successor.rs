@@ -34,7 +34,8 @@ impl Successor {
             .with_context(|| format!("failed to run {}", program.display()))?;
 
         let link = Link::new(own_end);
-        match link.receive(Some(STEP_TIMEOUT))?.0 {
+        let (message, _) = link.receive(Some(STEP_TIMEOUT))?;
+        match message {
             Message::Ready { pid, version } => Ok(Self { link, pid, version }),
             _ => Err(link::unexpected()),
         }
@@ -58,6 +59,7 @@ impl Successor {
 /// Runs `program` through an intermediate process that exits at once, so that it is no child of this one. systemd
 /// notices the exit of a main process only if that is its own child.
 fn spawn_orphan(program: &Path, input: OwnedFd) -> io::Result<()> {
+    // The program gets this process's arguments, and an environment variable that marks it as part of an upgrade.
     let mut arguments = env::args_os();
     let mut command = Command::new(program);
     command.arg0(arguments.next().unwrap_or_default()).args(arguments);
@@ -68,6 +70,7 @@ fn spawn_orphan(program: &Path, input: OwnedFd) -> io::Result<()> {
     unsafe {
         command.pre_exec(|| match libc::fork() {
             -1 => Err(io::Error::last_os_error()),
+            // The grandchild goes on to run the program, and its parent exits.
             0 => Ok(()),
             _ => libc::_exit(0),
         });
