@@ -7,6 +7,7 @@ use std::time::Duration;
 /// VRRP's IP protocol number.
 pub const PROTOCOL: u8 = 112;
 
+const HEADER_LENGTH: usize = 8;
 const TYPE_ADVERTISEMENT: u8 = 1;
 const AUTH_NONE: u8 = 0;
 /// RFC 2338 §5.3.6.2. RFC 3768 removed it, but keepalived kept it as `auth_type PASS`.
@@ -94,16 +95,11 @@ impl Advertisement {
     /// Serializes this VRRP advertisement as an IP payload. `source` and `destination` are needed for the checksum's
     /// pseudo-header.
     pub fn encode(&self, source: IpAddr, destination: IpAddr) -> Vec<u8> {
-        let (unit, max) = self.version.interval_field();
-        let interval = (self.interval.as_millis() / unit.as_millis()).clamp(1, max.into()) as u16;
         let count = u8::try_from(self.addresses.len()).unwrap_or(u8::MAX);
         let version_and_type = (self.version as u8) << 4 | TYPE_ADVERTISEMENT;
 
         let mut packet = vec![version_and_type, self.id, self.priority, count];
-        packet.extend(match self.version {
-            Version::V2 => [self.password.map_or(AUTH_NONE, |_| AUTH_PASSWORD), interval as u8],
-            Version::V3 => interval.to_be_bytes(),
-        });
+        packet.extend(self.interval_bytes());
         // The checksum is zero while it is computed.
         let checksum_field = packet.len()..packet.len() + 2;
         packet.extend([0, 0]);
@@ -120,20 +116,32 @@ impl Advertisement {
         packet
     }
 
+    /// The two header bytes before the checksum. Version 2 has the authentication type and the interval there, and
+    /// version 3 only the interval.
+    fn interval_bytes(&self) -> [u8; 2] {
+        let (unit, max_units) = self.version.interval_field();
+        let units =
+            (self.interval.as_millis() / unit.as_millis()).clamp(1, max_units.into()) as u16;
+        let auth_type = if self.password.is_some() { AUTH_PASSWORD } else { AUTH_NONE };
+
+        match self.version {
+            Version::V2 => [auth_type, units as u8],
+            Version::V3 => units.to_be_bytes(),
+        }
+    }
+
     /// Parses a VRRP version 2 or 3 advertisement from an IP payload, and verifies its checksum.
     pub fn decode(packet: &[u8], source: IpAddr, destination: IpAddr) -> Result<Self, DecodeError> {
-        // The last two bytes of the header are the checksum.
-        let (&[version_and_type, id, priority, count, high, low, _, _], rest) =
-            packet.split_first_chunk().ok_or(DecodeError::Truncated)?;
-        // In version 2, `high` is the authentication type and `low` the interval. In version 3, they hold a 12-bit
-        // interval.
-        let (version, interval) = match (version_and_type >> 4, version_and_type & 0xf) {
-            (2, TYPE_ADVERTISEMENT) if source.is_ipv4() => (Version::V2, low.into()),
-            (3, TYPE_ADVERTISEMENT) => (Version::V3, u16::from_be_bytes([high & 0xf, low])),
-            _ => return Err(DecodeError::Version(version_and_type)),
-        };
-        let length = usize::from(count) * octets(source).len();
-        let (addresses, rest) = rest.split_at_checked(length).ok_or(DecodeError::Truncated)?;
+        let (header, body) =
+            packet.split_first_chunk::<HEADER_LENGTH>().ok_or(DecodeError::Truncated)?;
+        // Version 2 has its authentication type in `interval_high`. The last two bytes are the checksum.
+        let [version_and_type, id, priority, address_count, interval_high, interval_low, _, _] =
+            *header;
+        let version = parse_version(version_and_type, source)?;
+
+        let address_list_length = usize::from(address_count) * octets(source).len();
+        let (address_list, auth_data) =
+            body.split_at_checked(address_list_length).ok_or(DecodeError::Truncated)?;
 
         let pseudo_header =
             version == Version::V3 && checksum(packet, Some([source, destination])) == 0;
@@ -142,22 +150,50 @@ impl Advertisement {
         if !is_intact {
             return Err(DecodeError::Checksum);
         }
-        if interval == 0 {
-            return Err(DecodeError::Interval);
-        }
 
-        let password = match (version, high) {
-            (Version::V3, _) | (Version::V2, AUTH_NONE) => None,
-            (Version::V2, AUTH_PASSWORD) => {
-                Some(Password(*rest.first_chunk().ok_or(DecodeError::Truncated)?))
-            }
-            (Version::V2, other) => return Err(DecodeError::Authentication(other)),
+        let interval = parse_interval(version, interval_high, interval_low)?;
+        let password = match version {
+            Version::V2 => parse_password(interval_high, auth_data)?,
+            Version::V3 => None,
         };
-
-        let addresses = parse_addresses(addresses, source);
-        let (unit, _) = version.interval_field();
-        let interval = unit * interval.into();
+        let addresses = parse_addresses(address_list, source);
         Ok(Self { version, id, priority, interval, addresses, password, pseudo_header })
+    }
+}
+
+/// Parses the first byte of a packet from `source`, which must be an advertisement. Version 2 exists only for IPv4.
+fn parse_version(version_and_type: u8, source: IpAddr) -> Result<Version, DecodeError> {
+    match (version_and_type >> 4, version_and_type & 0xf) {
+        (2, TYPE_ADVERTISEMENT) if source.is_ipv4() => Ok(Version::V2),
+        (3, TYPE_ADVERTISEMENT) => Ok(Version::V3),
+        _ => Err(DecodeError::Version(version_and_type)),
+    }
+}
+
+/// Parses the advertisement interval from its two header bytes, and rejects zero. Version 2 uses only the `low` byte,
+/// and version 3 the lower 12 bits of both.
+fn parse_interval(version: Version, high: u8, low: u8) -> Result<Duration, DecodeError> {
+    let units = match version {
+        Version::V2 => u16::from(low),
+        Version::V3 => u16::from_be_bytes([high & 0xf, low]),
+    };
+    if units == 0 {
+        return Err(DecodeError::Interval);
+    }
+
+    let (unit, _) = version.interval_field();
+    Ok(unit * u32::from(units))
+}
+
+/// Parses the password of a version 2 advertisement from the `auth_data` that follows its addresses.
+fn parse_password(auth_type: u8, auth_data: &[u8]) -> Result<Option<Password>, DecodeError> {
+    match auth_type {
+        AUTH_NONE => Ok(None),
+        AUTH_PASSWORD => {
+            let bytes = auth_data.first_chunk().ok_or(DecodeError::Truncated)?;
+            Ok(Some(Password(*bytes)))
+        }
+        other => Err(DecodeError::Authentication(other)),
     }
 }
 
@@ -179,7 +215,8 @@ fn octets(address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// The Internet checksum (RFC 1071); 0 for a packet that includes a correct one.
+/// Computes the Internet checksum (RFC 1071), which is 0 for a packet that includes a correct one. With
+/// `pseudo_header`, the source and destination addresses, it also covers those, the protocol and the length.
 fn checksum(packet: &[u8], pseudo_header: Option<[IpAddr; 2]>) -> u16 {
     let mut sum = sum_words(packet);
     if let Some(addresses) = pseudo_header {
@@ -187,6 +224,7 @@ fn checksum(packet: &[u8], pseudo_header: Option<[IpAddr; 2]>) -> u16 {
         sum += u64::from(PROTOCOL) + packet.len() as u64;
     }
 
+    // Fold the carries into the lower 16 bits.
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }

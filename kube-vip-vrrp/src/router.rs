@@ -154,8 +154,8 @@ impl Router {
             Role::Master(Master { since, advertised_at, interval, awaited_rivals: None }) => {
                 Position::Master { since, advertised_at, interval }
             }
-            // A new master that still waits for rival masters to resign does not serve the addresses yet. It is saved as
-            // a backup, which becomes master again unless a rival advertises in time.
+            // A new master that still waits for rival masters to resign does not serve the addresses yet. It is saved
+            // as a backup, which becomes master again unless a rival advertises in time.
             Role::Master(Master { advertised_at, interval, .. }) => Position::Backup {
                 master: None,
                 master_down_at: advertised_at + interval + RESIGN_TIMEOUT,
@@ -241,14 +241,15 @@ impl Router {
         }
     }
 
-    /// Handles the expiry of a backup's master down timer. Returns the priority to advertise if it becomes master.
+    /// Handles the expiry of a backup's master down timer: the router becomes master, and returns the priority to
+    /// advertise. If the caller [holds](Self::hold) it back, it stays a backup and is only marked as ready.
     fn handle_master_down(&mut self, now: Duration) -> Option<u8> {
         if !self.is_held {
             let previous_master = None;
             return Some(self.become_master(previous_master, now));
         }
 
-        // The caller holds this router back. Note that it could be master, and check again after one interval.
+        // Check again after one interval.
         let master_down_at = now + self.settings.interval;
         self.role = Role::Backup(Backup {
             master: None,
@@ -262,52 +263,32 @@ impl Router {
     /// Handles another router's VRRP advertisement, and returns the priority to advertise in response, if any.
     ///
     /// A backup restarts its timer, and may preempt a master with a lower priority. A master resigns if the sender
-    /// wins, by priority and then by address, and otherwise advertises again.
+    /// wins the election, and otherwise advertises again.
     #[must_use]
     pub fn receive(&mut self, received: Received, now: Duration) -> Option<u8> {
         self.restart_after_pause(now);
 
-        let Received { source, priority, interval, mismatched } = received;
-        let own = self.settings;
-        // A sender with mismatched settings may discard this router's advertisements, and would then never yield.
-        let sender_wins = mismatched || (priority, source) > (own.priority, own.address);
-        let backup_of_sender = Backup {
-            master: Some(source),
-            master_down_at: now + own.master_down_interval(MASTER_DOWN_INTERVALS, interval),
-            outranks_since: None,
-            is_ready: false,
-        };
+        let settings = self.settings;
+        let has_sender_resigned = received.priority == RESIGNATION_PRIORITY;
         match &mut self.role {
-            // After the master's resignation, only the skew time remains to be waited.
-            Role::Backup(backup) if priority == RESIGNATION_PRIORITY => {
-                if backup.master == Some(source) {
-                    backup.master = None;
-                    backup.master_down_at = now + own.master_down_interval(0, interval);
-                }
+            Role::Backup(backup) if has_sender_resigned => {
+                backup.handle_resignation(received, &settings, now);
                 None
             }
             Role::Backup(backup) => {
-                let outranks = own.priority > priority && !mismatched;
-                let outranks_since = outranks.then(|| backup.outranks_since.unwrap_or(now));
-                let may_preempt =
-                    outranks_since.is_some_and(|since| own.may_preempt(since, interval, now));
-                *backup = Backup { outranks_since, is_ready: may_preempt, ..backup_of_sender };
-
+                backup.follow_master(received, &settings, now);
                 // Preempt only here, in response to an advertisement: a frozen master could not resign.
-                if may_preempt && !self.is_held {
-                    Some(self.become_master(Some(source), now))
-                } else {
-                    None
-                }
+                let preempts = backup.is_ready && !self.is_held;
+                preempts.then(|| self.become_master(Some(received.source), now))
             }
-            Role::Master(_) if priority != RESIGNATION_PRIORITY && sender_wins => {
-                self.role = Role::Backup(backup_of_sender);
+            Role::Master(_) if !has_sender_resigned && settings.loses_to(received) => {
+                self.role = Role::Backup(Backup::of_sender(received, &settings, now));
                 Some(RESIGNATION_PRIORITY)
             }
             Role::Master(master) => {
                 // The sender has lost or resigned.
-                master.track_rival(source, priority);
-                Some(master.advertise(&own, now))
+                master.track_rival(received.source, received.priority);
+                Some(master.advertise(&settings, now))
             }
         }
     }
@@ -338,10 +319,11 @@ impl Router {
         self.role = Self::new(self.settings, now).role;
     }
 
-    /// Becomes the master, and returns the priority to advertise. `previous_master` is the router that this one preempts.
+    /// Becomes the master, and returns the priority to advertise. `previous_master` is the router that this one
+    /// preempts.
     ///
-    /// A new master does not serve the addresses at once. It first waits for that router, and for any other master that it
-    /// hears, to resign.
+    /// A new master does not serve the addresses at once. It first waits for that router, and for any other master that
+    /// it hears, to resign.
     fn become_master(&mut self, previous_master: Option<IpAddr>, now: Duration) -> u8 {
         let interval = self.settings.interval;
         // Even an empty set means that the wait has begun.
@@ -349,6 +331,42 @@ impl Router {
         self.role =
             Role::Master(Master { since: now, advertised_at: now, interval, awaited_rivals });
         self.settings.priority
+    }
+}
+
+impl Backup {
+    /// The state of a backup whose master is the sender of the advertisement that it has `received` just now.
+    fn of_sender(received: Received, settings: &Settings, now: Duration) -> Self {
+        let timeout = settings.master_down_interval(MASTER_DOWN_INTERVALS, received.interval);
+        Self {
+            master: Some(received.source),
+            master_down_at: now + timeout,
+            outranks_since: None,
+            is_ready: false,
+        }
+    }
+
+    /// Accepts the sender of an advertisement as the master, and restarts the master down timer. Sets `is_ready` if
+    /// this router has had a higher priority than the master for long enough to preempt it.
+    fn follow_master(&mut self, received: Received, settings: &Settings, now: Duration) {
+        let outranks_master = settings.priority > received.priority && !received.mismatched;
+        let outranks_since = self.outranks_since.unwrap_or(now);
+
+        *self = Self::of_sender(received, settings, now);
+        if outranks_master {
+            self.outranks_since = Some(outranks_since);
+            self.is_ready = settings.may_preempt(outranks_since, received.interval, now);
+        }
+    }
+
+    /// Handles another router's resignation. If that was the master, this backup takes over after only its skew time.
+    fn handle_resignation(&mut self, received: Received, settings: &Settings, now: Duration) {
+        if self.master == Some(received.source) {
+            let missed_advertisements = 0;
+            self.master = None;
+            self.master_down_at =
+                now + settings.master_down_interval(missed_advertisements, received.interval);
+        }
     }
 }
 
@@ -398,8 +416,15 @@ impl Master {
 }
 
 impl Settings {
-    /// How long a backup waits before it takes over: `missed_advertisements` times the master's advertisement `interval`,
-    /// plus a skew time that is shorter for a higher priority (§6.1 of RFC 3768 and RFC 9568).
+    /// Whether the sender of an advertisement wins the election against this router, by priority and then by address.
+    fn loses_to(&self, received: Received) -> bool {
+        // A sender with mismatched settings may discard this router's advertisements, and would then never yield.
+        received.mismatched || (received.priority, received.source) > (self.priority, self.address)
+    }
+
+    /// How long a backup waits before it takes over: `missed_advertisements` times the master's advertisement
+    /// `interval`, plus a skew time that is shorter for a higher priority (§6.1 of RFC 3768 and RFC 9568), minus a
+    /// small head start.
     fn master_down_interval(&self, missed_advertisements: u32, interval: Duration) -> Duration {
         let skew = self.max_skew(interval) * (256 - u32::from(self.priority)) / 256;
 

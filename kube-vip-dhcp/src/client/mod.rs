@@ -8,14 +8,14 @@ use crate::message::Kind;
 use crate::{Lease, Offer, Reply, Request, Server};
 
 /// An attempt is this many messages. Their timeouts double, and add up to 30 s.
-const TRANSMISSIONS: u32 = 4;
+const PACKETS_PER_ATTEMPT: u32 = 4;
 const FIRST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The longest time between two messages while a lease is being extended.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The pause once [`Options::attempts`] are used up.
-const GIVE_UP_FOR: Duration = Duration::from_secs(300);
+const PAUSE_AFTER_GIVING_UP: Duration = Duration::from_secs(300);
 
 /// While a lease is being extended, one message in this many is a Discover.
 const DISCOVER_EVERY: u32 = 3;
@@ -24,10 +24,14 @@ const PROBES: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_millis(150);
 
 /// Delay before restarting after a DHCPDECLINE (RFC 2131 §3.1).
-const AFTER_DECLINE: Duration = Duration::from_secs(10);
+const PAUSE_AFTER_DECLINE: Duration = Duration::from_secs(10);
+
+/// How often the pause doubles at most, after repeated declines and after repeated refusals of a request.
+const MAX_DECLINE_DOUBLINGS: u32 = 8;
+const MAX_REFUSAL_DOUBLINGS: u32 = 6;
 
 /// A revoked address must be gone before the server pings it (RFC 2131 §2.2), or another one is offered.
-const AFTER_REVOCATION: Duration = Duration::from_secs(1);
+const PAUSE_AFTER_REVOCATION: Duration = Duration::from_secs(1);
 
 /// Why a client has no address, or may lose it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -104,17 +108,18 @@ pub struct Client {
     error: Option<Error>,
     transaction: u32,
     /// Messages sent in this state, and the times of the first and the next.
-    sent: u32,
-    first_at: Duration,
-    next_at: Duration,
+    packets_sent: u32,
+    first_packet_at: Duration,
+    next_packet_at: Duration,
     /// Failed attempts and rejected addresses since the last lease.
     failures: u32,
     /// The lease's server has offered another address in this state.
-    is_forgotten: bool,
+    server_has_lost_lease: bool,
 }
 
 impl Client {
-    /// Resumes `lease` without contacting its server. Without a confirmed lease, it looks for a server.
+    /// Creates a DHCP client. It resumes `lease`, if there is one, without contacting the server. If there is none, or
+    /// no server has confirmed it, the client starts to look for a server.
     pub fn new(options: Options, lease: Option<Lease>, now: Duration) -> Self {
         let mut client = Self {
             options,
@@ -122,18 +127,18 @@ impl Client {
             lease: None,
             error: None,
             transaction: 0,
-            sent: 0,
-            first_at: now,
-            next_at: now,
+            packets_sent: 0,
+            first_packet_at: now,
+            next_packet_at: now,
             failures: 0,
-            is_forgotten: false,
+            server_has_lost_lease: false,
         };
 
         if let Some(lease) = lease {
             client.bind(lease);
         }
         if client.lease.as_ref().is_none_or(|lease| lease.server.is_none()) {
-            client.begin(State::Selecting, now);
+            client.begin_transaction(State::Selecting, now);
         }
         client
     }
@@ -156,12 +161,12 @@ impl Client {
 
     /// The ID of the transaction that awaits a reply.
     pub fn transaction(&self) -> Option<u32> {
-        (self.sent > 0).then_some(self.transaction)
+        (self.packets_sent > 0).then_some(self.transaction)
     }
 
     /// Looks for a server with a new transaction, and keeps its lease meanwhile.
     pub fn search(&mut self, now: Duration) {
-        self.begin(State::Selecting, now);
+        self.begin_transaction(State::Selecting, now);
     }
 
     /// Makes the client renew its lease by the time `at`, if it can renew now. RFC 2131 §4.4.5 allows renewing before
@@ -169,17 +174,18 @@ impl Client {
     #[doc(hidden)]
     pub fn renew_by(&mut self, at: Duration) {
         if self.can_renew() {
-            self.next_at = self.next_at.min(at);
+            self.next_packet_at = self.next_packet_at.min(at);
         }
     }
 
     /// Whether it is bound, or has backed off from a silent server.
     #[doc(hidden)]
     pub fn can_renew(&self) -> bool {
-        self.state == State::Bound || self.is_extending() && self.sent >= TRANSMISSIONS
+        self.state == State::Bound
+            || self.is_extending() && self.packets_sent >= PACKETS_PER_ATTEMPT
     }
 
-    /// Whether it has a lease that the server did not extend when first asked.
+    /// Whether the client uses a lease that the server did not extend when it was first asked to.
     #[doc(hidden)]
     pub fn is_unconfirmed(&self) -> bool {
         if self.lease.is_none() {
@@ -188,7 +194,7 @@ impl Client {
         match self.state {
             State::Bound => false,
             // A second message is sent only if the first has gone unanswered.
-            State::Renewing | State::Rebinding => self.sent > 1,
+            State::Renewing | State::Rebinding => self.packets_sent > 1,
             // The client is acquiring a new address, and only uses the old lease meanwhile.
             _ => true,
         }
@@ -198,17 +204,17 @@ impl Client {
         matches!(self.state, State::Renewing | State::Rebinding)
     }
 
-    /// Why attempts to extend the lease have failed so far.
+    /// Describes why the attempts to extend the lease have failed so far; `None` unless they have.
     #[doc(hidden)]
     pub fn renewal_failure(&self) -> Option<&'static str> {
-        if self.is_forgotten {
+        if self.server_has_lost_lease {
             return Some(
                 "the DHCP server has lost or withdrawn the lease, and offers another address",
             );
         }
 
         let is_unanswered = match self.state {
-            State::Renewing => self.sent >= TRANSMISSIONS,
+            State::Renewing => self.packets_sent >= PACKETS_PER_ATTEMPT,
             State::Rebinding => true,
             _ => false,
         };
@@ -232,59 +238,72 @@ impl Client {
 
     /// When [`expire`](Self::expire) or [`poll`](Self::poll) has work next.
     pub fn due(&self) -> Duration {
-        self.lease.as_ref().map_or(self.next_at, |lease| lease.expires_at.min(self.next_at))
+        match &self.lease {
+            Some(lease) => lease.expires_at.min(self.next_packet_at),
+            None => self.next_packet_at,
+        }
     }
 
     /// Drops an expired lease. Unlike [`poll`](Self::poll), this must not be postponed.
     pub fn expire(&mut self, now: Duration) {
         if let Some(lease) = self.lease.take_if(|lease| lease.expires_at <= now) {
             self.error = Some(Error::Expired(lease.address));
-            self.begin(State::Selecting, now);
+            self.begin_transaction(State::Selecting, now);
         }
     }
 
-    /// Returns the packet that is due, if any. A rate-limited caller may postpone this call.
+    /// Advances the client's timers to `now`, and returns the packet that is due, if any. The packet counts as sent. A
+    /// rate-limited caller may postpone this call.
     pub fn poll(&mut self, now: Duration) -> Option<Transmit> {
         self.expire(now);
-        if self.next_at <= now {
-            self.time_out(now);
+        if self.next_packet_at <= now {
+            self.handle_timeout(now);
         }
         // The timeout may have entered a state whose first packet is due later.
-        if now < self.next_at {
+        if now < self.next_packet_at {
             return None;
         }
 
-        if self.sent == 0 {
-            self.first_at = now;
+        if self.packets_sent == 0 {
+            self.first_packet_at = now;
         }
-        let jitter = Duration::from_millis((self.random() % MAX_JITTER_MILLIS).into());
-        let backoff = FIRST_TIMEOUT * (1 << self.sent.min(TRANSMISSIONS)) + jitter;
-        let (transmit, timeout) = self.next_packet(backoff, now)?;
+        let backoff = self.draw_backoff();
+        let (packet, timeout) = self.next_packet(backoff, now)?;
 
-        self.sent += 1;
-        self.next_at = now + timeout;
-        Some(transmit)
+        self.packets_sent += 1;
+        self.next_packet_at = now + timeout;
+        Some(packet)
+    }
+
+    /// Picks a retransmission timeout with random jitter. It doubles with each packet, up to a limit.
+    fn draw_backoff(&mut self) -> Duration {
+        let jitter = Duration::from_millis((self.next_random() % MAX_JITTER_MILLIS).into());
+        let doublings = self.packets_sent.min(PACKETS_PER_ATTEMPT);
+        FIRST_TIMEOUT * (1 << doublings) + jitter
     }
 
     /// The packet to send in the current state, and how long to wait after it; `None` while the client is bound.
     /// `backoff` is the usual retransmission timeout.
     fn next_packet(&self, backoff: Duration, now: Duration) -> Option<(Transmit, Duration)> {
-        let hint = self.options.hint;
+        let preferred_address = self.options.hint;
         let (request, timeout) = match self.state.clone() {
             State::Bound => return None,
             State::Probing(lease) => return Some((Transmit::Probe(lease.address), PROBE_INTERVAL)),
-            State::Selecting => (self.request(Kind::Discover, hint, None, now), backoff),
+            State::Selecting => {
+                (self.request(Kind::Discover, preferred_address, None, now), backoff)
+            }
             State::Requesting(Offer { address, server, .. }) => {
                 (self.request(Kind::Request, Some(address), Some(server), now), backoff)
             }
             State::Reclaiming(server) => {
-                (self.request(Kind::Request, hint, Some(server), now), FIRST_TIMEOUT)
+                (self.request(Kind::Request, preferred_address, Some(server), now), FIRST_TIMEOUT)
             }
             // The pause grows exponentially. A server withholds a declined address for a long time, so a host that
             // answers every probe could otherwise make this client exhaust the server's pool.
             State::Declining(lease) => {
                 let request = self.request(Kind::Decline, Some(lease.address), lease.server, now);
-                (request, AFTER_DECLINE * (1 << self.failures.min(8)))
+                let doublings = self.failures.min(MAX_DECLINE_DOUBLINGS);
+                (request, PAUSE_AFTER_DECLINE * (1 << doublings))
             }
             State::Renewing | State::Rebinding => {
                 let lease = self.lease.as_ref()?;
@@ -301,7 +320,7 @@ impl Client {
         // Renewing fails with two kinds of servers: one that has forgotten the lease stays silent (RFC 2131 §4.3.2),
         // and some send the reply to the client's hardware address (`chaddr`), which may belong to no interface. After
         // a Discover, such a server can lease the same address again before the old lease ends.
-        let is_discover_due = self.sent % DISCOVER_EVERY == DISCOVER_EVERY - 1;
+        let is_discover_due = self.packets_sent % DISCOVER_EVERY == DISCOVER_EVERY - 1;
         if is_discover_due {
             self.request(Kind::Discover, address, None, now)
         } else if self.state == State::Renewing {
@@ -321,7 +340,7 @@ impl Client {
         let remaining = deadline.saturating_sub(now);
 
         // The first few messages are repeated quickly, in case one was merely lost.
-        let is_first_attempt = self.sent < TRANSMISSIONS;
+        let is_first_attempt = self.packets_sent < PACKETS_PER_ATTEMPT;
         let max_timeout = if is_first_attempt { backoff } else { MAX_TIMEOUT };
         let timeout = (remaining / 2).clamp(FIRST_TIMEOUT, max_timeout);
 
@@ -329,24 +348,30 @@ impl Client {
         timeout.min(remaining)
     }
 
-    /// Enters the next DHCP state if the current one has run out of time or of retransmissions. T2 is the time from
-    /// which any server, not only the original one, is asked to extend the lease.
-    fn time_out(&mut self, now: Duration) {
-        let is_past_t2 = self.lease.as_ref().is_some_and(|lease| lease.rebind_at <= now);
+    /// Handles the expiry of the client's timer: enters the next DHCP state if the current one has run out of time or
+    /// of retransmissions.
+    fn handle_timeout(&mut self, now: Duration) {
+        // Rebinding asks any server, and not only the original one, to extend the lease.
+        let must_rebind = self.lease.as_ref().is_some_and(|lease| lease.rebind_at <= now);
+
         match &self.state {
-            State::Bound | State::Renewing if is_past_t2 => self.begin(State::Rebinding, now),
-            State::Bound => self.begin(State::Renewing, now),
-            State::Probing(lease) if self.sent == PROBES => self.bind(lease.clone()),
-            State::Reclaiming(_) if self.sent > 0 => self.revoke_and_search(now),
-            State::Declining(_) if self.sent > 0 => self.fail_attempt(now),
-            State::Selecting | State::Requesting(_) if self.sent == TRANSMISSIONS => {
+            State::Bound | State::Renewing if must_rebind => {
+                self.begin_transaction(State::Rebinding, now);
+            }
+            State::Bound => self.begin_transaction(State::Renewing, now),
+            // No other host has answered the probes, so the address is free.
+            State::Probing(lease) if self.packets_sent == PROBES => self.bind(lease.clone()),
+            // These two states send only one packet.
+            State::Reclaiming(_) if self.packets_sent > 0 => self.revoke_and_search(now),
+            State::Declining(_) if self.packets_sent > 0 => self.fail_attempt(now),
+            State::Selecting | State::Requesting(_) if self.packets_sent == PACKETS_PER_ATTEMPT => {
                 self.fail_unanswered_attempt(now);
             }
             _ => {}
         }
     }
 
-    /// Records that no server has answered, and pauses for [`GIVE_UP_FOR`] once the attempts are used up.
+    /// Records that no server has answered, and pauses for [`PAUSE_AFTER_GIVING_UP`] once the attempts are used up.
     fn fail_unanswered_attempt(&mut self, now: Duration) {
         self.fail_attempt(now);
         self.error = Some(Error::Timeout);
@@ -355,7 +380,7 @@ impl Client {
         if is_limited && self.failures >= self.options.attempts {
             self.error = Some(Error::GaveUp(self.options.attempts));
             self.failures = 0;
-            self.next_at = now + GIVE_UP_FOR;
+            self.next_packet_at = now + PAUSE_AFTER_GIVING_UP;
         }
     }
 
@@ -365,40 +390,47 @@ impl Client {
             Reply::Offer(offer) => self.receive_offer(offer, now),
             Reply::Ack(offer) => self.receive_ack(offer, now),
             Reply::Nak(server) => self.receive_nak(server, now),
-            Reply::NoBinding if self.is_extending() => self.begin(State::Selecting, now),
+            Reply::NoBinding if self.is_extending() => {
+                self.begin_transaction(State::Selecting, now);
+            }
             Reply::NoBinding => {}
         }
     }
 
     /// Handles a server's offer: requests the address, unless the client would rather keep the one that it holds.
     fn receive_offer(&mut self, offer: Offer, now: Duration) {
-        let held = self.held_address();
-        let is_held = held == Some(offer.address);
-        let has_retransmitted = self.sent > 1;
+        let held_address = self.held_address();
+        let is_same_address = held_address == Some(offer.address);
+        let has_retransmitted = self.packets_sent > 1;
 
         match self.state {
             // An offer of another address than the held one is accepted only after a retransmission. That gives the
             // server that knows the held address time to answer.
-            State::Selecting if has_retransmitted || held.is_none() || is_held => {
-                self.accept(offer, now);
+            State::Selecting if has_retransmitted || held_address.is_none() || is_same_address => {
+                self.request_offered_address(offer, now);
             }
-            State::Renewing | State::Rebinding if is_held => self.accept(offer, now),
+            State::Renewing | State::Rebinding if is_same_address => {
+                self.request_offered_address(offer, now);
+            }
             State::Renewing | State::Rebinding => {
                 // If the lease's own server offers another address, it no longer knows the lease.
                 let server = self.lease.as_ref().and_then(|lease| lease.server.as_ref());
-                self.is_forgotten |= server.is_some_and(|server| server.id == offer.server.id);
+                if server.is_some_and(|server| server.id == offer.server.id) {
+                    self.server_has_lost_lease = true;
+                }
             }
             _ => {}
         }
     }
 
-    /// Binds the granted lease. A new address replaces the held one, and is probed first if the options say so.
+    /// Handles a server's acknowledgement (ACK) by binding the lease that it grants. If the address is new, the client
+    /// drops its old lease, and first probes for conflicts if the options say so.
     fn receive_ack(&mut self, offer: Offer, now: Duration) {
-        if !self.has_asked(&offer.server) {
+        if !self.awaits_reply_from(&offer.server) {
             return;
         }
 
-        let lease = Lease::new(offer, self.first_at);
+        let lease = Lease::new(offer, self.first_packet_at);
         if self.held_address() == Some(lease.address) {
             self.bind(lease);
             return;
@@ -406,7 +438,7 @@ impl Client {
 
         self.revoke();
         if self.options.probes {
-            self.enter(State::Probing(lease), now);
+            self.enter_state(State::Probing(lease), now);
         } else {
             self.bind(lease);
         }
@@ -415,30 +447,36 @@ impl Client {
     /// Handles a server's refusal (NAK) by looking for a server again. After a refused IPv4 renewal, the address is
     /// first requested once more.
     fn receive_nak(&mut self, server: Server, now: Duration) {
-        if !self.has_asked(&server) {
+        if !self.awaits_reply_from(&server) {
             return;
         }
 
-        let held = self.held_address();
+        let holds_ipv4_address = self.held_address().is_some_and(|address| address.is_ipv4());
         match &self.state {
-            State::Requesting(offer) => {
-                if held == Some(offer.address) {
-                    self.revoke();
-                }
-                self.options.hint = self.held_address();
-                let backoff_factor: u32 = 1 << self.failures.min(6);
-                let delay = FIRST_TIMEOUT / 4 * backoff_factor;
-                self.fail_attempt(now + delay);
-            }
-            State::Renewing | State::Rebinding if held.is_some_and(|held| held.is_ipv4()) => {
-                self.begin(State::Reclaiming(server), now);
+            State::Requesting(offer) => self.handle_refused_request(offer.address, now),
+            State::Renewing | State::Rebinding if holds_ipv4_address => {
+                self.begin_transaction(State::Reclaiming(server), now);
             }
             _ => self.revoke_and_search(now),
         }
     }
 
+    /// Looks for a server again, after a pause that grows with each failure. If the client holds the address that the
+    /// server has `refused`, it drops that lease.
+    fn handle_refused_request(&mut self, refused: IpAddr, now: Duration) {
+        if self.held_address() == Some(refused) {
+            self.revoke();
+        }
+        // From here on, ask only for an address that the client still holds.
+        self.options.hint = self.held_address();
+
+        let backoff_factor: u32 = 1 << self.failures.min(MAX_REFUSAL_DOUBLINGS);
+        let pause = FIRST_TIMEOUT / 4 * backoff_factor;
+        self.fail_attempt(now + pause);
+    }
+
     /// Whether this server may grant or refuse the current request.
-    fn has_asked(&self, server: &Server) -> bool {
+    fn awaits_reply_from(&self, server: &Server) -> bool {
         match &self.state {
             State::Requesting(offer) => offer.server.id == server.id,
             State::Reclaiming(asked) => asked.id == server.id,
@@ -457,7 +495,7 @@ impl Client {
         if let State::Probing(lease) = &self.state
             && lease.address == address
         {
-            self.begin(State::Declining(lease.clone()), now);
+            self.begin_transaction(State::Declining(lease.clone()), now);
             self.error = Some(Error::InUse(address));
             self.options.hint = None;
             return true;
@@ -468,15 +506,18 @@ impl Client {
     /// Gives up the lease and stops sending. Returns the message that tells the server, if one has granted it.
     pub fn release(&mut self) -> Option<Request> {
         let lease = match &self.state {
+            // The server has granted this lease, although the client does not use it yet.
             State::Probing(lease) => lease.clone(),
             _ => self.lease.take()?,
         };
-        self.begin(State::Selecting, Duration::MAX);
+        let never = Duration::MAX;
+        self.begin_transaction(State::Selecting, never);
 
         let server = lease.server?;
-        Some(self.request(Kind::Release, Some(lease.address), Some(server), self.first_at))
+        Some(self.request(Kind::Release, Some(lease.address), Some(server), self.first_packet_at))
     }
 
+    /// Builds a message of the current transaction, with the time that has passed since the state's first packet.
     fn request(
         &self,
         kind: Kind,
@@ -484,22 +525,22 @@ impl Client {
         server: Option<Server>,
         now: Duration,
     ) -> Request {
-        let elapsed = now.saturating_sub(self.first_at);
+        let elapsed = now.saturating_sub(self.first_packet_at);
         Request { kind, transaction: self.transaction, elapsed, address, server }
     }
 
     /// Starts requesting an offered address. In DHCPv6, the Request begins a new transaction (RFC 8415 §18.2.2).
-    fn accept(&mut self, offer: Offer, now: Duration) {
+    fn request_offered_address(&mut self, offer: Offer, now: Duration) {
         if offer.address.is_ipv6() {
-            self.transaction = self.random();
+            self.transaction = self.next_random();
         }
-        self.enter(State::Requesting(offer), now);
+        self.enter_state(State::Requesting(offer), now);
     }
 
     /// Makes `lease` the current one, and waits until it is due for renewal. From now on the client asks for this
     /// address again, and never gives up.
     fn bind(&mut self, lease: Lease) {
-        self.enter(State::Bound, lease.renew_at);
+        self.enter_state(State::Bound, lease.renew_at);
         self.options.hint = Some(lease.address);
         self.options.attempts = 0;
         self.lease = Some(lease);
@@ -520,31 +561,31 @@ impl Client {
         let requested_address = self.options.hint;
         self.revoke();
         self.options.hint = requested_address;
-        self.begin(State::Selecting, now + AFTER_REVOCATION);
+        self.begin_transaction(State::Selecting, now + PAUSE_AFTER_REVOCATION);
     }
 
     /// Counts a failure, and looks for a server again at `at`.
     fn fail_attempt(&mut self, at: Duration) {
         self.failures = self.failures.saturating_add(1);
-        self.begin(State::Selecting, at);
+        self.begin_transaction(State::Selecting, at);
     }
 
     /// Enters a state with a new transaction.
-    fn begin(&mut self, state: State, at: Duration) {
-        self.transaction = self.random();
-        self.enter(state, at);
+    fn begin_transaction(&mut self, state: State, at: Duration) {
+        self.transaction = self.next_random();
+        self.enter_state(state, at);
     }
 
     /// Switches to `state`, whose first packet is due at the time `at`, and resets the count of sent packets.
-    fn enter(&mut self, state: State, at: Duration) {
+    fn enter_state(&mut self, state: State, at: Duration) {
         self.state = state;
-        self.sent = 0;
-        self.next_at = at;
-        self.is_forgotten = false;
+        self.packets_sent = 0;
+        self.next_packet_at = at;
+        self.server_has_lost_lease = false;
     }
 
     /// Returns the next pseudo-random number. It has 24 bits, the size of a DHCPv6 transaction ID.
-    fn random(&mut self) -> u32 {
+    fn next_random(&mut self) -> u32 {
         let mut hasher = DefaultHasher::new();
         self.options.seed.hash(&mut hasher);
         self.options.seed = hasher.finish();

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use crate::lease::{Standing, Term, Timing};
 
+/// The shortest pause after a failed request.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// An input to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -66,17 +69,18 @@ pub type Action = crate::Action<Request>;
 pub struct Candidate {
     name: String,
     timing: Timing,
-    fit: bool,
+    is_eligible: bool,
     session: Option<Session>,
     /// The oldest key at the last read.
-    first: Option<Entry>,
+    oldest_key: Option<Entry>,
     /// The earliest takeover time. An unfenced previous owner needs time to notice that it has lost.
     free_at: Duration,
-    offered: Option<Term>,
+    /// The term that the kernel was given last; `None` while this host is not the owner.
+    term: Option<Term>,
     /// The epoch of the last term.
     epoch: u64,
     /// When the request in flight was sent.
-    pending: Option<Duration>,
+    request_sent_at: Option<Duration>,
     next_request_at: Duration,
     random: u64,
 }
@@ -86,12 +90,12 @@ pub struct Candidate {
 struct Session {
     lease: u64,
     /// Ownership under this lease was released locally, whether or not etcd has revoked it yet.
-    leaving: bool,
+    is_leaving: bool,
     /// When this host must consider the lease expired.
     until: Duration,
     renew_at: Duration,
     /// The revision of its key.
-    entered: Option<u64>,
+    key_revision: Option<u64>,
 }
 
 impl Candidate {
@@ -100,95 +104,116 @@ impl Candidate {
         Self {
             name,
             timing,
-            fit: true,
+            is_eligible: true,
             session: None,
-            first: None,
+            oldest_key: None,
             free_at: Duration::ZERO,
-            offered: None,
+            term: None,
             epoch: 0,
-            pending: None,
+            request_sent_at: None,
             next_request_at: Duration::ZERO,
             random: seed,
         }
     }
 
-    /// Advances the election with an event at `now` (time since boot). Returns the actions to
-    /// execute: a change of this host's ownership of the VIP, if any, and then the next request to
-    /// etcd, if one is due.
+    /// Advances the election with an event at `now` (time since boot). Returns the actions to execute: a change of this
+    /// host's ownership of the VIP, if any, and then the next request to etcd, if one is due.
     pub fn step(&mut self, now: Duration, event: Event) -> Vec<Action> {
-        match event {
-            Event::Wake => {}
-            Event::Fit(fit) if fit == self.fit => {}
-            Event::Fit(fit) => {
-                self.fit = fit;
-                self.next_request_at = now;
-            }
-            Event::Answered(answer) => {
-                if let Some(sent) = self.pending.take() {
-                    self.on_response(sent, answer, now);
-                }
-            }
-        }
+        self.handle_event(now, event);
 
         let mut actions = Vec::new();
-        let term = self.owned_until(now).map(|until| self.extend_term(until));
-        if term != self.offered {
-            match term {
-                Some(term) => actions.push(Action::Offer(term)),
-                None => actions.push(Action::Withdraw),
-            }
-            self.offered = term;
-        }
-
-        if self.pending.is_none() && now >= self.next_request_at {
-            match self.next_request(now) {
-                Some(request) => {
-                    self.pending = Some(now);
-                    actions.push(Action::Ask(request));
-                }
-                None => self.next_request_at = Duration::MAX,
-            }
-        }
+        actions.extend(self.update_ownership(now));
+        actions.extend(self.start_due_request(now).map(Action::Ask));
         actions
     }
 
-    /// When to take the next step, if nothing happens before.
+    /// Applies a change of this host's eligibility, or etcd's answer to the request in flight.
+    fn handle_event(&mut self, now: Duration, event: Event) {
+        match event {
+            Event::Wake => {}
+            Event::Fit(is_eligible) if is_eligible == self.is_eligible => {}
+            Event::Fit(is_eligible) => {
+                self.is_eligible = is_eligible;
+                self.next_request_at = now;
+            }
+            Event::Answered(answer) => {
+                if let Some(sent_at) = self.request_sent_at.take() {
+                    self.on_response(sent_at, answer, now);
+                }
+            }
+        }
+    }
+
+    /// Starts, extends or ends this host's term as the VIP's owner. If the term has changed, returns the action that
+    /// tells the kernel.
+    fn update_ownership(&mut self, now: Duration) -> Option<Action> {
+        let term = self.owned_until(now).map(|until| self.extend_term(until));
+        if term == self.term {
+            return None;
+        }
+
+        self.term = term;
+        Some(term.map_or(Action::Withdraw, Action::Offer))
+    }
+
+    /// Returns the next request to etcd and marks it as in flight, if it is due and no other is in flight.
+    fn start_due_request(&mut self, now: Duration) -> Option<Request> {
+        if self.request_sent_at.is_some() || now < self.next_request_at {
+            return None;
+        }
+
+        let Some(request) = self.next_request(now) else {
+            // This host has left the election, and is idle until it is eligible again.
+            self.next_request_at = Duration::MAX;
+            return None;
+        };
+        self.request_sent_at = Some(now);
+        Some(request)
+    }
+
+    /// When the next step is due without an event: at the next request to etcd, or when this host's ownership of the
+    /// VIP ends or may begin.
     pub fn wake(&self) -> Duration {
         let next_request =
-            if self.pending.is_some() { Duration::MAX } else { self.next_request_at };
-        let ownership_ends = self.offered.map_or(Duration::MAX, |term| term.until);
-        let ownership_begins = match self.offered {
+            if self.request_sent_at.is_some() { Duration::MAX } else { self.next_request_at };
+        let ownership_ends = self.term.map_or(Duration::MAX, |term| term.until);
+        let ownership_begins = match self.term {
             None if self.has_oldest_key() => self.free_at,
             _ => Duration::MAX,
         };
         next_request.min(ownership_ends).min(ownership_begins)
     }
 
-    /// This host's election state.
+    /// Whether this host is the owner at `now`, and otherwise which host has the oldest key in etcd.
     pub fn standing(&self, now: Duration) -> Standing {
-        match self.offered.filter(|term| term.until > now) {
-            Some(Term { epoch, .. }) => Standing::Owner { epoch },
-            None => {
-                Standing::Follower { holder: self.first.as_ref().map(|first| first.name.clone()) }
-            }
+        if let Some(term) = self.term
+            && now < term.until
+        {
+            return Standing::Owner { epoch: term.epoch };
         }
+        Standing::Follower { holder: self.oldest_key.as_ref().map(|key| key.name.clone()) }
     }
 
     /// Whether this host has left nothing in etcd.
     pub fn is_out(&self) -> bool {
-        self.session.is_none() && self.pending.is_none()
+        self.session.is_none() && self.request_sent_at.is_none()
     }
 
     fn has_oldest_key(&self) -> bool {
-        let entered = self.session.and_then(|session| session.entered);
-        entered.is_some() && entered == self.first.as_ref().map(|first| first.revision)
+        let own_revision = self.own_key_revision();
+        own_revision.is_some() && own_revision == self.oldest_key.as_ref().map(|key| key.revision)
+    }
+
+    /// The create revision of this host's key; `None` while it has none.
+    fn own_key_revision(&self) -> Option<u64> {
+        self.session?.key_revision
     }
 
     /// When this host's ownership ends; `None` if it is not the owner. The owner is the host with
     /// the oldest key, and a key stays the oldest for as long as its etcd lease lasts.
     fn owned_until(&self, now: Duration) -> Option<Duration> {
         let session = self.session?;
-        let wants_to_own = self.fit && !session.leaving;
+        let wants_to_own = self.is_eligible && !session.is_leaving;
         let has_won = self.has_oldest_key() && now >= self.free_at;
         let is_lease_valid = session.until > now;
         (wants_to_own && has_won && is_lease_valid).then_some(session.until)
@@ -198,9 +223,8 @@ impl Candidate {
     /// owner, the term gets a new epoch: the revision of its etcd key, but always more than the
     /// previous epoch, because the same key may win again after an etcd outage.
     fn extend_term(&mut self, until: Duration) -> Term {
-        if self.offered.is_none() {
-            let key_revision = self.session.and_then(|session| session.entered);
-            self.epoch = key_revision.unwrap_or_default().max(self.epoch + 1);
+        if self.term.is_none() {
+            self.epoch = self.own_key_revision().unwrap_or_default().max(self.epoch + 1);
         }
         Term { epoch: self.epoch, until }
     }
@@ -210,19 +234,19 @@ impl Candidate {
     /// revokes its lease (`Leave`), after which the result is `None`.
     fn next_request(&mut self, now: Duration) -> Option<Request> {
         let Some(session) = &mut self.session else {
-            return self.fit.then(|| Request::Grant(self.next_lease_id()));
+            return self.is_eligible.then(|| Request::Grant(self.next_lease_id()));
         };
 
-        if !self.fit {
-            session.leaving = true;
+        if !self.is_eligible {
+            session.is_leaving = true;
         }
 
-        let request = if session.leaving {
+        let request = if session.is_leaving {
             Request::Leave(session.lease)
         } else if now >= session.renew_at {
             // Renew even past the local deadline: the lease may have survived an etcd outage.
             Request::Renew(session.lease)
-        } else if session.entered.is_none() {
+        } else if session.key_revision.is_none() {
             Request::Enter(session.lease)
         } else {
             Request::Look
@@ -241,58 +265,64 @@ impl Candidate {
         self.random >> 32
     }
 
-    /// Updates this host's etcd lease and key from etcd's `answer`, and schedules the next request.
-    /// `sent` is when the answered request was sent.
-    fn on_response(&mut self, sent: Duration, answer: Answer, now: Duration) {
-        let entered = self.session.and_then(|session| session.entered);
+    /// Updates this host's etcd lease and key from etcd's `answer`, and schedules the next request. `sent_at` is when
+    /// the answered request was sent.
+    fn on_response(&mut self, sent_at: Duration, answer: Answer, now: Duration) {
         // By default, send the next request immediately.
         self.next_request_at = now;
 
         match answer {
-            Answer::Alive(length) => {
-                // Counting from the send time is safe, because etcd counts from receipt.
-                let until = sent + Timing::usable(length);
-                let lease = self.last_lease_id();
-                let renew_at = sent + length / 3;
-                self.session = Some(Session { lease, leaving: false, until, renew_at, entered });
-            }
+            Answer::Alive(ttl) => self.extend_session(sent_at, ttl),
             Answer::Gone => self.session = None,
             Answer::Entered(revision) => {
                 if let Some(session) = &mut self.session {
-                    session.entered = Some(revision);
+                    session.key_revision = Some(revision);
                 }
             }
-            Answer::First(first) => {
-                self.observe_first_key(first, now);
-                if let Some(Session { entered: Some(_), renew_at, .. }) = self.session {
-                    self.next_request_at = renew_at.min(now + self.timing.retry);
+            Answer::First(oldest_key) => {
+                self.observe_oldest_key(oldest_key, now);
+                // Once its own key exists, this host only polls and renews.
+                if let Some(session) = self.session
+                    && session.key_revision.is_some()
+                {
+                    self.next_request_at = session.renew_at.min(now + self.timing.retry);
                 }
             }
             Answer::Lost => {
-                self.next_request_at =
-                    now + (self.timing.retry / 4).max(Duration::from_millis(100));
+                self.next_request_at = now + (self.timing.retry / 4).max(MIN_RETRY_DELAY);
             }
         }
     }
 
+    /// Records that etcd has granted or renewed this host's lease for `ttl`, in answer to a request sent at `sent_at`.
+    fn extend_session(&mut self, sent_at: Duration, ttl: Duration) {
+        self.session = Some(Session {
+            lease: self.last_lease_id(),
+            is_leaving: false,
+            // Counting from the send time is safe, because etcd counts from receipt.
+            until: sent_at + Timing::usable(ttl),
+            renew_at: sent_at + ttl / 3,
+            key_revision: self.own_key_revision(),
+        });
+    }
+
     /// Records the oldest key in etcd, whose host is the owner.
     ///
-    /// If this host takes over from an unfenced owner, meaning one whose kernel may keep answering
-    /// for the VIP after its lease has expired, it must first wait for a whole lease duration.
-    fn observe_first_key(&mut self, first: Option<Entry>, now: Duration) {
-        let before = std::mem::replace(&mut self.first, first);
-        let lowest_revision = self.first.as_ref().map(|first| first.revision);
+    /// If this host takes over from an unfenced owner, meaning one whose kernel may keep answering for the VIP after
+    /// its lease has expired, it must first wait for a whole lease duration.
+    fn observe_oldest_key(&mut self, oldest_key: Option<Entry>, now: Duration) {
+        let previous_owner = std::mem::replace(&mut self.oldest_key, oldest_key);
 
+        // If there is no key, or the oldest is newer than this host's, someone else has deleted this host's key.
         if let Some(session) = &mut self.session
-            && let Some(own_revision) = session.entered
-            && lowest_revision.is_none_or(|lowest| lowest > own_revision)
+            && let Some(own_revision) = session.key_revision
+            && self.oldest_key.as_ref().is_none_or(|oldest| oldest.revision > own_revision)
         {
-            // Our key was deleted externally.
-            session.entered = None;
+            session.key_revision = None;
         }
 
         let follows_unfenced_owner =
-            before.is_some_and(|before| !before.fenced && before.name != self.name);
+            previous_owner.is_some_and(|owner| !owner.fenced && owner.name != self.name);
         if self.has_oldest_key() && follows_unfenced_owner {
             self.free_at = now + self.timing.lease;
         }

@@ -31,11 +31,12 @@ struct EtcdProtocol {
     prefix: KeyPrefix,
     clients: Vec<Client>,
     /// The index of the client in use.
-    current: usize,
+    client_index: usize,
     last_error: LastError,
 }
 
-/// Starts campaigning, failing over between `clients` on errors.
+/// Spawns the task that campaigns in an etcd election. After an error, it fails over to the next of `clients`. Through
+/// `fence`, it tells the kernel until when this host may answer for the VIP.
 pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) -> Elector {
     Elector::start(|controls, state| async move {
         let Settings { election, name, timing } = settings;
@@ -45,10 +46,12 @@ pub fn stand(clients: Vec<Client>, settings: Settings, fence: Arc<dyn Fence>) ->
             timing,
             prefix: KeyPrefix::new(election.clone(), name),
             clients,
-            current: 0,
+            client_index: 0,
             last_error: LastError::default(),
         };
-        Campaign::new(protocol, election, fence, state).run(controls, timing.renew).await;
+
+        let shutdown_grace = timing.renew;
+        Campaign::new(protocol, election, fence, state).run(controls, shutdown_grace).await;
     })
 }
 
@@ -78,19 +81,23 @@ impl Protocol for EtcdProtocol {
     /// Starts a request to the current etcd endpoint, with a timeout; `None` if there is no
     /// endpoint.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
-        let client = self.clients.get(self.current)?.clone();
+        let client = self.clients.get(self.client_index)?.clone();
         let prefix = self.prefix.clone();
         let limit = self.timing.request();
         let (path, body) = prefix.encode(request, self.timing.lease);
 
         Some(Box::pin(async move {
-            let http = gateway::http(path, &body).map_err(|error| error.to_string())?;
-            match timeout(limit, client.request(http)).await {
-                Ok(Ok(body)) => prefix
-                    .parse_response(request, &body)
-                    .ok_or_else(|| format!("invalid response: {body}")),
-                Ok(Err(error)) => gateway::refusal(&error).ok_or_else(|| error.to_string()),
-                Err(_) => Err(format!("request timed out after {limit:?}")),
+            let post = gateway::json_post(path, &body).map_err(|error| error.to_string())?;
+            let Ok(result) = timeout(limit, client.request(post)).await else {
+                return Err(format!("request timed out after {limit:?}"));
+            };
+
+            match result {
+                Ok(response) => prefix
+                    .parse_response(request, &response)
+                    .ok_or_else(|| format!("invalid response: {response}")),
+                Err(error) if gateway::is_lease_not_found(&error) => Ok(Answer::Gone),
+                Err(error) => Err(error.to_string()),
             }
         }))
     }
@@ -102,7 +109,7 @@ impl Protocol for EtcdProtocol {
             Ok(answer) => (answer, None),
             Err(error) => {
                 // Fail over to the next endpoint.
-                self.current = (self.current + 1) % self.clients.len().max(1);
+                self.client_index = (self.client_index + 1) % self.clients.len().max(1);
                 (Answer::Lost, Some(error))
             }
         };

@@ -29,7 +29,7 @@ impl KeyPrefix {
     ///
     /// Go kube-vip derives its IDs differently. So the hash shows other hosts that this agent is
     /// fenced: its kernel stops answering for the VIP before the lease expires.
-    fn lease(&self, name: &str, number: u64) -> u64 {
+    fn lease_id(&self, name: &str, number: u64) -> u64 {
         let hashed = [self.election.as_bytes(), b"/", name.as_bytes(), b"/fenced"].concat();
         let mark = fnv(&hashed) >> 33;
         (mark << 32) | (number & u64::from(u32::MAX))
@@ -45,31 +45,37 @@ impl KeyPrefix {
         match request {
             Request::Grant(lease) => {
                 let seconds = ttl.as_secs().to_string();
-                ("/v3/lease/grant", json!({ "ID": self.own_id(lease), "TTL": seconds }))
+                ("/v3/lease/grant", json!({ "ID": self.own_lease_id(lease), "TTL": seconds }))
             }
-            Request::Renew(lease) => ("/v3/lease/keepalive", json!({ "ID": self.own_id(lease) })),
-            Request::Leave(lease) => ("/v3/lease/revoke", json!({ "ID": self.own_id(lease) })),
+            Request::Renew(lease) => {
+                ("/v3/lease/keepalive", json!({ "ID": self.own_lease_id(lease) }))
+            }
+            Request::Leave(lease) => {
+                ("/v3/lease/revoke", json!({ "ID": self.own_lease_id(lease) }))
+            }
             Request::Enter(lease) => ("/v3/kv/txn", self.create_key_body(lease)),
             Request::Look => ("/v3/kv/range", self.oldest_key_body()),
         }
     }
 
     /// The ID of one of this host's leases, as the gateway expects it.
-    fn own_id(&self, number: u64) -> String {
-        self.lease(&self.name, number).to_string()
+    fn own_lease_id(&self, number: u64) -> String {
+        self.lease_id(&self.name, number).to_string()
     }
 
-    /// A transaction that creates this host's key, or reads it if it exists.
+    /// Builds the JSON of an etcd transaction that creates this host's key, attached to `lease`, or reads the key if it
+    /// exists. The key ends in the lease ID, and its value is the node name.
     fn create_key_body(&self, lease: u64) -> Value {
-        let key = to_base64(format!("{}{:x}", self.prefix(), self.lease(&self.name, lease)));
+        let key = to_base64(format!("{}{:x}", self.prefix(), self.lease_id(&self.name, lease)));
         let value = to_base64(self.name.clone());
 
-        let compare = json!({
+        // A create revision of 0 means that the key does not exist.
+        let is_missing = json!({
             "key": key, "target": "CREATE", "result": "EQUAL", "create_revision": "0",
         });
-        let put = json!({ "key": key, "value": value, "lease": self.own_id(lease) });
+        let put = json!({ "key": key, "value": value, "lease": self.own_lease_id(lease) });
         json!({
-            "compare": [compare],
+            "compare": [is_missing],
             "success": [{ "request_put": put }],
             "failure": [{ "request_range": { "key": key } }],
         })
@@ -93,12 +99,12 @@ impl KeyPrefix {
             Request::Renew(_) => parse_lease_response(body.get("result")?),
             Request::Leave(_) => Answer::Gone,
             Request::Enter(_) if body["succeeded"] == true => {
-                Answer::Entered(number(&body["header"], "revision"))
+                Answer::Entered(integer_field(&body["header"], "revision"))
             }
             // The transaction found that this host's key exists already, and has read it.
             Request::Enter(_) => {
                 let existing = body.pointer("/responses/0/response_range/kvs/0")?;
-                Answer::Entered(number(existing, "create_revision"))
+                Answer::Entered(integer_field(existing, "create_revision"))
             }
             Request::Look => Answer::First(match body.pointer("/kvs/0") {
                 Some(entry) => Some(self.parse_entry(entry)?),
@@ -113,23 +119,23 @@ impl KeyPrefix {
         let name = from_base64(entry.get("value")?)?;
         let key = from_base64(entry.get("key")?)?;
 
-        let lease = key.strip_prefix(&self.prefix())?;
-        let lease = u64::from_str_radix(lease, 16).ok();
-        // Only agents whose kernel enforces the lease's expiry derive their IDs in this way.
-        let fenced = lease.is_some_and(|lease| lease == self.lease(&name, lease));
-        Some(Entry { revision: number(entry, "create_revision"), name, fenced })
+        let hex_id = key.strip_prefix(&self.prefix())?;
+        // An agent is fenced if its kernel stops answering for the VIP before its lease expires. Only such agents
+        // build their IDs with `lease_id`, which then reproduces the ID from its lower half.
+        let fenced = u64::from_str_radix(hex_id, 16).is_ok_and(|id| id == self.lease_id(&name, id));
+        Some(Entry { revision: integer_field(entry, "create_revision"), name, fenced })
     }
 }
 
-/// Maps etcd's "lease not found" error to [`Answer::Gone`].
-pub(super) fn refusal(error: &kube::Error) -> Option<Answer> {
-    let kube::Error::Api(status) = error else { return None };
-    status.message.contains("lease not found").then_some(Answer::Gone)
+/// Whether etcd has rejected a request because its lease does not exist.
+pub(super) fn is_lease_not_found(error: &kube::Error) -> bool {
+    let kube::Error::Api(status) = error else { return false };
+    status.message.contains("lease not found")
 }
 
 /// Parses a lease response. An expired lease has TTL 0, which the gateway omits.
 fn parse_lease_response(body: &Value) -> Answer {
-    match number(body, "TTL") {
+    match integer_field(body, "TTL") {
         0 => Answer::Gone,
         seconds => Answer::Alive(Duration::from_secs(seconds)),
     }
@@ -144,8 +150,8 @@ fn from_base64(value: &Value) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// The gateway encodes 64-bit integers as strings.
-fn number(body: &Value, key: &str) -> u64 {
+/// Reads a 64-bit integer, which the gateway encodes as a string; 0 if it is missing or invalid.
+fn integer_field(body: &Value, key: &str) -> u64 {
     let text = body.get(key).and_then(Value::as_str);
     text.and_then(|text| text.parse().ok()).unwrap_or_default()
 }
@@ -158,7 +164,7 @@ fn fnv(bytes: &[u8]) -> u64 {
 }
 
 /// Builds a JSON POST request.
-pub(super) fn http(path: &str, body: &Value) -> Result<HttpRequest<Vec<u8>>, http::Error> {
+pub(super) fn json_post(path: &str, body: &Value) -> Result<HttpRequest<Vec<u8>>, http::Error> {
     let request = HttpRequest::post(path).header("content-type", "application/json");
     request.body(body.to_string().into_bytes())
 }

@@ -55,11 +55,11 @@ pub(super) struct LeaseApi {
     name: LeaseName,
     annotations: BTreeMap<String, String>,
     /// The number of shards, if this Lease is the first shard.
-    number: Option<u32>,
+    shard_count: Option<u32>,
     /// The object whose deletion garbage-collects the Lease.
     owner: Option<OwnerReference>,
     /// Recently seen metadata, so that writes preserve labels and annotations added by others.
-    recent: VecDeque<ObjectMeta>,
+    recent_metadata: VecDeque<ObjectMeta>,
     pub(super) observer: Option<Arc<dyn Observer>>,
 }
 
@@ -68,11 +68,19 @@ impl LeaseApi {
         client: Client,
         name: LeaseName,
         annotations: BTreeMap<String, String>,
-        number: Option<u32>,
+        shard_count: Option<u32>,
         owner: Option<OwnerReference>,
     ) -> Self {
         let api = Api::namespaced(client, &name.namespace);
-        Self { api, name, annotations, number, owner, recent: VecDeque::new(), observer: None }
+        Self {
+            api,
+            name,
+            annotations,
+            shard_count,
+            owner,
+            recent_metadata: VecDeque::new(),
+            observer: None,
+        }
     }
 
     pub(super) fn set_client(&mut self, client: Client) {
@@ -92,13 +100,18 @@ impl LeaseApi {
         let version = metadata.resource_version.clone().unwrap_or_default();
         let record = spec.as_ref().map(record).unwrap_or_default();
 
-        // Most versions arrive twice: as a response and through the watch.
-        self.recent.retain(|known| known.resource_version != metadata.resource_version);
-        if self.recent.len() == MAX_RECENT {
-            self.recent.pop_front();
-        }
-        self.recent.push_back(metadata);
+        self.remember_metadata(metadata);
         ObservedLease { lease: Some((version, record)) }
+    }
+
+    /// Adds the metadata of one version of the Lease to the `MAX_RECENT` that are kept.
+    fn remember_metadata(&mut self, metadata: ObjectMeta) {
+        // Most versions arrive twice: as a response and through the watch.
+        self.recent_metadata.retain(|known| known.resource_version != metadata.resource_version);
+        if self.recent_metadata.len() == MAX_RECENT {
+            self.recent_metadata.pop_front();
+        }
+        self.recent_metadata.push_back(metadata);
     }
 
     /// Returns a future that reads, replaces or creates the Lease, as `request` asks. Pass its
@@ -113,18 +126,18 @@ impl LeaseApi {
             Request::Look => None,
             Request::Write { over: expected_version, record } => {
                 let exists = expected_version.is_some();
-                Some((exists, self.object(expected_version, &record)))
+                Some((exists, self.build_lease(expected_version, &record)))
             }
         };
 
         async move {
+            let Some((exists, lease)) = write else { return api.get_opt(&name).await };
+
             let params = PostParams::default();
-            match write {
-                None => api.get_opt(&name).await,
-                Some((exists, lease)) if exists => {
-                    api.replace(&name, &params, &lease).await.map(Some)
-                }
-                Some((_, lease)) => api.create(&params, &lease).await.map(Some),
+            if exists {
+                api.replace(&name, &params, &lease).await.map(Some)
+            } else {
+                api.create(&params, &lease).await.map(Some)
             }
         }
     }
@@ -156,23 +169,13 @@ impl LeaseApi {
 
     /// Whether the Lease has ever been seen. If not, a 404 means that its namespace is missing.
     fn has_seen_lease(&self) -> bool {
-        !self.recent.is_empty()
+        !self.recent_metadata.is_empty()
     }
 
-    /// The Lease to write, with `record` and the metadata of the version `over` that it replaces.
-    /// `over` is `None` for a new Lease.
-    fn object(&self, over: Option<String>, record: &Record) -> Lease {
-        let seen_metadata =
-            self.recent.iter().find(|known| over.is_some() && known.resource_version == over);
-        let mut metadata = match seen_metadata {
-            Some(metadata) => metadata.clone(),
-            None => ObjectMeta {
-                name: Some(self.name.name.clone()),
-                namespace: Some(self.name.namespace.clone()),
-                resource_version: over,
-                ..ObjectMeta::default()
-            },
-        };
+    /// Builds the Lease object to write, with the election `record` and this agent's annotations. `expected_version` is
+    /// the `resourceVersion` that it replaces, or `None` for a new Lease.
+    fn build_lease(&self, expected_version: Option<String>, record: &Record) -> Lease {
+        let mut metadata = self.metadata_of_version(expected_version);
 
         if let Some(owner) = &self.owner
             && metadata.owner_references.as_ref().is_none_or(Vec::is_empty)
@@ -180,8 +183,9 @@ impl LeaseApi {
             metadata.owner_references = Some(vec![owner.clone()]);
         }
 
-        // Only the first of several Leases that share the addresses records their number.
-        let shard_annotation = self.number.map(|number| shards::written(number, record));
+        // If the addresses are sharded over several Leases, the first one records how many there are.
+        let shard_annotation =
+            self.shard_count.map(|count| shards::count_annotation(count, record));
         if !self.annotations.is_empty() || shard_annotation.is_some() {
             let annotations = metadata.annotations.get_or_insert_default();
             annotations.extend(self.annotations.clone());
@@ -194,6 +198,24 @@ impl LeaseApi {
         }
 
         Lease { metadata, spec: Some(spec(record)) }
+    }
+
+    /// The metadata that the Lease had at this `resourceVersion`, so that a write preserves its labels and annotations.
+    /// For a new Lease (`None`) or a version that is not remembered, it has only the name, namespace and version.
+    fn metadata_of_version(&self, version: Option<String>) -> ObjectMeta {
+        if version.is_some()
+            && let Some(metadata) =
+                self.recent_metadata.iter().find(|known| known.resource_version == version)
+        {
+            return metadata.clone();
+        }
+
+        ObjectMeta {
+            name: Some(self.name.name.clone()),
+            namespace: Some(self.name.namespace.clone()),
+            resource_version: version,
+            ..ObjectMeta::default()
+        }
     }
 }
 

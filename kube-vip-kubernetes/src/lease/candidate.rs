@@ -102,14 +102,14 @@ pub struct Candidate {
     /// No other host would take a free Lease sooner.
     is_unopposed: bool,
     /// This host is the first of a group's successors, so it needs no jitter.
-    pub(super) is_first: bool,
+    pub(super) is_first_successor: bool,
     permission: Permission,
     pub(super) observed: Option<Observed>,
     /// Unconfirmed writes based on the observed version, which may have taken effect or may still do so.
-    unconfirmed: Vec<UnconfirmedWrite>,
+    unconfirmed_writes: Vec<UnconfirmedWrite>,
     pending: Option<Pending>,
     /// A watch event that contradicts the known state, to be verified by a read.
-    unverified: Option<ObservedLease>,
+    unverified_event: Option<ObservedLease>,
     term: Option<Term>,
     /// When the next request is due.
     next_request_at: Duration,
@@ -139,7 +139,7 @@ pub(super) struct Observed {
     /// When another candidate may acquire the Lease.
     free_at: Duration,
     /// This process, or its predecessor on this host, wrote the record.
-    ours: bool,
+    is_ours: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -151,7 +151,7 @@ struct UnconfirmedWrite {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pending {
     /// A read. If it follows a conflict and finds the Lease unchanged, the next write must back off.
-    Look {
+    Read {
         after_conflict: bool,
     },
     Write,
@@ -175,12 +175,12 @@ impl Candidate {
             is_eligible: true,
             gives_head_start: false,
             is_unopposed: false,
-            is_first: false,
+            is_first_successor: false,
             permission: Permission::WhenFree(None),
             observed: None,
-            unconfirmed: Vec::new(),
+            unconfirmed_writes: Vec::new(),
             pending: None,
-            unverified: None,
+            unverified_event: None,
             term: None,
             next_request_at: Duration::ZERO,
             last_renew_time: 0,
@@ -211,60 +211,71 @@ impl Candidate {
 
     /// Whether another host, or a second agent on this one, uses the same `holderIdentity`.
     pub fn has_namesake(&self) -> bool {
-        // A write of this process may take effect long after its request timed out.
+        // A record that is no newer than this process's last write may be its own, since a write can take effect long
+        // after its request timed out.
         self.observed.as_ref().is_some_and(|observed| {
-            let is_foreign = !observed.ours && observed.record.renewed > self.last_renew_time;
+            let is_foreign = !observed.is_ours && observed.record.renewed > self.last_renew_time;
             is_foreign && observed.record.holder == self.name
         })
     }
 
     /// Whether this host has released the Lease and has no writes outstanding.
     pub fn is_out(&self) -> bool {
-        !self.is_eligible && !self.holds() && self.pending.is_none() && self.unconfirmed.is_empty()
+        !self.is_eligible
+            && !self.holds_lease()
+            && self.pending.is_none()
+            && self.unconfirmed_writes.is_empty()
     }
 
     /// Handles an event, and returns the actions to execute.
     pub fn step(&mut self, now: Now, event: Event) -> Vec<Action> {
         let mut actions = Vec::new();
-        self.apply(now, event, &mut actions);
-        self.send(now, &mut actions);
+        self.apply_event(now, event, &mut actions);
+        self.send_due_request(now, &mut actions);
         actions
     }
 
     /// Updates the election state for an event, and adds the resulting actions to `actions`. The
-    /// caller then uses [`Self::send`] to start the next scheduled request.
-    pub(super) fn apply(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
+    /// caller then uses [`Self::send_due_request`] to start the next scheduled request.
+    pub(super) fn apply_event(&mut self, now: Now, event: Event, actions: &mut Vec<Action>) {
         match event {
             Event::Wake => {}
             Event::Heard(observed) => self.on_watch_event(now, observed, actions),
             Event::Answered(answer) => self.on_response(now, answer, actions),
-            Event::Fit(is_eligible) => {
-                if self.is_eligible != is_eligible {
-                    self.is_eligible = is_eligible;
-                    self.next_request_at = now.boot;
-                }
-                if !is_eligible {
-                    self.withdraw(actions);
-                }
-            }
-            Event::Waits(waits) => {
-                let has_changed = self.gives_head_start != waits;
-                self.gives_head_start = waits;
-                if has_changed && !self.holds() && self.observed.is_some() {
-                    self.schedule(now);
-                }
-            }
+            Event::Fit(is_eligible) => self.set_eligible(now, is_eligible, actions),
+            Event::Waits(gives_head_start) => self.set_head_start(now, gives_head_start),
         }
 
         if self.term.is_some_and(|term| term.until <= now.boot) {
-            // No withdrawal is needed: the kernel has already enforced the deadline.
+            // This host's ownership has expired. That needs no action, since the kernel enforces the deadline.
             self.term = None;
+        }
+    }
+
+    /// Sets whether this host may own the Lease. A change makes the next request due at once, and an ineligible host
+    /// stops answering for the VIPs.
+    fn set_eligible(&mut self, now: Now, is_eligible: bool, actions: &mut Vec<Action>) {
+        if self.is_eligible != is_eligible {
+            self.is_eligible = is_eligible;
+            self.next_request_at = now.boot;
+        }
+        if !is_eligible {
+            self.end_term(actions);
+        }
+    }
+
+    /// Sets whether this host leaves a free Lease to others at first, and reschedules its attempt to acquire it.
+    fn set_head_start(&mut self, now: Now, gives_head_start: bool) {
+        let has_changed = self.gives_head_start != gives_head_start;
+        self.gives_head_start = gives_head_start;
+        if has_changed && !self.holds_lease() && self.observed.is_some() {
+            self.schedule_next_request(now);
         }
     }
 
     /// Adds the next API request to `actions`, if one is due and none is in flight. Before a write
     /// that releases the Lease, the kernel is told to stop answering for the VIPs.
-    pub(super) fn send(&mut self, now: Now, actions: &mut Vec<Action>) {
+    pub(super) fn send_due_request(&mut self, now: Now, actions: &mut Vec<Action>) {
         if self.pending.is_some() {
             return;
         }
@@ -281,11 +292,11 @@ impl Candidate {
 
     /// Sets which writes to the Lease are allowed, and reschedules the next request if that may
     /// allow a new one.
-    pub(super) fn permit(&mut self, now: Now, permission: Permission) {
+    pub(super) fn set_permission(&mut self, now: Now, permission: Permission) {
         let has_changed = self.permission != permission;
         self.permission = permission;
         if has_changed && permission != Permission::None {
-            self.schedule(now);
+            self.schedule_next_request(now);
         }
     }
 
@@ -294,8 +305,8 @@ impl Candidate {
     pub(super) fn set_unopposed(&mut self, now: Now, is_unopposed: bool) {
         let has_changed = self.is_unopposed != is_unopposed;
         self.is_unopposed = is_unopposed;
-        if has_changed && self.gives_head_start && !self.holds() {
-            self.schedule(now);
+        if has_changed && self.gives_head_start && !self.holds_lease() {
+            self.schedule_next_request(now);
         }
     }
 
@@ -304,110 +315,131 @@ impl Candidate {
         self.next_request_at = self.next_request_at.min(now.boot + self.retry_delay());
     }
 
-    pub(super) fn ask_now(&mut self, now: Now) {
+    pub(super) fn request_now(&mut self, now: Now) {
         self.next_request_at = self.next_request_at.min(now.boot);
     }
 
     /// When the record alone would let this host own the Lease.
     pub(super) fn free_at(&self) -> Option<Duration> {
         let observed = self.observed.as_ref()?;
-        Some(if self.holds() { observed.since } else { observed.free_at + self.head_start() })
+        Some(if self.holds_lease() { observed.since } else { observed.free_at + self.head_start() })
     }
 
     /// The longest term that this host may be offered.
-    pub(super) fn usable(&self, duration: Duration) -> Duration {
+    pub(super) fn usable_term(&self, duration: Duration) -> Duration {
         let usable = Timing::usable(duration);
         if self.fenced { usable } else { usable.min(self.timing.renew) }
     }
 
     /// Whether the last known Lease names this host and was written by it. After the Lease's
     /// deletion, this stays true while the host is eligible, so that it recreates the Lease.
-    pub(super) fn holds(&self) -> bool {
+    pub(super) fn holds_lease(&self) -> bool {
         let Some(observed) = &self.observed else { return false };
-        let is_ours = observed.ours && observed.record.holder == self.name;
+        let is_ours = observed.is_ours && observed.record.holder == self.name;
         is_ours && (self.is_eligible || observed.version.is_some())
     }
 
-    /// Handles a version of the Lease from the watch. It becomes the known state if that is safe
-    /// even for a stale event. Otherwise it is set aside, and the next request reads the Lease to
-    /// verify it.
-    fn on_watch_event(&mut self, now: Now, observed: ObservedLease, actions: &mut Vec<Action>) {
-        if self.is_known(&observed) {
+    /// Handles a version of the Lease from the watch, which may be stale. It becomes the known state if that is
+    /// harmless. Otherwise it is set aside, and the next request reads the Lease to verify it.
+    fn on_watch_event(&mut self, now: Now, event: ObservedLease, actions: &mut Vec<Action>) {
+        if self.is_known(&event) {
             return;
         }
 
-        let record = observed.lease.as_ref().map(|(_, record)| record);
-        let confirms_write = record.is_some_and(|record| self.sent_at(record).is_some());
-        let is_edited = record.is_some_and(|record| self.is_edited(record));
-        let is_own = record.is_some_and(|record| {
-            record.holder == self.name && record.renewed <= self.last_renew_time
-        });
-        if is_own && !confirms_write && !is_edited {
-            // A stale watch event for one of this host's earlier writes.
+        let record = event.lease.as_ref().map(|(_, record)| record);
+        let confirms_own_write =
+            record.is_some_and(|record| self.unconfirmed_write_sent_at(record).is_some());
+        if !confirms_own_write && record.is_some_and(|record| self.is_earlier_own_write(record)) {
             return;
         }
 
-        // Watch events may be stale. They may delay a follower, but must not depose an owner.
-        let adopts = match self.pending {
-            None => confirms_write || !self.holds(),
-            Some(Pending::Write) => confirms_write,
+        let is_safe_to_adopt = match self.pending {
+            // A stale event merely delays a follower, but it would depose an owner.
+            None => confirms_own_write || !self.holds_lease(),
+            Some(Pending::Write) => confirms_own_write,
             // The pending read may return an even older version.
-            Some(Pending::Look { .. }) => false,
+            Some(Pending::Read { .. }) => false,
         };
-        if adopts {
-            self.observe(now, observed, actions);
-            self.schedule(now);
+        if is_safe_to_adopt {
+            self.adopt_version(now, event, actions);
+            self.schedule_next_request(now);
         } else {
-            self.unverified = Some(observed);
+            self.unverified_event = Some(event);
         }
     }
 
+    /// Whether `record` is one that this host has written before, and not a manual edit of the known record.
+    fn is_earlier_own_write(&self, record: &Record) -> bool {
+        record.holder == self.name
+            && record.renewed <= self.last_renew_time
+            && !self.is_edited(record)
+    }
+
     /// Handles the API server's answer to the request in flight, and schedules the next request.
-    /// After a write conflict, it reads the Lease again at once, unless the watch has delivered the
-    /// newer version.
     fn on_response(&mut self, now: Now, answer: Answer, actions: &mut Vec<Action>) {
-        let Some(pending) = self.pending.take() else { return };
+        let Some(request) = self.pending.take() else { return };
 
         match answer {
-            Answer::Is(observed) => {
-                // If the read after a conflict finds the Lease unchanged, keep the retry delay, so
-                // that writes cannot loop.
-                let must_back_off =
-                    self.is_known(&observed) && pending == (Pending::Look { after_conflict: true });
-                self.observe(now, observed, actions);
-                if !must_back_off {
-                    self.schedule(now);
-                }
-                if !self.is_eligible {
-                    // Lost writes may never be confirmed, and must not block shutdown.
-                    self.unconfirmed.clear();
-                }
-            }
-            Answer::Written(version) => {
-                if let Some(write) = self.unconfirmed.last() {
-                    let lease = Some((version, write.record.clone()));
-                    self.observe(now, ObservedLease { lease }, actions);
-                }
-                self.schedule(now);
-            }
-            // The watch has already delivered the conflicting write.
-            Answer::Conflict if !self.holds() && self.unverified.is_some() => {
-                if let Some(observed) = self.unverified.take() {
-                    self.observe(now, observed, actions);
-                }
-                self.schedule(now);
-            }
-            Answer::Conflict => {
-                self.next_request_at = now.boot + self.retry_delay();
-                self.pending = Some(Pending::Look { after_conflict: true });
-                actions.push(Action::Ask(Request::Look));
-            }
+            Answer::Is(lease) => self.on_read_response(now, request, lease, actions),
+            Answer::Written(version) => self.on_write_accepted(now, version, actions),
+            Answer::Conflict => self.on_write_conflict(now, actions),
             Answer::Lost => self.next_request_at = now.boot + self.retry_delay(),
         }
 
-        if self.unverified.as_ref().is_some_and(|unverified| self.is_known(unverified)) {
-            self.unverified = None;
+        // A watch event that was set aside needs no further read if the answer has shown the same version.
+        if self.unverified_event.as_ref().is_some_and(|event| self.is_known(event)) {
+            self.unverified_event = None;
         }
+    }
+
+    /// Makes the `lease` that a read `request` has returned the known state, and schedules the next request.
+    fn on_read_response(
+        &mut self,
+        now: Now,
+        request: Pending,
+        lease: ObservedLease,
+        actions: &mut Vec<Action>,
+    ) {
+        // If the read after a write conflict finds the Lease unchanged, the retry delay that is already set must stay.
+        // Otherwise failing writes would loop.
+        let must_back_off =
+            self.is_known(&lease) && request == (Pending::Read { after_conflict: true });
+
+        self.adopt_version(now, lease, actions);
+        if !must_back_off {
+            self.schedule_next_request(now);
+        }
+
+        if !self.is_eligible {
+            // Lost writes may never be confirmed, and must not block shutdown.
+            self.unconfirmed_writes.clear();
+        }
+    }
+
+    /// Makes this host's last write, which has got this `resourceVersion`, the known state of the Lease, and schedules
+    /// the next request.
+    fn on_write_accepted(&mut self, now: Now, version: String, actions: &mut Vec<Action>) {
+        if let Some(write) = self.unconfirmed_writes.last() {
+            let lease = Some((version, write.record.clone()));
+            self.adopt_version(now, ObservedLease { lease }, actions);
+        }
+        self.schedule_next_request(now);
+    }
+
+    /// Handles a write that has failed because the Lease had changed. A follower uses the version that the watch has
+    /// delivered meanwhile, if any. Otherwise this host reads the Lease again at once.
+    fn on_write_conflict(&mut self, now: Now, actions: &mut Vec<Action>) {
+        if !self.holds_lease()
+            && let Some(event) = self.unverified_event.take()
+        {
+            self.adopt_version(now, event, actions);
+            self.schedule_next_request(now);
+            return;
+        }
+
+        self.next_request_at = now.boot + self.retry_delay();
+        self.pending = Some(Pending::Read { after_conflict: true });
+        actions.push(Action::Ask(Request::Look));
     }
 
     /// Whether `record` is a manual edit of the observed record.
@@ -421,128 +453,142 @@ impl Candidate {
         self.observed.as_ref().is_some_and(|observed| observed.version.as_ref() == version)
     }
 
-    /// Makes `lease` the known state of the Lease, and updates this host's term of ownership. A
-    /// confirmed write of this host extends the term. Losing the Lease, or a manual edit that
-    /// shortens it, ends the term.
-    fn observe(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
+    /// Makes `lease` the known state of the Lease, and updates this host's term of ownership. A confirmed write of this
+    /// host extends the term. Another holder's write, or a manual edit that shortens the Lease, ends it; a deletion
+    /// does not.
+    fn adopt_version(&mut self, now: Now, lease: ObservedLease, actions: &mut Vec<Action>) {
         if self.is_known(&lease) {
             return;
         }
 
-        let own_write_sent = lease.lease.as_ref().and_then(|(_, record)| self.sent_at(record));
-        self.unconfirmed.clear();
-        let before = self.observed.take();
+        let own_write_sent_at =
+            lease.lease.as_ref().and_then(|(_, record)| self.unconfirmed_write_sent_at(record));
+        self.unconfirmed_writes.clear();
+        let previous = self.observed.take();
         let Some((version, record)) = lease.lease else {
-            self.observed = Some(self.after_deletion(now, before));
+            self.observed = Some(self.state_after_deletion(now, previous));
             return;
         };
 
-        let (observed, is_shortened) =
-            self.after_write(now, before.as_ref(), version, record, own_write_sent.is_some());
-        let record = &observed.record;
-        // An etcd restored from backup can return an old record of this host's previous agent. That
-        // must not be mistaken for another host with the same name.
-        let is_restored = record.holder == self.name
-            && before.is_some_and(|last| is_newer(last.record.transitions, record.transitions));
-        if observed.ours || is_restored {
-            self.last_renew_time = self.last_renew_time.max(record.renewed);
-        }
+        let is_own_write = own_write_sent_at.is_some();
+        let current = self.state_after_write(now, previous.as_ref(), version, record, is_own_write);
+        self.update_last_renew_time(previous.as_ref(), &current);
 
-        let duration = record.duration();
-        let epoch = record.transitions.into();
-        self.observed = Some(observed);
-        if !self.holds() || is_shortened {
-            self.withdraw(actions);
-        } else if let Some(sent) = own_write_sent {
-            self.extend(now, Term { epoch, until: sent + self.usable(duration) }, actions);
+        let is_shortened = previous.is_some_and(|previous| {
+            current.is_ours && current.record.is_shortening_edit_of(&previous.record)
+        });
+        let duration = current.record.duration();
+        let epoch = current.record.transitions.into();
+        self.observed = Some(current);
+
+        if !self.holds_lease() || is_shortened {
+            self.end_term(actions);
+        } else if let Some(sent_at) = own_write_sent_at {
+            let until = sent_at + self.usable_term(duration);
+            self.extend_term(now, Term { epoch, until }, actions);
         }
     }
 
-    /// The known state after the Lease was found missing. Its holder keeps its term and recreates
-    /// the Lease when it notices, so other hosts must wait a whole lease duration if they knew a
-    /// record `before`.
-    fn after_deletion(&self, now: Now, before: Option<Observed>) -> Observed {
-        let ours = self.term.is_some_and(|term| now.boot < term.until);
-        let (record, free_at) = match before {
+    /// Advances the `renewTime` of this host's last write to that of the `current` record, if this host wrote that.
+    fn update_last_renew_time(&mut self, previous: Option<&Observed>, current: &Observed) {
+        let record = &current.record;
+        // An etcd restored from backup can return an old record of this host's previous agent. That must not be
+        // mistaken for another host with the same name.
+        let is_restored = record.holder == self.name
+            && previous
+                .is_some_and(|previous| is_newer(previous.record.transitions, record.transitions));
+
+        if current.is_ours || is_restored {
+            self.last_renew_time = self.last_renew_time.max(record.renewed);
+        }
+    }
+
+    /// The known state after the Lease was found missing. Its holder keeps its term and recreates the Lease when it
+    /// notices. So if a `previous` state is known, its record is kept, and other hosts wait a whole lease duration.
+    fn state_after_deletion(&self, now: Now, previous: Option<Observed>) -> Observed {
+        let is_ours = self.term.is_some_and(|term| now.boot < term.until);
+        let (record, free_at) = match previous {
             Some(Observed { record, .. }) => {
-                let length = self.timing.lease.max(record.duration());
-                (record, now.boot + length)
+                let wait = self.timing.lease.max(record.duration());
+                (record, now.boot + wait)
             }
             None => (Record::default(), now.boot),
         };
-        Observed { version: None, record, since: now.boot, free_at, ours }
+        Observed { version: None, record, since: now.boot, free_at, is_ours }
     }
 
-    /// Compares a new version of the Lease with the state `before`, to determine whether this host
-    /// holds it (`ours`) and when it may be acquired (`free_at`).
-    ///
-    /// The second result is true if a manual edit has shortened this host's own lease.
-    fn after_write(
+    /// Builds the known state for a new `version` of the Lease. Comparing its `record` with the `previous` state shows
+    /// whether it counts as this host's own (`is_ours`), and when the Lease may be acquired (`free_at`).
+    fn state_after_write(
         &self,
         now: Now,
-        before: Option<&Observed>,
+        previous: Option<&Observed>,
         version: String,
         record: Record,
         is_own_write: bool,
-    ) -> (Observed, bool) {
-        let mut is_shortened = false;
-        let mut since = now.boot;
-        let free_at;
-        let ours;
+    ) -> Observed {
+        let version = Some(version);
+        let since = now.boot;
 
-        match before {
-            // Only metadata, such as a label, has changed.
-            Some(before) if before.record == record => {
-                since = before.since;
-                free_at = before.free_at;
-                ours = before.ours;
-            }
-            Some(before) if record.is_edit_of(&before.record) => {
-                let was_ours = before.ours && before.record.holder == self.name;
-                let names_other_host = !record.holder.is_empty() && record.holder != self.name;
-                // The other hosts all wait after an edit, so the Lease stays ours unless it names one.
-                ours = was_ours && !names_other_host;
-                if ours {
-                    is_shortened = record.duration() < before.record.duration();
-                    free_at = now.boot;
-                } else {
-                    // The holder may not have seen the edit yet.
-                    free_at = now.boot + before.record.term().max(record.term());
-                }
-            }
-            Some(before) => {
-                free_at = self.free_after_write(now, &record, before);
-                ours = is_own_write;
-            }
+        let Some(previous) = previous else {
             // On the first read, a record with our name is from this host's previous agent, presumed dead.
-            None => {
-                free_at = now.boot + record.term();
-                ours = is_own_write || record.holder == self.name;
-            }
+            let is_ours = is_own_write || record.holder == self.name;
+            let free_at = now.boot + record.takeover_wait();
+            return Observed { version, record, since, free_at, is_ours };
+        };
+
+        if record == previous.record {
+            // Only metadata, such as a label, has changed.
+            return Observed { version, record, ..*previous };
+        }
+        if record.is_edit_of(&previous.record) {
+            return self.state_after_edit(now, previous, version, record);
         }
 
-        let observed = Observed { version: Some(version), record, since, free_at, ours };
-        (observed, is_shortened)
+        let free_at = self.free_after_write(now, &record, previous);
+        Observed { version, record, since, free_at, is_ours: is_own_write }
+    }
+
+    /// Builds the known state after someone has edited the Lease's record by hand. A Lease of this host stays its own
+    /// unless the edit names another holder, because all other hosts wait after an edit.
+    fn state_after_edit(
+        &self,
+        now: Now,
+        previous: &Observed,
+        version: Option<String>,
+        record: Record,
+    ) -> Observed {
+        let was_ours = previous.is_ours && previous.record.holder == self.name;
+        let names_other_host = !record.holder.is_empty() && record.holder != self.name;
+        let is_ours = was_ours && !names_other_host;
+
+        let free_at = if is_ours {
+            now.boot
+        } else {
+            // The holder may not have seen the edit yet.
+            now.boot + previous.record.takeover_wait().max(record.takeover_wait())
+        };
+        Observed { version, record, since: now.boot, free_at, is_ours }
     }
 
     /// When this host may acquire the Lease, given that `record` was first observed at `now`:
     /// normally once the record's duration has passed.
-    fn free_after_write(&self, now: Now, record: &Record, before: &Observed) -> Duration {
+    fn free_after_write(&self, now: Now, record: &Record, previous: &Observed) -> Duration {
         // A client-go process that resumes after a long pause may release another host's Lease. Give that holder time
         // to notice.
-        let is_doubtful_release = record.is_released_by_client_go() && !before.ours;
-        let wait = if is_doubtful_release { self.timing.retry } else { record.term() };
+        let is_doubtful_release = record.is_released_by_client_go() && !previous.is_ours;
+        let wait = if is_doubtful_release { self.timing.retry } else { record.takeover_wait() };
         now.boot + wait
     }
 
     /// When the unconfirmed write of `record` was sent.
-    fn sent_at(&self, record: &Record) -> Option<Duration> {
-        self.unconfirmed.iter().find(|write| write.record == *record).map(|write| write.sent)
+    fn unconfirmed_write_sent_at(&self, record: &Record) -> Option<Duration> {
+        self.unconfirmed_writes.iter().find(|write| write.record == *record).map(|write| write.sent)
     }
 
     /// Lets the kernel answer for the VIPs until `term` ends, unless this host is ineligible or the
     /// term is already over.
-    fn extend(&mut self, now: Now, term: Term, actions: &mut Vec<Action>) {
+    fn extend_term(&mut self, now: Now, term: Term, actions: &mut Vec<Action>) {
         if self.is_eligible && term.until > now.boot {
             self.term = Some(term);
             actions.push(Action::Offer(term));
@@ -550,67 +596,70 @@ impl Candidate {
     }
 
     /// Ends this host's term, if it has one, and tells the kernel to stop answering for the VIPs.
-    fn withdraw(&mut self, actions: &mut Vec<Action>) {
+    fn end_term(&mut self, actions: &mut Vec<Action>) {
         if self.term.take().is_some() {
             actions.push(Action::Withdraw);
         }
     }
 
-    /// Sets the time of the next request. A forced overwrite or a release is due at once, and a
-    /// renewal one retry period after the last. A follower polls the Lease, or tries to acquire it
-    /// once it is free.
-    fn schedule(&mut self, now: Now) {
+    /// Sets the time of the next request. A forced overwrite or a release is due at once, and a renewal one retry
+    /// period after the last. A follower polls the Lease, or tries to acquire it once it is free.
+    fn schedule_next_request(&mut self, now: Now) {
         let Some(observed) = &self.observed else { return };
         let may_write = self.permission != Permission::None;
+        let must_release = !self.is_eligible;
         let must_overwrite = match self.permission {
-            Permission::Always(epoch) => !self.holds() || observed.record.transitions != epoch,
+            // The Lease has to show this host as its holder, with this epoch.
+            Permission::Always(epoch) => {
+                !self.holds_lease() || observed.record.transitions != epoch
+            }
             Permission::WhenFree(_) | Permission::None => false,
         };
 
-        let must_release = !self.is_eligible;
-
         self.next_request_at = if must_overwrite {
             now.boot
-        } else if self.holds() && (may_write || must_release) {
-            // Renew immediately after an agent restart or a deletion of the Lease.
-            let has_current_term =
-                self.is_eligible && self.term.is_some() && observed.version.is_some();
-            if has_current_term { observed.since + self.timing.retry } else { now.boot }
+        } else if self.holds_lease() && (may_write || must_release) {
+            // An agent that has restarted has no term yet, and a deleted Lease has no version. Both need a write at
+            // once.
+            let is_routine_renewal =
+                !must_release && self.term.is_some() && observed.version.is_some();
+            if is_routine_renewal { observed.since + self.timing.retry } else { now.boot }
         } else {
             self.draw_follower_request_time(now, observed.free_at, may_write)
         };
     }
 
-    /// Picks the time of a follower's next request, with jitter: a poll of the Lease, or an attempt
-    /// to acquire it if that is permitted and comes sooner. The Lease becomes available at `free`.
+    /// Picks the time of a follower's next request, with jitter: a poll of the Lease, or an attempt to acquire it if
+    /// that is permitted and comes sooner. The Lease becomes available at `free_at`.
     fn draw_follower_request_time(
         &mut self,
         now: Now,
-        free: Duration,
+        free_at: Duration,
         may_write: bool,
     ) -> Duration {
-        // The holder renews once per retry period, so this fires only if the watch stops delivering.
-        let poll = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
+        // Poll after 1.2 to 2.2 retry periods. The holder renews once per period, and each watch event reschedules the
+        // poll, so it happens only if the watch stops delivering.
+        let poll_at = now.boot + self.timing.retry.mul_f64(1.2 + self.next_random());
 
-        // Jitter lets the other candidates see the first write before they try.
-        let jitter_fraction = if self.is_first { 0.0 } else { self.next_random() / 40.0 };
+        // A jitter of up to 1/40 of a period lets the other candidates see the first write before they try.
+        let jitter_fraction = if self.is_first_successor { 0.0 } else { self.next_random() / 40.0 };
         let jitter = self.timing.retry.mul_f64(jitter_fraction);
 
         if self.is_eligible && may_write {
-            let acquisition = (free + self.head_start()).max(now.boot) + jitter;
-            poll.min(acquisition)
+            let acquire_at = (free_at + self.head_start()).max(now.boot) + jitter;
+            poll_at.min(acquire_at)
         } else {
-            poll
+            poll_at
         }
     }
 
     /// How long this host leaves a free Lease to others.
     fn head_start(&self) -> Duration {
-        if self.defers() { HEAD_START } else { Duration::ZERO }
+        if self.defers_to_others() { HEAD_START } else { Duration::ZERO }
     }
 
     /// Whether another host may be a better holder.
-    pub(super) fn defers(&self) -> bool {
+    pub(super) fn defers_to_others(&self) -> bool {
         self.gives_head_start && !self.is_unopposed
     }
 
@@ -623,7 +672,7 @@ impl Candidate {
     /// host may renew, release or acquire the Lease. It is a read otherwise, or if a watch event
     /// must be verified first.
     fn start_request(&mut self, now: Now) -> Option<Request> {
-        let must_verify = self.unverified.take().is_some();
+        let must_verify = self.unverified_event.take().is_some();
         if !must_verify && now.boot < self.next_request_at {
             return None;
         }
@@ -633,42 +682,42 @@ impl Candidate {
             _ => None,
         };
         let Some(record) = record_to_write else {
-            self.pending = Some(Pending::Look { after_conflict: false });
+            self.pending = Some(Pending::Read { after_conflict: false });
             return Some(Request::Look);
         };
 
+        // Remember the write, in order to recognise it in the watch or a later read if its response is lost.
         self.last_renew_time = record.renewed;
-        if self.unconfirmed.len() == MAX_UNCONFIRMED {
-            self.unconfirmed.remove(0);
+        if self.unconfirmed_writes.len() == MAX_UNCONFIRMED {
+            self.unconfirmed_writes.remove(0);
         }
-        self.unconfirmed.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
+        self.unconfirmed_writes.push(UnconfirmedWrite { record: record.clone(), sent: now.boot });
         self.pending = Some(Pending::Write);
 
-        let over = self.observed.as_ref().and_then(|observed| observed.version.clone());
-        Some(Request::Write { over, record })
+        let expected_version = self.observed.as_ref().and_then(|observed| observed.version.clone());
+        Some(Request::Write { over: expected_version, record })
     }
 
-    /// Builds the Lease record that renews, releases or acquires the Lease; `None` if this host
-    /// must not write now.
+    /// Builds the Lease record that renews, releases or acquires the Lease; `None` if this host must not write now.
     fn next_record(&self, now: Now, observed: &Observed) -> Option<Record> {
-        let renew_time = next_renew_time(self.last_renew_time, now.wall);
-        // Another host may have chosen the same timestamp, because all of them round up. An
+        let previous = &observed.record;
+        let mut renew_time = next_renew_time(self.last_renew_time, now.wall);
+        // Hosts may round their timestamps up to the next second, so another one may have written the same. An
         // unchanged timestamp would look like a manual edit.
-        let renew_time =
-            if renew_time == observed.record.renewed { renew_time + 1 } else { renew_time };
+        if renew_time == previous.renewed {
+            renew_time += 1;
+        }
 
-        let holds = self.holds();
-        let last = &observed.record;
         if !self.is_eligible {
-            return holds.then(|| last.released(renew_time));
+            return self.holds_lease().then(|| previous.released(renew_time));
         }
 
         let transitions = self.epoch_to_write(now, observed)?;
-        let continues_term = holds && transitions == last.transitions;
+        let is_renewal = self.holds_lease() && transitions == previous.transitions;
         Some(Record {
             holder: self.name.clone(),
             seconds: self.timing.lease.as_secs() as u32,
-            acquired: if continues_term { last.acquired } else { renew_time },
+            acquired: if is_renewal { previous.acquired } else { renew_time },
             renewed: renew_time,
             transitions,
         })
@@ -689,7 +738,7 @@ impl Candidate {
 
         let last = &observed.record;
         let has_never_existed = observed.version.is_none() && *last == Record::default();
-        let epoch = if self.holds() {
+        let epoch = if self.holds_lease() {
             last.transitions
         } else if has_never_existed {
             0
@@ -710,6 +759,7 @@ impl Candidate {
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         mixed ^= mixed >> 31;
+        // Use the upper 53 bits, which is the precision of an `f64`.
         (mixed >> 11) as f64 / (1u64 << 53) as f64
     }
 }

@@ -45,22 +45,24 @@ fn describe_foreign_owner(lease: &Value, is_node: impl Fn(&str) -> bool) -> Opti
     let managers: Vec<&str> =
         entries.iter().filter_map(|entry| entry["manager"].as_str()).collect();
 
-    // A Node as holder is not sufficient, since kubelet Leases have one too. The field manager must also be kube-vip
-    // or unnamed.
-    let may_be_ours = managers.is_empty() || managers.iter().copied().any(is_unnamed);
-    let is_go = managers.iter().any(|manager| manager.starts_with(GO_MANAGER_PREFIX));
-    if is_go {
-        return None;
-    }
-    if may_be_ours && (holder.is_empty() || is_node(holder)) {
+    let has_kube_vip_manager =
+        managers.iter().any(|manager| manager.starts_with(GO_MANAGER_PREFIX));
+    if has_kube_vip_manager {
         return None;
     }
 
-    let maker =
+    // A Lease with an unnamed field manager counts as kube-vip's if it is free or held by a Node. The holder alone is
+    // not sufficient, since kubelet Leases are held by Nodes too.
+    let has_unnamed_manager = managers.is_empty() || managers.iter().copied().any(is_unnamed);
+    if has_unnamed_manager && (holder.is_empty() || is_node(holder)) {
+        return None;
+    }
+
+    let owner =
         managers.into_iter().find(|manager| !is_unnamed(manager)).unwrap_or("another program");
     Some(match holder {
-        "" => format!("owned by {maker}"),
-        holder => format!("owned by {maker} (held by {holder})"),
+        "" => format!("owned by {owner}"),
+        holder => format!("owned by {owner} (held by {holder})"),
     })
 }
 

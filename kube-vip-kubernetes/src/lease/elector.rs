@@ -84,7 +84,7 @@ struct LeaseProtocol {
     changes: Changes,
     restarts: Restarts,
     /// The candidate gives others a head start.
-    waits: bool,
+    gives_head_start: bool,
     last_error: LastError,
     /// When the current run of RBAC denials began.
     forbidden_since: Option<Duration>,
@@ -118,13 +118,14 @@ pub fn stand_in_group(
     observer: Option<Arc<dyn Observer>>,
     group: Option<&SharedGroup>,
 ) -> Elector {
-    let group = group.map(|group| group.join(LeaseId::of(&settings.lease)));
+    let membership = group.map(|group| group.join(LeaseId::of(&settings.lease)));
     Elector::start(|controls, state| async move {
-        let lease = settings.lease.to_string();
-        let grace = settings.timing.renew;
-        let mut protocol = LeaseProtocol::new(client, settings, group, fence.now());
+        let lease_name = settings.lease.to_string();
+        let shutdown_grace = settings.timing.renew;
+        let mut protocol = LeaseProtocol::new(client, settings, membership, fence.now());
         protocol.api.observer = observer;
-        Campaign::new(protocol, lease, fence, state).run(controls, grace).await;
+
+        Campaign::new(protocol, lease_name, fence, state).run(controls, shutdown_grace).await;
     })
 }
 
@@ -184,8 +185,9 @@ impl Protocol for LeaseProtocol {
         }
     }
 
-    /// Prepares a request that waits for the shared request limit, if there is one. The timeout
-    /// includes that wait.
+    /// Returns a future that sends `request` to the API server, and yields whether it was a read, and its result. If
+    /// many elections share a limit on concurrent requests, it first waits for a permit. The timeout includes that
+    /// wait.
     fn send(&self, request: Request) -> Option<Pending<Self::Response>> {
         let is_read = request == Request::Look;
         let response = self.api.send(request);
@@ -195,7 +197,7 @@ impl Protocol for LeaseProtocol {
         Some(Box::pin(async move {
             let rate_limited = async {
                 let _permit = match &shared_watch {
-                    Some(shared_watch) => shared_watch.turn().await,
+                    Some(shared_watch) => shared_watch.acquire_request_permit().await,
                     None => None,
                 };
                 response.await
@@ -212,7 +214,8 @@ impl Protocol for LeaseProtocol {
     async fn on_response(&mut self, now: Duration, (is_read, result): Self::Response) -> Event {
         let (answer, error) = self.api.classify_response(is_read, result);
 
-        let is_recent_denial = self.note_denial(now, error.as_ref());
+        // RBAC denials are normal for a moment while the API server starts, so they are not logged at first.
+        let is_recent_denial = self.track_denial(now, error.as_ref());
         if !is_recent_denial {
             let lease = &self.settings.lease;
             self.last_error.note(
@@ -232,9 +235,9 @@ impl Protocol for LeaseProtocol {
     /// (`Waits`, only when that changes), and whether it is eligible (`Fit`).
     fn on_control(&mut self, control: Control) -> Vec<Event> {
         let mut events = Vec::new();
-        if self.waits != control.waits() {
-            self.waits = control.waits();
-            events.push(Event::Waits(self.waits));
+        if self.gives_head_start != control.waits() {
+            self.gives_head_start = control.waits();
+            events.push(Event::Waits(self.gives_head_start));
         }
         events.push(Event::Fit(control.is_eligible()));
         events
@@ -245,20 +248,17 @@ impl Protocol for LeaseProtocol {
     async fn shorten(&mut self, epoch: u64, seconds: u32) -> bool {
         // Try twice, because a renewal that is still in flight causes one conflict.
         for _ in 0..2 {
-            let read = self.api.send(Request::Look).await;
-            let (answer, _) = self.api.classify_response(/* is_read */ true, read);
-            let Answer::Is(ObservedLease { lease: Some((version, last)) }) = answer else {
+            let answer = self.send_directly(Request::Look).await;
+            let Answer::Is(ObservedLease { lease: Some((version, current)) }) = answer else {
                 return false;
             };
-            if last.holder != self.settings.name || u64::from(last.transitions) != epoch {
+            if current.holder != self.settings.name || u64::from(current.transitions) != epoch {
                 return false;
             }
 
-            let record = last.shortened(seconds, wall_clock());
-            let write = self.api.send(Request::Write { over: Some(version), record }).await;
-            if let (Answer::Written(_), _) =
-                self.api.classify_response(/* is_read */ false, write)
-            {
+            let record = current.shortened(seconds, wall_clock());
+            let answer = self.send_directly(Request::Write { over: Some(version), record }).await;
+            if matches!(answer, Answer::Written(_)) {
                 return true;
             }
         }
@@ -293,13 +293,22 @@ impl Drop for LeaseProtocol {
 }
 
 impl LeaseProtocol {
-    /// Logs and publishes what keeps this host out of the election until an operator acts.
+    /// Sends a request outside the state machine, without a timeout or the shared request limit. Errors are not logged.
+    async fn send_directly(&mut self, request: Request) -> Answer {
+        let is_read = request == Request::Look;
+        let result = self.api.send(request).await;
+        let (answer, _error) = self.api.classify_response(is_read, result);
+        answer
+    }
+
+    /// Publishes in the agent's status what keeps this host out of the election until an operator acts: another host
+    /// with the same name, or a lasting RBAC denial. Does nothing unless that has changed.
     fn report_obstacle(&mut self, now: Duration) {
         let Settings { lease, name, server, .. } = &self.settings;
-        let has_namesake = self.machine.candidate().has_namesake();
+        let has_duplicate_name = self.machine.candidate().has_namesake();
         let is_forbidden = self.forbidden_since.is_some_and(|since| since + FORBIDDEN_GRACE <= now);
 
-        let obstacle = if has_namesake {
+        let obstacle = if has_duplicate_name {
             Some(format!(
                 "the Lease {lease} is held by another host with the same name, {name}; set \
                  vip_nodename to each host's own Node, or if that is another kube-vip on this node, \
@@ -315,8 +324,8 @@ impl LeaseProtocol {
         };
 
         if obstacle != self.obstacle {
-            // A failed request has been logged already.
-            if has_namesake && let Some(obstacle) = &obstacle {
+            // Log only the duplicate name, because an RBAC denial has been logged as a failed request.
+            if has_duplicate_name && let Some(obstacle) = &obstacle {
                 error!("{obstacle}");
             }
             server.set_lease_error(lease.to_string(), obstacle.clone());
@@ -324,25 +333,31 @@ impl LeaseProtocol {
         }
     }
 
-    /// Sets up the watch, the API client and the state machine for one Lease. With a `group`, the
-    /// state machine also uses the other agents' messages, so that ownership can outlast the API
-    /// server.
-    fn new(client: Client, settings: Settings, group: Option<Membership>, now: Duration) -> Self {
-        let Settings { lease, name, annotations, timing, fenced, number, service, .. } =
-            settings.clone();
+    /// Sets up the watch, the API client and the state machine for one Lease. With a `membership` in a group of agents,
+    /// the state machine also uses their messages, so that ownership can outlast the API server.
+    fn new(
+        client: Client,
+        settings: Settings,
+        membership: Option<Membership>,
+        now: Duration,
+    ) -> Self {
+        let Settings {
+            lease, name, annotations, timing, fenced, number: shard_count, service, ..
+        } = settings.clone();
         let owner = service.map(|(name, uid)| service_reference(&name, &uid));
 
         let seed = RandomState::new().build_hasher().finish();
-        let changes = Box::pin(changes(&settings).fuse());
+        let changes = Box::pin(watch_lease(&settings).fuse());
         let mut candidate = Candidate::new(name, timing, fenced, seed);
         if settings.many.as_ref().is_some_and(|shared_watch| shared_watch.delivers(&lease)) {
             // Postpone the first read, because the watch is about to deliver the Lease.
             candidate = candidate.told_by(now + timing.retry);
         }
 
-        let machine = match group {
-            Some(group) => {
-                Machine::InGroup(Box::new(Succession::new(candidate, LeaseId::of(&lease))), group)
+        let machine = match membership {
+            Some(membership) => {
+                let succession = Succession::new(candidate, LeaseId::of(&lease));
+                Machine::InGroup(Box::new(succession), membership)
             }
             None => Machine::Strict(Box::new(candidate)),
         };
@@ -350,10 +365,10 @@ impl LeaseProtocol {
         Self {
             machine,
             settings,
-            api: LeaseApi::new(client, lease, annotations, number, owner),
+            api: LeaseApi::new(client, lease, annotations, shard_count, owner),
             changes,
             restarts: Restarts::default(),
-            waits: false,
+            gives_head_start: false,
             last_error: LastError::default(),
             forbidden_since: None,
             obstacle: None,
@@ -361,16 +376,17 @@ impl LeaseProtocol {
         }
     }
 
-    /// Reloads the credentials, which may have been rotated since they were last read.
+    /// Rebuilds the API client with reloaded credentials, which may have been rotated since they were last read. A
+    /// failure is logged unless the log has the same error already.
     async fn renew_credentials(&mut self) {
         let timing = &self.settings.timing;
-        let renewed = timeout(timing.request(), async {
+        let reload = timeout(timing.request(), async {
             let server = &self.settings.server;
             let config = server.look().await.map_err(|error| error.to_string())?;
             api::client(server, config, timing).map_err(|error| error::of_request(&error))
         });
 
-        let failure = match renewed.await {
+        let failure = match reload.await {
             Ok(Ok(client)) => {
                 self.api.set_client(client);
                 None
@@ -390,7 +406,7 @@ impl LeaseProtocol {
 
     /// Tracks RBAC denials, and returns whether `error` is one that is too recent to log. Brief denials are normal
     /// while an API server starts, and until kubeadm has granted its admin's permissions.
-    fn note_denial(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
+    fn track_denial(&mut self, now: Duration, error: Option<&kube::Error>) -> bool {
         if !error.is_some_and(error::is_forbidden) {
             self.forbidden_since = None;
             return false;
@@ -419,7 +435,7 @@ fn wall_clock() -> i64 {
 
 /// Watches the Lease, through the watch that many elections share if there is one, and otherwise on
 /// a connection of its own.
-fn changes(settings: &Settings) -> Changes {
+fn watch_lease(settings: &Settings) -> Changes {
     if let Some(shared_watch) = &settings.many {
         return Box::pin(shared_watch.follow(&settings.server, &settings.lease).map(Ok));
     }

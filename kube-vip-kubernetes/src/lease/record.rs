@@ -27,7 +27,7 @@ impl Record {
     }
 
     /// How long other candidates must wait; zero if there is no holder.
-    pub(super) fn term(&self) -> Duration {
+    pub(super) fn takeover_wait(&self) -> Duration {
         if self.holder.is_empty() { Duration::ZERO } else { self.duration() }
     }
 
@@ -39,6 +39,11 @@ impl Record {
     /// Whether this is a manual edit of `before`. Candidates update `renewTime` with every write.
     pub(super) fn is_edit_of(&self, before: &Self) -> bool {
         self.renewed == before.renewed || self.renewed == 0
+    }
+
+    /// Whether this is a manual edit of `before` that has reduced the lease duration.
+    pub(super) fn is_shortening_edit_of(&self, before: &Self) -> bool {
+        self.is_edit_of(before) && self.duration() < before.duration()
     }
 
     /// The record that releases the Lease. client-go also sets `acquired` to `renewed`, which distinguishes its

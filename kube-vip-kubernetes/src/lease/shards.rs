@@ -24,11 +24,11 @@ use crate::error;
 use crate::objects::Lease;
 
 /// The annotation on the first shard: the shard count, and the `leaseTransitions` that it is valid for.
-const KEY: &str = "kube-vip.io/services-leases";
+const COUNT_ANNOTATION: &str = "kube-vip.io/services-leases";
 
 /// The shard count annotation. It is valid for one term only, because Go kube-vip preserves annotations.
-pub(super) fn written(number: u32, record: &Record) -> (String, String) {
-    (KEY.to_owned(), format!("{number} {}", record.transitions))
+pub(super) fn count_annotation(number: u32, record: &Record) -> (String, String) {
+    (COUNT_ANNOTATION.to_owned(), format!("{number} {}", record.transitions))
 }
 
 /// The shard count recorded on the first shard; 1 if it is missing or outdated.
@@ -39,7 +39,7 @@ fn shard_count(first: &Lease) -> u32 {
 /// Parses the annotation `COUNT TRANSITIONS` on the first of the Leases that addresses are sharded
 /// over. `None` if it is missing, or was written for an earlier holder's `leaseTransitions`.
 fn recorded_shard_count(first: &Lease) -> Option<u32> {
-    let (number, written_for) = first.annotations().get(KEY)?.split_once(' ')?;
+    let (number, written_for) = first.annotations().get(COUNT_ANNOTATION)?.split_once(' ')?;
     let transitions = record_of(first).transitions;
     if written_for != transitions.to_string() {
         return None;
@@ -95,41 +95,39 @@ impl Shards {
 
     /// Parses the shard count `N` from a Lease name of the form `FIRST-INDEX-of-N`; `None` for the
     /// first shard and unrelated Leases.
-    fn number_of(&self, name: &str) -> Option<u32> {
+    fn count_in_name(&self, name: &str) -> Option<u32> {
         let suffix = name.strip_prefix(&self.first.name)?.strip_prefix('-')?;
         let (index, number) = suffix.split_once("-of-")?;
         index.parse::<u32>().ok()?;
         number.parse().ok()
     }
 
-    /// Watches the shard count on the first shard. The value is `None` until the Lease is seen.
+    /// Watches the Lease that is the first shard, which records the number of shards that its holder uses. The value is
+    /// `None` until that Lease is seen. The watch ends when the last receiver is dropped.
     pub fn follow(
         &self,
-        many: &SharedWatch,
+        shared_watch: &SharedWatch,
         server: &Access,
     ) -> watch::Receiver<Option<ShardCount>> {
         let (sender, receiver) = watch::channel(None);
-        let mut updates = Box::pin(many.follow(server, &self.first));
+        let mut updates = Box::pin(shared_watch.follow(server, &self.first));
 
         tokio::spawn(async move {
             loop {
-                let lease = tokio::select! {
+                let update = tokio::select! {
                     () = sender.closed() => return,
-                    lease = updates.next() => lease,
+                    update = updates.next() => update,
                 };
-                match lease {
-                    None => return,
-                    // The holder recreates a deleted Lease.
-                    Some(None) => {}
-                    Some(Some(lease)) => {
-                        let new = Some(ShardCount::by(&lease));
-                        sender.send_if_modified(|shard_count| {
-                            let has_changed = *shard_count != new;
-                            *shard_count = new;
-                            has_changed
-                        });
-                    }
-                }
+                let Some(lease_if_present) = update else { return };
+                // A deletion changes nothing, because the holder recreates the Lease.
+                let Some(lease) = lease_if_present else { continue };
+
+                let latest = Some(ShardCount::of(&lease));
+                sender.send_if_modified(|published| {
+                    let has_changed = *published != latest;
+                    *published = latest;
+                    has_changed
+                });
             }
         });
         receiver
@@ -145,7 +143,7 @@ pub struct ShardCount {
 }
 
 impl ShardCount {
-    fn by(first: &Lease) -> Self {
+    fn of(first: &Lease) -> Self {
         Self { number: shard_count(first), holder: record_of(first).holder }
     }
 }
@@ -178,6 +176,7 @@ impl ShardChecker {
         };
 
         if found.is_err() {
+            // Reconnect for the next check.
             self.server.renew();
         }
         found
@@ -186,12 +185,12 @@ impl ShardChecker {
     /// Looks for Leases of a host that is configured with a different shard count, and describes
     /// the first that is in use. Those that have expired are released.
     async fn check(&mut self) -> kube::Result<Option<String>> {
-        let Shards { first, number } = &self.shards;
+        let Shards { first, number: shard_count } = &self.shards;
         let api: Api<Lease> = Api::namespaced(self.server.client().await?, &first.namespace);
-        if *number == 1 {
-            // Skip the list if sharding has never been used.
+        if *shard_count == 1 {
+            // This host does not shard. Skip the list unless the Lease's annotation shows that another one has.
             let lease = api.get_opt(&first.name).await?;
-            if lease.is_none_or(|lease| !lease.annotations().contains_key(KEY)) {
+            if lease.is_none_or(|lease| !lease.annotations().contains_key(COUNT_ANNOTATION)) {
                 return Ok(None);
             }
         }
@@ -200,7 +199,8 @@ impl ShardChecker {
         let (conflict, expired) = self.evaluate(&leases, Instant::now());
 
         for mut lease in expired {
-            // Release the expired shard, so that no host waits for it again. The next check sees any conflict.
+            // Release the expired Lease, so that no host waits for it again. If that fails because it was renewed after
+            // all, the next check reports it.
             let record = record_of(&lease);
             lease.spec = Some(api::spec(&record.released(record.renewed)));
             let _ = api.replace(&lease.name_any(), &PostParams::default(), &lease).await;
@@ -208,28 +208,28 @@ impl ShardChecker {
         Ok(conflict)
     }
 
-    /// Finds the Leases that were written with a different shard count than this host's. Returns a
-    /// description of the first one that is in use, and the list of those that have expired.
+    /// Finds the Leases that were written with a different shard count than this host's. Returns a description of the
+    /// first one that is in use, and the list of those that have expired. To detect expiry, it remembers from call to
+    /// call since when each record has been unchanged.
     fn evaluate(&mut self, leases: &[Lease], now: Instant) -> (Option<String>, Vec<Lease>) {
         let mut conflict = None;
         let mut expired = Vec::new();
-        let mut differing_shards = BTreeMap::new();
+        let mut previously_seen = std::mem::take(&mut self.differing_shards);
 
         for lease in leases {
             let name = lease.name_any();
             let record = record_of(lease);
             let holder = record.holder.clone();
+            let Some(count) = self.differing_count(lease, &name, &holder) else { continue };
 
-            let Some(number) = self.differing_count(lease, &name, &holder) else { continue };
-
-            // The other shards stop counting once their record has been unchanged for a whole term.
+            // The first shard never expires, because all hosts use that Lease, whatever their shard count.
             if name != self.shards.first.name {
-                let since = match self.differing_shards.remove(&name) {
-                    Some((known, since)) if known == record => since,
+                let unchanged_since = match previously_seen.remove(&name) {
+                    Some((previous_record, since)) if previous_record == record => since,
                     _ => now,
                 };
-                let has_expired = since + record.duration() <= now;
-                differing_shards.insert(name.clone(), (record, since));
+                let has_expired = unchanged_since + record.duration() <= now;
+                self.differing_shards.insert(name.clone(), (record, unchanged_since));
                 if has_expired {
                     expired.push(lease.clone());
                     continue;
@@ -237,11 +237,9 @@ impl ShardChecker {
             }
 
             conflict.get_or_insert_with(|| {
-                format!("{name} is held by {holder}, which has svc_leases={number}")
+                format!("{name} is held by {holder}, which has svc_leases={count}")
             });
         }
-
-        self.differing_shards = differing_shards;
         (conflict, expired)
     }
 
@@ -252,7 +250,7 @@ impl ShardChecker {
         let number = if name == self.shards.first.name {
             shard_count(lease)
         } else {
-            self.shards.number_of(name).filter(|_| !holder.is_empty())?
+            self.shards.count_in_name(name).filter(|_| !holder.is_empty())?
         };
         (number != self.shards.number).then_some(number)
     }
@@ -277,7 +275,7 @@ mod tests {
         };
         let mut lease = Lease { spec: Some(api::spec(&record)), ..Lease::default() };
         lease.metadata.name = Some(name.to_owned());
-        let annotations = number.map(|number| [written(number, &record)].into());
+        let annotations = number.map(|number| [count_annotation(number, &record)].into());
         lease.metadata.annotations = annotations;
         lease
     }
@@ -292,7 +290,7 @@ mod tests {
         let names: Vec<_> = shards(3).names().map(|name| name.to_string()).collect();
         assert_eq!(names, ["a/lock", "a/lock-2-of-3", "a/lock-3-of-3"]);
         let numbers = ["lock-2-of-3", "lock", "lock-a-of-3", "other-2-of-3", "lock-2-of-"];
-        let numbers = numbers.map(|name| shards(8).number_of(name));
+        let numbers = numbers.map(|name| shards(8).count_in_name(name));
         assert_eq!(numbers, [Some(3), None, None, None, None]);
     }
 

@@ -24,21 +24,21 @@ const MAX_CONCURRENT_REQUESTS: usize = 32;
 pub struct SharedWatch {
     /// A namespace is watched while any of its Leases has a subscriber.
     namespaces: Arc<Mutex<BTreeMap<String, Weak<Namespace>>>>,
-    turns: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
 }
 
 impl Default for SharedWatch {
     fn default() -> Self {
         Self {
             namespaces: Arc::default(),
-            turns: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            request_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
         }
     }
 }
 
 #[derive(Debug)]
 struct Namespace {
-    followed: Subscriptions,
+    subscriptions: Subscriptions,
     task: JoinHandle<()>,
 }
 
@@ -58,9 +58,9 @@ type LeaseUpdate = Option<Lease>;
 
 impl SharedWatch {
     /// Waits for a permit to send an API request.
-    pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) async fn acquire_request_permit(&self) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
-        Arc::clone(&self.turns).acquire_owned().await.ok()
+        Arc::clone(&self.request_permits).acquire_owned().await.ok()
     }
 
     /// Returns a stream of the versions of a Lease, with `None` for a missing one. The stream keeps
@@ -71,11 +71,14 @@ impl SharedWatch {
         lease: &LeaseName,
     ) -> impl Stream<Item = LeaseUpdate> + Send + use<> {
         let namespace = self.namespace(server, &lease.namespace);
-        let latest = namespace.followed.follow(&lease.name);
+        let latest = namespace.subscriptions.follow(&lease.name);
+
+        // The stream's state holds `namespace` only to keep its watch running.
         unfold((latest, namespace), async |(mut latest, namespace)| {
             loop {
-                // The sender lives as long as it has a subscriber.
+                // This cannot fail, because the sender lives as long as it has a subscriber.
                 latest.changed().await.ok()?;
+                // The value is `None` until the watch has reported on the Lease.
                 let update = latest.borrow_and_update().clone();
                 if let Some(update) = update {
                     return Some((update, (latest, namespace)));
@@ -88,7 +91,7 @@ impl SharedWatch {
     pub(super) fn delivers(&self, lease: &LeaseName) -> bool {
         let all = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
         let namespace = all.get(&lease.namespace).and_then(Weak::upgrade);
-        namespace.is_some_and(|namespace| namespace.followed.delivers(&lease.name))
+        namespace.is_some_and(|namespace| namespace.subscriptions.delivers(&lease.name))
     }
 
     /// The watch of a namespace, which is started unless it is running.
@@ -99,9 +102,9 @@ impl SharedWatch {
         }
 
         all.retain(|_, namespace| namespace.strong_count() > 0);
-        let followed = Subscriptions::default();
-        let task = tokio::spawn(listen(server.clone(), name.to_owned(), followed.clone()));
-        let namespace = Arc::new(Namespace { followed, task });
+        let subscriptions = Subscriptions::default();
+        let task = tokio::spawn(listen(server.clone(), name.to_owned(), subscriptions.clone()));
+        let namespace = Arc::new(Namespace { subscriptions, task });
         all.insert(name.to_owned(), Arc::downgrade(&namespace));
         namespace
     }
@@ -113,8 +116,8 @@ impl Drop for Namespace {
     }
 }
 
-/// Watches all Leases of a namespace, and forwards their changes to the subscribers in `followed`.
-async fn listen(server: Access, namespace: String, followed: Subscriptions) {
+/// Watches all Leases of a namespace, and forwards their changes to the subscribers in `subscriptions`.
+async fn listen(server: Access, namespace: String, subscriptions: Subscriptions) {
     let logged_namespace = namespace.clone();
     let events = relist::watch(server, relist::Connection::Dedicated, move |client| {
         watcher(Api::<Lease>::namespaced(client, &namespace), watcher::Config::default())
@@ -125,7 +128,7 @@ async fn listen(server: Access, namespace: String, followed: Subscriptions) {
     let mut restarts = Restarts::default();
     while let Some(event) = events.next().await {
         match event {
-            Ok(event) => followed.apply(&mut listed, event),
+            Ok(event) => subscriptions.apply(&mut listed, event),
             Err(error) => restarts.note(format_args!("Leases in {logged_namespace}"), &error),
         }
     }
@@ -153,7 +156,8 @@ impl Subscriptions {
         !leases.listed || leases.latest.get(name).is_some_and(|latest| latest.borrow().is_some())
     }
 
-    /// Applies a watch event. `listed` collects the names in the list in progress.
+    /// Passes an event of the namespace's watch on to the subscribers of its Lease. While the watcher lists all Leases,
+    /// from `Init` to `InitDone`, `listed` collects their names.
     fn apply(&self, listed: &mut BTreeSet<String>, event: Event<Lease>) {
         match event {
             Event::Init => listed.clear(),
@@ -162,18 +166,25 @@ impl Subscriptions {
                 self.publish(&lease.name_any(), Some(lease));
             }
             Event::InitDone => {
-                let missing: Vec<_> = {
-                    let mut leases = self.lock();
-                    leases.listed = true;
-                    leases.latest.keys().filter(|name| !listed.contains(*name)).cloned().collect()
-                };
-                for name in &missing {
-                    self.publish(name, None);
-                }
+                self.finish_list(listed);
                 listed.clear();
             }
             Event::Apply(lease) => self.publish(&lease.name_any(), Some(lease)),
             Event::Delete(lease) => self.publish(&lease.name_any(), None),
+        }
+    }
+
+    /// Records that a list of the namespace's Leases is complete, and tells the subscribers of each Lease that was not
+    /// `listed` that it does not exist.
+    fn finish_list(&self, listed: &BTreeSet<String>) {
+        let missing: Vec<_> = {
+            let mut leases = self.lock();
+            leases.listed = true;
+            leases.latest.keys().filter(|name| !listed.contains(*name)).cloned().collect()
+        };
+
+        for name in &missing {
+            self.publish(name, None);
         }
     }
 
@@ -209,9 +220,9 @@ mod tests {
 
     #[test]
     fn each_subscriber_receives_its_own_lease() {
-        let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
-        let (mut a, mut b) = (followed.follow("a"), followed.follow("b"));
-        let mut take = |event| followed.apply(&mut listed, event);
+        let (subscriptions, mut listed) = (Subscriptions::default(), BTreeSet::new());
+        let (mut a, mut b) = (subscriptions.follow("a"), subscriptions.follow("b"));
+        let mut take = |event| subscriptions.apply(&mut listed, event);
         take(Event::Init);
         take(Event::InitApply(lease("a", "1")));
         take(Event::InitApply(lease("other", "1")));
@@ -225,30 +236,30 @@ mod tests {
 
     #[test]
     fn a_late_subscriber_gets_cached_leases_and_must_read_the_rest() {
-        let (followed, mut listed) = (Subscriptions::default(), BTreeSet::new());
-        let mut early = followed.follow("a");
+        let (subscriptions, mut listed) = (Subscriptions::default(), BTreeSet::new());
+        let mut early = subscriptions.follow("a");
         assert_eq!(
-            (latest(&mut early), followed.delivers("a")),
+            (latest(&mut early), subscriptions.delivers("a")),
             (None, true),
             "the list is pending"
         );
-        followed.apply(&mut listed, Event::Init);
-        followed.apply(&mut listed, Event::InitApply(lease("a", "1")));
-        followed.apply(&mut listed, Event::InitDone);
-        assert_eq!(latest(&mut followed.follow("a")), Some("1".to_owned()));
-        assert_eq!(latest(&mut followed.follow("b")), None);
-        assert_eq!(["a", "b"].map(|name| followed.delivers(name)), [true, false]);
+        subscriptions.apply(&mut listed, Event::Init);
+        subscriptions.apply(&mut listed, Event::InitApply(lease("a", "1")));
+        subscriptions.apply(&mut listed, Event::InitDone);
+        assert_eq!(latest(&mut subscriptions.follow("a")), Some("1".to_owned()));
+        assert_eq!(latest(&mut subscriptions.follow("b")), None);
+        assert_eq!(["a", "b"].map(|name| subscriptions.delivers(name)), [true, false]);
     }
 
     #[test]
     fn leases_without_subscribers_are_not_cached() {
-        let followed = Subscriptions::default();
-        drop(followed.follow("a"));
-        let again = followed.follow("a");
-        followed.publish("a", None);
-        assert_eq!(followed.lock().latest.len(), 1, "one subscriber remains");
+        let subscriptions = Subscriptions::default();
+        drop(subscriptions.follow("a"));
+        let again = subscriptions.follow("a");
+        subscriptions.publish("a", None);
+        assert_eq!(subscriptions.lock().latest.len(), 1, "one subscriber remains");
         drop(again);
-        followed.publish("a", None);
-        assert_eq!(followed.lock().latest.len(), 0);
+        subscriptions.publish("a", None);
+        assert_eq!(subscriptions.lock().latest.len(), 0);
     }
 }

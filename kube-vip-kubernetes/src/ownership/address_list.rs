@@ -16,6 +16,7 @@ pub(super) fn encode(addresses: &BTreeSet<IpAddr>) -> String {
     let mut previous = None;
     let mut addresses = addresses.iter().copied().peekable();
     while let Some(first) = addresses.next() {
+        // Extend the range for as long as the addresses are consecutive.
         let mut last = first;
         while let Some(next) = addresses.next_if(|next| distance(last, *next) == Some(1)) {
             last = next;
@@ -43,9 +44,10 @@ fn push_address(text: &mut String, separator: char, previous: Option<IpAddr>, ad
     };
 }
 
-/// Parses a comma-separated list of addresses and ranges (`FIRST-LAST`), and subtracts the number
-/// of addresses from `budget`. `None` for an invalid list, or one that exceeds the budget.
-pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>> {
+/// Parses a comma-separated list of addresses and ranges (`FIRST-LAST`), in which `+N` is the hexadecimal distance from
+/// the previous address. Subtracts the number of addresses from `max_addresses`. `None` for an invalid list, or one
+/// with too many.
+pub(super) fn decode(text: &str, max_addresses: &mut usize) -> Option<BTreeSet<IpAddr>> {
     let mut addresses = Vec::new();
     for item in text.split(',') {
         // A single address is a range that ends at distance 0.
@@ -55,7 +57,7 @@ pub(super) fn decode(text: &str, budget: &mut usize) -> Option<BTreeSet<IpAddr>>
         let span = distance(first, last)?;
 
         let count = usize::try_from(span).ok()?.checked_add(1)?;
-        *budget = budget.checked_sub(count)?;
+        *max_addresses = max_addresses.checked_sub(count)?;
         addresses.extend((0..=span).filter_map(|offset| add(first, offset)));
     }
     Some(addresses.into_iter().collect())

@@ -27,9 +27,13 @@ pub const ANNOTATION: &str = "kube-vip.io/address-claims";
 /// Concurrent requests for Leases.
 const CONCURRENCY: usize = 8;
 /// With more Leases than this, a namespace is listed.
-const MAX_GETS: usize = 16;
+const MAX_GETS_PER_NAMESPACE: usize = 16;
 /// Bounds `Retry-After`, because addresses are unanswered meanwhile.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(10);
+
+const FORBIDDEN: u16 = 403;
+const NOT_FOUND: u16 = 404;
+const CONFLICT: u16 = 409;
 
 type Request = Result<http::Request<Vec<u8>>, kube::core::request::Error>;
 type Leases = BTreeMap<LeaseName, Option<Snapshot>>;
@@ -71,7 +75,7 @@ impl RegistryApi {
         with_timeout(self.timeout, async { Ok(self.server.client().await?) }).await
     }
 
-    async fn call(&mut self, request: Request) -> Result<Lease, Failure> {
+    async fn send_registry_request(&mut self, request: Request) -> Result<Lease, Failure> {
         let result = send(self.client().await?, request, self.timeout).await;
         result.inspect_err(|failure| self.back_off(failure))
     }
@@ -82,14 +86,13 @@ impl RegistryApi {
         if let Some(pause) = failure.retry_after {
             self.retry_at = self.retry_at.max(Instant::now() + pause);
         }
-        self.renew_after(failure);
+        self.reconnect_if_needed(failure);
     }
 
-    /// Drops the client after a failure, so that the next request reconnects with fresh
-    /// credentials. That is skipped for the expected status codes 403, 404 and 409, and if the
-    /// server is only busy.
-    fn renew_after(&mut self, failure: &Failure) {
-        if !matches!(failure.code(), Some(403 | 404 | 409)) {
+    /// Logs a failure and drops the client, so that the next request reconnects with fresh credentials. Expected status
+    /// codes are ignored, and the client stays if the server has only asked to retry later.
+    fn reconnect_if_needed(&mut self, failure: &Failure) {
+        if !matches!(failure.code(), Some(FORBIDDEN | NOT_FOUND | CONFLICT)) {
             debug!(error = failure.text, "address registry request failed");
             if failure.retry_after.is_none() {
                 self.server.renew();
@@ -109,7 +112,8 @@ impl RegistryApi {
         let gets: Vec<_> = names
             .iter()
             .map(|name| {
-                let request = requests(&name.namespace).get(&name.name, &GetParams::default());
+                let request =
+                    request_builder(&name.namespace).get(&name.name, &GetParams::default());
                 send::<Lease>(client.clone(), request, self.timeout)
             })
             .collect();
@@ -117,29 +121,29 @@ impl RegistryApi {
 
         let mut forbidden = Vec::new();
         for name in names.iter().copied() {
-            match responses.next().await {
-                Some(Ok(lease)) => {
+            let Some(response) = responses.next().await else { break };
+            match response {
+                Ok(lease) => {
                     leases.insert(name.clone(), Some(Snapshot::of(&lease)));
                 }
-                Some(Err(failure)) if failure.code() == Some(404) => {
+                Err(failure) if failure.code() == Some(NOT_FOUND) => {
                     leases.insert(name.clone(), None);
                 }
-                Some(Err(failure)) if failure.code() == Some(403) => forbidden.push(name),
-                Some(Err(failure)) => {
+                Err(failure) if failure.code() == Some(FORBIDDEN) => forbidden.push(name),
+                Err(failure) => {
                     self.back_off(&failure);
                     if failure.retry_after.is_some() {
                         break;
                     }
                 }
-                None => break,
             }
         }
         forbidden
     }
 
-    /// Reads Leases into `leases` with one `list` request for each namespace; `names` must be
-    /// grouped by namespace. A missing Lease is stored as `None`, and a failed request leaves no
-    /// entry.
+    /// Reads Leases into `leases` with one `list` request for each namespace; `names` must be grouped by namespace. A
+    /// missing Lease is stored as `None`, and a failed request leaves no entry. After a `Retry-After`, nothing is
+    /// listed until that pause is over.
     async fn list_leases(&mut self, client: &Client, names: &[&LeaseName], leases: &mut Leases) {
         if Instant::now() < self.list_retry_at {
             return;
@@ -152,27 +156,22 @@ impl RegistryApi {
             .collect();
         let mut responses = stream::iter(lists).buffered(CONCURRENCY);
 
-        for names in by_namespace(names) {
-            let items = match responses.next().await {
-                Some(Ok(list)) => list.items,
-                // Treat these Leases as missing: agents share a service account, so no other agent can
-                // renew them either.
-                Some(Err(failure)) if matches!(failure.code(), Some(403 | 404)) => Vec::new(),
-                Some(Err(failure)) => {
-                    self.renew_after(&failure);
+        for names_in_namespace in by_namespace(names) {
+            let Some(response) = responses.next().await else { break };
+            let items = match response {
+                Ok(list) => list.items,
+                // Treat these Leases as missing. All agents share a service account, so if this one cannot read
+                // them, no other can renew them.
+                Err(failure) if matches!(failure.code(), Some(FORBIDDEN | NOT_FOUND)) => Vec::new(),
+                Err(failure) => {
+                    self.reconnect_if_needed(&failure);
                     let Some(pause) = failure.retry_after else { continue };
                     self.list_retry_at = Instant::now() + pause;
                     break;
                 }
-                None => break,
             };
 
-            let found: BTreeMap<_, _> =
-                items.iter().map(|lease| (lease.name_any(), lease)).collect();
-            for name in names.iter().copied() {
-                let snapshot = found.get(&name.name).copied().map(Snapshot::of);
-                leases.insert(name.clone(), snapshot);
-            }
+            insert_listed(leases, names_in_namespace, &items);
         }
     }
 }
@@ -183,10 +182,11 @@ impl Api for RegistryApi {
     async fn read_registry(&mut self) -> Result<String, ApiError> {
         // The metadata is kept for the next write, which creates the registry if there is none.
         self.metadata = None;
-        let request = requests(&self.name.namespace).get(&self.name.name, &GetParams::default());
-        let metadata = match self.call(request).await {
+        let request =
+            request_builder(&self.name.namespace).get(&self.name.name, &GetParams::default());
+        let metadata = match self.send_registry_request(request).await {
             Ok(lease) => self.metadata.insert(lease.metadata),
-            Err(failure) if failure.code() == Some(404) => return Ok(String::new()),
+            Err(failure) if failure.code() == Some(NOT_FOUND) => return Ok(String::new()),
             Err(failure) => return Err(failure.into()),
         };
 
@@ -195,10 +195,10 @@ impl Api for RegistryApi {
         Ok(text.unwrap_or_default())
     }
 
-    /// Stores the address registry's `text` in an annotation of its Lease. Fails with a conflict if
-    /// that Lease has changed since the last read.
+    /// Stores the address registry's `text` in an annotation of its Lease, which is created if the last read did not
+    /// find it. Fails with a conflict if that Lease has changed since.
     async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
-        let requests = requests(&self.name.namespace);
+        let builder = request_builder(&self.name.namespace);
         let exists = self.metadata.is_some();
 
         let mut lease = Lease { metadata: self.metadata.take().unwrap_or_default(), spec: None };
@@ -208,33 +208,39 @@ impl Api for RegistryApi {
             serde_json::to_vec(&lease).map_err(|error| ApiError::Failed(error.to_string()))?;
 
         let request = if exists {
-            requests.replace(&self.name.name, &PostParams::default(), body)
+            builder.replace(&self.name.name, &PostParams::default(), body)
         } else {
-            requests.create(&PostParams::default(), body)
+            builder.create(&PostParams::default(), body)
         };
-        self.call(request).await.map(drop).map_err(|failure| match failure.status {
-            Some(status) if is_refusal(&status) => ApiError::Forbidden(status.message),
-            _ => failure.into(),
-        })
+        let Err(failure) = self.send_registry_request(request).await else { return Ok(()) };
+        match failure.status {
+            Some(status) if is_refusal(&status) => Err(ApiError::Forbidden(status.message)),
+            _ => Err(failure.into()),
+        }
     }
 
-    /// Lists the namespaces with many of these Leases, gets the rest, and lists those that RBAC
-    /// does not allow to `get`.
+    /// Reads the Leases `names`. The result has `None` for a Lease that does not exist, and no entry for one that could
+    /// not be read.
+    ///
+    /// Namespaces with many of them are read with `list`, and the rest with `get`. Where RBAC forbids `get`, `list` is
+    /// the fallback.
     async fn read_leases(&mut self, names: &BTreeSet<LeaseName>) -> Leases {
         let mut leases = Leases::new();
         let names = Vec::from_iter(names);
         let Ok(client) = self.client().await else { return leases };
 
-        let in_large_namespaces = by_namespace(&names).filter(|names| names.len() > MAX_GETS);
+        let in_large_namespaces =
+            by_namespace(&names).filter(|names| names.len() > MAX_GETS_PER_NAMESPACE);
         let in_large_namespaces: Vec<&LeaseName> = in_large_namespaces.flatten().copied().collect();
         self.list_leases(&client, &in_large_namespaces, &mut leases).await;
 
-        // Where a list has failed, each round still makes some progress.
+        // Get the others one by one. That includes a few Leases of each namespace whose list has failed, so that
+        // the caller still makes progress.
         let mut unread: Vec<&LeaseName> = Vec::new();
         for in_namespace in by_namespace(&names) {
             let is_listed = leases.contains_key(in_namespace[0]);
             if !is_listed {
-                unread.extend(in_namespace.iter().copied().take(MAX_GETS));
+                unread.extend(in_namespace.iter().copied().take(MAX_GETS_PER_NAMESPACE));
             }
         }
 
@@ -261,8 +267,8 @@ impl From<kube::Error> for Failure {
 impl From<Failure> for ApiError {
     fn from(Failure { status, text, .. }: Failure) -> Self {
         match status {
-            Some(status) if status.code == 409 => Self::Conflict,
-            Some(status) if status.code == 403 => Self::Forbidden(status.message),
+            Some(status) if status.code == CONFLICT => Self::Conflict,
+            Some(status) if status.code == FORBIDDEN => Self::Forbidden(status.message),
             _ => Self::Failed(text),
         }
     }
@@ -277,7 +283,7 @@ fn is_refusal(Status { code, message, .. }: &Status) -> bool {
     !is_transient || is_admission_denial
 }
 
-fn requests(namespace: &str) -> kube::core::Request {
+fn request_builder(namespace: &str) -> kube::core::Request {
     kube::core::Request::new(Lease::url_path(&(), Some(namespace)))
 }
 
@@ -287,7 +293,16 @@ fn list_request(names: &[&LeaseName]) -> Request {
     if let [only] = names {
         params = params.fields(&format!("metadata.name={}", only.name));
     }
-    requests(&names[0].namespace).list(&params)
+    request_builder(&names[0].namespace).list(&params)
+}
+
+/// Stores each of the Leases `names` in `leases`: as it appears in the `listed` ones, or as `None` if it is missing.
+fn insert_listed(leases: &mut Leases, names: &[&LeaseName], listed: &[Lease]) {
+    let by_name: BTreeMap<_, _> = listed.iter().map(|lease| (lease.name_any(), lease)).collect();
+    for name in names.iter().copied() {
+        let snapshot = by_name.get(&name.name).copied().map(Snapshot::of);
+        leases.insert(name.clone(), snapshot);
+    }
 }
 
 fn by_namespace<'a, 'n>(names: &'a [&'n LeaseName]) -> impl Iterator<Item = &'a [&'n LeaseName]> {

@@ -10,7 +10,7 @@ use tracing::{error, warn};
 
 use super::expiry::Expiry;
 use super::registry::{Entry, MAX_BYTES, REGISTRY, Registry, written_name};
-use super::state::{Claim, Kernel, Shared};
+use super::state::{Claim, Kernel, Ownership, Shared};
 use crate::lease::{LeaseName, Snapshot, Timing};
 
 /// The API server. All reads are consistent, never served from a cache.
@@ -93,7 +93,7 @@ const RESERVED_BYTES: usize = 8 * 1024;
 /// The interval at which a missing permission is tried again.
 const FORBIDDEN_RETRY: Duration = Duration::from_secs(10);
 
-/// Keeps the registry in step with an [`Ownership`](super::Ownership).
+/// Keeps the registry in step with an [`Ownership`].
 pub struct Claimer<K, A, L> {
     ownership: Shared<K>,
     api: A,
@@ -102,7 +102,7 @@ pub struct Claimer<K, A, L> {
     timing: Timing,
     expiry: Expiry,
     /// When addresses were found to have no legacy owner.
-    cleared: BTreeMap<IpAddr, Duration>,
+    cleared_at: BTreeMap<IpAddr, Duration>,
     /// Addresses given back to another host. No claim to them may be inherited, since that skips the probe.
     yielded: BTreeSet<IpAddr>,
     /// A write may still be in flight, and only a newer one invalidates it.
@@ -124,7 +124,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             claimant: written_name(claimant),
             timing,
             expiry: Expiry::default(),
-            cleared: BTreeMap::new(),
+            cleared_at: BTreeMap::new(),
             yielded: BTreeSet::new(),
             is_write_uncertain: false,
             is_registry_full: false,
@@ -147,45 +147,54 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         ))
     }
 
-    /// Makes one attempt to record this node's addresses in the cluster's address registry, which
-    /// it must do before it answers for them. Returns when the next attempt is due. Sends no
-    /// request while everything is recorded.
+    /// Makes one attempt to record this node's addresses in the cluster's address registry, which it must do before it
+    /// answers for them. Returns when the next attempt is due. Sends no request while everything is recorded.
     pub async fn round(&mut self) -> Outcome {
         self.obstacle = None;
         self.yield_to_returned_hosts();
         let has_work = self.refresh_and_find_work();
         if !has_work {
-            return if self.has_pending() { Outcome::Blocked } else { Outcome::Idle };
+            return if self.has_unrecorded_addresses() { Outcome::Blocked } else { Outcome::Idle };
         }
 
-        let now = self.now();
-        self.expiry.prune(now);
-        self.cleared.retain(|_, at| now < *at + self.timing.lease);
-
-        match self.record().await {
-            Ok(unchecked) => {
-                // New addresses are recorded in the next round, unless an older agent has them.
-                let has_cleared = self.check_for_legacy_owners(&unchecked).await;
-                if has_cleared || self.obstacle.is_none() {
-                    Outcome::Progress
-                } else {
-                    Outcome::Blocked
-                }
-            }
+        self.forget_old_observations();
+        let unchecked_addresses = match self.update_registry().await {
+            Ok(addresses) => addresses,
             Err(error) => {
-                // The registry's content is unknown now, so the next round must read it again.
-                self.ownership.lock().has_surplus = true;
-                if error != ApiError::Conflict && self.has_pending() {
-                    self.obstacle =
-                        Some(format!("failed to record addresses in Lease {REGISTRY}: {error}"));
-                }
-                Outcome::Blocked
+                self.handle_registry_error(&error);
+                return Outcome::Blocked;
             }
+        };
+
+        // New addresses are recorded in the next round, unless a host outside the registry uses them.
+        let has_free_address = self.check_for_legacy_owners(&unchecked_addresses).await;
+        if has_free_address || self.obstacle.is_none() {
+            Outcome::Progress
+        } else {
+            Outcome::Blocked
         }
     }
 
-    fn has_pending(&self) -> bool {
-        self.ownership.lock().pending().next().is_some()
+    /// Forgets the reads of Leases, and the checks for other hosts at an address, that are too old to rely on.
+    fn forget_old_observations(&mut self) {
+        let now = self.now();
+        self.expiry.prune(now);
+        self.cleared_at.retain(|_, cleared_at| now < *cleared_at + self.timing.lease);
+    }
+
+    /// Handles a failed update of the address registry. If addresses are waiting for it, the error is reported in
+    /// `obstacle`, except for a conflict with another node's write.
+    fn handle_registry_error(&mut self, error: &ApiError) {
+        // The registry's content is unknown, so the next round must read it again.
+        self.ownership.lock().is_registry_outdated = true;
+        if *error != ApiError::Conflict && self.has_unrecorded_addresses() {
+            self.obstacle =
+                Some(format!("failed to record addresses in Lease {REGISTRY}: {error}"));
+        }
+    }
+
+    fn has_unrecorded_addresses(&self) -> bool {
+        self.ownership.lock().unrecorded_addresses().next().is_some()
     }
 
     /// Stops answering for the addresses that were taken over from a silent host which now answers
@@ -219,18 +228,13 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let mut ownership = self.ownership.lock();
         ownership.refresh();
 
-        let contested = ownership
-            .pending()
-            .find_map(|address| Some((address, ownership.legacy_companion(address)?)));
-        self.obstacle = contested.map(|(address, lease)| {
-            format!("{address} is left to the older agent that holds Lease {lease} of a Service at the same address")
-        });
+        self.obstacle = describe_address_left_to_legacy_agent(&ownership);
 
-        if self.is_write_uncertain || ownership.has_surplus {
+        if self.is_write_uncertain || ownership.is_registry_outdated {
             return true;
         }
 
-        let has_recordable_address = ownership.pending().any(|address| {
+        let has_recordable_address = ownership.unrecorded_addresses().any(|address| {
             ownership.grants().contains_key(address) || ownership.is_claimable(address)
         });
         if has_recordable_address {
@@ -241,49 +245,63 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         *forbidden_at + FORBIDDEN_RETRY <= ownership.now()
     }
 
-    /// Updates this node's entries in the address registry, and then lets the kernel answer for the
-    /// recorded addresses. Addresses that another node still claims are left out.
+    /// Updates this node's entries in the address registry, and then lets the kernel answer for the recorded addresses.
+    /// Addresses that another node still claims are left out.
     ///
-    /// Also left out, and returned, are new addresses that must first be checked for a legacy
-    /// owner: an agent that does not use the registry, such as Go kube-vip.
-    async fn record(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
-        let text = self.api.read_registry().await;
-        let mut registry = Registry::parse(&self.tolerate_forbidden(text)?);
-        let is_ours = |entry: &&Entry| entry.claimant.as_ref() == Some(&self.claimant);
-        let own_entries: Vec<Entry> = registry.entries.iter().filter(is_ours).cloned().collect();
+    /// Also left out, and returned, are new addresses that must first be checked for a legacy owner: an agent that does
+    /// not use the registry, such as Go kube-vip.
+    async fn update_registry(&mut self) -> Result<BTreeSet<IpAddr>, ApiError> {
+        let response = self.api.read_registry().await;
+        let mut registry = Registry::parse(&self.tolerate_forbidden(response)?);
+        let recorded_entries = self.own_entries(&registry);
 
         // Collect the claims after the read: holding a Lease now proves that every other holder
         // that the registry lists for it has stopped.
         let (mut claims, grants) = {
             let mut ownership = self.ownership.lock();
             ownership.refresh();
-            ownership.has_surplus = false;
+            ownership.is_registry_outdated = false;
             (ownership.claims(), ownership.grants().clone())
         };
 
-        self.release_ended(&mut registry, &claims).await;
+        self.release_ended_entries(&mut registry, &claims).await;
         self.disinherit_yielded(&mut registry);
-        self.drop_taken(&registry, &mut claims);
-        let NewAddresses { cleared, unchecked } =
-            self.drop_unchecked(&registry, &grants, &mut claims);
-        let text = self.fit_into_registry(&registry, &cleared, &mut claims);
+        self.drop_taken_addresses(&registry, &mut claims);
+        let new_addresses = self.drop_unchecked_addresses(&registry, &grants, &mut claims);
+        let text = self.fit_into_registry(&registry, &new_addresses.cleared, &mut claims);
 
-        let is_new_tenure =
-            claims.iter().any(|claim| !claim.is_recorded && !claim.addresses.is_empty());
-        let must_write =
-            self.is_write_uncertain || is_new_tenure || !self.entries(&claims).eq(own_entries);
-        if must_write {
-            let result = self.api.write_registry(text).await;
-            self.is_write_uncertain = matches!(result, Err(ApiError::Failed(_)));
-            self.forbidden = None;
-            self.tolerate_forbidden(result)?;
+        if self.must_write(&claims, recorded_entries) {
+            self.write_registry(text).await?;
         } else {
             self.forbidden = None;
         }
 
-        self.cleared.clear();
+        self.cleared_at.clear();
         self.grant(&claims);
-        Ok(unchecked)
+        Ok(new_addresses.unchecked)
+    }
+
+    /// The registry's entries that this agent has written and not released.
+    fn own_entries(&self, registry: &Registry) -> Vec<Entry> {
+        let entries = registry.entries.iter();
+        entries.filter(|entry| entry.claimant.as_ref() == Some(&self.claimant)).cloned().collect()
+    }
+
+    /// Whether the address registry must be written: if `claims` differ from this agent's `recorded_entries`, if it has
+    /// acquired a Lease since it last wrote, or if an earlier write may still be in flight.
+    fn must_write(&self, claims: &[Claim], recorded_entries: Vec<Entry>) -> bool {
+        let has_new_tenure =
+            claims.iter().any(|claim| !claim.is_recorded && !claim.addresses.is_empty());
+        self.is_write_uncertain || has_new_tenure || !self.to_entries(claims).eq(recorded_entries)
+    }
+
+    /// Replaces the address registry with `text`, and notes whether the outcome is unknown. A denial by RBAC or
+    /// admission control counts as success.
+    async fn write_registry(&mut self, text: String) -> Result<(), ApiError> {
+        let result = self.api.write_registry(text).await;
+        self.is_write_uncertain = matches!(result, Err(ApiError::Failed(_)));
+        self.forbidden = None;
+        self.tolerate_forbidden(result)
     }
 
     /// Removes the addresses that were given back to another host from the registry's released
@@ -308,7 +326,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     /// registry, such as Go kube-vip. An address is new unless this node answers for it already or
     /// inherits it from the Lease's previous holder. Returns the new addresses, divided into
     /// cleared and unchecked ones.
-    fn drop_unchecked(
+    fn drop_unchecked_addresses(
         &self,
         registry: &Registry,
         grants: &CowMap<IpAddr, u64>,
@@ -317,14 +335,14 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         let mut new = NewAddresses::default();
         for claim in claims {
             let predecessors: Vec<_> =
-                registry.entries.iter().filter(|entry| precedes(entry, claim)).collect();
+                registry.entries.iter().filter(|entry| is_from_predecessor(entry, claim)).collect();
 
             claim.addresses.retain(|address| {
                 let is_known = grants.contains_key(address)
                     || predecessors.iter().any(|entry| entry.addresses.contains(address));
                 if is_known {
                     true
-                } else if self.cleared.contains_key(address) {
+                } else if self.cleared_at.contains_key(address) {
                     new.cleared.insert(*address);
                     true
                 } else {
@@ -344,7 +362,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         new: &BTreeSet<IpAddr>,
         claims: &mut [Claim],
     ) -> String {
-        let text = self.merged(registry, claims).to_string();
+        let text = self.next_revision(registry, claims).to_string();
         self.is_registry_full = !new.is_empty() && text.len() > MAX_BYTES - RESERVED_BYTES;
         if !self.is_registry_full {
             return text;
@@ -356,7 +374,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
             new.len()
         ));
         remove_addresses(claims, new);
-        self.merged(registry, claims).to_string()
+        self.next_revision(registry, claims).to_string()
     }
 
     /// Turns a denied request for the address registry into a success with a default value, and
@@ -373,29 +391,36 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         Ok(T::default())
     }
 
-    /// Marks entries of this copy of the address registry as released, by clearing their claimant.
-    /// That applies to this agent's own entries, which `claims` replace, and to other nodes'
-    /// entries that are in the way and whose Lease has expired or changed hands.
-    async fn release_ended(&mut self, registry: &mut Registry, claims: &[Claim]) {
+    /// Marks entries of this copy of the address registry as released, by clearing their claimant. That applies to this
+    /// agent's own entries, which `claims` replace, and to other nodes' entries that are in the way and whose Lease has
+    /// expired or changed hands.
+    async fn release_ended_entries(&mut self, registry: &mut Registry, claims: &[Claim]) {
         let held_uids: BTreeMap<_, _> =
             claims.iter().map(|claim| (&claim.lease, &claim.tenure.uid)).collect();
-        let wanted = addresses(claims);
+        let wanted = claimed_addresses(claims);
 
         let mut blocking_entries = Vec::new();
         for entry in registry.entries.iter_mut().filter(|entry| entry.claimant.is_some()) {
-            let is_ours = entry.claimant.as_ref() == Some(&self.claimant);
-            let is_held = held_uids.get(&entry.lease) == Some(&&entry.uid);
-            // This node holds that Lease object now, so any other claimant's tenure is over.
-            if is_ours || is_held {
+            let is_own_entry = entry.claimant.as_ref() == Some(&self.claimant);
+            // If this node holds the entry's Lease, the node that wrote the entry has lost it.
+            let holds_its_lease = held_uids.get(&entry.lease) == Some(&&entry.uid);
+            if is_own_entry || holds_its_lease {
                 entry.claimant = None;
             } else if self.is_registry_full || !entry.addresses.is_disjoint(&wanted) {
                 blocking_entries.push(entry);
             }
         }
 
-        let names = blocking_entries.iter().map(|entry| entry.lease.clone()).collect();
+        self.release_if_lease_lost(blocking_entries).await;
+    }
+
+    /// Reads the Leases of other nodes' registry `entries`, and clears the claimant of each entry whose node has lost
+    /// its Lease. An entry stays if its Lease could not be read, or an agent still uses that without renewing it.
+    async fn release_if_lease_lost(&mut self, entries: Vec<&mut Entry>) {
+        let names = entries.iter().map(|entry| entry.lease.clone()).collect();
         let (leases, read_period) = self.read_leases(names).await;
-        for entry in blocking_entries {
+
+        for entry in entries {
             let Some(lease) = leases.get(&entry.lease) else { continue };
             let has_ended = self.expiry.has_ended(entry, lease.as_ref(), &read_period);
             if has_ended && !self.legacy.is_kept(&entry.lease, self.timing.lease) {
@@ -404,9 +429,10 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
     }
 
-    /// Removes the addresses from `claims` that another node still claims.
-    fn drop_taken(&mut self, registry: &Registry, claims: &mut [Claim]) {
-        let wanted = addresses(claims);
+    /// Removes the addresses from `claims` that another node still claims in the address registry. The first of them is
+    /// reported in `obstacle`, unless that is set already.
+    fn drop_taken_addresses(&mut self, registry: &Registry, claims: &mut [Claim]) {
+        let wanted = claimed_addresses(claims);
         let mut taken = BTreeSet::new();
         for Entry { lease, addresses, claimant, .. } in &registry.entries {
             let Some(claimant) = claimant else { continue };
@@ -421,14 +447,15 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         remove_addresses(claims, &taken);
     }
 
-    /// Builds the next revision of the address registry, with an entry for each of `claims`.
-    /// Released entries keep only the addresses that the next holder of their Lease may inherit.
-    fn merged(&self, registry: &Registry, claims: &[Claim]) -> Registry {
-        let claimed = addresses(claims);
+    /// Builds the next revision of the address registry, with an entry for each of `claims`. Released entries, which
+    /// have no claimant, keep only the addresses that the next holder of their Lease may inherit: those that are still
+    /// assigned to that Lease, and that this node does not claim.
+    fn next_revision(&self, registry: &Registry, claims: &[Claim]) -> Registry {
+        let claimed = claimed_addresses(claims);
         let assignments = self.ownership.lock().assignments().clone();
         let mut entries = registry.entries.clone();
 
-        // An agent that has just started may not have listed the Services yet.
+        // An agent that has just started may not have listed the Services yet, and so must not prune any address.
         let is_starting = assignments.is_empty() && claims.is_empty();
         if !is_starting {
             let released = entries.iter_mut().filter(|entry| entry.claimant.is_none());
@@ -442,13 +469,13 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         }
 
         entries.retain(|entry| !entry.addresses.is_empty());
-        entries.extend(self.entries(claims));
+        entries.extend(self.to_entries(claims));
         Registry { revision: registry.revision.wrapping_add(1), entries }
     }
 
     /// Converts this node's claims into entries of the address registry, skipping those without
     /// addresses.
-    fn entries(&self, claims: &[Claim]) -> impl Iterator<Item = Entry> {
+    fn to_entries(&self, claims: &[Claim]) -> impl Iterator<Item = Entry> {
         claims.iter().filter(|claim| !claim.addresses.is_empty()).map(|claim| Entry {
             lease: claim.lease.clone(),
             uid: claim.tenure.uid.clone(),
@@ -459,14 +486,37 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         })
     }
 
-    /// Checks whether new `addresses` are in use by a host that does not record them in the address
-    /// registry, such as Go kube-vip: first by its Leases, and then by probing the link. The free
-    /// ones are remembered as `cleared`. Returns whether any is free and the registry has room.
+    /// Checks whether new `addresses` are in use by a host that does not record them in the address registry, such as
+    /// Go kube-vip: first by its Leases, and then by probing the link. The free ones are remembered in `cleared_at`.
+    /// Returns whether any is free and the registry has room.
     async fn check_for_legacy_owners(&mut self, addresses: &BTreeSet<IpAddr>) -> bool {
         if addresses.is_empty() {
             return false;
         }
 
+        let mut free = self.without_legacy_lease(addresses).await;
+        if free.is_empty() {
+            return false;
+        }
+
+        for (address, mac) in self.legacy.probe(&free).await {
+            free.remove(&address);
+            self.obstacle.get_or_insert_with(|| {
+                format!(
+                    "{address} is in use: {mac} answers for it; remove the address from that host"
+                )
+            });
+        }
+
+        let now = self.now();
+        self.cleared_at.extend(free.iter().map(|address| (*address, now)));
+        !free.is_empty() && !self.is_registry_full
+    }
+
+    /// Reads the Leases under which a legacy agent, such as Go kube-vip, would serve `addresses`, and returns the
+    /// addresses whose Leases are all unused. The first other one is reported in `obstacle`, unless that is set
+    /// already.
+    async fn without_legacy_lease(&mut self, addresses: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
         let legacy_leases = self.legacy.leases(addresses);
         let names = legacy_leases.iter().map(|(_, name)| name.clone()).collect();
         let (leases, read_period) = self.read_leases(names).await;
@@ -478,22 +528,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
                 self.obstacle.get_or_insert(obstacle);
             }
         }
-
-        if free.is_empty() {
-            return false;
-        }
-        for (address, mac) in self.legacy.probe(&free).await {
-            free.remove(&address);
-            self.obstacle.get_or_insert_with(|| {
-                format!(
-                    "{address} is in use: {mac} answers for it; remove the address from that host"
-                )
-            });
-        }
-
-        let now = self.now();
-        self.cleared.extend(free.iter().map(|address| (*address, now)));
-        !free.is_empty() && !self.is_registry_full
+        free
     }
 
     /// If an agent that does not use the address registry may still answer for `address` under the
@@ -511,6 +546,7 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
         // A Lease that does not exist covers nothing.
         let lease = lease.as_ref()?;
 
+        // A released Lease is harmless if no legacy agent is standing by to take it.
         let is_abandoned = lease.record.holder.is_empty() && !self.legacy.may_have_standbys();
         if is_abandoned || !self.expiry.is_in_legacy_use(name, lease, &self.timing, read_period) {
             return None;
@@ -535,7 +571,20 @@ impl<K: Kernel, A: Api, L: Legacy> Claimer<K, A, L> {
     }
 }
 
-fn addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
+/// A message about the first address that this node cannot record, because an agent that does not use the address
+/// registry holds the Lease of another Service at that address.
+fn describe_address_left_to_legacy_agent<K: Kernel>(ownership: &Ownership<K>) -> Option<String> {
+    for address in ownership.unrecorded_addresses() {
+        if let Some(lease) = ownership.legacy_companion(address) {
+            return Some(format!(
+                "{address} is left to the older agent that holds Lease {lease} of a Service at the same address"
+            ));
+        }
+    }
+    None
+}
+
+fn claimed_addresses(claims: &[Claim]) -> BTreeSet<IpAddr> {
     claims.iter().flat_map(|claim| &claim.addresses).copied().collect()
 }
 
@@ -548,7 +597,7 @@ fn remove_addresses(claims: &mut [Claim], unwanted: &BTreeSet<IpAddr>) {
 /// Whether the registry's `entry` was written by the direct predecessor of `claim`, as in an
 /// ordinary failover: for the same Lease object, and in the same or the previous epoch
 /// (`leaseTransitions`).
-pub(super) fn precedes(entry: &Entry, claim: &Claim) -> bool {
+pub(super) fn is_from_predecessor(entry: &Entry, claim: &Claim) -> bool {
     claim.may_inherit
         && entry.uid == claim.tenure.uid
         && entry.lease == claim.lease

@@ -12,7 +12,9 @@ const MAX_RELEASE_AGE: Duration = Duration::from_secs(90);
 
 /// Since when each Lease object has been unchanged or absent, by name and UID.
 #[derive(Default)]
-pub(super) struct Expiry(BTreeMap<(LeaseName, String), Observation>);
+pub(super) struct Expiry {
+    observations: BTreeMap<(LeaseName, String), Observation>,
+}
 
 struct Observation {
     record: Option<Record>,
@@ -24,17 +26,17 @@ impl Expiry {
     /// Whether the node that wrote the registry's `entry` has lost its Lease: the Lease has changed
     /// hands, been released, or gone unrenewed for its duration.
     ///
-    /// `read` spans the request that returned `lease`, which must have been sent after the entry
+    /// `read_period` spans the request that returned `lease`, which must have been sent after the entry
     /// was read.
     pub(super) fn has_ended(
         &mut self,
         entry: &Entry,
         lease: Option<&Snapshot>,
-        read: &Range<Duration>,
+        read_period: &Range<Duration>,
     ) -> bool {
         // A recreated Lease says nothing about the holder of the deleted one.
         let record = lease.filter(|lease| lease.uid == entry.uid).map(|lease| &lease.record);
-        let idle = self.track_idle_time(&entry.lease, &entry.uid, record, read);
+        let idle = self.track_idle_time(&entry.lease, &entry.uid, record, read_period);
 
         let is_superseded = record.is_some_and(|record| {
             u64::from(record.transitions) != entry.epoch || record.is_released_by_holder()
@@ -43,34 +45,35 @@ impl Expiry {
     }
 
     /// Whether a legacy agent (Go kube-vip, or a release without the address registry) holds
-    /// `lease`, or has released it so recently that another one may be about to take it. `read`
+    /// `lease`, or has released it so recently that another one may be about to take it. `read_period`
     /// spans the request that returned `lease`.
     pub(super) fn is_in_legacy_use(
         &mut self,
         name: &LeaseName,
         lease: &Snapshot,
         timing: &Timing,
-        read: &Range<Duration>,
+        read_period: &Range<Duration>,
     ) -> bool {
         let is_released = lease.record.holder.is_empty();
 
-        // Go never deletes its Leases, and those of an earlier mode must not delay every start.
+        // Ignore old Leases: Go kube-vip never deletes them, and they must not delay every start.
         let max_age = if is_released { MAX_RELEASE_AGE } else { Timing::LONGEST };
         if !lease.is_legacy || lease.age > max_age {
             return false;
         }
 
-        let term = if is_released { Duration::ZERO } else { lease.record.duration() };
-        let idle = self.track_idle_time(name, &lease.uid, Some(&lease.record), read);
-        // client-go polls at up to 2.2 retry periods.
-        idle < term + 3 * timing.retry
+        let holders_term = if is_released { Duration::ZERO } else { lease.record.duration() };
+        let idle = self.track_idle_time(name, &lease.uid, Some(&lease.record), read_period);
+        // A standby needs time to notice a free Lease, because client-go polls only every 2.2 retry periods at worst.
+        let takeover_time = 3 * timing.retry;
+        idle < holders_term + takeover_time
     }
 
     pub(super) fn prune(&mut self, now: Duration) {
-        self.0.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
+        self.observations.retain(|_, observation| now < observation.last_read + Timing::LONGEST);
     }
 
-    /// Records that the request spanning `read` returned `record` for a Lease, and returns for how
+    /// Records that the request spanning `read_period` returned `record` for a Lease, and returns for how
     /// long that has certainly been unchanged: from the first response that showed it until the
     /// start of this request.
     fn track_idle_time(
@@ -78,16 +81,19 @@ impl Expiry {
         name: &LeaseName,
         uid: &str,
         record: Option<&Record>,
-        read: &Range<Duration>,
+        read_period: &Range<Duration>,
     ) -> Duration {
         let key = (name.clone(), uid.to_owned());
-        let since = match self.0.get(&key) {
+        let since = match self.observations.get(&key) {
             Some(known) if known.record.as_ref() == record => known.since,
-            _ => read.end,
+            _ => read_period.end,
         };
 
-        self.0.insert(key, Observation { record: record.cloned(), since, last_read: read.end });
-        read.start.saturating_sub(since)
+        self.observations.insert(
+            key,
+            Observation { record: record.cloned(), since, last_read: read_period.end },
+        );
+        read_period.start.saturating_sub(since)
     }
 }
 

@@ -5,8 +5,8 @@
 //! default/kubevip-web 5f3a9c01 2 15 10.0.0.7,fd00::7 node-1/default
 //! ```
 //!
-//! The fields are the Lease, the start of its UID, its `leaseTransitions` and duration, the addresses, and the claimant.
-//! A released claim has no claimant.
+//! The fields are the Lease, the start of its UID, its `leaseTransitions` and duration, the addresses, and the
+//! claimant. A released claim has no claimant.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -47,8 +47,8 @@ impl Registry {
     pub(super) fn parse(text: &str) -> Self {
         let revision =
             text.lines().find_map(|line| line.trim().strip_prefix("revision ")?.parse().ok());
-        let mut budget = MAX_ADDRESSES;
-        let entries = text.lines().filter_map(|line| Entry::parse(line.trim(), &mut budget));
+        let mut max_addresses = MAX_ADDRESSES;
+        let entries = text.lines().filter_map(|line| Entry::parse(line.trim(), &mut max_addresses));
         Self { revision: revision.unwrap_or(0), entries: entries.collect() }
     }
 
@@ -56,9 +56,9 @@ impl Registry {
     /// if there is any, and then the highest epoch. Parses no other Lease's line.
     pub(super) fn latest_entry(text: &str, lease: &LeaseName) -> Option<Entry> {
         let prefix = format!("{lease} ");
-        let mut budget = MAX_ADDRESSES;
+        let mut max_addresses = MAX_ADDRESSES;
         let lines = text.lines().map(str::trim).filter(|line| line.starts_with(&prefix));
-        let entries = lines.filter_map(|line| Entry::parse(line, &mut budget));
+        let entries = lines.filter_map(|line| Entry::parse(line, &mut max_addresses));
         entries.max_by_key(|entry| (entry.claimant.is_some(), entry.epoch))
     }
 }
@@ -74,7 +74,8 @@ pub fn claims(annotations: &BTreeMap<String, String>) -> Vec<Claim> {
     claims
 }
 
-/// The entries under which agents other than `own_claimant` may answer, in the annotations of a registry.
+/// Parses the address registry from its Lease's `annotations`, and returns the entries that agents other than
+/// `own_claimant` have written and not released.
 pub fn claims_of_others(annotations: &BTreeMap<String, String>, own_claimant: &str) -> Vec<Claim> {
     let Some(text) = annotations.get(ANNOTATION) else { return Vec::new() };
     let own_name = written_name(own_claimant);
@@ -94,16 +95,17 @@ pub(super) fn written_name(claimant: &str) -> String {
 }
 
 impl Entry {
-    /// Parses a line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`. `budget` limits the number of
-    /// addresses, and is reduced by it.
-    fn parse(line: &str, budget: &mut usize) -> Option<Self> {
+    /// Parses a registry line `LEASE UID EPOCH SECONDS ADDRESSES [CLAIMANT]`; `None` if it is invalid. It may have at
+    /// most `max_addresses` addresses, and their number is subtracted from that.
+    fn parse(line: &str, max_addresses: &mut usize) -> Option<Self> {
         let mut fields = line.splitn(6, ' ');
         Some(Self {
+            // There is no default namespace, so the name must include one.
             lease: LeaseName::new(fields.next()?, None, "").ok()?,
             uid: fields.next()?.to_owned(),
             epoch: fields.next()?.parse().ok()?,
             seconds: fields.next()?.parse().ok()?,
-            addresses: address_list::decode(fields.next()?, budget)?,
+            addresses: address_list::decode(fields.next()?, max_addresses)?,
             claimant: fields.next().map(str::to_owned),
         })
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use kube_vip_base::{CowMap, CowSet};
 use tracing::error;
 
-use super::claimer::precedes;
+use super::claimer::is_from_predecessor;
 use super::registry::Registry;
 use crate::Participation;
 use crate::lease::{LeaseName, Record, Snapshot, Term, Timing};
@@ -85,13 +85,14 @@ struct LeaseState {
     granted: CowSet<IpAddr>,
     tenure: Option<Tenure>,
     /// The tenure under which `granted` is recorded. After a Lease is recreated, it runs out unless replaced.
-    recorded: Option<Tenure>,
-    holder: Holder,
+    recorded_tenure: Option<Tenure>,
+    other_holder: Holder,
     /// The node that the Lease's record names.
     holder_name: String,
     renewed: Option<i64>,
-    /// This process has used the Lease, or seen a peer write it. Otherwise its entries may predate a rollback.
-    is_active: bool,
+    /// This node may inherit addresses from the registry's entries for the Lease, because this process has used the
+    /// Lease or seen a peer write it. Otherwise the entries may predate a rollback.
+    may_inherit: bool,
     /// The last term was not backed by the Lease's record.
     is_kept: bool,
 }
@@ -99,7 +100,7 @@ struct LeaseState {
 impl LeaseState {
     fn is_recorded(&self) -> bool {
         self.tenure.as_ref().map(|tenure| tenure.id)
-            == self.recorded.as_ref().map(|tenure| tenure.id)
+            == self.recorded_tenure.as_ref().map(|tenure| tenure.id)
     }
 
     fn is_used(&self) -> bool {
@@ -120,8 +121,8 @@ pub struct Ownership<K> {
     grants: CowMap<IpAddr, u64>,
     silent_peers: BTreeSet<String>,
     last_tenure_id: u64,
-    /// The registry may list addresses that this node no longer answers for.
-    pub(super) has_surplus: bool,
+    /// The registry must be read again, mostly because it may list addresses that this node no longer answers for.
+    pub(super) is_registry_outdated: bool,
 }
 
 /// An [`Ownership`] that the electors, the claimer and the main loop share.
@@ -147,7 +148,7 @@ impl<K> Shared<K> {
             grants: CowMap::new(),
             silent_peers: BTreeSet::new(),
             last_tenure_id: 0,
-            has_surplus: true,
+            is_registry_outdated: true,
         })))
     }
 
@@ -157,33 +158,38 @@ impl<K> Shared<K> {
 }
 
 impl<K: Kernel> Ownership<K> {
-    /// Sets the Lease that decides who owns `address`, or removes the assignment. The second part
-    /// of `to` holds the companions: the Leases of other Services that share the address.
-    /// [`Self::refresh`] applies the consequences.
+    /// Sets the Lease that decides who owns `address`, or removes the assignment. The second part of `to` holds the
+    /// companions: the Leases of other Services that share the address. [`Self::refresh`] applies the consequences.
     pub fn assign(&mut self, address: IpAddr, to: Option<(&LeaseName, &BTreeSet<LeaseName>)>) {
-        // If this node answers for the address under its old Lease, it keeps doing so until the
-        // move is complete.
-        if let Some(old) = self.assignments.get(&address).cloned() {
-            let state = self.state(&old);
+        self.unassign(address);
+        let Some((lease, companions)) = to else { return };
+
+        let state = self.state_mut(lease);
+        state.assigned.insert(address);
+        if state.granted.contains(&address) {
+            // This node already answers for the address under this very Lease, so nothing has to move.
+            self.moving.remove(&address);
+        }
+
+        self.assignments.insert(address, self.shared_name(lease));
+        if !companions.is_empty() {
+            self.companions.insert(address, companions.clone());
+        }
+    }
+
+    /// Removes the assignment of `address` to a Lease. If this node answers for the address under that Lease, it keeps
+    /// doing so for now, and the address is marked as `moving`.
+    fn unassign(&mut self, address: IpAddr) {
+        if let Some(old_lease) = self.assignments.get(&address).cloned() {
+            let state = self.state_mut(&old_lease);
             state.assigned.remove(&address);
             if state.granted.contains(&address) {
-                self.moving.insert(address, old);
+                self.moving.insert(address, old_lease);
             }
         }
 
         self.assignments.remove(&address);
         self.companions.remove(&address);
-
-        let Some((lease, companions)) = to else { return };
-        let state = self.state(lease);
-        state.assigned.insert(address);
-        if state.granted.contains(&address) {
-            self.moving.remove(&address);
-        }
-        self.assignments.insert(address, self.key(lease));
-        if !companions.is_empty() {
-            self.companions.insert(address, companions.clone());
-        }
     }
 
     /// Records who holds the Lease `name`: no other node, a peer that uses the address registry, or
@@ -191,13 +197,14 @@ impl<K: Kernel> Ownership<K> {
     /// changed.
     pub fn observe(&mut self, name: &LeaseName, lease: &Snapshot, node: &str) -> bool {
         let Record { holder, renewed, .. } = &lease.record;
-        let state = self.state(name);
+        let state = self.state_mut(name);
 
         let last_renewed = state.renewed.replace(*renewed);
         let is_renewal = last_renewed.is_some_and(|last| last != *renewed);
-        let is_written_by_peer = is_renewal && state.holder == Holder::Peer && holder != node;
+        let is_written_by_peer = is_renewal && state.other_holder == Holder::Peer && holder != node;
         if is_written_by_peer {
-            state.is_active = true;
+            // The holder uses the address registry, so this node can trust its entry there after a takeover.
+            state.may_inherit = true;
         }
 
         let other_holder = if holder.is_empty() || holder == node {
@@ -207,8 +214,8 @@ impl<K: Kernel> Ownership<K> {
         } else {
             Holder::Peer
         };
-        let has_changed = state.holder != other_holder;
-        state.holder = other_holder;
+        let has_changed = state.other_holder != other_holder;
+        state.other_holder = other_holder;
         state.holder_name.clone_from(holder);
         has_changed
     }
@@ -223,17 +230,16 @@ impl<K: Kernel> Ownership<K> {
     /// become the holder or has resumed renewing.
     pub fn offer(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
         // Another node may have removed the claims of a Lease that was not renewed.
-        let was_kept = std::mem::take(&mut self.state(lease).is_kept);
-        self.has_surplus |= was_kept;
-        self.accept(lease, uid, term) || was_kept
+        let was_kept = std::mem::take(&mut self.state_mut(lease).is_kept);
+        self.is_registry_outdated |= was_kept;
+        self.apply_term(lease, uid, term) || was_kept
     }
 
-    /// Applies a `term` that this node has given itself without the API server. Returns whether it
-    /// has newly become the Lease's holder.
+    /// Applies a `term` of a Lease that this node has given itself while the API server is unreachable. Returns whether
+    /// it has newly become the Lease's holder.
     ///
-    /// A new holder inherits the addresses that `registry`, the last known text of the address
-    /// registry, lists for this Lease. With `None` there is no registry, and it takes all of the
-    /// Lease's addresses.
+    /// A new holder inherits the addresses that `registry`, the last known text of the address registry, lists for this
+    /// Lease. With `None` there is no registry, and it takes all of the Lease's addresses.
     pub fn keep(
         &mut self,
         lease: &LeaseName,
@@ -241,14 +247,14 @@ impl<K: Kernel> Ownership<K> {
         term: Term,
         registry: Option<&str>,
     ) -> bool {
-        self.expire(lease);
-        self.state(lease).is_kept = true;
+        self.expire_terms(lease);
+        self.state_mut(lease).is_kept = true;
 
-        // The same epoch continues the running tenure.
+        // With the same epoch, this node is the holder already, and continues its tenure.
         if let Some(tenure) = self.tenure(lease)
             && tenure.term.epoch == term.epoch
         {
-            let is_new = self.accept(lease, &tenure.uid.clone(), term);
+            let is_new = self.apply_term(lease, &tenure.uid.clone(), term);
             if let Some(text) = registry {
                 self.inherit_unrecorded(lease, text);
             }
@@ -274,18 +280,20 @@ impl<K: Kernel> Ownership<K> {
             Some(entry) if uid.is_empty() => entry.uid.as_str(),
             _ => uid,
         };
-        self.accept(lease, uid, term);
+        self.apply_term(lease, uid, term);
 
-        let state = self.state(lease);
+        let state = self.state_mut(lease);
         let Some(tenure) = state.tenure.clone() else { return false };
         let addresses = match entry {
             Some(entry) => entry.addresses,
             None if registry.is_some() => BTreeSet::new(),
             None => state.assigned.iter().copied().collect(),
         };
+
+        // Answer as if the registry had accepted this claim, and write it once the API server is back.
         let lease = lease.clone();
         self.commit(&Claim { lease, tenure, is_recorded: false, may_inherit: true, addresses });
-        self.has_surplus = true;
+        self.is_registry_outdated = true;
         true
     }
 
@@ -293,7 +301,7 @@ impl<K: Kernel> Ownership<K> {
     /// holder, unless it has recorded its own. This covers an API server that fails after this node
     /// has won the Lease, but before it has written the address registry.
     fn inherit_unrecorded(&mut self, lease: &LeaseName, registry: &str) {
-        let state = self.state(lease);
+        let state = self.state_mut(lease);
         if state.is_recorded() {
             return;
         }
@@ -304,48 +312,49 @@ impl<K: Kernel> Ownership<K> {
             lease: lease.clone(),
             tenure,
             is_recorded: false,
-            may_inherit: state.is_active,
+            may_inherit: state.may_inherit,
             addresses: entry.addresses.clone(),
         };
-        if precedes(&entry, &claim) {
+        if is_from_predecessor(&entry, &claim) {
             self.commit(&claim);
-            self.has_surplus = true;
+            self.is_registry_outdated = true;
         }
     }
 
-    /// Applies a new `term` of a Lease. With the same UID and epoch, it extends this node's tenure
-    /// (its uninterrupted hold on the Lease) and the kernel's deadlines for the addresses.
-    /// Otherwise it starts a new tenure, and returns true.
-    fn accept(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
-        self.expire(lease);
+    /// Applies a new `term` of a Lease, and returns whether it starts a new tenure: a period in which this node holds
+    /// the Lease without interruption. A term with the same UID and epoch extends the current tenure instead.
+    fn apply_term(&mut self, lease: &LeaseName, uid: &str, term: Term) -> bool {
+        self.expire_terms(lease);
         self.last_tenure_id += 1;
         let id = self.last_tenure_id;
-        let since = self.now();
+        let now = self.now();
 
-        let state = self.state(lease);
-        let continued = state
+        let state = self.state_mut(lease);
+        let continued_tenure = state
             .tenure
             .as_mut()
             .filter(|tenure| tenure.uid == uid && tenure.term.epoch == term.epoch);
-        let Some(tenure) = continued else {
-            state.tenure = Some(Tenure { id, since, uid: uid.to_owned(), term });
+        let Some(tenure) = continued_tenure else {
+            state.tenure = Some(Tenure { id, since: now, uid: uid.to_owned(), term });
             return true;
         };
-
         tenure.term = term;
+
+        // The kernel may answer for longer only if the address registry names this tenure.
         if state.is_recorded() {
-            state.recorded.clone_from(&state.tenure);
+            state.recorded_tenure.clone_from(&state.tenure);
             let granted = state.granted.clone();
-            self.extend_all(&granted, term);
+            self.extend_deadlines(&granted, term);
         }
         false
     }
 
     /// Lets the kernel answer for the `granted` addresses of a Lease until `term` ends. Each
     /// address keeps its own epoch.
-    fn extend_all(&mut self, granted: &CowSet<IpAddr>, term: Term) {
-        let terms: Vec<_> = if granted.len() == self.grants.len() {
-            // One Lease for all addresses, which need no lookups then.
+    fn extend_deadlines(&mut self, granted: &CowSet<IpAddr>, term: Term) {
+        let covers_all_grants = granted.len() == self.grants.len();
+        let terms: Vec<_> = if covers_all_grants {
+            // Fast path: iterating over the epochs saves a lookup for each address.
             self.grants.iter().map(|(address, &epoch)| (*address, Term { epoch, ..term })).collect()
         } else {
             granted
@@ -363,7 +372,7 @@ impl<K: Kernel> Ownership<K> {
     /// The kernel still answers for some address, so the Lease must not be released.
     pub fn withdraw(&mut self, lease: &LeaseName) -> io::Result<()> {
         self.revoke_all(lease)?;
-        self.state(lease).tenure = None;
+        self.state_mut(lease).tenure = None;
         Ok(())
     }
 
@@ -374,32 +383,43 @@ impl<K: Kernel> Ownership<K> {
         }
     }
 
-    /// Stops answering for addresses whose Lease has expired, that have moved to no Lease or to
-    /// another agent's, or that a legacy agent such as Go kube-vip serves under the Lease of
-    /// another Service.
+    /// Stops answering for the addresses whose Lease has expired, and for those that this node must leave to others.
     pub fn refresh(&mut self) {
         let held = self.leases.iter().filter(|(_, state)| state.tenure.is_some());
-        let held: Vec<_> = held.map(|(lease, _)| Arc::clone(lease)).collect();
-        for lease in held {
-            self.expire(&lease);
+        let held_leases: Vec<_> = held.map(|(lease, _)| Arc::clone(lease)).collect();
+        for lease in held_leases {
+            self.expire_terms(&lease);
         }
 
-        // A moving address is given up once it has no Lease, or another agent holds the new one.
-        let moved = self.moving.keys().filter(|address| {
-            self.assignments.get(address).is_none_or(|lease| self.has_other_live_holder(lease))
-        });
-        let contested = self.companions.keys().filter(|address| {
-            self.grants.contains_key(address) && self.legacy_companion(address).is_some()
-        });
-        let revoked: Vec<_> = moved.chain(contested).copied().collect();
-        for address in revoked {
+        for address in self.addresses_to_give_up() {
             log_failure(self.revoke(&address));
         }
     }
 
+    /// The addresses that this node answers for, but must leave to others.
+    fn addresses_to_give_up(&self) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+
+        // These have been taken from their Lease, and now have none, or one that another agent holds.
+        for address in self.moving.keys() {
+            let new_lease = self.assignments.get(address);
+            if new_lease.is_none_or(|lease| self.has_other_live_holder(lease)) {
+                addresses.push(*address);
+            }
+        }
+
+        // A legacy agent, such as Go kube-vip, serves these under the Lease of another Service at the same address.
+        for address in self.companions.keys() {
+            if self.grants.contains_key(address) && self.legacy_companion(address).is_some() {
+                addresses.push(*address);
+            }
+        }
+        addresses
+    }
+
     fn has_other_live_holder(&self, lease: &LeaseName) -> bool {
         let Some(state) = self.leases.get(lease) else { return false };
-        match state.holder {
+        match state.other_holder {
             Holder::None => false,
             Holder::Peer => !self.silent_peers.contains(&state.holder_name),
             Holder::Legacy => true,
@@ -412,26 +432,30 @@ impl<K: Kernel> Ownership<K> {
         used.map(|(lease, _)| &**lease).chain(self.companions.values().flatten())
     }
 
-    /// Decides how this node competes for companion Leases, which belong to further Services at a
-    /// shared address and govern no address themselves. They should go to the address's owner: this
-    /// node takes them if it is the owner, leaves them if a peer is, and otherwise waits.
+    /// Decides how this node competes for companion Leases, which belong to further Services at a shared address.
+    /// Leases that also govern an address themselves are left out.
     pub fn companion_parts(&self) -> BTreeMap<LeaseName, Participation> {
-        let mut parts = BTreeMap::new();
+        let mut participations = BTreeMap::new();
         for (address, companions) in &self.companions {
-            let part = match self.assignments.get(address) {
-                Some(lease) if self.tenure(lease).is_some() => Participation::Takes,
-                Some(lease) if self.holder(lease) == Holder::Peer => Participation::Leaves,
-                _ => Participation::Waits,
-            };
-            // For a companion of several addresses, `Takes` wins; otherwise the first address
-            // decides.
+            let participation = self.participation_in_companions(address);
+            // For a companion of several addresses, `Takes` wins; otherwise the first address decides.
             for lease in companions.iter().filter(|lease| !self.is_used(lease)) {
-                if part == Participation::Takes || !parts.contains_key(lease) {
-                    parts.insert(lease.clone(), part);
+                if participation == Participation::Takes || !participations.contains_key(lease) {
+                    participations.insert(lease.clone(), participation);
                 }
             }
         }
-        parts
+        participations
+    }
+
+    /// How this node competes for the Leases of the other Services at `address`. They should go to whoever holds the
+    /// address's own Lease: this node takes them if it is the holder, leaves them if a peer is, and otherwise waits.
+    fn participation_in_companions(&self, address: &IpAddr) -> Participation {
+        match self.assignments.get(address) {
+            Some(lease) if self.tenure(lease).is_some() => Participation::Takes,
+            Some(lease) if self.other_holder(lease) == Holder::Peer => Participation::Leaves,
+            _ => Participation::Waits,
+        }
     }
 
     /// The addresses that this node may answer for, with the epoch of their terms.
@@ -450,18 +474,18 @@ impl<K: Kernel> Ownership<K> {
     /// The addresses that this node still has to record in the address registry: those of its
     /// Leases that it does not answer for yet, and all of a Lease that it has acquired since its
     /// last entry.
-    pub(super) fn pending(&self) -> impl Iterator<Item = &IpAddr> {
+    pub(super) fn unrecorded_addresses(&self) -> impl Iterator<Item = &IpAddr> {
         self.leases.values().filter(|state| state.tenure.is_some()).flat_map(|state| {
             let unrecorded = state.granted.iter().take_while(|_| !state.is_recorded());
             state.assigned.difference(&state.granted).chain(unrecorded)
         })
     }
 
-    /// What this node wants recorded in the address registry: one claim for each Lease that it
-    /// holds.
+    /// What this node wants recorded in the address registry: one claim for each Lease that it holds, with the
+    /// addresses that it answers for already (`granted`) and those that it may start to answer for.
     ///
-    /// An address that is moving between two of them is in both claims, because it stays under the
-    /// old Lease if the response to the write is lost.
+    /// An address that is moving between two of these Leases is in both claims, because it stays under the old Lease if
+    /// the response to the write is lost.
     pub(super) fn claims(&self) -> Vec<Claim> {
         let mut claims = Vec::new();
         for (lease, state) in &self.leases {
@@ -474,47 +498,48 @@ impl<K: Kernel> Ownership<K> {
                 lease: (**lease).clone(),
                 tenure,
                 is_recorded: state.is_recorded(),
-                may_inherit: state.is_active,
+                may_inherit: state.may_inherit,
                 addresses,
             });
         }
         claims
     }
 
-    /// Applies a claim that the address registry has accepted: the kernel then answers for those of
-    /// its addresses that are still wanted (they are granted), and for no others of that Lease.
-    /// Sets `has_surplus` if the registry now lists too much.
-    pub(super) fn commit(&mut self, Claim { lease, tenure, addresses, .. }: &Claim) {
-        let running = self.tenure(lease).filter(|running| running.id == tenure.id);
-        let Some(current) = running.cloned() else {
-            // This node has lost the Lease since it made the claim.
-            self.has_surplus |= !addresses.is_empty();
+    /// Applies a claim that the address registry has accepted. The kernel then answers for those of the claim's
+    /// addresses that are still wanted, and for no others of its Lease.
+    pub(super) fn commit(&mut self, claim: &Claim) {
+        let Claim { lease, addresses, .. } = claim;
+        let Some(tenure) =
+            self.tenure(lease).filter(|tenure| tenure.id == claim.tenure.id).cloned()
+        else {
+            // This node has lost the Lease since it made the claim, so the registry lists too much.
+            self.is_registry_outdated |= !addresses.is_empty();
             return;
         };
 
-        let term = current.term;
-        let state = self.state(lease);
-        let was_recorded = state.is_recorded();
-        let granted = state.granted.clone();
+        let term = tenure.term;
+        let state = self.state_mut(lease);
+        let is_new_tenure = !state.is_recorded();
+        let already_granted = state.granted.clone();
         let assigned = state.assigned.clone();
-        state.recorded = Some(current);
+        state.recorded_tenure = Some(tenure);
 
-        // Existing grants end unless the claim has them, and follow a newly recorded tenure.
-        for address in granted.iter() {
+        // These are the addresses that the kernel answers for already. Their deadlines may stem from an earlier tenure.
+        for address in already_granted.iter() {
             if !addresses.contains(address) {
                 log_failure(self.revoke(address));
-            } else if !was_recorded {
-                self.extend(address, term);
+            } else if is_new_tenure {
+                self.extend_deadline(address, term);
             }
         }
 
-        // The claim's other addresses are granted now.
-        for address in addresses.iter().filter(|address| !granted.contains(address)) {
+        // Start to answer for the claim's other addresses, unless they have left the Lease or Go kube-vip serves them.
+        for address in addresses.iter().filter(|address| !already_granted.contains(address)) {
             let is_wanted = assigned.contains(address) && self.legacy_companion(address).is_none();
             if is_wanted {
                 self.grant(lease, address, term);
             } else {
-                self.has_surplus = true;
+                self.is_registry_outdated = true;
             }
         }
     }
@@ -522,48 +547,54 @@ impl<K: Kernel> Ownership<K> {
     /// Lets the kernel answer for `address` under `lease` until `term` ends. An address that moves
     /// from another of this node's Leases keeps its epoch, and is not interrupted.
     fn grant(&mut self, lease: &LeaseName, address: &IpAddr, term: Term) {
-        if let Some(old) = self.moving.remove(address) {
-            self.state(&old).granted.remove(address);
-            self.has_surplus = true;
+        if let Some(old_lease) = self.moving.remove(address) {
+            self.state_mut(&old_lease).granted.remove(address);
+            self.is_registry_outdated = true;
         } else {
             self.grants.insert(*address, term.epoch);
         }
-        self.state(lease).granted.insert(*address);
-        self.extend(address, term);
+
+        self.state_mut(lease).granted.insert(*address);
+        self.extend_deadline(address, term);
     }
 
     /// A companion Lease under which a legacy agent answers for the address.
     pub(super) fn legacy_companion(&self, address: &IpAddr) -> Option<&LeaseName> {
-        self.companions.get(address)?.iter().find(|lease| self.holder(lease) == Holder::Legacy)
+        self.companions
+            .get(address)?
+            .iter()
+            .find(|lease| self.other_holder(lease) == Holder::Legacy)
     }
 
-    /// Whether this node may claim `address` as far as its companions are concerned, which are the
-    /// Leases of other Services at that address. Go kube-vip would answer under any of them, so
-    /// none may be held by such an agent, and this node or a peer should hold them first.
+    /// Whether the companions of `address`, which are the Leases of other Services at that address, let this node claim
+    /// it.
     ///
-    /// That wait is limited, because a companion that cannot be written must not keep the address
-    /// down.
+    /// Go kube-vip would answer for the address under any of them. So none may be held by such a legacy agent, and this
+    /// node first waits until they are all out of its reach.
     pub(super) fn is_claimable(&self, address: &IpAddr) -> bool {
         let Some(companions) = self.companions.get(address) else { return true };
+
+        // The wait is limited, because a companion that cannot be written must not keep the address down.
         let tenure = self.assignments.get(address).and_then(|lease| self.tenure(lease));
-        let is_overdue =
+        let has_waited_enough =
             tenure.is_some_and(|tenure| tenure.since + self.timing.request() <= self.now());
 
         if self.legacy_companion(address).is_some() {
             return false;
         }
-        is_overdue || companions.iter().all(|lease| self.is_secured(lease))
+        has_waited_enough || companions.iter().all(|lease| self.is_safe_from_legacy_agents(lease))
     }
 
     /// Whether legacy agents cannot take a companion Lease, because this node holds it, or a peer
     /// does for another address.
-    fn is_secured(&self, lease: &LeaseName) -> bool {
-        self.tenure(lease).is_some() || (self.is_used(lease) && self.holder(lease) == Holder::Peer)
+    fn is_safe_from_legacy_agents(&self, lease: &LeaseName) -> bool {
+        self.tenure(lease).is_some()
+            || (self.is_used(lease) && self.other_holder(lease) == Holder::Peer)
     }
 
     /// Extends the kernel's deadline for `address` to the end of `term`, if this node answers for
     /// it.
-    fn extend(&mut self, address: &IpAddr, term: Term) {
+    fn extend_deadline(&mut self, address: &IpAddr, term: Term) {
         if let Some(term) = self.granted_term(address, term) {
             log_failure(self.kernel.offer(address, term));
         }
@@ -576,11 +607,11 @@ impl<K: Kernel> Ownership<K> {
 
     /// Forgets that this node holds the Lease if its term has ended. Stops answering for its
     /// addresses once the term under which they were recorded has ended.
-    fn expire(&mut self, lease: &LeaseName) {
+    fn expire_terms(&mut self, lease: &LeaseName) {
         let now = self.now();
-        let state = self.state(lease);
+        let state = self.state_mut(lease);
         state.tenure.take_if(|tenure| tenure.term.until <= now);
-        if state.recorded.as_ref().is_some_and(|tenure| tenure.term.until <= now) {
+        if state.recorded_tenure.as_ref().is_some_and(|tenure| tenure.term.until <= now) {
             log_failure(self.revoke_all(lease));
         }
     }
@@ -588,15 +619,17 @@ impl<K: Kernel> Ownership<K> {
     /// Stops answering for all addresses of a Lease. If the kernel cannot be updated, the state
     /// stays unchanged.
     fn revoke_all(&mut self, lease: &LeaseName) -> io::Result<()> {
-        let granted = Vec::from_iter(self.state(lease).granted.iter().copied());
+        let granted = Vec::from_iter(self.state_mut(lease).granted.iter().copied());
         self.kernel.withdraw_all(&granted)?;
 
         for address in &granted {
             self.remove_grant(address);
         }
-        let state = self.state(lease);
-        state.recorded = None;
-        state.is_active |= !granted.is_empty();
+
+        let state = self.state_mut(lease);
+        state.recorded_tenure = None;
+        // A process that has served the Lease's addresses can trust the registry's entries for it later.
+        state.may_inherit |= !granted.is_empty();
         Ok(())
     }
 
@@ -613,10 +646,10 @@ impl<K: Kernel> Ownership<K> {
     fn remove_grant(&mut self, address: &IpAddr) {
         let lease = self.moving.remove(address).or_else(|| self.assignments.get(address).cloned());
         if let Some(lease) = lease {
-            self.state(&lease).granted.remove(address);
+            self.state_mut(&lease).granted.remove(address);
         }
         self.grants.remove(address);
-        self.has_surplus = true;
+        self.is_registry_outdated = true;
     }
 
     fn tenure(&self, lease: &LeaseName) -> Option<&Tenure> {
@@ -625,9 +658,9 @@ impl<K: Kernel> Ownership<K> {
 
     /// Which kind of other agent holds a Lease. While this node holds it, the answer is none,
     /// whatever a late watch event has shown.
-    fn holder(&self, lease: &LeaseName) -> Holder {
+    fn other_holder(&self, lease: &LeaseName) -> Holder {
         match self.leases.get(lease) {
-            Some(state) if state.tenure.is_none() => state.holder,
+            Some(state) if state.tenure.is_none() => state.other_holder,
             _ => Holder::None,
         }
     }
@@ -637,15 +670,15 @@ impl<K: Kernel> Ownership<K> {
     }
 
     /// A shared copy of the Lease's name, which reuses the key in `leases` if there is one.
-    fn key(&self, lease: &LeaseName) -> Arc<LeaseName> {
+    fn shared_name(&self, lease: &LeaseName) -> Arc<LeaseName> {
         match self.leases.get_key_value(lease) {
             Some((key, _)) => Arc::clone(key),
             None => Arc::new(lease.clone()),
         }
     }
 
-    fn state(&mut self, lease: &LeaseName) -> &mut LeaseState {
-        self.leases.entry(self.key(lease)).or_default()
+    fn state_mut(&mut self, lease: &LeaseName) -> &mut LeaseState {
+        self.leases.entry(self.shared_name(lease)).or_default()
     }
 }
 
@@ -683,7 +716,7 @@ mod tests {
         let mut ownership = shared.lock();
         let lease = LeaseName::new("kubevip-web", None, "default").unwrap();
         ownership.assign(ADDRESS, Some((&lease, &BTreeSet::new())));
-        ownership.state(&lease).is_active = true;
+        ownership.state_mut(&lease).may_inherit = true;
 
         let term = Term { epoch: 3, until: Duration::from_secs(15) };
         ownership.offer(&lease, "5f3a9c01", term);

@@ -98,7 +98,7 @@ impl SavedState {
     /// API server. They may be unusable.
     pub fn exists(&self) -> bool {
         self.0.as_ref().is_some_and(|shared| {
-            shared.required().iter().any(|part| shared.storage.exists(&part.spec().name))
+            shared.required_parts().iter().any(|part| shared.storage.exists(&part.spec().name))
         })
     }
 
@@ -112,7 +112,7 @@ impl SavedState {
             return false;
         }
 
-        let is_restored = shared.restore(shared.required()).await;
+        let is_restored = shared.restore(shared.required_parts()).await;
         if is_restored && let Some(age) = shared.freshness.saved_age() {
             warn!(
                 "no lists from the API server; continuing from the cluster state saved {}s ago",
@@ -127,9 +127,8 @@ impl SavedState {
         self.0.as_ref().is_some_and(|shared| shared.freshness.saved_age().is_some())
     }
 
-    /// Returns a copy of `watch` that stays `None` while any cache still holds state restored from
-    /// disk, and for `SETTLE_TIME` afterwards. It is for components that write to the API server,
-    /// and must not act on outdated data.
+    /// Returns a copy of `watch` that stays `None` while any cache still holds state restored from disk, and for
+    /// `SETTLE_TIME` afterwards. It is for components that write to the API server, and must not act on outdated data.
     pub fn confirmed<T: Clone + Send + Sync + 'static>(
         &self,
         mut watch: watch::Receiver<Option<T>>,
@@ -141,23 +140,31 @@ impl SavedState {
         let (sender, receiver) = watch::channel(None);
         let state = self.clone();
         tokio::spawn(async move {
-            let forward = async {
-                while state.is_in_use() {
-                    sleep(SETTLE_TIME / 4).await;
-                }
-                sleep(SETTLE_TIME).await;
-                watch.mark_changed();
-                while watch.changed().await.is_ok() {
-                    let value = watch.borrow_and_update().clone();
-                    sender.send_replace(value);
-                }
-            };
             tokio::select! {
                 () = sender.closed() => {}
-                () = forward => {}
+                () = state.forward_once_confirmed(&mut watch, &sender) => {}
             }
         });
         receiver
+    }
+
+    /// Waits until no cache holds state restored from disk any more, and for `SETTLE_TIME` longer. Then copies the
+    /// current value of `source`, and every later one, to `target`.
+    async fn forward_once_confirmed<T: Clone>(
+        &self,
+        source: &mut watch::Receiver<T>,
+        target: &watch::Sender<T>,
+    ) {
+        while self.is_in_use() {
+            sleep(SETTLE_TIME / 4).await;
+        }
+        sleep(SETTLE_TIME).await;
+
+        source.mark_changed();
+        while source.changed().await.is_ok() {
+            let value = source.borrow_and_update().clone();
+            target.send_replace(value);
+        }
     }
 
     /// Starts saving changes. Until then nothing is written, so a failed start leaves the previous agent's state.
@@ -179,7 +186,7 @@ impl Shared {
         lock(&self.parts).values().cloned().collect()
     }
 
-    fn required(&self) -> Vec<Arc<dyn AnyPart>> {
+    fn required_parts(&self) -> Vec<Arc<dyn AnyPart>> {
         self.parts().into_iter().filter(|part| part.spec().is_required).collect()
     }
 
@@ -200,20 +207,20 @@ impl Shared {
     /// Reads and decodes the saved value of each cache in `parts`, and publishes the values only if
     /// every one is usable.
     fn restore_blocking(&self, parts: &[Arc<dyn AnyPart>]) -> Result<(), String> {
-        let mut decoded = Vec::new();
+        let mut publishers = Vec::new();
         let mut newest_age = Duration::MAX;
         for part in parts {
             let name = &part.spec().name;
             let (content, age) = self.storage.read(name)?;
-            // The decoder's own message could quote a Secret.
+            // Decoding returns a closure that publishes the value. Its error is dropped, since it could quote a Secret.
             let publish =
                 part.decode(&content).map_err(|_| format!("part {name} has invalid content"))?;
-            decoded.push(publish);
+            publishers.push(publish);
             // Only changes are saved, so the newest part tells when the state was last known to be current.
             newest_age = newest_age.min(age);
         }
 
-        for publish in decoded {
+        for publish in publishers {
             publish(&self.freshness, newest_age);
         }
         Ok(())

@@ -58,7 +58,8 @@ struct Entry<T> {
     format: Format<T>,
     value: watch::Sender<Option<T>>,
     is_dirty: AtomicBool,
-    restored: Mutex<Option<Tracker>>,
+    /// Reports the resource as stale for as long as the value stems from saved state.
+    stale_marker: Mutex<Option<Tracker>>,
 }
 
 /// Empty content stands for `None`.
@@ -76,7 +77,7 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
     }
 
     fn confirm(&self) {
-        *lock(&self.restored) = None;
+        *lock(&self.stale_marker) = None;
     }
 
     /// Decodes a saved value, where empty content stands for none. Returns a closure that publishes
@@ -86,12 +87,12 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
 
         Ok(Box::new(move |freshness, age| {
             self.value.send_if_modified(|value| {
-                // A list may have arrived meanwhile.
+                // The API server may have filled the cache meanwhile, and its data is newer.
                 if value.is_some() || saved.is_none() {
                     return false;
                 }
 
-                *lock(&self.restored) =
+                *lock(&self.stale_marker) =
                     self.spec.resource.map(|resource| freshness.track_saved(resource, age));
                 *value = saved;
                 true
@@ -102,21 +103,25 @@ impl<T: Clone + Send + Sync> AnyPart for Entry<T> {
     /// Writes the value to `storage` if it has changed since the last save. After an error, it
     /// still counts as changed.
     fn save(&self, storage: &dyn Storage) -> Result<(), String> {
-        if !self.is_dirty.swap(false, Ordering::SeqCst) {
+        let was_dirty = self.is_dirty.swap(false, Ordering::SeqCst);
+        if !was_dirty {
             return Ok(());
         }
 
         // Encoding under the channel's lock would stall the watch. Clones of large caches share their objects.
         let value = self.value.borrow().clone();
-        let content = |out: &mut dyn Write| -> io::Result<()> {
-            let Some(value) = &value else { return Ok(()) };
-            let mut out = BufWriter::with_capacity(BUFFER_SIZE, out);
-            (self.format.write)(value, &mut out)?;
-            out.flush()
-        };
-
-        storage.write(&self.spec.name, &content).inspect_err(|_| self.mark_dirty())
+        storage
+            .write(&self.spec.name, &|out| write_value(&self.format, value.as_ref(), out))
+            .inspect_err(|_| self.mark_dirty())
     }
+}
+
+/// Encodes `value` into `out`. Writes nothing for `None`.
+fn write_value<T>(format: &Format<T>, value: Option<&T>, out: &mut dyn Write) -> io::Result<()> {
+    let Some(value) = value else { return Ok(()) };
+    let mut out = BufWriter::with_capacity(BUFFER_SIZE, out);
+    (format.write)(value, &mut out)?;
+    out.flush()
 }
 
 /// Lets the writer of a channel report its updates.
@@ -157,7 +162,7 @@ impl SavedState {
             format,
             value: value.clone(),
             is_dirty: AtomicBool::new(false),
-            restored: Mutex::default(),
+            stale_marker: Mutex::default(),
         });
 
         lock(&shared.parts).insert(part.spec().name.clone(), Arc::clone(&part));

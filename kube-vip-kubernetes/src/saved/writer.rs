@@ -18,16 +18,31 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// Pauses are taken only once this much is owed. A starting agent learns its peers' keys just after its first write.
-const BURST: Duration = Duration::from_secs(10);
+const MAX_PAUSE_DEBT: Duration = Duration::from_secs(10);
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Writes the changed caches to disk after each change, until saving is closed. Each write earns a
-/// pause in proportion to its duration, which bounds the share of time spent writing.
+/// Adds up the pauses that writes have incurred, so that a short burst of writes need not wait for them.
+struct RateLimit {
+    /// When the pauses would be over if they were all taken.
+    pauses_end: Instant,
+}
+
+impl RateLimit {
+    /// Adds `pause` to the time that is owed, and returns how long to wait now: the part beyond `MAX_PAUSE_DEBT`.
+    fn add_pause(&mut self, pause: Duration) -> Duration {
+        let now = Instant::now();
+        self.pauses_end = self.pauses_end.max(now) + pause;
+        (self.pauses_end - now).saturating_sub(MAX_PAUSE_DEBT)
+    }
+}
+
+/// Writes the changed caches to disk after each change, until saving is closed, and retries after a failure. Each write
+/// is followed by a pause in proportion to its duration, which bounds the share of time spent writing.
 pub(super) async fn run(shared: Arc<Shared>) {
     let mut is_failing = false;
     let mut has_api_answered = false;
-    let mut pauses_end = Instant::now();
+    let mut rate_limit = RateLimit { pauses_end: Instant::now() };
 
     loop {
         if !has_api_answered && shared.requests.has_succeeded() {
@@ -38,25 +53,18 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let started = Instant::now();
         let state = Arc::clone(&shared);
         let Ok(Some(result)) = spawn_blocking(move || save_unless_closed(&state)).await else {
+            // Saving has been closed, or the blocking task has failed.
             return;
         };
         let pause = (started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE);
 
-        match &result {
-            Err(error) if !is_failing => log(error),
-            Ok(()) if is_failing => info!("resumed saving the cluster state"),
-            _ => {}
-        }
+        log_transition(&result, is_failing);
         is_failing = result.is_err();
 
         if is_failing {
             sleep(pause.max(RETRY_INTERVAL)).await;
         } else {
-            // Pauses add up, and only the part beyond `BURST` is waited for.
-            let now = Instant::now();
-            pauses_end = pauses_end.max(now) + pause;
-            sleep((pauses_end - now).saturating_sub(BURST)).await;
-
+            sleep(rate_limit.add_pause(pause)).await;
             shared.changed.notified().await;
             sleep(BATCH_DELAY).await;
         }
@@ -66,7 +74,7 @@ pub(super) async fn run(shared: Arc<Shared>) {
 /// Schedules saving the required caches that have no value, as when RBAC forbids their lists. That
 /// records that the agent runs without them, so that a later restore does not miss them.
 fn mark_empty_parts_dirty(shared: &Shared) {
-    for part in shared.required() {
+    for part in shared.required_parts() {
         if part.is_empty() {
             part.mark_dirty();
         }
@@ -87,18 +95,28 @@ fn save_unless_closed(shared: &Shared) -> Option<Result<(), String>> {
 pub(super) fn close(shared: &Shared, flush: bool) {
     let mut is_closed = lock(&shared.is_closed);
     if flush && let Err(error) = save(shared) {
-        log(&error);
+        log_failure(&error);
     }
     *is_closed = true;
 }
 
-/// Tries all parts even after an error, because an outdated one must not stay.
+/// Saves all changed caches, and returns the first error. It goes on after an error, so that no other cache stays
+/// outdated on disk.
 fn save(shared: &Shared) -> Result<(), String> {
     let results: Vec<_> = shared.parts().iter().map(|part| part.save(&*shared.storage)).collect();
     results.into_iter().collect()
 }
 
-fn log(error: &str) {
+/// Logs when saving starts to fail, and when it works again.
+fn log_transition(result: &Result<(), String>, was_failing: bool) {
+    match result {
+        Err(error) if !was_failing => log_failure(error),
+        Ok(()) if was_failing => info!("resumed saving the cluster state"),
+        _ => {}
+    }
+}
+
+fn log_failure(error: &str) {
     warn!(
         "failed to save the cluster state: {error}; until the directory is writable and has \
          space, a restarted agent needs the API server"

@@ -42,13 +42,13 @@ impl Contest {
     }
 
     /// Ends the contest, because some host has won and answers.
-    pub(super) fn decide(&mut self) {
+    pub(super) fn clear_contenders(&mut self) {
         self.contenders.clear();
     }
 
     /// Records that this host's claim to take over is being sent to the other agents. Returns
     /// whether it is sent for the first time.
-    pub(super) fn send(&mut self) -> bool {
+    pub(super) fn mark_sent(&mut self) -> bool {
         let is_first = self.progress == Progress::Unsent;
         if is_first {
             self.progress = Progress::Sending;
@@ -76,20 +76,22 @@ impl Contest {
         }
     }
 
-    /// Tracks the contenders, which are the other agents that are about to take over the same
-    /// Lease. A `Taking` claim adds its sender, and a claim that shows it has given up removes it.
-    /// Returns whether one was removed.
-    pub(super) fn hear(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
+    /// Tracks the contenders, which are the other agents that are about to take over the same Lease, from a claim of
+    /// the agent `from`. Returns whether that agent was a contender and has given up.
+    pub(super) fn track_contender(&mut self, now: Duration, from: &str, kind: ClaimKind) -> bool {
         match kind {
             ClaimKind::Taking => {
                 self.contenders.insert(from.to_owned(), now);
             }
+            // A contender that has begun to answer for the VIPs remains one.
             ClaimKind::Held | ClaimKind::Kept => {
-                if let Some(heard) = self.contenders.get_mut(from) {
-                    *heard = now;
+                if let Some(last_heard) = self.contenders.get_mut(from) {
+                    *last_heard = now;
                 }
             }
+            // These say nothing about the sender's own takeover.
             ClaimKind::Veto | ClaimKind::Delay => {}
+            // An agent sends these only when it is not taking over.
             ClaimKind::Intent
             | ClaimKind::Released
             | ClaimKind::Displaced

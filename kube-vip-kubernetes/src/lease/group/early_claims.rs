@@ -9,7 +9,9 @@ use super::{Members, Seat};
 use crate::lease::claim::{CLAIM_LIFETIME, Claim, ClaimKind, LeaseId};
 
 #[derive(Debug, Default)]
-pub(super) struct EarlyClaims(BTreeMap<LeaseId, Holder>);
+pub(super) struct EarlyClaims {
+    holders: BTreeMap<LeaseId, Holder>,
+}
 
 #[derive(Debug)]
 struct Holder {
@@ -25,28 +27,29 @@ impl EarlyClaims {
     /// holder.
     pub(super) fn hear(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Held {
-            self.0.insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });
+            self.holders
+                .insert(lease, Holder { node: from.to_owned(), heard: now, claim, delay: None });
             return;
         }
 
-        let Some(holder) = self.0.get_mut(&lease) else { return };
+        let Some(holder) = self.holders.get_mut(&lease) else { return };
         if claim.kind == ClaimKind::Delay && holder.node == from {
             holder.delay = Some(claim);
         } else {
             // The Lease may be changing hands.
-            self.0.remove(&lease);
+            self.holders.remove(&lease);
         }
     }
 
     pub(super) fn expire(&mut self, now: Duration) {
-        self.0.retain(|_, holder| now < holder.heard + CLAIM_LIFETIME);
+        self.holders.retain(|_, holder| now < holder.heard + CLAIM_LIFETIME);
     }
 
     /// Creates the state that tracks the agents' claims to `lease`, and replays the holder's last
     /// claim if one arrived before.
     pub(super) fn new_seat(&mut self, lease: LeaseId, members: &Members) -> Seat {
         let mut seat = Seat::default();
-        if let Some(Holder { node, heard, claim, delay }) = self.0.remove(&lease) {
+        if let Some(Holder { node, heard, claim, delay }) = self.holders.remove(&lease) {
             seat.hear(heard, &node, claim, members);
             if let Some(delay) = delay {
                 seat.hear(heard, &node, delay, members);

@@ -16,6 +16,9 @@ const MESSAGES_PER_HEARTBEAT: usize = 16;
 /// How many silent agents the reason for [`Rule::Strict`] names.
 const MAX_NAMED_AGENTS: usize = 3;
 
+/// An agent's position in the order that selects the delegates; see [`delegate_order`].
+type DelegateKey = (bool, u64);
+
 /// Whether a node's kernel answers probes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -83,8 +86,10 @@ impl Member {
         self.liveness == Liveness::Down && !self.ignores_probes
     }
 
-    fn is_live(&self, now: Duration, lifetime: Duration) -> bool {
-        self.heard.is_some_and(|heard| now < heard + lifetime) && !self.is_down() && !self.was_down
+    fn is_live(&self, now: Duration, silence_timeout: Duration) -> bool {
+        self.heard.is_some_and(|heard| now < heard + silence_timeout)
+            && !self.is_down()
+            && !self.was_down
     }
 
     fn is_heard_on(&self, links: &BTreeSet<u32>) -> bool {
@@ -99,8 +104,21 @@ impl Member {
         }
     }
 
-    fn forget_silent_links(&mut self, now: Duration, lifetime: Duration) {
-        self.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * lifetime));
+    /// Records a message from this agent. `link` is the interface index if it came as a link-layer frame.
+    fn record_message(&mut self, now: Duration, link: Option<u32>, has_api: bool) {
+        self.heard = self.heard.max(Some(now));
+        self.has_api = has_api;
+        if let Some(link) = link {
+            self.links.insert(link, Some(now));
+        }
+
+        self.was_down = false;
+        // A host that sends messages while it seems down only filters the probes.
+        self.ignores_probes |= self.liveness == Liveness::Down;
+    }
+
+    fn forget_silent_links(&mut self, now: Duration, silence_timeout: Duration) {
+        self.links.retain(|_, heard| heard.is_none_or(|heard| now < heard + 2 * silence_timeout));
     }
 }
 
@@ -120,30 +138,25 @@ impl Members {
         }
     }
 
-    /// Replaces the list of other agents, given by node name with whether each is expected to run.
-    /// Returns whether the delegates have changed.
+    /// Replaces the list of other agents, given by node name with whether each is expected to run. Returns whether the
+    /// delegates have changed.
     ///
-    /// In a large cluster, only the first `max_delegates` agents in a common order are delegates,
-    /// which send regular heartbeats and vote. The others are quiet.
+    /// In a large cluster, only the first `max_delegates` agents in a common order are delegates, which send regular
+    /// heartbeats and vote. The others are quiet.
     pub(super) fn set(&mut self, members: BTreeMap<String, bool>) -> bool {
         let previous_roster = self.roster();
 
-        let own_key = delegate_order(&self.node, true);
-        let mut keys: Vec<_> = members
-            .iter()
-            .map(|(name, is_expected)| delegate_order(name, *is_expected))
-            .chain([own_key])
-            .collect();
-        keys.sort_unstable();
-        let first_quiet = keys.get(self.max_delegates);
-        let is_delegate = |key| first_quiet.is_none_or(|first| key < *first);
-        self.is_delegate = is_delegate(own_key);
+        let own_key = delegate_order(&self.node, /* is_expected */ true);
+        let first_quiet_key = self.first_quiet_key(&members, own_key);
+        self.is_delegate = first_quiet_key.is_none_or(|first_quiet| own_key < first_quiet);
 
+        // Sort the agents into the two maps anew, and keep what is known about each.
         let mut known = std::mem::take(&mut self.quiet);
         known.append(&mut self.delegates);
         for (name, is_expected) in members {
             let member = Member { is_expected, ..known.remove(&name).unwrap_or_default() };
-            if is_delegate(delegate_order(&name, is_expected)) {
+            let key = delegate_order(&name, is_expected);
+            if first_quiet_key.is_none_or(|first_quiet| key < first_quiet) {
                 self.delegates.insert(name, member);
             } else {
                 self.quiet.insert(name, member);
@@ -151,6 +164,20 @@ impl Members {
         }
 
         self.roster() != previous_roster
+    }
+
+    /// The sort key of the first agent that is not a delegate, among `members` and this agent. `None` if there are so
+    /// few that all are delegates.
+    fn first_quiet_key(
+        &self,
+        members: &BTreeMap<String, bool>,
+        own_key: DelegateKey,
+    ) -> Option<DelegateKey> {
+        let other_keys =
+            members.iter().map(|(name, is_expected)| delegate_order(name, *is_expected));
+        let mut keys: Vec<_> = other_keys.chain([own_key]).collect();
+        keys.sort_unstable();
+        keys.get(self.max_delegates).copied()
     }
 
     /// A snapshot for detecting changes among the delegates (the agents that vote): whether this
@@ -181,10 +208,10 @@ impl Members {
         member.links.keys().copied().collect()
     }
 
-    /// Records a message from the agent `from`. `link` is the interface index if it came as a
-    /// link-layer frame, and `has_api` is whether the sender reaches the API server.
+    /// Records a message from the agent `from`. `link` is the interface index if it came as a link-layer frame, and
+    /// `has_api` is whether the sender reaches the API server.
     ///
-    /// Returns whether the elections must be re-evaluated, because a voting agent has reappeared or
+    /// Returns whether the elections must be re-evaluated, because a voting agent (a delegate) has reappeared or
     /// changed; `None` if the sender is unknown.
     pub(super) fn hear(
         &mut self,
@@ -193,31 +220,24 @@ impl Members {
         link: Option<u32>,
         has_api: bool,
     ) -> Option<bool> {
-        let lifetime = self.lifetime();
+        let silence_timeout = self.silence_timeout();
         let is_delegate = self.delegates.contains_key(from);
         let member = self.get_mut(from)?;
 
-        let was_live = member.is_live(now, lifetime);
+        let was_live = member.is_live(now, silence_timeout);
         let had_api = member.has_api;
-        let link_count = member.links.len();
-
-        member.was_down = false;
-        // A host that sends messages while it seems down only filters the probes.
-        member.ignores_probes |= member.liveness == Liveness::Down;
+        let previous_link_count = member.links.len();
 
         let ends_silence = member.heard.is_none() || (is_delegate && !was_live);
         if ends_silence {
-            // It was silent on all paths, which is no evidence that a particular link has failed.
+            // The agent was silent on all paths, which is no evidence that a particular link has failed.
             member.refresh_links(now);
         }
-        if let Some(link) = link {
-            member.links.insert(link, Some(now));
-        }
-        member.forget_silent_links(now, lifetime);
+        member.record_message(now, link, has_api);
+        member.forget_silent_links(now, silence_timeout);
 
-        member.heard = member.heard.max(Some(now));
-        member.has_api = has_api;
-        let has_changed = !was_live || had_api != has_api || link_count != member.links.len();
+        let has_changed =
+            !was_live || had_api != has_api || previous_link_count != member.links.len();
         self.last_message = self.last_message.max(Some(now));
         Some(is_delegate && has_changed)
     }
@@ -234,9 +254,11 @@ impl Members {
         if member.liveness == Liveness::Up {
             member.last_up = Some(as_of);
         }
-        // A host that was down does not count as live merely because probing has stopped.
+
+        // `Unknown` means that probing has stopped. A host that was down must not count as live merely for that.
         member.was_down = liveness == Liveness::Unknown && (member.was_down || member.is_down());
         if liveness != Liveness::Down {
+            // The flag marks a host that sends messages although its probes fail, which no longer applies.
             member.ignores_probes = false;
         }
 
@@ -273,7 +295,7 @@ impl Members {
         }
     }
 
-    fn lifetime(&self) -> Duration {
+    fn silence_timeout(&self) -> Duration {
         CLAIM_LIFETIME * self.heartbeat_factor()
     }
 
@@ -290,7 +312,7 @@ impl Members {
     }
 
     pub(super) fn is_live(&self, now: Duration, node: &str) -> bool {
-        self.get(node).is_some_and(|member| member.is_live(now, self.lifetime()))
+        self.get(node).is_some_and(|member| member.is_live(now, self.silence_timeout()))
     }
 
     /// Whether an agent is not heard, although it would be if it ran.
@@ -327,7 +349,7 @@ impl Members {
 
     pub(crate) fn any_other_has_api(&self, now: Duration, except: Option<&str>) -> bool {
         let mut others = self.delegates.iter().filter(|(name, _)| Some(name.as_str()) != except);
-        others.any(|(_, member)| member.has_api && member.is_live(now, self.lifetime()))
+        others.any(|(_, member)| member.has_api && member.is_live(now, self.silence_timeout()))
     }
 
     /// The last proof that this host receives.
@@ -341,40 +363,46 @@ impl Members {
     }
 
     /// Whether a delegate that should run is not heard.
-    pub(super) fn is_incomplete(&self, now: Duration) -> bool {
-        self.voters(now).any(|(_, member)| !member.is_live(now, self.lifetime()))
+    pub(super) fn misses_voters(&self, now: Duration) -> bool {
+        self.voters(now).any(|(_, member)| !member.is_live(now, self.silence_timeout()))
     }
 
     pub(super) fn is_isolated(&self, now: Duration) -> bool {
         !self.is_empty() && self.last_message.is_none_or(|heard| heard + HEARTBEAT * 3 / 2 <= now)
     }
 
-    /// This host's zero-based position in the order in which agents take over `lease` from
-    /// `holder`. All agents derive that order from a hash of the Lease and the node name. Delegates
-    /// (the voting agents of a large cluster) come before all other, quiet agents.
+    /// This host's zero-based position in the order in which agents take over `lease` from `holder`. All agents derive
+    /// that order from a score, a hash of the Lease and the node name, and the highest goes first. Delegates (the
+    /// voting agents of a large cluster) come before all other, quiet agents.
     pub(crate) fn rank(&self, now: Duration, lease: LeaseId, holder: Option<&str>) -> usize {
         let own_score = lease.score(&self.node);
-        let rivals = self.delegates.iter().filter(|(name, member)| {
-            Some(name.as_str()) != holder && member.is_live(now, self.lifetime())
+        let live_delegates = self.delegates.iter().filter(|(name, member)| {
+            Some(name.as_str()) != holder && member.is_live(now, self.silence_timeout())
         });
-        if self.is_delegate {
-            return rivals.filter(|(name, _)| lease.score(name) > own_score).count();
-        }
 
-        // Scores are uniform, so the share of the range above this host's score estimates how many
-        // quiet agents rank higher.
-        let scores_above = u128::from(u64::MAX - own_score);
-        let better_quiet = (scores_above * (self.quiet.len() as u128 + 1)) >> u64::BITS;
-        rivals.count() + better_quiet as usize
+        if self.is_delegate {
+            live_delegates.filter(|(name, _)| lease.score(name) > own_score).count()
+        } else {
+            live_delegates.count() + self.estimate_quiet_agents_above(own_score)
+        }
+    }
+
+    /// Estimates how many quiet agents have a higher score than `score`, without computing theirs. Scores are uniform
+    /// over `u64`, so that is the share of the range above `score`, times the number of quiet agents including this
+    /// one.
+    fn estimate_quiet_agents_above(&self, score: u64) -> usize {
+        let scores_above = u128::from(u64::MAX - score);
+        let quiet_agents = self.quiet.len() as u128 + 1;
+        ((scores_above * quiet_agents) >> u64::BITS) as usize
     }
 
     /// The other agents that count towards a majority: the delegates that are expected to run, or
     /// are heard anyway.
     fn voters(&self, now: Duration) -> impl Iterator<Item = (&String, &Member)> {
-        let lifetime = self.lifetime();
+        let silence_timeout = self.silence_timeout();
         self.delegates
             .iter()
-            .filter(move |(_, member)| member.is_expected || member.is_live(now, lifetime))
+            .filter(move |(_, member)| member.is_expected || member.is_live(now, silence_timeout))
     }
 
     /// The latest time since which enough other agents have been heard to form a majority with this
@@ -389,10 +417,9 @@ impl Members {
         *heard.get(last_needed)?
     }
 
-    /// Chooses how the owner of the VIPs on the interfaces `links` is decided while the API server
-    /// is unreachable. In order of preference: this is the only agent; other agents are heard on
-    /// the VIPs' link; a majority of agents is heard. Failing these, ownership ends with the Lease
-    /// (`Strict`).
+    /// Chooses how the owner of the VIPs on the interfaces `links` is decided while the API server is unreachable. In
+    /// order of preference: this is the only agent; other agents are heard on the VIPs' link; a majority of agents is
+    /// heard. Failing these, or if an `obstacle` forbids them, ownership ends with the Lease (`Strict`).
     pub(crate) fn rule(&self, now: Duration, links: &BTreeSet<u32>) -> Rule {
         if let Some(obstacle) = &self.obstacle {
             return Rule::Strict(obstacle.clone());
@@ -401,15 +428,17 @@ impl Members {
             return Rule::Alone;
         }
 
-        let mut all = self.delegates.values().chain(self.quiet.values());
-        if !links.is_empty() && all.any(|member| member.is_heard_on(links)) {
+        let mut agents = self.delegates.values().chain(self.quiet.values());
+        if !links.is_empty() && agents.any(|member| member.is_heard_on(links)) {
             return Rule::Link;
         }
-        if self.majority_heard(now).is_some_and(|heard| now < heard + self.lifetime()) {
+        if self.majority_heard(now).is_some_and(|heard| now < heard + self.silence_timeout()) {
+            // VIPs without an interface are routed, so there is no link that could be verified.
             return if links.is_empty() { Rule::Majority } else { Rule::UnverifiedLink };
         }
 
-        let silent = self.voters(now).filter(|(_, member)| !member.is_live(now, self.lifetime()));
+        let silent =
+            self.voters(now).filter(|(_, member)| !member.is_live(now, self.silence_timeout()));
         let silent: Vec<&str> =
             silent.map(|(name, _)| name.as_str()).take(MAX_NAMED_AGENTS).collect();
         Rule::Strict(format!(
@@ -423,7 +452,11 @@ impl Members {
     ///
     /// Even on a shared link, that needs some sign that this host still receives. An owner that can
     /// only send would otherwise attract clients with its announcements for ever.
-    pub(crate) fn keep_from(&self, now: Duration, links: &BTreeSet<u32>) -> Option<Duration> {
+    pub(crate) fn last_connected_at(
+        &self,
+        now: Duration,
+        links: &BTreeSet<u32>,
+    ) -> Option<Duration> {
         match self.rule(now, links) {
             Rule::Alone => Some(now),
             Rule::Link => self.network_heard(),
@@ -435,7 +468,7 @@ impl Members {
 
 /// The sort key that selects the delegates. All agents compute the same order, in which a new node displaces at most
 /// one delegate.
-fn delegate_order(name: &str, is_expected: bool) -> (bool, u64) {
+fn delegate_order(name: &str, is_expected: bool) -> DelegateKey {
     (!is_expected, LeaseId(0).score(name))
 }
 

@@ -9,7 +9,7 @@ mod members;
 mod seat;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::time::Duration;
 
 use kube_vip_base::cadence::{BEAT, LATE_ROUND};
@@ -19,7 +19,7 @@ use self::members::DELEGATES;
 pub(super) use self::members::Members;
 pub use self::members::{Liveness, Rule};
 use self::seat::REPEATS;
-pub(super) use self::seat::{Check, Rival, Seat};
+pub(super) use self::seat::{Check, EndedTenure, Restored, Rival, Seat};
 pub use self::seat::{CheckRequest, Responder};
 use super::claim::{CLAIM_LIFETIME, Claim, ClaimKind, HEARTBEAT, LeaseId, Message};
 
@@ -53,14 +53,15 @@ pub struct Group {
     seats: BTreeMap<LeaseId, Seat>,
     early_claims: EarlyClaims,
     /// Leases whose candidates have something to consider.
-    changed: BTreeSet<LeaseId>,
+    elections_to_wake: BTreeSet<LeaseId>,
     /// Leases with a message to send.
-    news: BTreeSet<LeaseId>,
+    leases_to_announce: BTreeSet<LeaseId>,
     requested_checks: BTreeSet<LeaseId>,
     /// Leases that wait for [`Self::caught_up`], and the first time that one waits for.
     contests: BTreeSet<LeaseId>,
     next_catch_up: Duration,
-    signs_of_life: u8,
+    /// How many more messages to send in quick succession, even without a changed claim.
+    extra_messages: u8,
     next_heartbeat: Duration,
     next_message: Duration,
     next_search: Duration,
@@ -87,12 +88,12 @@ impl Group {
             members: Members::new(node, delegates),
             seats: BTreeMap::new(),
             early_claims: EarlyClaims::default(),
-            changed: BTreeSet::new(),
-            news: BTreeSet::new(),
+            elections_to_wake: BTreeSet::new(),
+            leases_to_announce: BTreeSet::new(),
             requested_checks: BTreeSet::new(),
             contests: BTreeSet::new(),
             next_catch_up: Duration::MAX,
-            signs_of_life: 0,
+            extra_messages: 0,
             next_heartbeat: Duration::ZERO,
             next_message: Duration::ZERO,
             next_search: Duration::MAX,
@@ -113,7 +114,7 @@ impl Group {
             if self.members.is_delegate() {
                 self.next_heartbeat = Duration::ZERO;
             }
-            self.mark_all_changed();
+            self.wake_all_elections();
         }
     }
 
@@ -127,13 +128,13 @@ impl Group {
     pub fn set_obstacle(&mut self, obstacle: Option<String>) {
         if self.members.obstacle != obstacle {
             self.members.obstacle = obstacle;
-            self.mark_all_changed();
+            self.wake_all_elections();
         }
     }
 
     /// Sets the interfaces on which a Lease's addresses are answered; none if they are routed.
     pub fn set_links(&mut self, lease: LeaseId, links: BTreeSet<u32>) {
-        self.seat(lease).links = links;
+        self.seat_mut(lease).links = links;
     }
 
     /// Sets how long other agents should tolerate this host's silence before they take over. It
@@ -144,7 +145,7 @@ impl Group {
         for (lease, seat) in &mut self.seats {
             let delay = if costly.contains(lease) { delay } else { Duration::ZERO };
             if seat.is_owner() && seat.failover_delay < delay {
-                self.news.insert(*lease);
+                self.leases_to_announce.insert(*lease);
             }
             seat.failover_delay = delay;
         }
@@ -153,10 +154,10 @@ impl Group {
     /// Records whether one of the interfaces for a Lease's VIPs is down. While it is, this host
     /// tells the other agents that it leaves a free Lease to them.
     pub fn set_lost_link(&mut self, lease: LeaseId, is_lost: bool) {
-        let seat = self.seat(lease);
+        let seat = self.seat_mut(lease);
         if seat.has_lost_link != is_lost {
             seat.has_lost_link = is_lost;
-            self.changed.insert(lease);
+            self.elections_to_wake.insert(lease);
         }
     }
 
@@ -191,13 +192,13 @@ impl Group {
 
     /// Makes the agents tell each other whether they wait for a Lease, so that they do not all wait for each other.
     pub fn announce_reserves(&mut self, lease: LeaseId) {
-        self.seat(lease).announces_reserve = true;
+        self.seat_mut(lease).announces_reserve = true;
     }
 
     /// Stops claiming a Lease, without releasing it.
     pub(super) fn leave(&mut self, lease: LeaseId) {
         let expires = self.next_message + CLAIM_LIFETIME;
-        self.seat(lease).leave(expires);
+        self.seat_mut(lease).leave(expires);
     }
 
     /// Continues from an earlier process on this host, which had heard `node` on these interfaces.
@@ -214,8 +215,8 @@ impl Group {
     /// (`leaseTransitions`), and whether this host owned it. The state expires unless an election
     /// uses it.
     pub fn restore(&mut self, now: Duration, lease: LeaseId, epoch: u32, was_owner: bool) {
-        let seat = self.seat(lease);
-        seat.restored = Some((now, was_owner));
+        let seat = self.seat_mut(lease);
+        seat.restored = Some(Restored { at: now, was_owner });
         seat.highest_epoch = Some(epoch);
         seat.expires = Some(now + UNUSED_LIFETIME);
     }
@@ -239,14 +240,18 @@ impl Group {
     /// applies its claims to Leases. `link` is the interface index if the message came as a
     /// link-layer frame.
     pub fn receive(&mut self, now: Duration, from: &str, link: Option<u32>, message: &Message) {
-        let heard = self.note_activity(now);
+        // After a pause of this process, the message may have been queued for long.
+        let earliest_arrival = self.note_activity(now);
         let was_absent = self.members.is_absent(now, from);
-        let Some(has_changed) = self.members.hear(heard, from, link, message.has_api) else {
+        let Some(has_sender_changed) =
+            self.members.hear(earliest_arrival, from, link, message.has_api)
+        else {
+            // The sender is not a known agent.
             return;
         };
 
-        if has_changed {
-            self.mark_all_changed();
+        if has_sender_changed {
+            self.wake_all_elections();
         }
         // An agent that has just appeared must learn soon which Leases this host holds.
         if was_absent && self.holds_any() {
@@ -262,8 +267,8 @@ impl Group {
     /// any reply. A claim to a Lease that has no such state yet is remembered for later.
     fn hear_claim(&mut self, now: Duration, from: &str, lease: LeaseId, claim: Claim) {
         if claim.kind == ClaimKind::Kept {
-            // The sender answers for the addresses without the API server, and may not know that the
-            // Lease was deleted. Track the Lease even without an election, since they are in use.
+            // The sender keeps the addresses without the API server, and may not know that the Lease was deleted. They
+            // are in use, so track the Lease for a while even if this host has no election for it.
             let seat = self.seats.entry(lease).or_insert_with(Seat::unused);
             if let Some(expires) = &mut seat.expires {
                 *expires = now + UNUSED_LIFETIME;
@@ -274,26 +279,30 @@ impl Group {
             self.early_claims.hear(now, from, lease, claim);
             return;
         };
-        if seat.hear(now, from, claim, &self.members) {
-            self.changed.insert(lease);
+
+        let affects_election = seat.hear(now, from, claim, &self.members);
+        if affects_election {
+            self.elections_to_wake.insert(lease);
         }
         if seat.has_news() {
-            self.news.insert(lease);
+            self.leases_to_announce.insert(lease);
         }
     }
 
     /// Reports whether the kernel of a node from [`Self::monitored`] answers probes. When a node
     /// goes down or comes back, all elections are re-evaluated.
     pub fn set_liveness(&mut self, node: &str, liveness: Liveness) {
-        let Some(before) = self.members.set_liveness(node, liveness, self.last_active) else {
+        let Some(previous) = self.members.set_liveness(node, liveness, self.last_active) else {
             return;
         };
+
         if liveness == Liveness::Down && self.holds_any() {
-            // If only one direction has failed, a burst of messages keeps that node from taking over.
-            self.signs_of_life = SIGNS_OF_LIFE;
+            // The node may be alive and consider this host down in turn. If only one direction has failed, a burst of
+            // messages keeps it from taking over this host's Leases.
+            self.extra_messages = SIGNS_OF_LIFE;
         }
-        if liveness == Liveness::Down || before == Liveness::Down {
-            self.mark_all_changed();
+        if liveness == Liveness::Down || previous == Liveness::Down {
+            self.wake_all_elections();
         }
     }
 
@@ -318,54 +327,73 @@ impl Group {
 
     /// Builds the next message to the other agents if one is due, and schedules the following one.
     ///
-    /// A heartbeat has this host's claims to all Leases. Between heartbeats, messages carry only
-    /// changed claims (the news), or search for missing agents while this host keeps a Lease
-    /// without the API server.
+    /// A heartbeat has this host's claims to all Leases. Between heartbeats, messages carry only changed claims (the
+    /// news), or search for missing agents while this host keeps a Lease without the API server.
     pub fn poll(&mut self, now: Duration) -> Option<Message> {
         self.note_activity(now);
         self.early_claims.expire(now);
 
-        let is_heartbeat = self.next_heartbeat <= now;
+        let is_heartbeat_due = self.next_heartbeat <= now;
         let is_news_due = self.has_news() && self.next_message <= now;
         let is_search_due = self.next_search <= now;
-        if !is_heartbeat && !is_news_due && !is_search_due {
+        if !is_heartbeat_due && !is_news_due && !is_search_due {
             return None;
         }
 
-        let mut leases = std::mem::take(&mut self.news);
-        if is_heartbeat {
-            self.seats.retain(|_, seat| seat.expires.is_none_or(|time| now < time));
+        let mut leases = std::mem::take(&mut self.leases_to_announce);
+        if is_heartbeat_due {
+            self.forget_unused_leases(now);
             leases.extend(self.seats.keys());
             self.next_heartbeat = now + self.members.heartbeat();
         }
-        // A large group slows the heartbeats, but claims must be repeated before they lapse.
-        if self.seats.values().any(|seat| seat.is_owner() || seat.claims(ClaimKind::Taking)) {
+
+        let claims = self.take_outgoing_claims(leases, now);
+        self.schedule_next_message(now);
+        Some(Message { has_api: self.offers_api(), claims })
+    }
+
+    /// Drops the expired state of Leases that this host has no election for.
+    fn forget_unused_leases(&mut self, now: Duration) {
+        self.seats.retain(|_, seat| seat.expires.is_none_or(|expires| now < expires));
+    }
+
+    /// Counts a message that is sent `now`, and sets the timers for the next one.
+    fn schedule_next_message(&mut self, now: Duration) {
+        self.extra_messages = self.extra_messages.saturating_sub(1);
+        self.next_message = now + REPEAT_INTERVAL;
+
+        // A large group slows the heartbeats, but a host that owns or takes a Lease must repeat its claim before it
+        // lapses.
+        if self.seats.values().any(|seat| seat.is_owner() || seat.is_claiming(ClaimKind::Taking)) {
             self.next_heartbeat = self.next_heartbeat.min(now + HEARTBEAT);
         }
 
-        let claims = self.send_claims(leases, now);
-
-        self.signs_of_life = self.signs_of_life.saturating_sub(1);
-        self.next_message = now + REPEAT_INTERVAL;
-        let seeks_missing_agents = self.kept() > 0 && self.members.is_incomplete(now);
+        // An owner without the API server sends more often while agents are missing, since one of them may have taken
+        // over.
+        let seeks_missing_agents = self.kept() > 0 && self.members.misses_voters(now);
         self.next_search = if seeks_missing_agents { now + SEARCH_INTERVAL } else { Duration::MAX };
-        Some(Message { has_api: self.offers_api(), claims })
     }
 
     /// Collects this agent's claims to `leases` for an outgoing message. Claims that must be
     /// repeated are queued again. The first message of a takeover starts the period of listening
     /// for competing claims.
-    fn send_claims(&mut self, leases: BTreeSet<LeaseId>, now: Duration) -> Vec<(LeaseId, Claim)> {
+    fn take_outgoing_claims(
+        &mut self,
+        leases: BTreeSet<LeaseId>,
+        now: Duration,
+    ) -> Vec<(LeaseId, Claim)> {
         let mut claims = Vec::new();
         for lease in leases {
             let Some(seat) = self.seats.get_mut(&lease) else { continue };
-            claims.extend(seat.statements(now).map(|claim| (lease, claim)));
+            claims.extend(seat.take_outgoing_claims(now).map(|claim| (lease, claim)));
             if seat.has_news() {
-                self.news.insert(lease);
+                self.leases_to_announce.insert(lease);
             }
-            if seat.claims(ClaimKind::Taking) {
-                let is_first_message = seat.contest.send();
+
+            if seat.is_claiming(ClaimKind::Taking) {
+                let is_first_message = seat.contest.mark_sent();
                 if is_first_message {
+                    // The listening period begins at the next call of `caught_up`, so make that due at once.
                     self.contests.insert(lease);
                     self.next_catch_up = Duration::ZERO;
                 }
@@ -386,8 +414,10 @@ impl Group {
         self.next_catch_up <= now
     }
 
-    /// Reports that all polled messages were sent before `as_of`, and all that had arrived by then
-    /// have been read. A takeover waits for this, so that it cannot miss a competing claim.
+    /// Reports that all outgoing messages were sent before `as_of`, and all that had arrived by then have been read.
+    ///
+    /// A takeover listens for competing claims for a while, and only these reports can end that period, so that it
+    /// misses none. Wakes the elections whose period is over, and schedules the next report for the others.
     pub fn caught_up(&mut self, as_of: Duration) {
         self.next_catch_up = Duration::MAX;
         self.contests.retain(|lease| {
@@ -399,7 +429,7 @@ impl Group {
             }
 
             // The listening period is over, so wake the Lease's election.
-            self.changed.insert(*lease);
+            self.elections_to_wake.insert(*lease);
             false
         });
     }
@@ -411,7 +441,7 @@ impl Group {
         let mut checks = Vec::new();
         for lease in std::mem::take(&mut self.requested_checks) {
             if let Some(seat) = self.seats.get(&lease) {
-                checks.push(seat.request(lease, /* is_periodic */ false));
+                checks.push(seat.check_request(lease, /* is_periodic */ false));
             }
         }
 
@@ -422,17 +452,19 @@ impl Group {
         checks
     }
 
-    /// Adds probes for another owner of the Leases that this host keeps without the API server. At
-    /// most `KEPT_CHECKS` Leases are probed at a time, round-robin.
+    /// Adds link probes for another owner of the Leases that this host keeps without the API server. At most
+    /// `KEPT_CHECKS` Leases are probed at a time, round-robin.
     fn add_kept_checks(&mut self, now: Duration, checks: &mut Vec<CheckRequest>) {
         let is_isolated = self.members.is_isolated(now);
-        let last = self.last_kept_check;
-        let after_last = self.seats.range(last..).filter(|(lease, _)| **lease != last);
-        let in_turn = after_last.chain(self.seats.range(..=last));
-        let due = in_turn.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
 
+        // Start after the Lease that was probed last, and wrap around.
+        let last_probed = self.last_kept_check;
+        let later_seats = self.seats.range((Bound::Excluded(last_probed), Bound::Unbounded));
+        let all_seats = later_seats.chain(self.seats.range(..=last_probed));
+
+        let due = all_seats.filter(|(_, seat)| seat.needs_kept_check(now, is_isolated));
         for (lease, seat) in due.take(KEPT_CHECKS) {
-            checks.push(seat.request(*lease, /* is_periodic */ true));
+            checks.push(seat.check_request(*lease, /* is_periodic */ true));
             self.last_kept_check = *lease;
         }
     }
@@ -443,7 +475,7 @@ impl Group {
         let Some(seat) = self.seats.get_mut(&lease) else { return };
         if seat.check.is_none_or(|last| last.started <= started) {
             seat.check = Some(Check { started, responder });
-            self.changed.insert(lease);
+            self.elections_to_wake.insert(lease);
         }
     }
 
@@ -452,7 +484,7 @@ impl Group {
     pub fn hear_link(&mut self, now: Duration) {
         let last = self.members.heard_link.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
-            self.mark_all_changed();
+            self.wake_all_elections();
         }
     }
 
@@ -462,7 +494,7 @@ impl Group {
         self.members.heard_link = Some(now);
         let last = self.members.heard_gateway.replace(now);
         if last.is_none_or(|last| last + HEARTBEAT / 2 <= now) {
-            self.mark_all_changed();
+            self.wake_all_elections();
         }
     }
 
@@ -479,7 +511,7 @@ impl Group {
 
     /// The Leases whose candidates must get [`Event::Wake`](super::Event::Wake).
     pub fn take_changed(&mut self) -> BTreeSet<LeaseId> {
-        std::mem::take(&mut self.changed)
+        std::mem::take(&mut self.elections_to_wake)
     }
 
     /// The Leases of this host under which another agent has answered too. Their addresses must be announced again.
@@ -495,7 +527,7 @@ impl Group {
 
     /// Whether a message is waiting to be sent or repeated.
     pub fn has_news(&self) -> bool {
-        !self.news.is_empty() || self.signs_of_life > 0
+        !self.leases_to_announce.is_empty() || self.extra_messages > 0
     }
 
     /// Whether this host answers under any Lease.
@@ -512,7 +544,7 @@ impl Group {
 
     /// The number of Leases that this host owns without a current record.
     pub fn kept(&self) -> usize {
-        self.seats.values().filter(|seat| seat.claims(ClaimKind::Kept)).count()
+        self.seats.values().filter(|seat| seat.is_claiming(ClaimKind::Kept)).count()
     }
 
     /// Whether another agent may still answer for a Lease's addresses although it cannot renew the
@@ -582,10 +614,11 @@ impl Group {
     fn note_activity(&mut self, now: Duration) -> Duration {
         let last_active = std::mem::replace(&mut self.last_active, now);
         if last_active + PAUSE < now {
+            // The pause counts until the messages that have queued up during it have been read.
             self.pause = last_active..now + BACKLOG_TIME;
         }
 
-        // The time before the first activity is no pause.
+        // `last_active` starts at zero, so the gap before the very first call is no real pause.
         let is_startup = self.pause.start.is_zero();
         if self.pause.contains(&now) && !is_startup { self.pause.start } else { now }
     }
@@ -598,11 +631,11 @@ impl Group {
         self.seats.values().any(Seat::offers_api)
     }
 
-    fn mark_all_changed(&mut self) {
-        self.changed.extend(self.seats.keys());
+    fn wake_all_elections(&mut self) {
+        self.elections_to_wake.extend(self.seats.keys());
     }
 
-    fn seat(&mut self, lease: LeaseId) -> &mut Seat {
+    fn seat_mut(&mut self, lease: LeaseId) -> &mut Seat {
         self.seats.entry(lease).or_insert_with(|| self.early_claims.new_seat(lease, &self.members))
     }
 
@@ -617,18 +650,21 @@ impl Group {
             .seats
             .entry(lease)
             .or_insert_with(|| self.early_claims.new_seat(lease, &self.members));
+        // The state must not expire while an election uses it.
         seat.expires = None;
         let offered_api = seat.offers_api();
         let was_successor = seat.is_successor;
 
         let result = step(seat, &self.members);
 
+        // Becoming or ceasing to be a likely successor changes which hosts this one probes.
         self.has_new_role |= seat.is_successor != was_successor;
         if seat.has_api {
+            // An API outage that began before this process started is over.
             self.inherited_outage = None;
         }
         if seat.has_news() {
-            self.news.insert(lease);
+            self.leases_to_announce.insert(lease);
         }
         if std::mem::take(&mut seat.wants_check) {
             self.requested_checks.insert(lease);
@@ -638,7 +674,7 @@ impl Group {
         if has_stopped_offering_api && self.is_delegate() {
             // Agents without the API server leave takeovers to one that has it. Tell them at once not
             // to wait for this one, which may be about to exit.
-            self.signs_of_life = self.signs_of_life.max(REPEATS);
+            self.extra_messages = self.extra_messages.max(REPEATS);
         }
         result
     }

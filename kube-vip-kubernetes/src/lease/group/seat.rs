@@ -47,14 +47,31 @@ pub(crate) struct Check {
     pub(crate) responder: Option<Responder>,
 }
 
+/// How and when a tenure has ended.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EndedTenure {
+    /// The owner's final claim: `Released` or `Displaced`.
+    pub(crate) claim: Claim,
+    pub(crate) at: Duration,
+}
+
+/// What this process has restored from an earlier one on the same host.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Restored {
+    /// When it was restored.
+    pub(crate) at: Duration,
+    /// The earlier process owned the Lease.
+    pub(crate) was_owner: bool,
+}
+
 /// Another agent's claim.
 #[derive(Clone, Debug)]
 pub(crate) struct Rival {
     pub(crate) node: String,
     pub(crate) claim: Claim,
     /// When the claim was first and last heard.
-    pub(crate) since: Duration,
-    pub(crate) heard: Duration,
+    pub(crate) first_heard: Duration,
+    pub(crate) last_heard: Duration,
     /// Since then, another agent's probes of its host have failed.
     is_suspected: bool,
     /// Its last [`ClaimKind::Delay`], and when that was heard.
@@ -67,8 +84,8 @@ impl Rival {
         Self {
             node: node.to_owned(),
             claim,
-            since: now,
-            heard: now,
+            first_heard: now,
+            last_heard: now,
             is_suspected: false,
             delay: Duration::ZERO,
             delay_heard: now,
@@ -77,12 +94,18 @@ impl Rival {
 
     /// The silence that it has asked its successors to tolerate. That ends when it claims without asking.
     pub(crate) fn failover_delay(&self) -> Duration {
-        if self.heard < self.delay_heard + HEARTBEAT * 3 / 2 { self.delay } else { Duration::ZERO }
+        if self.last_heard < self.delay_heard + HEARTBEAT * 3 / 2 {
+            self.delay
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Whether it answers or is about to, as far as this host can hear.
     pub(crate) fn is_live(&self, now: Duration, members: &Members) -> bool {
-        self.claim.kind.is_active() && now < self.heard + CLAIM_LIFETIME && !self.is_down(members)
+        self.claim.kind.is_active()
+            && now < self.last_heard + CLAIM_LIFETIME
+            && !self.is_down(members)
     }
 
     pub(crate) fn is_down(&self, members: &Members) -> bool {
@@ -93,12 +116,12 @@ impl Rival {
     ///
     /// A dead host's last claim can be a heartbeat old, and it still counts as up until its next probes have failed.
     pub(crate) fn has_lost_agent(&self, members: &Members) -> bool {
-        members.last_up(&self.node).is_some_and(|at| at > self.heard + 2 * HEARTBEAT)
+        members.last_up(&self.node).is_some_and(|at| at > self.last_heard + 2 * HEARTBEAT)
     }
 
     /// When its fence has certainly closed, unless it is heard again. It may have extended it since its last message.
     pub(crate) fn expiry(&self, duration: Duration) -> Duration {
-        self.heard + HEARTBEAT + duration
+        self.last_heard + HEARTBEAT + duration
     }
 }
 
@@ -116,10 +139,10 @@ pub(crate) struct Seat {
     pub(super) failover_delay: Duration,
     pub(crate) contest: Contest,
     /// How and when this host's last tenure ended.
-    pub(crate) ended: Option<(Claim, Duration)>,
+    pub(crate) ended: Option<EndedTenure>,
     announces_end: bool,
     /// When this process continued from an earlier one, and whether that owned the Lease.
-    pub(crate) restored: Option<(Duration, bool)>,
+    pub(crate) restored: Option<Restored>,
     /// The record names a holder that is no member.
     pub(crate) is_foreign: bool,
     /// Without an election, the state is dropped at this time.
@@ -128,9 +151,9 @@ pub(crate) struct Seat {
     pub(super) was_contested: bool,
     /// The end of the last term that the record backs.
     pub(crate) confirmed_until: Duration,
-    pub(crate) vetoed: Option<Duration>,
+    pub(crate) last_veto_at: Option<Duration>,
     /// When another agent last announced its intent.
-    pub(crate) intended: Option<Duration>,
+    pub(crate) last_intent_at: Option<Duration>,
     pub(crate) check: Option<Check>,
     pub(crate) wants_check: bool,
     /// This host is one of the next to take over, so it probes the holder.
@@ -148,7 +171,7 @@ pub(crate) struct Seat {
     /// Since when requests have failed.
     pub(crate) api_failed: Option<Duration>,
     /// How often the own claim is still to be sent.
-    repeats: u8,
+    repeats_left: u8,
     must_send_veto: bool,
 }
 
@@ -158,12 +181,12 @@ impl Seat {
         Self { expires: Some(Duration::ZERO), ..Self::default() }
     }
 
-    pub(crate) fn claims(&self, kind: ClaimKind) -> bool {
+    pub(crate) fn is_claiming(&self, kind: ClaimKind) -> bool {
         self.own_claim.is_some_and(|own| own.kind == kind)
     }
 
     pub(super) fn is_owner(&self) -> bool {
-        self.claims(ClaimKind::Held) || self.claims(ClaimKind::Kept)
+        self.is_claiming(ClaimKind::Held) || self.is_claiming(ClaimKind::Kept)
     }
 
     /// Whether agents without the API server can leave a takeover to this one.
@@ -176,23 +199,25 @@ impl Seat {
     pub(crate) fn announce(&mut self, claim: Option<Claim>) {
         let has_changed = self.own_claim != claim;
         self.own_claim = claim;
-        if !self.claims(ClaimKind::Kept) {
+        if !self.is_claiming(ClaimKind::Kept) {
             self.kept_announced = None;
         }
         if has_changed && claim.is_some() {
-            self.repeats = REPEATS;
+            self.repeats_left = REPEATS;
+            // A takeover must listen for competing claims after its own has been sent, so that starts over.
             self.contest.restart();
         }
 
         if self.is_owner() {
             // This host has won, so competing takeovers no longer matter.
-            self.contest.decide();
+            self.contest.clear_contenders();
         }
 
         if let Some(claim) = claim
             && claim.kind.is_active()
         {
             self.highest_epoch = newest([self.highest_epoch, Some(claim.epoch)]);
+            // This host owns or takes the Lease again, which supersedes what is known of its earlier ownership.
             self.ended = None;
             self.restored = None;
         }
@@ -203,18 +228,18 @@ impl Seat {
     pub(crate) fn end(&mut self, now: Duration, claim: Claim) {
         self.own_claim = None;
         self.kept_announced = None;
-        self.ended = Some((claim, now));
+        self.ended = Some(EndedTenure { claim, at: now });
         self.announces_end = false;
     }
 
     /// Starts to announce the end of the tenure. To be called once the kernel has stopped answering.
     pub(crate) fn announce_end(&mut self) {
         self.announces_end = true;
-        self.repeats = REPEATS;
+        self.repeats_left = REPEATS;
     }
 
     pub(crate) fn was_owner(&self) -> bool {
-        self.restored.is_some_and(|(_, was_owner)| was_owner)
+        self.restored.is_some_and(|restored| restored.was_owner)
     }
 
     /// Resets the state when this host's election for the Lease stops. What is needed to announce
@@ -225,15 +250,14 @@ impl Seat {
             rival: self.rival.take(),
             ended: self.ended,
             announces_end: self.announces_end,
-            repeats: self.repeats,
+            repeats_left: self.repeats_left,
             highest_epoch: self.highest_epoch,
             expires: Some(expires),
             ..Self::default()
         };
     }
 
-    /// Handles a claim to this Lease by the agent `from`. Returns whether this host's election must
-    /// be re-evaluated. The rival is the other agent with the strongest claim.
+    /// Handles a claim to this Lease by the agent `from`. Returns whether this host's election must be re-evaluated.
     pub(super) fn hear(
         &mut self,
         now: Duration,
@@ -241,22 +265,23 @@ impl Seat {
         claim: Claim,
         members: &Members,
     ) -> bool {
-        let has_withdrawn = self.contest.hear(now, from, claim.kind);
-        let is_news = self.handle_claim(now, from, claim, members);
-        if self.claims(ClaimKind::Taking) {
-            return is_news || has_withdrawn;
+        let has_contender_given_up = self.contest.track_contender(now, from, claim.kind);
+        let affects_election = self.handle_claim(now, from, claim, members);
+        if self.is_claiming(ClaimKind::Taking) {
+            // This host's own takeover waits for the other agents that were taking over, the contenders, to give up.
+            return affects_election || has_contender_given_up;
         }
 
-        let answers = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
-        // The contest is over once the strongest rival answers for the addresses.
-        if answers && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
-            self.contest.decide();
+        // Once the agent with the strongest claim (the rival) owns the Lease, the other contenders have lost.
+        let is_sender_owner = matches!(claim.kind, ClaimKind::Held | ClaimKind::Kept);
+        if is_sender_owner && self.rival.as_ref().is_some_and(|rival| rival.node == from) {
+            self.contest.clear_contenders();
         }
-        is_news
+        affects_election
     }
 
-    /// Updates the state of this Lease for each kind of claim from another agent, and schedules any
-    /// reply. Returns whether this host's election must be re-evaluated.
+    /// Dispatches another agent's claim to this Lease by its kind. Returns whether this host's election must be
+    /// re-evaluated.
     fn handle_claim(&mut self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         match claim.kind {
             ClaimKind::Intent => {
@@ -264,25 +289,16 @@ impl Seat {
                 false
             }
             ClaimKind::Veto => {
-                self.vetoed = Some(now);
-                self.claims(ClaimKind::Intent)
+                self.last_veto_at = Some(now);
+                // A veto matters at once only if this host has announced its intent to take over.
+                self.is_claiming(ClaimKind::Intent)
             }
             ClaimKind::Suspicion => self.hear_suspicion(now, claim.epoch, members),
             ClaimKind::Delay => {
-                if let Some(rival) = &mut self.rival
-                    && rival.node == from
-                {
-                    // A `Delay` claim carries milliseconds in place of an epoch.
-                    rival.delay = Duration::from_millis(claim.epoch.into());
-                    rival.delay_heard = now;
-                }
+                self.hear_failover_delay(now, from, claim);
                 false
             }
-            ClaimKind::Reserve => {
-                let last_heard = self.reserves.insert(from.to_owned(), now);
-                // Only a new or lapsed announcement changes anything.
-                last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
-            }
+            ClaimKind::Reserve => self.hear_reserve(now, from),
             ClaimKind::Taking | ClaimKind::Held | ClaimKind::Kept => {
                 self.hear_active_claim(from, claim, members);
                 self.update_rival(now, from, claim, members)
@@ -293,20 +309,40 @@ impl Seat {
         }
     }
 
-    /// Handles another agent's announcement that it intends to take the Lease. A voting agent (a
-    /// delegate) objects with a veto if the current holder may still answer for the VIPs.
+    /// Records for how long the agent `from` asks its successors to tolerate its silence. That counts only if it is the
+    /// agent with the strongest claim to the Lease (the rival).
+    fn hear_failover_delay(&mut self, now: Duration, from: &str, claim: Claim) {
+        if let Some(rival) = &mut self.rival
+            && rival.node == from
+        {
+            // A `Delay` claim carries milliseconds in place of an epoch.
+            rival.delay = Duration::from_millis(claim.epoch.into());
+            rival.delay_heard = now;
+        }
+    }
+
+    /// Records that the agent `from` leaves a free Lease to others. Returns whether that is new, or had lapsed.
+    fn hear_reserve(&mut self, now: Duration, from: &str) -> bool {
+        let last_heard = self.reserves.insert(from.to_owned(), now);
+        last_heard.is_none_or(|heard| heard + CLAIM_LIFETIME <= now)
+    }
+
+    /// Handles another agent's announcement that it intends to take the Lease, and schedules a reply. If this host is a
+    /// voting agent (a delegate), it objects with a veto while the current holder may still answer for the VIPs.
     fn hear_intent(&mut self, now: Duration, from: &str, members: &Members) {
         let holder = self.live_rival_other_than(now, from, members);
         let is_holder_up = holder.is_some_and(|holder| members.is_up(&holder.node));
-        if members.is_delegate() && (is_holder_up || self.is_unprotected(now, from, members)) {
+        if members.is_delegate()
+            && (is_holder_up || self.may_holder_answer_unnoticed(now, from, members))
+        {
             self.must_send_veto = true;
         }
 
-        // Any reply shows the sender that it can hear the network.
+        // Before it takes over, the sender needs proof that it can receive, and any reply gives it that.
         if self.has_active_claim() || self.answers_intents {
             self.schedule_reply();
         }
-        self.intended = Some(now);
+        self.last_intent_at = Some(now);
     }
 
     /// Handles another agent's report that the holder with `epoch` ignores its probes. The report
@@ -319,10 +355,10 @@ impl Seat {
         }
 
         let Some(rival) = &mut self.rival else { return false };
-        let applies = rival.claim.epoch == epoch
-            && rival.heard + SUSPICION_DELAY <= now
+        let is_credible = rival.claim.epoch == epoch
+            && rival.last_heard + SUSPICION_DELAY <= now
             && members.lacks_probes(&rival.node);
-        if !applies || rival.is_suspected {
+        if !is_credible || rival.is_suspected {
             return false;
         }
 
@@ -351,13 +387,14 @@ impl Seat {
             return false;
         }
 
+        // The rival repeats its claim, which shows that it is alive.
         if let Some(rival) = &mut self.rival
             && rival.node == from
             && rival.claim == claim
         {
-            let has_lapsed = rival.heard + CLAIM_LIFETIME <= now;
+            let has_lapsed = rival.last_heard + CLAIM_LIFETIME <= now;
             let was_suspected = rival.is_suspected;
-            rival.heard = now;
+            rival.last_heard = now;
             rival.is_suspected = false;
 
             let competes_with_own_claim = self.own_claim.is_some();
@@ -365,6 +402,7 @@ impl Seat {
         }
 
         if self.is_owner() && claim.kind != ClaimKind::Taking {
+            // The sender has answered for the VIPs beside this host, so they must be announced again.
             self.was_contested = true;
         }
         self.rival = Some(Rival::new(from, claim, now));
@@ -377,6 +415,7 @@ impl Seat {
     fn is_superseded(&self, now: Duration, from: &str, claim: Claim, members: &Members) -> bool {
         let holder = self.live_rival_other_than(now, from, members);
         if claim.kind.is_active() {
+            // The newer epoch wins, and then the greater node name.
             return holder.is_some_and(|holder| {
                 !wins((claim.epoch, from), (holder.claim.epoch, &holder.node))
             });
@@ -405,7 +444,7 @@ impl Seat {
 
     /// Sends this host's claim at least once more.
     fn schedule_reply(&mut self) {
-        self.repeats = self.repeats.max(1);
+        self.repeats_left = self.repeats_left.max(1);
     }
 
     /// Whether all other agents that are heard, except the last holder, have announced that they
@@ -432,37 +471,48 @@ impl Seat {
 
     /// Whether the holder's kernel may still answer for the VIPs without `successor` being able to
     /// notice, either by probing the link or by reading the Lease.
-    fn is_unprotected(&self, now: Duration, successor: &str, members: &Members) -> bool {
+    fn may_holder_answer_unnoticed(
+        &self,
+        now: Duration,
+        successor: &str,
+        members: &Members,
+    ) -> bool {
         let Some(rival) = &self.rival else { return false };
         if rival.node == successor || !rival.claim.kind.is_active() {
             return false;
         }
 
+        // A `Held` claim is backed by the Lease object, which the successor can read if it has the API server.
         let shows_in_lease = rival.claim.kind == ClaimKind::Held && members.reaches_api(successor);
         let shows_on_link = members.is_heard_on(&rival.node, &self.links);
         !shows_in_lease && !shows_on_link && now < rival.expiry(self.duration)
     }
 
     pub(super) fn has_news(&self) -> bool {
-        self.repeats > 0 || self.must_send_veto
+        self.repeats_left > 0 || self.must_send_veto
     }
 
     /// Takes the claims about this Lease for the next message to the other agents: a recent
     /// release, this host's current claim, its failover delay and a pending veto.
-    pub(super) fn statements(&mut self, now: Duration) -> impl Iterator<Item = Claim> + use<> {
-        self.repeats = self.repeats.saturating_sub(1);
-        if self.claims(ClaimKind::Kept) {
+    pub(super) fn take_outgoing_claims(
+        &mut self,
+        now: Duration,
+    ) -> impl Iterator<Item = Claim> + use<> {
+        self.repeats_left = self.repeats_left.saturating_sub(1);
+        if self.is_claiming(ClaimKind::Kept) {
+            // Record when the others were first told that this host keeps the Lease without renewing it.
             self.kept_announced.get_or_insert(now);
         }
 
         let release = match self.ended {
-            Some((claim, ended_at)) if self.announces_end && now < ended_at + CLAIM_LIFETIME => {
-                Some(claim)
+            Some(ended) if self.announces_end && now < ended.at + CLAIM_LIFETIME => {
+                Some(ended.claim)
             }
             _ => None,
         };
-        let veto = Claim { kind: ClaimKind::Veto, epoch: self.highest_epoch.unwrap_or_default() };
-        let veto = std::mem::take(&mut self.must_send_veto).then_some(veto);
+        let sends_veto = std::mem::take(&mut self.must_send_veto);
+        let epoch = self.highest_epoch.unwrap_or_default();
+        let veto = sends_veto.then_some(Claim { kind: ClaimKind::Veto, epoch });
 
         [release, self.own_claim, self.delay_claim(), veto].into_iter().flatten()
     }
@@ -482,14 +532,14 @@ impl Seat {
     /// renewing it. An agent that this host does not hear may have taken over if the Lease has
     /// expired or this host `is_isolated`.
     pub(super) fn needs_kept_check(&self, now: Duration, is_isolated: bool) -> bool {
-        self.claims(ClaimKind::Kept)
+        self.is_claiming(ClaimKind::Kept)
             && !self.links.is_empty()
             && (is_isolated || self.confirmed_until <= now)
     }
 
     /// Builds a request to probe the link for the Lease's addresses. A probe before a takeover
     /// names the last holder; an owner's periodic probe does not.
-    pub(super) fn request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
+    pub(super) fn check_request(&self, lease: LeaseId, is_periodic: bool) -> CheckRequest {
         let holder = match &self.rival {
             Some(rival) if !is_periodic => Some(rival.node.clone()),
             _ => None,

@@ -32,8 +32,7 @@ pub struct Succession {
     api_answered: Option<Duration>,
     /// When the Lease was first read.
     first_read: Option<Duration>,
-    /// The holder according to other agents' claims; `None` if the record is more recent.
-    claimant: Option<Option<String>>,
+    claimed_holder: ClaimedHolder,
     /// A tenure has ended in the last step, whose actions close the fence.
     has_ended: bool,
     /// The last tenure ended because this host was ineligible, as without a carrier.
@@ -43,6 +42,16 @@ pub struct Succession {
     /// A decision that the record does not explain, for the log.
     decision: Option<String>,
     wake: Duration,
+}
+
+/// Who holds the Lease according to the other agents' claims.
+#[derive(Clone, Debug)]
+enum ClaimedHolder {
+    /// There is no claim, or the record is more recent.
+    Unknown,
+    /// The last holder has given the Lease up.
+    Nobody,
+    Node(String),
 }
 
 /// The inputs and outputs of one step.
@@ -75,7 +84,7 @@ impl Step<'_> {
         if !rival.is_live(self.now.boot, self.members) {
             return None;
         }
-        self.wake_at(rival.heard + CLAIM_LIFETIME);
+        self.wake_at(rival.last_heard + CLAIM_LIFETIME);
         Some(rival)
     }
 }
@@ -90,7 +99,7 @@ impl Succession {
             api_since: None,
             api_answered: None,
             first_read: None,
-            claimant: None,
+            claimed_holder: ClaimedHolder::Unknown,
             has_ended: false,
             was_interrupted: false,
             skips_release: false,
@@ -127,9 +136,10 @@ impl Succession {
             return Standing::Owner { epoch: term.epoch };
         }
 
-        let holder = match &self.claimant {
-            Some(claimant) => claimant.clone(),
-            None => self.recorded_holder(),
+        let holder = match &self.claimed_holder {
+            ClaimedHolder::Node(node) => Some(node.clone()),
+            ClaimedHolder::Nobody => None,
+            ClaimedHolder::Unknown => self.recorded_holder(),
         };
         Standing::Follower { holder }
     }
@@ -148,59 +158,72 @@ impl Succession {
         self.tenure.as_ref().is_some_and(Tenure::is_confirmed)
     }
 
-    /// Advances the election for this Lease with an event, and returns the actions to execute
-    /// before the next step. Call it with [`Event::Wake`] for the Leases of
-    /// [`Group::take_changed`].
-    ///
-    /// A step applies the event to the known Lease object, updates this host's tenure (its
-    /// uninterrupted claim to the Lease) or its progress towards a takeover, and sends the API
-    /// request that is due.
+    /// Advances the election for this Lease with an event, and returns the actions to execute before the next step.
+    /// Call it with [`Event::Wake`] for the Leases of [`Group::take_changed`].
     pub fn step(&mut self, now: Now, event: Event, group: &mut Group) -> Vec<Action> {
         group.with_seat(self.lease, |seat, members| {
             seat.duration = self.candidate.timing.lease;
             let mut step = Step { now, seat, members, actions: Vec::new(), wake: Duration::MAX };
-            // The previous step's actions have stopped the kernel from answering, so the other agents
-            // may now be told that the tenure has ended.
-            if std::mem::take(&mut self.has_ended) {
-                step.seat.announce_end();
-            }
-
-            self.follow_record(&mut step, event);
-            self.update_tenure(&mut step);
-
-            let mut permission = Permission::None;
-            if self.tenure.is_none() {
-                permission = self.step_as_follower(&mut step);
-            }
-            // The follower may just have begun a tenure.
-            if let Some(tenure) = &self.tenure {
-                permission = self.write_permission(tenure);
-            }
-            self.candidate.permit(now, permission);
-            self.candidate.send(now, &mut step.actions);
-
-            self.claimant = self.claimant(&step);
-            // Without the API server, a leaving host relies on the group to hand the Lease over.
-            self.skips_release = !self.candidate.is_eligible
-                && step.seat.api_failed.is_some()
-                && !matches!(members.rule(now.boot, &step.seat.links), Rule::Strict(_));
-            self.wake = if self.has_ended { now.boot } else { step.wake };
+            self.run_step(&mut step, event);
             step.actions
         })
     }
 
-    /// Passes an event to the state machine that reads and writes the Lease object (the candidate),
-    /// and applies the outcome: whether the API server answers, who holds the Lease, and whether a
-    /// write of this host was confirmed.
+    /// Applies `event` to the known Lease object, updates this host's tenure (its uninterrupted claim to the Lease) or
+    /// its progress towards a takeover, and sends the API request that is due.
+    fn run_step(&mut self, step: &mut Step<'_>, event: Event) {
+        // If the previous step has ended a tenure, its actions have stopped the kernel from answering for the VIPs by
+        // now. So the other agents may be told.
+        if std::mem::take(&mut self.has_ended) {
+            step.seat.announce_end();
+        }
+
+        self.follow_record(step, event);
+        let permission = self.step_as_owner_or_follower(step);
+        self.candidate.set_permission(step.now, permission);
+        self.candidate.send_due_request(step.now, &mut step.actions);
+
+        self.claimed_holder = self.holder_by_claims(step);
+        self.skips_release = self.can_leave_without_release(step);
+        // A tenure that has just ended is announced by the next step, which is therefore due at once.
+        self.wake = if self.has_ended { step.now.boot } else { step.wake };
+    }
+
+    /// Advances this host's tenure (its uninterrupted claim to the Lease) if it has one, and otherwise its progress
+    /// towards a takeover. Returns which writes to the Lease that permits.
+    fn step_as_owner_or_follower(&mut self, step: &mut Step<'_>) -> Permission {
+        self.update_tenure(step);
+        if let Some(tenure) = &self.tenure {
+            return self.write_permission(tenure);
+        }
+
+        let follower_permission = self.step_as_follower(step);
+        match &self.tenure {
+            // The follower has just begun a takeover.
+            Some(tenure) => self.write_permission(tenure),
+            None => follower_permission,
+        }
+    }
+
+    /// Whether this host is leaving the election while the API server is unreachable, and the other agents can take
+    /// over without a release in the Lease object.
+    fn can_leave_without_release(&self, step: &Step<'_>) -> bool {
+        !self.candidate.is_eligible
+            && step.seat.api_failed.is_some()
+            && !matches!(step.members.rule(step.now.boot, &step.seat.links), Rule::Strict(_))
+    }
+
+    /// Passes an event to the state machine that reads and writes the Lease object (the candidate), and applies the
+    /// outcome: whether the API server answers, who holds the Lease, and whether a write of this host was confirmed.
     fn follow_record(&mut self, step: &mut Step<'_>, event: Event) {
         let is_watch_event = matches!(event, Event::Heard(_));
         self.note_api_state(step, &event);
 
         let previous_record = self.record().cloned();
-        let mut actions = Vec::new();
-        self.candidate.apply(step.now, event, &mut actions);
-        step.seat.is_eligible = self.candidate.is_eligible || self.tenure.is_some();
-        // A watch event suggests that the API server is back.
+        let mut candidate_actions = Vec::new();
+        self.candidate.apply_event(step.now, event, &mut candidate_actions);
+
+        // A watch event during an outage suggests that the API server is back.
         if is_watch_event && !step.seat.has_api {
             self.candidate.retry_soon(step.now);
         }
@@ -208,13 +231,13 @@ impl Succession {
             self.first_read.get_or_insert(step.now.boot);
         }
 
+        step.seat.is_eligible = self.candidate.is_eligible || self.tenure.is_some();
         self.note_release(step, previous_record.as_ref());
-        // A foreign holder, such as Go kube-vip, is not among the agents that exchange messages.
-        step.seat.is_foreign = self.record().is_some_and(|Record { holder, .. }| {
-            !holder.is_empty() && *holder != self.candidate.name && !step.members.contains(holder)
-        });
+        step.seat.is_foreign = self.is_held_outside_group(step.members);
 
-        for action in actions {
+        // API requests are passed on as they are. The candidate's instructions for the kernel are not, because
+        // whether this host answers for the VIPs also depends on the other agents.
+        for action in candidate_actions {
             match action {
                 Action::Offer(term) => self.on_write_confirmed(step, term),
                 Action::Withdraw => self.on_term_withdrawn(step),
@@ -223,8 +246,15 @@ impl Succession {
         }
     }
 
-    /// Marks the other agent's claim as released if the Lease object newly shows a release, in case
-    /// that agent's own message was lost.
+    /// Whether the Lease object names a holder that is not among the agents that exchange messages, such as Go
+    /// kube-vip.
+    fn is_held_outside_group(&self, members: &Members) -> bool {
+        let Some(Record { holder, .. }) = self.record() else { return false };
+        !holder.is_empty() && *holder != self.candidate.name && !members.contains(holder)
+    }
+
+    /// Marks the strongest claim of another agent (the rival) as released if the Lease object has just changed from
+    /// `previous_record` to a release. That covers the loss of the agent's own message.
     fn note_release(&self, step: &mut Step<'_>, previous_record: Option<&Record>) {
         let Some(record) = self.record() else { return };
         let is_new_release = previous_record != Some(record) && record.is_released_by_holder();
@@ -232,8 +262,8 @@ impl Succession {
             return;
         }
 
-        // An agent with a `Kept` claim cannot write the Lease, which may therefore have used the same
-        // epoch for another holder. So the release need not be that agent's.
+        // The release is not the agent's if the agent claims a newer epoch. Nor need it be if the agent keeps the VIPs
+        // without the API server (`Kept`), because the Lease object may then have had another holder in that epoch.
         if let Some(rival) = &mut step.seat.rival
             && rival.claim.kind != ClaimKind::Kept
             && !is_newer(rival.claim.epoch, record.transitions)
@@ -269,44 +299,47 @@ impl Succession {
         self.candidate.observed.as_ref().map(|observed| &observed.record)
     }
 
-    /// Whether the Lease object supersedes a claim to `epoch` that was last `heard` at that time:
+    /// Whether the Lease object supersedes a claim to `epoch` that was heard at `last_heard`:
     /// its holder has a newer epoch, or has renewed the same epoch after the claim lapsed.
-    fn is_outdated(&self, epoch: u32, heard: Duration) -> bool {
+    fn is_superseded_by_record(&self, epoch: u32, last_heard: Duration) -> bool {
         let Some(Observed { record, since, .. }) = &self.candidate.observed else { return false };
         if record.holder.is_empty() {
             return false;
         }
 
-        let has_renewed_since = record.transitions == epoch && heard + CLAIM_LIFETIME < *since;
+        let has_renewed_since = record.transitions == epoch && last_heard + CLAIM_LIFETIME < *since;
         is_newer(record.transitions, epoch) || has_renewed_since
     }
 
     /// The strongest claim of another agent to this Lease, unless the Lease object supersedes it.
-    fn rival(&self, step: &Step<'_>) -> Option<Rival> {
+    fn current_rival(&self, step: &Step<'_>) -> Option<Rival> {
         let rival = step.seat.rival.as_ref()?;
 
-        // This host may have written an epoch to the Lease, and then lost it to an agent that took
-        // the same epoch without the API server. That claim counts until its term has expired.
-        let may_answer = rival.claim.kind == ClaimKind::Kept
-            && self.candidate.holds()
+        // This host may have written an epoch to the Lease while the agent took the same epoch without the API server.
+        // The Lease object then proves nothing, and the agent's claim counts until its term has expired.
+        let may_still_answer = rival.claim.kind == ClaimKind::Kept
+            && self.candidate.holds_lease()
             && self.record().is_some_and(|record| record.transitions == rival.claim.epoch)
             && step.now.boot < rival.expiry(self.candidate.timing.lease);
-        let is_current = may_answer || !self.is_outdated(rival.claim.epoch, rival.heard);
+        let is_current =
+            may_still_answer || !self.is_superseded_by_record(rival.claim.epoch, rival.last_heard);
         is_current.then(|| rival.clone())
     }
 
-    /// The holder according to other agents' messages: `Some(Some(node))` if `node` claims the
-    /// Lease, `Some(None)` if it has released it, and `None` if the Lease object is the better
-    /// source.
-    fn claimant(&self, step: &Step<'_>) -> Option<Option<String>> {
-        let Rival { node, claim, .. } = self.rival(step)?;
+    /// Who holds the Lease according to the strongest claim of another agent.
+    fn holder_by_claims(&self, step: &Step<'_>) -> ClaimedHolder {
+        let Some(Rival { node, claim, .. }) = self.current_rival(step) else {
+            return ClaimedHolder::Unknown;
+        };
         if claim.kind.is_active() {
-            return Some(Some(node));
+            return ClaimedHolder::Node(node);
         }
 
+        // The agent has given the Lease up. That is the latest news, unless the API server answers and the Lease object
+        // no longer names that agent.
         let is_release_current =
             !step.seat.has_api || self.record().is_some_and(|record| record.holder == node);
-        if is_release_current { Some(None) } else { None }
+        if is_release_current { ClaimedHolder::Nobody } else { ClaimedHolder::Unknown }
     }
 
     /// When another agent, the gateway or the API server was last heard.

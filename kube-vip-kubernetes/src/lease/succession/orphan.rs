@@ -15,13 +15,13 @@ const CHECK_INTERVAL: Duration = rounds(0.5);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct OrphanWatch {
     /// Since when the previous owner's kernel has answered again.
-    returned: Option<Duration>,
+    returned_at: Option<Duration>,
     next_check: Duration,
 }
 
 impl OrphanWatch {
     pub(super) fn is_suspected(&self) -> bool {
-        self.returned.is_some()
+        self.returned_at.is_some()
     }
 
     /// Returns whether the previous owner still answers for the VIPs after this host's `takeover`.
@@ -32,16 +32,17 @@ impl OrphanWatch {
         let may_be_answering =
             orphan_expiry(step, takeover).is_some_and(|expiry| !step.reached_or_wake_at(expiry));
         if !may_be_answering {
-            self.returned = None;
+            self.returned_at = None;
             return false;
         }
 
-        let agent_deadline = *self.returned.get_or_insert(now) + AGENT_TIMEOUT;
+        // If its agent is running after all, that is heard soon and yields.
+        let agent_deadline = *self.returned_at.get_or_insert(now) + AGENT_TIMEOUT;
         if !step.reached_or_wake_at(agent_deadline) {
             return false;
         }
 
-        // A reboot or a new agent makes that kernel stop early, which only a link probe can show.
+        // That kernel stops answering early after a reboot or with a new agent, so keep asking the link for the VIPs.
         if self.next_check <= now {
             step.seat.wants_check = true;
             self.next_check = now + CHECK_INTERVAL;
@@ -58,7 +59,7 @@ impl OrphanWatch {
 /// without an agent: the host answers probes, but no message has come since the `takeover`.
 fn orphan_expiry(step: &Step<'_>, takeover: Duration) -> Option<Duration> {
     let rival = step.seat.rival.as_ref()?;
-    let is_silent_owner = rival.claim.kind.is_active() && rival.heard < takeover;
+    let is_silent_owner = rival.claim.kind.is_active() && rival.last_heard < takeover;
     let is_orphan =
         is_silent_owner && !rival.is_down(step.members) && !step.members.lacks_probes(&rival.node);
     is_orphan.then(|| rival.expiry(step.seat.duration))
