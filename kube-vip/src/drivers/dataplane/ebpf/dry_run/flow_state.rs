@@ -126,11 +126,11 @@ impl FlowState {
     /// Opens the running agent's live flow maps, which are pinned in `directory`, each together with the dry run's
     /// private copy of it in `programs`.
     pub(super) fn of(directory: &Path, programs: &Ebpf, ipv6: bool) -> Result<Self, DryRunError> {
-        let [v4, v6, clients] = MAPS;
-        let flows = if ipv6 { v6 } else { v4 };
+        let [ipv4_flow_maps, ipv6_flow_maps, client_maps] = MAPS;
+        let flow_maps = if ipv6 { ipv6_flow_maps } else { ipv4_flow_maps };
         Ok(Self {
-            by_tuple: MapGroup::open(flows, directory, programs)?,
-            by_client: MapGroup::open(clients, directory, programs)?,
+            by_tuple: MapGroup::open(flow_maps, directory, programs)?,
+            by_client: MapGroup::open(client_maps, directory, programs)?,
             ports: MapPair::open(NAT_PORTS, directory, programs)?,
         })
     }
@@ -150,6 +150,7 @@ impl FlowState {
             }
         }
 
+        // The reset copies the live entries for exactly the `checked_keys`.
         self.by_tuple.checked_keys = keys.iter().map(|key| key.bytes().to_vec()).collect();
         self.by_client.checked_keys.clear();
         self.reset_private_maps()

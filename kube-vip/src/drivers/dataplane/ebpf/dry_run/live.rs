@@ -108,54 +108,62 @@ impl Live {
     }
 
     /// Repeats the programs' choice of a backend for a new flow, from the running agent's maps: hashes the flow to a
-    /// slot of its frontend's Maglev table, and reads that slot. Returns `None` if the flow matches no frontend.
+    /// slot of its frontend's Maglev table, and reads that slot, unless a session affinity entry overrides it. Returns
+    /// `None` if the flow matches no frontend.
     pub fn chosen(&self, flow: &Flow) -> Result<Option<TableLookup>, SysError> {
+        let Some(frontend) = self.frontend(flow)? else { return Ok(None) };
+        let Some(slot) = slot_index(&frontend, flow) else { return Ok(None) };
+
+        let affinity = self.affinity(&frontend, flow.client.ip())?;
+        // The table is in the pool that frontends share, or else in a map of its own.
+        let pooled_slot = self.pooled_slot(frontend.id, slot)?;
+        let table_map_id = self.table_map_id(&frontend)?;
+
+        let backend = if let Some(affinity) = affinity {
+            self.backend_in(affinity.slot)?
+        } else if let Some(pooled_slot) = pooled_slot {
+            self.backend_in(pooled_slot)?
+        } else if let Some(table_map_id) = table_map_id {
+            self.backend_in_table_map(frontend.id, table_map_id, slot)?
+        } else {
+            None
+        };
+        Ok(Some(TableLookup { slot, slots: frontend.slots, backend, stays: affinity.is_some() }))
+    }
+
+    /// Looks up the frontend to which `flow` is addressed.
+    fn frontend(&self, flow: &Flow) -> Result<Option<Frontend>, SysError> {
         let key = FrontendKey {
             address: flow.vip.ip().into(),
             port: flow.vip.port(),
             protocol: flow.protocol.into(),
             pad: 0,
         };
-        let Some(Frontend { seed, id, slots, flags, .. }) = self.get("FRONTENDS", &key)? else {
+        self.get("FRONTENDS", &key)
+    }
+
+    /// Looks up the entry that keeps `client` on its backend; `None` if it has none, or the frontend has no session
+    /// affinity.
+    fn affinity(&self, frontend: &Frontend, client: IpAddr) -> Result<Option<Affinity>, SysError> {
+        if frontend.flags & CLIENT_AFFINITY == 0 {
             return Ok(None);
-        };
+        }
+        self.get("AFFINITIES", &Client { address: client.into(), frontend: frontend.id, pad: 0 })
+    }
 
-        let has_affinity = flags & CLIENT_AFFINITY != 0;
-        let hash = if has_affinity {
-            Some(hash::of_client(seed, flow.client.ip()))
-        } else {
-            hash::of_flow(seed, flow.client, flow.vip, flow.protocol)
-        };
-        let Some(hash) = hash else { return Ok(None) };
-        let slot = hash.slot(slots);
-
-        let client = Client { address: flow.client.ip().into(), frontend: id, pad: 0 };
-        let affinity: Option<Affinity> =
-            if has_affinity { self.get("AFFINITIES", &client)? } else { None };
-        let pooled = self.pooled_slot(id, slot)?;
-        let outer_name = if slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
-        let table_map_id = sys::inner_id(self.map(outer_name)?.as_fd(), outer_name, id)?;
-
-        // A session affinity entry overrides the table. The table is in the pool that frontends share, or else in a map
-        // of its own.
-        let backend = if let Some(affinity) = affinity {
-            self.backend_in(affinity.slot)?
-        } else if let Some(pooled) = pooled {
-            self.backend_in(pooled)?
-        } else if let Some(table_map_id) = table_map_id {
-            self.backend(id, table_map_id, slot)?
-        } else {
-            None
-        };
-        Ok(Some(TableLookup { slot, slots, backend, stays: affinity.is_some() }))
+    /// The kernel's id of the map that holds a frontend's Maglev table, if it has a map of its own.
+    fn table_map_id(&self, frontend: &Frontend) -> Result<Option<u32>, SysError> {
+        let outer_name =
+            if frontend.slots == DEFAULT_TABLE_SLOTS { "TABLES" } else { "TABLES_SIZED" };
+        sys::inner_id(self.map(outer_name)?.as_fd(), outer_name, frontend.id)
     }
 
     /// Reads a slot of the Maglev table of frontend `id` from the table pool, which stores many tables in shared maps
     /// (chunks), one per cell. Returns `None` if the table is not in the pool.
     fn pooled_slot(&self, id: u32, slot: u32) -> Result<Option<Slot>, SysError> {
         // `POOL_CELLS` holds the cell plus one, so that 0 means none.
-        let number: Option<u32> = self.get("POOL_CELLS", &id)?;
-        let Some(cell) = number.and_then(|number| number.checked_sub(1)) else { return Ok(None) };
+        let cell_plus_one: u32 = self.get("POOL_CELLS", &id)?.unwrap_or(0);
+        let Some(cell) = cell_plus_one.checked_sub(1) else { return Ok(None) };
         let Some(chunk) = self.tables.chunk(cell / CHUNK_CELLS) else { return Ok(None) };
 
         let table: Option<PooledTable> =
@@ -165,7 +173,12 @@ impl Live {
     }
 
     /// Reads the backend in a slot of frontend `id`, whose table is the kernel's map `map_id`.
-    fn backend(&self, id: u32, map_id: u32, slot: u32) -> Result<Option<SocketAddr>, SysError> {
+    fn backend_in_table_map(
+        &self,
+        id: u32,
+        map_id: u32,
+        slot: u32,
+    ) -> Result<Option<SocketAddr>, SysError> {
         let what = "a table";
         let table = match self.tables.get(id, map_id) {
             Some(pinned) => pinned,
@@ -197,36 +210,53 @@ impl Live {
     /// Returns what the maps know about an active flow, if anything. The flow may go to a local backend, be half-open,
     /// be forwarded with NAT, or be a "stray": a flow that a peer has reported as its own.
     pub fn known(&self, flow: &Flow) -> Result<Option<FlowRecord>, SysError> {
-        type ToFlowRecord = fn(SocketAddr) -> FlowRecord;
-
-        let ipv4 = flow.vip.is_ipv4();
-        let [flows, half_open, nat, strays] = if ipv4 {
+        let [established_map, half_open_map, nat_map, stray_map] = if flow.vip.is_ipv4() {
             ["FLOWS4", "HALF4", "NAT4", "STRAYS4"]
         } else {
             ["FLOWS6", "HALF6", "NAT6", "STRAYS6"]
         };
-        let key = Key::of(flow.client, flow.vip, flow.protocol);
 
-        let searched_maps: [(_, ToFlowRecord); 3] = [
-            (flows, FlowRecord::Delivered),
-            (half_open, FlowRecord::HalfOpen),
-            (nat, FlowRecord::Translated),
-        ];
-        for (name, to_flow_record) in searched_maps {
-            if let Some(record) = self.record(name, &key, flow)?
-                && !record.has_ended
-            {
-                return Ok(Some(to_flow_record(record.server)));
-            }
+        if let Some(backend) = self.backend_of_open_flow(established_map, flow)? {
+            return Ok(Some(FlowRecord::Delivered(backend)));
+        }
+        if let Some(backend) = self.backend_of_open_flow(half_open_map, flow)? {
+            return Ok(Some(FlowRecord::HalfOpen(backend)));
+        }
+        if let Some(backend) = self.backend_of_open_flow(nat_map, flow)? {
+            return Ok(Some(FlowRecord::Translated(backend)));
         }
         if let Some(backend) = self.cached_handshake(flow)? {
             return Ok(Some(FlowRecord::HalfOpen(backend)));
         }
+        Ok(self.reporting_peer(stray_map, flow)?.map(FlowRecord::Elsewhere))
+    }
 
-        let stray = self.get_raw(strays, &key)?.and_then(|value| sys::read(&value));
-        let Some(Stray { node, .. }) = stray else { return Ok(None) };
-        let node: Option<Node> = self.get("NODES", &node)?;
-        Ok(node.and_then(|node| address_of(&node, ipv4)).map(FlowRecord::Elsewhere))
+    /// The backend that the flow map `map_name` records for `flow`; `None` if there is no record, or the flow has
+    /// ended.
+    fn backend_of_open_flow(
+        &self,
+        map_name: &'static str,
+        flow: &Flow,
+    ) -> Result<Option<SocketAddr>, SysError> {
+        let key = Key::of(flow.client, flow.vip, flow.protocol);
+        match self.record(map_name, &key, flow)? {
+            Some(record) if !record.has_ended => Ok(Some(record.server)),
+            _ => Ok(None),
+        }
+    }
+
+    /// The address of the peer that has reported `flow` as its own, according to the map of such reports, `stray_map`.
+    fn reporting_peer(
+        &self,
+        stray_map: &'static str,
+        flow: &Flow,
+    ) -> Result<Option<IpAddr>, SysError> {
+        let key = Key::of(flow.client, flow.vip, flow.protocol);
+        let Some(value) = self.get_raw(stray_map, &key)? else { return Ok(None) };
+        let Some(stray) = sys::read::<Stray>(&value) else { return Ok(None) };
+
+        let peer: Option<Node> = self.get("NODES", &stray.node)?;
+        Ok(peer.and_then(|peer| address_of(&peer, flow.vip.is_ipv4())))
     }
 
     /// The backend of a TCP handshake that is kept in the flow cache.
@@ -249,22 +279,44 @@ impl Live {
         Ok(is_this_flow.then_some(backend))
     }
 
-    /// Finds the next hop with these source and destination MAC addresses.
-    pub fn next_hop(&self, own: Mac, to: Mac, ipv4: bool) -> Result<Option<NextHop>, SysError> {
+    /// Searches the eBPF map `NODES` for the first IPv4 or IPv6 next hop whose frames go from the MAC address `source`
+    /// to `destination`.
+    pub fn next_hop(
+        &self,
+        source: Mac,
+        destination: Mac,
+        ipv4: bool,
+    ) -> Result<Option<NextHop>, SysError> {
         let mut found = None;
         sys::read_batches(self.map("NODES")?.as_fd(), "NODES", |_: &[u32], nodes: &[Node]| {
             if found.is_none() {
-                found = nodes.iter().find_map(|node| matching_hop(node, own, to, ipv4));
+                found = nodes.iter().find_map(|node| matching_hop(node, source, destination, ipv4));
             }
         })?;
         Ok(found)
     }
 }
 
+/// The index of the slot in a frontend's Maglev table to which a flow hashes. With session affinity, only the client's
+/// address is hashed.
+fn slot_index(frontend: &Frontend, flow: &Flow) -> Option<u32> {
+    let hash = if frontend.flags & CLIENT_AFFINITY == 0 {
+        hash::of_flow(frontend.seed, flow.client, flow.vip, flow.protocol)?
+    } else {
+        hash::of_client(frontend.seed, flow.client.ip())
+    };
+    Some(hash.slot(frontend.slots))
+}
+
 /// A node's next hop, if it has these source and destination MAC addresses.
-fn matching_hop(node: &Node, Mac(own): Mac, Mac(to): Mac, ipv4: bool) -> Option<NextHop> {
+fn matching_hop(
+    node: &Node,
+    Mac(source): Mac,
+    Mac(destination): Mac,
+    ipv4: bool,
+) -> Option<NextHop> {
     let hop = if ipv4 { node.hop4 } else { node.hop6 };
-    if hop.ifindex == 0 || hop.source_mac.octets != own || hop.mac.octets != to {
+    if hop.ifindex == 0 || hop.source_mac.octets != source || hop.mac.octets != destination {
         return None;
     }
     Some(NextHop { interface: hop.ifindex, host: address_of(node, ipv4) })

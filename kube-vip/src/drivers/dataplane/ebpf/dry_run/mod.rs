@@ -26,7 +26,7 @@ use super::{counters, maps};
 
 /// The maps that the programs only read. The exception is `SETTINGS`, which ARP and neighbour discovery update after
 /// an agent dies, but dry runs send neither.
-const SHARED: [&str; 17] = [
+const SHARED_MAPS: [&str; 17] = [
     "VIPS",
     "LEASES",
     "FRONTENDS",
@@ -50,7 +50,7 @@ const SHARED: [&str; 17] = [
 const FILTER: &str = "FILTER";
 
 /// Counter maps, which must be as large as the live ones because they use the same ids.
-const SIZED: [&str; 2] = ["FRONTEND_STATS", "BACKEND_STATS"];
+const COUNTER_MAPS: [&str; 2] = ["FRONTEND_STATS", "BACKEND_STATS"];
 
 /// A failure to set up or execute a dry run.
 #[derive(Debug, thiserror::Error)]
@@ -99,7 +99,7 @@ pub struct Outcome {
 pub struct DryRun {
     programs: Ebpf,
     live: Live,
-    memory: FlowState,
+    flow_state: FlowState,
     stats: PerCpuArray<MapData, Count>,
     /// The counter values after the previous run.
     counted: BTreeMap<Reason, u64>,
@@ -131,7 +131,7 @@ impl DryRun {
 
         Ok(Self {
             live: Live::at(directory),
-            memory: FlowState::of(directory, &programs, ipv6)?,
+            flow_state: FlowState::of(directory, &programs, ipv6)?,
             stats: maps::take_typed(&mut programs, "STATS")?,
             counted: BTreeMap::new(),
             programs,
@@ -150,11 +150,11 @@ impl DryRun {
         flow: &Flow,
         interface: u32,
     ) -> Result<Outcome, DryRunError> {
-        self.memory.begin(flow)?;
+        self.flow_state.begin(flow)?;
         // A run may touch live entries that were not copied yet. It is then repeated with them.
         loop {
             let outcome = self.run_once(frame, interface)?;
-            if !self.memory.reload_if_incomplete()? {
+            if !self.flow_state.reload_if_incomplete()? {
                 return Ok(outcome);
             }
         }
@@ -167,7 +167,7 @@ impl DryRun {
         const XDP_REDIRECT: u32 = 4;
 
         let mut out = vec![0; frame.len() + MAX_GROWTH];
-        let context = context(frame.len() as u32, interface);
+        let context = xdp_context(frame.len() as u32, interface);
         let options = TestRunOptions {
             data_in: Some(frame),
             data_out: Some(&mut out),
@@ -185,27 +185,32 @@ impl DryRun {
             XDP_REDIRECT => Action::Redirect,
             _ => Action::Drop,
         };
-        Ok(Outcome { action, frame: out, counted: self.take_counted() })
+        Ok(Outcome { action, frame: out, counted: self.take_changed_counters() })
     }
 
-    /// The counters that have changed since the last call.
-    fn take_counted(&mut self) -> Vec<Reason> {
-        let now: BTreeMap<_, _> = counters::read(&self.stats).into_iter().collect();
-        let changed = now.iter().filter(|(reason, count)| self.counted.get(reason) != Some(count));
-        let reasons = changed.map(|(reason, _)| *reason).collect();
+    /// Returns the programs' counters that have changed since the last call, and remembers all values for the next.
+    fn take_changed_counters(&mut self) -> Vec<Reason> {
+        let current: BTreeMap<_, _> = counters::read(&self.stats).into_iter().collect();
+        let mut changed = Vec::new();
+        for (reason, count) in &current {
+            if self.counted.get(reason) != Some(count) {
+                changed.push(*reason);
+            }
+        }
 
-        self.counted = now;
-        reasons
+        self.counted = current;
+        changed
     }
 }
 
-/// Loads the XDP program with the [`SHARED`] maps in `directory`, and private ones for the rest.
+/// Loads a copy of the XDP program. It uses the running agent's [`SHARED_MAPS`], which are pinned in `directory`, and
+/// gets private maps for the rest.
 fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
     let mut loader = sys::loader();
     // A tail call would pass unrelated packets to the next instance's live program.
     object::set_flag(&mut loader, "HAS_TAIL_CALLS", false);
 
-    for name in SHARED {
+    for name in SHARED_MAPS {
         let path = directory.join(name);
         // Otherwise aya would create and pin the missing map.
         if !path.exists() {
@@ -214,10 +219,12 @@ fn load_copy(directory: &Path, ipv6: bool) -> Result<Ebpf, DryRunError> {
         loader.map_pin_path(name, path);
     }
 
-    for name in SIZED {
+    // The private counters use the same ids as the live ones, and so need the same size.
+    for name in COUNTER_MAPS {
         let entries = RawMap::open_pinned(&directory.join(name), name)?.info.max_entries;
         loader.map_max_entries(name, entries);
     }
+    // The private flow maps only hold the entries that one packet can touch.
     for name in flow_state::MAPS.into_iter().flatten() {
         loader.map_max_entries(name, flow_state::MAX_ENTRIES);
     }
@@ -242,11 +249,18 @@ fn check_same_program(programs: &mut Ebpf, directory: &Path) -> Result<(), DryRu
 /// The bytes that a generated reply or a tunnel header may add to a frame.
 const MAX_GROWTH: usize = 256;
 
-/// Builds `struct xdp_md` (include/uapi/linux/bpf.h) for a frame without metadata. Its fields are `data`, `data_end`,
-/// `data_meta`, `ingress_ifindex`, `rx_queue_index` and `egress_ifindex`.
-fn context(length: u32, interface: u32) -> [u8; 24] {
+/// Builds the bytes of `struct xdp_md` (include/uapi/linux/bpf.h) for a frame without metadata.
+fn xdp_context(frame_length: u32, ingress_ifindex: u32) -> [u8; 24] {
+    let fields = [
+        0,            // data
+        frame_length, // data_end
+        0,            // data_meta
+        ingress_ifindex,
+        0, // rx_queue_index
+        0, // egress_ifindex
+    ];
+
     let mut bytes = [0; 24];
-    let fields = [0, length, 0, interface, 0, 0].map(u32::to_ne_bytes);
-    bytes.copy_from_slice(fields.as_flattened());
+    bytes.copy_from_slice(fields.map(u32::to_ne_bytes).as_flattened());
     bytes
 }

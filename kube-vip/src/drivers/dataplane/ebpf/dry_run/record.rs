@@ -20,16 +20,19 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Decodes the value that `map` holds for `flow`; `None` for maps that name no backend.
+    /// Decodes the raw `value` that the eBPF map named `map` holds for `flow`, which goes either to a local backend or
+    /// through NAT. Returns `None` for maps whose values name no backend.
     pub(super) fn read(flow: &Flow, map: &str, value: &[u8]) -> Option<Self> {
         match map {
             "FLOWS4" | "HALF4" => {
-                let to: Endpoint4 = sys::read(value)?;
-                Some(Self::delivered(flow, (to.address, to.port).into(), to.client_port, to.flags))
+                let endpoint: Endpoint4 = sys::read(value)?;
+                let server = SocketAddr::from((endpoint.address, endpoint.port));
+                Some(Self::delivered(flow, server, endpoint.client_port, endpoint.flags))
             }
             "FLOWS6" | "HALF6" => {
-                let to: Endpoint6 = sys::read(value)?;
-                Some(Self::delivered(flow, (to.address, to.port).into(), to.client_port, to.flags))
+                let endpoint: Endpoint6 = sys::read(value)?;
+                let server = SocketAddr::from((endpoint.address, endpoint.port));
+                Some(Self::delivered(flow, server, endpoint.client_port, endpoint.flags))
             }
             "NAT4" => Some(Self::translated(&V4::direction(&sys::read(value)?))),
             "NAT6" => Some(Self::translated(&V6::direction(&sys::read(value)?))),

@@ -44,8 +44,8 @@ impl<'a, V: Version> LocalFlows<'a, V> {
             return Ok(reply_count);
         }
 
-        replies
-            .remove_if(|key, reply_record| matches!(self.has_flow(key, reply_record), Ok(false)))?;
+        // A record stays if the lookup of its flow fails.
+        replies.remove_if(|key, record| matches!(self.has_flow(key, record), Ok(false)))?;
         replies.current().count()
     }
 
@@ -62,10 +62,12 @@ impl<'a, V: Version> LocalFlows<'a, V> {
         }
 
         let flow_tuple = flow_key::<V>(reply_tuple, reply_record);
-        let flow_record = self.flow_table().lookup(&flow_tuple)?;
+        let established = self.tables.established::<V>();
+        let Some(flow_record) = established.lookup::<_, V::Endpoint>(&flow_tuple)? else {
+            return Ok(false);
+        };
         // The client may have reused its port for a flow to another backend, which has another reply record.
-        Ok(flow_record
-            .is_some_and(|flow_record| reply_key::<V>(&flow_tuple, &flow_record) == *reply_tuple))
+        Ok(reply_key::<V>(&flow_tuple, &flow_record) == *reply_tuple)
     }
 
     /// Finds the key and record for the other direction of a half-open flow. A record does not say which direction it
@@ -91,7 +93,7 @@ impl<'a, V: Version> LocalFlows<'a, V> {
 
     /// Looks up the record for a flow's reply direction. Returns `None` if there is none, or if it now belongs to
     /// another flow with the same reply tuple.
-    fn reply(
+    fn reply_record(
         &self,
         key: &V::Tuple,
         endpoint: &V::Endpoint,
@@ -99,6 +101,22 @@ impl<'a, V: Version> LocalFlows<'a, V> {
         let reply = reply_key::<V>(key, endpoint);
         let reply_record = self.tables.replies::<V>().lookup(&reply)?;
         Ok(reply_record.filter(|reply_record| flow_key::<V>(&reply, reply_record) == *key))
+    }
+
+    /// Classifies a UDP flow whose client has been silent for longer than the idle timeout. Replies alone keep a
+    /// session alive too, so the time of the last reply decides, if it is known.
+    fn classify_udp_with_idle_client(
+        &self,
+        key: &V::Tuple,
+        endpoint: &V::Endpoint,
+    ) -> Classification {
+        let last_used = match self.reply_record(key, endpoint) {
+            Ok(Some(reply_record)) => V::stamp(&reply_record),
+            _ => V::stamp(endpoint),
+        };
+
+        let class = if self.is_idle(last_used) { Class::Expired } else { Class::UdpSession };
+        Classification { flow: ip_version::flow::<V>(key), class, last_used }
     }
 
     fn is_idle(&self, last_used: u32) -> bool {
@@ -114,27 +132,25 @@ impl<V: Version> ClassifiedTable for LocalFlows<'_, V> {
         self.tables.established::<V>()
     }
 
-    /// Classifies a flow to a local backend by its state and, for UDP, by its last use in either direction.
+    /// Classifies a flow to a local backend by its state and, for UDP, by its last use in either direction. The class
+    /// decides how early the record is removed from a full table.
     fn classify(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Classification {
-        const FINS: u16 = flow::CLIENT_DONE | flow::BACKEND_DONE;
+        const BOTH_FINS: u16 = flow::CLIENT_DONE | flow::BACKEND_DONE;
+
         let flow = ip_version::flow::<V>(key);
         let flags = V::flags(endpoint);
         // For UDP and for closed connections, a record's stamp is the time of its last packet.
-        let mut last_used = V::stamp(endpoint);
+        let last_used = V::stamp(endpoint);
 
         let class = if flow::is_over(flags) {
-            let has_both_fins = flags & FINS == FINS;
+            let has_both_fins = flags & BOTH_FINS == BOTH_FINS;
             class_of_ended_connection(has_both_fins, self.now.saturating_sub(last_used))
         } else if has_timed_out(flags) {
             Class::Expired
         } else if !flow.is_udp() {
             Class::Connection
         } else if self.is_idle(last_used) {
-            // Replies alone keep a session alive too.
-            if let Ok(Some(reply_record)) = self.reply(key, endpoint) {
-                last_used = V::stamp(&reply_record);
-            }
-            if self.is_idle(last_used) { Class::Expired } else { Class::UdpSession }
+            return self.classify_udp_with_idle_client(key, endpoint);
         } else if flags & LASTING != 0 {
             // The client has kept sending, so this is more than a request and its answer.
             Class::UdpSession
@@ -147,7 +163,7 @@ impl<V: Version> ClassifiedTable for LocalFlows<'_, V> {
     /// Removes a flow's record, and its reply record unless that now belongs to another flow.
     fn remove(&self, key: &V::Tuple, endpoint: &V::Endpoint) -> Result<(), SysError> {
         self.flow_table().remove(key)?;
-        if self.reply(key, endpoint)?.is_some() {
+        if self.reply_record(key, endpoint)?.is_some() {
             self.tables.replies::<V>().remove(&reply_key::<V>(key, endpoint))?;
         }
         Ok(())
@@ -178,9 +194,7 @@ impl<V: Version> ClassifiedTable for NatFlows<'_, V> {
     /// Classifies one direction of a NAT flow by its state and idle time. The class decides how early the record is
     /// removed from a full table.
     fn classify(&self, key: &V::Tuple, value: &V::Nat) -> Classification {
-        const FINS: u16 = nat::CLIENT_DONE | nat::BACKEND_DONE;
         let direction = V::direction(value);
-        let state = direction.state;
         let last_used = direction.seen.min(self.now);
 
         let mut flow = ip_version::flow::<V>(key);
@@ -189,32 +203,42 @@ impl<V: Version> ClassifiedTable for NatFlows<'_, V> {
             flow = Flow { client: direction.destination, vip: direction.source, ..flow };
         }
 
-        let idle_seconds = self.now - last_used;
-        let is_established = state & nat::ESTABLISHED != 0;
-        let is_connection = !flow.is_udp();
-        let class = if nat::has_ended(state) {
-            let has_both_fins = state & FINS == FINS;
-            class_of_ended_connection(has_both_fins, idle_seconds)
-        } else if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
-            Class::Connection
-        } else if nat::is_idle(last_used, self.now, state, is_connection) {
-            // The flow seems to have timed out, but this may be a copy from another host, whose timestamp lags. As
-            // `Closed` instead of `Expired`, it is removed only if room is needed.
-            Class::Closed
-        } else if is_established {
-            Class::UdpSession
-        } else if flow.is_udp() && state & nat::REPLIED != 0 {
-            // The backend has answered, but the client has not sent again.
-            Class::UdpExchange
-        } else {
-            // The flow awaits its first answer, or the end of its handshake.
-            Class::Opening
-        };
+        let class = class_of_nat_flow(&flow, direction.state, last_used, self.now);
         Classification { flow, class, last_used }
     }
 
     fn remove(&self, key: &V::Tuple, _: &V::Nat) -> Result<(), SysError> {
         self.table.remove(key)
+    }
+}
+
+/// Classifies a NAT flow by the flags in `state` and by its idle time, which decides how early it is removed from a
+/// full table. Times are in seconds, and `last_used` must not be after `now`.
+fn class_of_nat_flow(flow: &Flow, state: u16, last_used: u32, now: u32) -> Class {
+    const BOTH_FINS: u16 = nat::CLIENT_DONE | nat::BACKEND_DONE;
+
+    let idle_seconds = now - last_used;
+    if nat::has_ended(state) {
+        let has_both_fins = state & BOTH_FINS == BOTH_FINS;
+        return class_of_ended_connection(has_both_fins, idle_seconds);
+    }
+
+    let is_established = state & nat::ESTABLISHED != 0;
+    let is_connection = !flow.is_udp();
+    if is_established && is_connection && idle_seconds <= CONNTRACK_TIMEOUT {
+        Class::Connection
+    } else if nat::is_idle(last_used, now, state, is_connection) {
+        // The flow seems to have timed out, but this may be a copy from another host, whose timestamp lags. As `Closed`
+        // instead of `Expired`, it is removed only if room is needed.
+        Class::Closed
+    } else if is_established {
+        Class::UdpSession
+    } else if flow.is_udp() && state & nat::REPLIED != 0 {
+        // The backend has answered, but the client has not sent again.
+        Class::UdpExchange
+    } else {
+        // The flow awaits its first answer, or the end of its handshake.
+        Class::Opening
     }
 }
 

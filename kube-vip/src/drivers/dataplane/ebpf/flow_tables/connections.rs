@@ -26,28 +26,31 @@ impl ConnectionCounter {
     /// blocks.
     pub(crate) fn count(&self) -> Result<Counts, SysError> {
         let mut counts = Counts::new();
-        self.add_version::<V4>(&mut counts)?;
-        self.add_version::<V6>(&mut counts)?;
+        self.count_ip_version::<V4>(&mut counts)?;
+        self.count_ip_version::<V6>(&mut counts)?;
         Ok(counts)
     }
 
-    /// Adds the open connections of one IP version to `counts`.
-    fn add_version<V: Version>(&self, counts: &mut Counts) -> Result<(), SysError> {
-        add(counts, &LocalFlows::<V>::new(&self.0)?, |endpoint| {
-            let server = V::address(endpoint);
-            Some(server)
-        })?;
+    /// Adds the open connections of IP version `V` to `counts`: those to local backends, and those through NAT.
+    fn count_ip_version<V: Version>(&self, counts: &mut Counts) -> Result<(), SysError> {
+        let Self(tables) = self;
 
-        add(counts, &NatFlows::<V>::new(&self.0)?, |record| {
+        let local_flows = LocalFlows::<V>::new(tables)?;
+        count_open_flows(counts, &local_flows, |record| Some(V::address(record)))?;
+
+        let nat_flows = NatFlows::<V>::new(tables)?;
+        count_open_flows(counts, &nat_flows, |record| {
             // A NAT flow has a record for each direction, and must count only once.
             let direction = V::direction(record);
-            (direction.flags & nat::REPLY == 0).then_some(direction.destination)
+            let is_from_client = direction.flags & nat::REPLY == 0;
+            is_from_client.then_some(direction.destination)
         })
     }
 }
 
-/// Adds the open flows of a table to `counts`. `server_of` returns `None` for a record that must not count.
-fn add<S: ClassifiedTable>(
+/// Adds the open flows of a table to `counts`, by frontend, IP protocol and backend. `server_of` gives a record's
+/// backend, or `None` for a record that must not count.
+fn count_open_flows<S: ClassifiedTable>(
     counts: &mut Counts,
     table: &S,
     server_of: impl Fn(&S::Value) -> Option<SocketAddr>,

@@ -45,6 +45,10 @@ impl ClassCounts {
         self.0[class as usize] -= 1;
     }
 
+    fn get(&self, class: Class) -> u32 {
+        self.0[class as usize]
+    }
+
     /// The records of this class and the more valuable ones.
     fn at_least_as_valuable_as(&self, class: Class) -> u32 {
         self.0[class as usize..].iter().sum()
@@ -61,8 +65,8 @@ impl ClassCounts {
 
     /// Whether a record of this class must be removed to keep room in a flow table that can hold `usable` records.
     pub(super) fn must_remove(&self, class: Class, usable: u32) -> bool {
-        let udp_sessions = self.0[Class::UdpSession as usize];
-        let established = udp_sessions + self.0[Class::Connection as usize];
+        let udp_sessions = self.get(Class::UdpSession);
+        let established = udp_sessions + self.get(Class::Connection);
         let room = usable.saturating_sub(established);
         let unestablished = self.total() - established;
 

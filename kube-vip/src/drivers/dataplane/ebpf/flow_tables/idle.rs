@@ -16,7 +16,7 @@ const STEPS_PER_TIMEOUT: u32 = 8;
 /// The first step only marks a record, and the second may follow at once.
 const TIMED_OUT_STEPS: u32 = STEPS_PER_TIMEOUT + 2;
 
-const SHIFT: u32 = IDLE_STEPS.trailing_zeros();
+const IDLE_STEPS_SHIFT: u32 = IDLE_STEPS.trailing_zeros();
 
 /// In seconds.
 #[derive(Clone, Copy, Debug)]
@@ -42,14 +42,22 @@ impl Timeouts {
     /// Reads this host's conntrack timeouts for TCP, which apply to connections through a service proxy such as
     /// kube-proxy. An unreadable value gets its default.
     pub(super) fn of_conntrack() -> Self {
-        let read = |state: &str| {
-            let path = format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}");
-            parameters::read(Path::new(&path))?.parse().ok()
-        };
         Self {
-            open: read("established").unwrap_or(Self::DEFAULT.open),
-            half_closed: read("close_wait").unwrap_or(Self::DEFAULT.half_closed),
-            unacknowledged: read("fin_wait").unwrap_or(Self::DEFAULT.unacknowledged),
+            open: read_conntrack_timeout("established").unwrap_or(Self::DEFAULT.open),
+            half_closed: read_conntrack_timeout("close_wait").unwrap_or(Self::DEFAULT.half_closed),
+            unacknowledged: read_conntrack_timeout("fin_wait")
+                .unwrap_or(Self::DEFAULT.unacknowledged),
+        }
+    }
+
+    /// The timeout for a TCP connection with these record flags, which show the sides that have closed it.
+    fn for_connection(self, flags: u16) -> u32 {
+        if flags & UNACKNOWLEDGED != 0 {
+            self.unacknowledged
+        } else if flags & (CLIENT_DONE | BACKEND_DONE) != 0 {
+            self.half_closed
+        } else {
+            self.open
         }
     }
 
@@ -58,15 +66,8 @@ impl Timeouts {
     /// A few bits of the flags count that time in steps, each a fixed fraction of the connection's timeout. The eBPF
     /// programs clear the count whenever a segment arrives.
     fn advance(self, flags: u16, interval: Interval) -> u16 {
-        let timeout = if flags & UNACKNOWLEDGED != 0 {
-            self.unacknowledged
-        } else if flags & (CLIENT_DONE | BACKEND_DONE) != 0 {
-            self.half_closed
-        } else {
-            self.open
-        };
-
-        let step_seconds = timeout.div_ceil(STEPS_PER_TIMEOUT).max(1);
+        // Steps end at the multiples of their length, so that many short intervals add up.
+        let step_seconds = self.for_connection(flags).div_ceil(STEPS_PER_TIMEOUT).max(1);
         let passed_steps =
             (interval.to / step_seconds).saturating_sub(interval.from / step_seconds);
         let idle_steps = match counted_idle_steps(flags) {
@@ -76,8 +77,14 @@ impl Timeouts {
         };
 
         let other_flags = flags & !IDLE_STEPS;
-        other_flags | ((idle_steps as u16) << SHIFT)
+        other_flags | ((idle_steps as u16) << IDLE_STEPS_SHIFT)
     }
+}
+
+/// Reads conntrack's timeout for a TCP `state`, in seconds.
+fn read_conntrack_timeout(state: &str) -> Option<u32> {
+    let path = format!("/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_{state}");
+    parameters::read(Path::new(&path))?.parse().ok()
 }
 
 /// Whether the connection with these record flags has been idle for longer than its timeout. Four bits of the flags
@@ -88,23 +95,24 @@ pub(super) fn has_timed_out(flags: u16) -> bool {
 
 /// Extracts a connection's idle time from its record flags, in steps of an eighth of its timeout.
 fn counted_idle_steps(flags: u16) -> u32 {
-    u32::from(flags & IDLE_STEPS) >> SHIFT
+    u32::from(flags & IDLE_STEPS) >> IDLE_STEPS_SHIFT
 }
 
-/// Adds `interval` to the idle time of all open connections.
-pub(super) fn advance<V: Version>(
+/// Adds `interval` to the idle time of all open connections in `table`. That time is kept coarsely in each record's
+/// flags, so only the records whose flags change are written.
+pub(super) fn add_idle_time<V: Version>(
     table: &FlowTable,
     timeouts: Timeouts,
     interval: Interval,
 ) -> Result<(), SysError> {
-    let due = table.filter(|key: &V::Tuple, record: &V::Endpoint| {
+    let changing = table.filter(|key: &V::Tuple, record: &V::Endpoint| {
         let flags = V::flags(record);
         let is_open = !ip_version::flow::<V>(key).is_udp() && !flow::is_over(flags);
         is_open && timeouts.advance(flags, interval) != flags
     })?;
 
-    for (key, record) in due {
-        // A segment may have arrived since.
+    for (key, record) in changing {
+        // Skip a record that a segment has changed since it was read.
         if table.lookup(&key)? == Some(record) {
             let flags = timeouts.advance(V::flags(&record), interval);
             table.replace(&key, &V::with_flags(&record, flags))?;

@@ -49,7 +49,7 @@ use crate::config::Limits;
 const LIFETIME: Duration = Duration::from_secs(60);
 
 /// Between two checks of a group, new flows may take at least one in this many of its entries.
-const CHECKS: u32 = 16;
+const CHECKS_PER_CAPACITY: u32 = 16;
 
 /// Seconds after its last report or use for which the stray record of a UDP session is kept.
 const UDP_STRAY_LIFETIME: u32 = 300;
@@ -57,12 +57,16 @@ const UDP_STRAY_LIFETIME: u32 = 300;
 /// The value of [`Budget::is_limited`] for a budget that is not enforced.
 const COUNTS_NOTHING: u32 = 0;
 
+/// Positions among the tables of the flows to local backends; see [`sizes::tables`].
+const REPLIES_INDEX: usize = 1;
+const HALF_OPEN_INDEX: usize = 2;
+
 /// How long the status warns after an eviction.
 const EVICTION_WARNING: Duration = Duration::from_mins(15);
 
 pub(crate) struct FlowTables {
     /// By [`Group`].
-    groups: Vec<Tables>,
+    groups: Vec<TableGroup>,
     budgets: OwnedFd,
     new_flows: OwnedFd,
     low_budgets: OwnedFd,
@@ -82,7 +86,8 @@ struct Evictions {
     last: Option<(Instant, &'static str)>,
 }
 
-struct Tables {
+/// Flow tables that grow together.
+struct TableGroup {
     tables: Vec<FlowTable>,
     /// Locked during a check.
     load: Mutex<Load>,
@@ -92,7 +97,8 @@ struct Tables {
     open: AtomicU32,
 }
 
-impl Tables {
+impl TableGroup {
+    /// Opens the flow tables of `group`, each with the outer array of maps through which the programs reach it.
     fn new(programs: &Ebpf, group: Group) -> Result<Self, LoadError> {
         let mut tables = Vec::new();
         for spec in sizes::tables(group) {
@@ -119,7 +125,26 @@ struct Load {
     has_failed: bool,
 }
 
+impl Load {
+    /// Records a check of a group's tables, at which they hold `stored` flows and the programs' count of new flows is
+    /// `counter`. Returns `stored` with estimates of the flows that began recently, and of the half-open ones.
+    fn record_check(&mut self, counter: &NewFlows, stored: u32) -> Demand {
+        let begun = self.count_at_last_check.map_or(0, |count| flows_since(counter, count));
+        // `stored` excludes half-open flows, so it has risen only by those whose handshake has completed.
+        let confirmed = stored.saturating_sub(self.stored);
+        self.count_at_last_check = Some(counter.count);
+        self.stored = stored;
+
+        let now = Instant::now();
+        let recent = self.recent.add(begun, now);
+        let unconfirmed = self.unconfirmed.add(begun.saturating_sub(confirmed), now);
+        Demand { stored, recent, unconfirmed }
+    }
+}
+
 impl FlowTables {
+    /// Opens the flow tables of the loaded `programs`, and the maps that are needed to sweep and resize them. `pins` is
+    /// the directory in which the maps are pinned, if they are.
     pub(crate) fn new(
         programs: &Ebpf,
         limits: &Limits,
@@ -127,20 +152,19 @@ impl FlowTables {
     ) -> Result<Self, LoadError> {
         let mut groups = Vec::new();
         for group in Group::ALL {
-            groups.push(Tables::new(programs, group)?);
+            groups.push(TableGroup::new(programs, group)?);
         }
 
-        let fd = |name| owned_fd(programs, name);
         Ok(Self {
             groups,
-            budgets: fd("BUDGETS")?,
-            new_flows: fd("NEW_FLOWS")?,
-            low_budgets: fd("LOW_BUDGETS")?,
+            budgets: owned_fd(programs, "BUDGETS")?,
+            new_flows: owned_fd(programs, "NEW_FLOWS")?,
+            low_budgets: owned_fd(programs, "LOW_BUDGETS")?,
             cache: FlowCache::new(programs)?,
             sweeper: Sweeper {
-                clock: fd("CLOCK")?,
-                settings: fd("SETTINGS")?,
-                frontends: fd("FRONTENDS")?,
+                clock: owned_fd(programs, "CLOCK")?,
+                settings: owned_fd(programs, "SETTINGS")?,
+                frontends: owned_fd(programs, "FRONTENDS")?,
             },
             limits: Mutex::new(limits.clone()),
             pins: Mutex::new(pins.cloned()),
@@ -185,30 +209,34 @@ impl FlowTables {
     }
 
     /// The tables of a group, in the order of [`sizes::tables`].
-    pub(crate) fn of(&self, group: Group) -> &[FlowTable] {
+    fn tables(&self, group: Group) -> &[FlowTable] {
         &self.groups[group as usize].tables
     }
 
+    /// A group's only table, or, for the flows to local backends, the table of the established ones.
+    pub(crate) fn main_table(&self, group: Group) -> &FlowTable {
+        &self.tables(group)[0]
+    }
+
     pub(crate) fn established<V: Version>(&self) -> &FlowTable {
-        &self.of(V::FLOWS)[0]
+        self.main_table(V::FLOWS)
     }
 
     pub(crate) fn replies<V: Version>(&self) -> &FlowTable {
-        &self.of(V::FLOWS)[1]
+        &self.tables(V::FLOWS)[REPLIES_INDEX]
     }
 
     pub(crate) fn half_open<V: Version>(&self) -> &FlowTable {
-        &self.of(V::FLOWS)[2]
+        &self.tables(V::FLOWS)[HALF_OPEN_INDEX]
     }
 
     pub(crate) fn nat<V: Version>(&self) -> &FlowTable {
-        &self.of(V::NAT)[0]
+        self.main_table(V::NAT)
     }
 
     /// The table of "strays", the flows that peers have reported as their own.
     pub(crate) fn strays<V: Version>(&self) -> &FlowTable {
-        // This group has only one table.
-        &self.of(V::STRAYS)[0]
+        self.main_table(V::STRAYS)
     }
 
     /// Makes room in the table of strays (flows that peers report) for one more UDP session. Returns false if UDP
@@ -235,8 +263,8 @@ impl FlowTables {
     }
 
     pub(crate) fn eviction_warning(&self) -> Option<String> {
-        let (at, limit) = lock(&self.evictions).last?;
-        (at.elapsed() < EVICTION_WARNING).then(|| eviction_message(limit))
+        let (evicted_at, limit) = lock(&self.evictions).last?;
+        (evicted_at.elapsed() < EVICTION_WARNING).then(|| eviction_message(limit))
     }
 
     /// Makes room for `flows` that the agent is about to add to a group of tables. The agent has an allowance of flows
@@ -266,17 +294,18 @@ impl FlowTables {
         self.groups[group as usize].open.load(Ordering::Relaxed).into()
     }
 
-    /// Resizes a group's tables for their flows and `incoming` more.
+    /// Sweeps a group's tables, and resizes them for their flows and `incoming` more.
     ///
-    /// The programs drop new flows once the group's budget of them is used up. If resizing fails, the budget is
-    /// therefore removed, so that new flows evict old ones instead.
+    /// The programs drop new flows once they have used up the group's budget, the number that they may add between two
+    /// checks. If resizing fails, that budget is therefore lifted, so that new flows evict old ones instead. Only the
+    /// first of consecutive failures is logged.
     fn check_and_resize(&self, group: Group, incoming: u32) {
         let load = &mut lock(&self.groups[group as usize].load);
         let result = self.resize(group, incoming, load);
 
         if let Err(error) = &result {
             if !load.has_failed {
-                let table = self.of(group)[0].spec.name;
+                let table = self.main_table(group).spec.name;
                 let error = chain(error);
                 warn!(table, %error, "failed to grow a flow table, so new flows may evict old ones; raise the memory limit");
             }
@@ -304,25 +333,18 @@ impl FlowTables {
     fn make_room(&self, group: Group, incoming: u32, load: &mut Load) -> Result<u32, SysError> {
         let limits = lock(&self.limits).clone();
         let pins = lock(&self.pins).clone();
-        let tables = self.of(group);
 
-        let has_full_size = !can_grow(group, &tables[0], &limits);
-        let usable_entries = has_full_size.then(|| sizes::usable_entries(tables[0].max_entries()));
-        // The sweep may miss the flows that begin while it runs.
-        let count_before_sweep = self.new_flows(group)?.count;
+        let usable_entries = self.usable_entries_at_full_size(group, &limits);
+        // The sweep may miss the flows that begin while it runs, so the budget must count from before it.
+        let count_before_sweep = self.new_flow_counter(group)?.count;
         let stored_flows = self.sweep_and_count(group, usable_entries, load)?;
 
-        let demand = self.measure_demand(group, stored_flows, load)?.with(incoming);
+        let demand = self.measure_demand(group, stored_flows, load)?.plus_incoming(incoming);
         let growing = self.tables_to_grow(group, demand, &limits);
 
-        // The budget is renewed as soon as the new maps take flows, before the slow copy.
-        let pins = pins.as_deref();
-        let resize_result = concurrently(&growing, |(table, size)| table.begin_resize(*size, pins));
-        let budget_result = resize_result
-            .and_then(|()| self.renew_budget(group, &limits, count_before_sweep, demand));
-        // A resize that has begun must finish even after an error, so errors are returned only afterwards.
-        concurrently(&growing, |(table, _)| table.finish_resize(pins))?;
-        budget_result?;
+        // The budget is renewed as soon as the new maps take flows, before the slow copy of the old records.
+        let before_copy = || self.renew_budget(group, &limits, count_before_sweep, demand);
+        grow_tables(&growing, pins.as_deref(), before_copy)?;
 
         if demand.total() > 0
             && let Some((table, entries)) = growing.first()
@@ -330,10 +352,20 @@ impl FlowTables {
             info!(table = table.spec.name, entries, "grew a flow table");
         }
 
+        // The flow cache exists only for the IPv4 flows to local backends.
         if group == Group::Flows4 {
             self.renew_cache(stored_flows);
         }
         Ok(demand.total())
+    }
+
+    /// The number of records that fit into a group's main table without evictions; `None` while it can still grow.
+    fn usable_entries_at_full_size(&self, group: Group, limits: &Limits) -> Option<u32> {
+        let table = self.main_table(group);
+        if can_grow(group, table, limits) {
+            return None;
+        }
+        Some(sizes::usable_entries(table.max_entries()))
     }
 
     /// The tables of `group` that are too small for `demand`, each with the number of entries that it needs.
@@ -344,7 +376,7 @@ impl FlowTables {
         limits: &Limits,
     ) -> Vec<(&FlowTable, u32)> {
         let mut growing = Vec::new();
-        for table in self.of(group) {
+        for table in self.tables(group) {
             let flows = demand.for_table(group, table.spec, table.capacity());
             let size = sizes::entries(group, table.spec, limits, flows);
             if table.max_entries() < size {
@@ -368,8 +400,9 @@ impl FlowTables {
         }
     }
 
-    /// Removes the records that a group's tables no longer need, and returns the number of flows that remain.
-    /// `usable_entries` is the number of records that fit without evictions, or `None` while the tables can grow.
+    /// Removes the records that a group's tables no longer need, and returns the number of flows that remain. Also
+    /// updates the counts of open and of evicted flows. `usable_entries` is the number of records that fit without
+    /// evictions, or `None` while the tables can grow.
     fn sweep_and_count(
         &self,
         group: Group,
@@ -377,25 +410,16 @@ impl FlowTables {
         load: &mut Load,
     ) -> Result<u32, SysError> {
         let can_still_grow = usable_entries.is_none();
-        let eviction_detector = &mut load.eviction_detector;
         let count = match group {
-            Group::Flows4 => self.count_flows::<V4>(usable_entries, load)?,
-            Group::Flows6 => self.count_flows::<V6>(usable_entries, load)?,
-            Group::Nat4 => self.sweeper.sweep(
-                &NatFlows::<V4>::new(self)?,
-                usable_entries,
-                eviction_detector,
-            )?,
-            Group::Nat6 => self.sweeper.sweep(
-                &NatFlows::<V6>::new(self)?,
-                usable_entries,
-                eviction_detector,
-            )?,
+            Group::Flows4 => self.sweep_local_flows::<V4>(usable_entries, load)?,
+            Group::Flows6 => self.sweep_local_flows::<V6>(usable_entries, load)?,
+            Group::Nat4 => self.sweep_nat_flows::<V4>(usable_entries, load)?,
+            Group::Nat6 => self.sweep_nat_flows::<V6>(usable_entries, load)?,
             // Strays are the flows that peers have reported.
-            Group::Strays4 => self.count_strays::<V4>()?,
-            Group::Strays6 => self.count_strays::<V6>()?,
+            Group::Strays4 => self.sweep_strays::<V4>()?,
+            Group::Strays6 => self.sweep_strays::<V6>()?,
             // These groups are not swept. Only `CLIENTS` is counted, and only while it can grow.
-            Group::Clients if can_still_grow => return self.of(group)[0].current().count(),
+            Group::Clients if can_still_grow => return self.main_table(group).current().count(),
             Group::Clients | Group::Rates | Group::Fragments => return Ok(0),
         };
 
@@ -406,32 +430,50 @@ impl FlowTables {
         Ok(count.stored)
     }
 
-    /// Sweeps the two tables of the flows to local backends: that for the clients' direction and that for the replies.
-    /// In the result, `stored` is that of the fuller table. `usable_entries` is `None` while the tables can grow.
-    fn count_flows<V: Version>(
+    /// Removes the NAT records that are no longer needed, and counts the rest. `usable_entries` is the number of
+    /// records that fit without evictions, or `None` while the table can grow.
+    fn sweep_nat_flows<V: Version>(
         &self,
         usable_entries: Option<u32>,
         load: &mut Load,
     ) -> Result<Count, SysError> {
-        self.count_idle_time::<V>(&mut load.idle_until)?;
-
-        let flows = LocalFlows::<V>::new(self)?;
-        let count_before_sweep = self.new_flows(V::FLOWS)?.count;
-        let count = self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)?;
-
-        // Flows that began during that sweep have reply records too, which must not be mistaken for orphans.
-        let begun_meanwhile = flows_since(&self.new_flows(V::FLOWS)?, count_before_sweep);
-        let expected_replies = count.stored.saturating_add(begun_meanwhile);
-        let all_replies = flows.sweep_replies(expected_replies)?;
-
-        // The caller accounts for those new flows separately, so they are left out of the result.
-        let earlier_replies = all_replies.saturating_sub(begun_meanwhile);
-        Ok(Count { stored: count.stored.max(earlier_replies), ..count })
+        let flows = NatFlows::<V>::new(self)?;
+        self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)
     }
 
-    /// Adds the time that has passed since `counted_until` to the idle time of all open connections, and then sets
-    /// `counted_until` to now. Times are seconds of the eBPF map `CLOCK`.
-    fn count_idle_time<V: Version>(&self, counted_until: &mut Option<u32>) -> Result<(), SysError> {
+    /// Removes the unneeded records of the flows to local backends, and counts the rest. These flows have one table for
+    /// the clients' direction and one for the replies; the result's `stored` is the count of the fuller one.
+    ///
+    /// `usable_entries` is the number of records that fit without evictions, or `None` while the tables can grow.
+    fn sweep_local_flows<V: Version>(
+        &self,
+        usable_entries: Option<u32>,
+        load: &mut Load,
+    ) -> Result<Count, SysError> {
+        self.advance_idle_time::<V>(&mut load.idle_until)?;
+
+        let flows = LocalFlows::<V>::new(self)?;
+        let count_before_sweep = self.new_flow_counter(V::FLOWS)?.count;
+        let swept = self.sweeper.sweep(&flows, usable_entries, &mut load.eviction_detector)?;
+
+        // Reply records beyond the expected number suggest orphans, which have lost their flow. Flows that began during
+        // the sweep have reply records too.
+        let begun_during_sweep = flows_since(&self.new_flow_counter(V::FLOWS)?, count_before_sweep);
+        let expected_replies = swept.stored.saturating_add(begun_during_sweep);
+        let stored_replies = flows.sweep_replies(expected_replies)?;
+
+        // The caller accounts for those new flows separately, so they are left out of the result.
+        let earlier_replies = stored_replies.saturating_sub(begun_during_sweep);
+        Ok(Count { stored: swept.stored.max(earlier_replies), ..swept })
+    }
+
+    /// Adds the time that has passed since `counted_until` to the idle time of all open connections, and sets
+    /// `counted_until` to now. Does nothing if only a few seconds have passed. Times are seconds of the eBPF map
+    /// `CLOCK`.
+    fn advance_idle_time<V: Version>(
+        &self,
+        counted_until: &mut Option<u32>,
+    ) -> Result<(), SysError> {
         /// The minimum seconds between two passes over the table. A burst of connections causes many calls, which must
         /// be quick.
         const MIN_INTERVAL: u32 = 5;
@@ -447,14 +489,15 @@ impl FlowTables {
             return Ok(());
         }
 
+        // Beside a service proxy such as kube-proxy, connections last as long as conntrack keeps the proxy's.
         let has_service_proxy = self.has_service_proxy.load(Ordering::Relaxed);
         let timeouts = if has_service_proxy { Timeouts::of_conntrack() } else { Timeouts::DEFAULT };
-        idle::advance::<V>(self.established::<V>(), timeouts, interval)
+        idle::add_idle_time::<V>(self.established::<V>(), timeouts, interval)
     }
 
     /// Sweeps the table of strays, the flows that peers have reported as their own: removes the expired records of UDP
     /// sessions, and counts the rest. Only UDP sessions count as `open`.
-    fn count_strays<V: Version>(&self) -> Result<Count, SysError> {
+    fn sweep_strays<V: Version>(&self) -> Result<Count, SysError> {
         let now = self.sweeper.now()?;
         let mut count = Count::default();
         let expired = self.strays::<V>().filter(|key: &V::Tuple, stray: &Stray| {
@@ -486,9 +529,11 @@ impl FlowTables {
         evictions.last = Some((Instant::now(), limit));
     }
 
-    /// Adds the flows that have begun since the last check to `load`, and returns the demand of a group that now has
-    /// `stored` flows. Its recent flows are [`Demand::OVERRUN`] if they have exhausted the group's budget, the number
-    /// of new flows that the programs may accept between two checks.
+    /// Returns the number of flows for which a group needs room: the `stored` ones, and an estimate of those that began
+    /// recently. Records this check in `load`, from which the estimate is derived.
+    ///
+    /// The estimate is [`Demand::OVERRUN`] if new flows have exhausted the group's budget, the number that the programs
+    /// may accept between two checks.
     fn measure_demand(
         &self,
         group: Group,
@@ -497,27 +542,20 @@ impl FlowTables {
     ) -> Result<Demand, SysError> {
         let budget: Budget =
             sys::lookup(self.budgets.as_fd(), "BUDGETS", &(group as u32))?.unwrap_or_default();
-        let counter = self.new_flows(group)?;
+        let counter = self.new_flow_counter(group)?;
+        let demand = load.record_check(&counter, stored);
 
-        let count_at_last_check = load.count_at_last_check.replace(counter.count);
-        let begun = count_at_last_check.map_or(0, |count| flows_since(&counter, count));
-        let now = Instant::now();
-        let mut recent = load.recent.add(begun, now);
-
-        // The tables of established flows have gained only confirmed ones.
-        let confirmed = stored.saturating_sub(std::mem::replace(&mut load.stored, stored));
-        let unconfirmed = load.unconfirmed.add(begun.saturating_sub(confirmed), now);
-
+        // Despite its name, `is_limited` says which flows use up the budget.
+        let is_budget_enforced = budget.is_limited != COUNTS_NOTHING;
         // The counter wraps, and `beyond` is `None` until it has reached the given value.
         let has_reached_limit = counter.beyond(budget.limit).is_some();
-        let is_budget_enforced = budget.is_limited != COUNTS_NOTHING;
         if is_budget_enforced && has_reached_limit {
-            recent = Demand::OVERRUN;
+            return Ok(Demand { recent: Demand::OVERRUN, ..demand });
         }
-        Ok(Demand { stored, recent, unconfirmed })
+        Ok(demand)
     }
 
-    fn new_flows(&self, group: Group) -> Result<NewFlows, SysError> {
+    fn new_flow_counter(&self, group: Group) -> Result<NewFlows, SysError> {
         Ok(sys::lookup(self.new_flows.as_fd(), "NEW_FLOWS", &(group as u32))?.unwrap_or_default())
     }
 
@@ -533,21 +571,21 @@ impl FlowTables {
         count_before_sweep: u32,
         demand: Demand,
     ) -> Result<(), SysError> {
-        let mut loads = Vec::new();
+        let mut growable_tables = Vec::new();
         let mut half_open_can_grow = false;
-        for table in self.of(group) {
+        for table in self.tables(group) {
             if can_grow(group, table, limits) {
-                loads.push((
-                    table.capacity(),
-                    demand.for_table(group, table.spec, table.capacity()),
-                ));
+                let capacity = table.capacity();
+                let flows = demand.for_table(group, table.spec, capacity);
+                growable_tables.push((capacity, flows));
                 half_open_can_grow |= sizes::is_half_open(group, table.spec);
             }
         }
 
         // The growable table with the least room sets the budget.
-        let fullest =
-            loads.into_iter().min_by_key(|&(capacity, flows)| remaining_room(capacity, flows));
+        let fullest = growable_tables
+            .into_iter()
+            .min_by_key(|&(capacity, flows)| remaining_room(capacity, flows));
         let Some((capacity, flows)) = fullest else {
             return self.renew_budget_until_sweep(group, count_before_sweep, demand.stored);
         };
@@ -560,7 +598,9 @@ impl FlowTables {
         self.renew_budget_until_growth(group, capacity, flows, counting_mode)
     }
 
-    /// Renews the budget of new flows for a group that holds `flows`, has room for `capacity`, and can still grow.
+    /// Renews the budget of new flows for a group that holds `flows`, has room for `capacity`, and can still grow. The
+    /// budget limits the flows that the programs add before the next check; the agent gets a separate allowance.
+    ///
     /// `counting_mode` says which flows use up the budget: [`COUNTS_NEW`] or [`COUNTS_CONFIRMED`].
     fn renew_budget_until_growth(
         &self,
@@ -572,18 +612,20 @@ impl FlowTables {
         let remaining = remaining_room(capacity, flows);
         // A check reads whole tables, so it is put off until they could need to grow, and for a minimum of new flows.
         let until_growth = sizes::max_load(capacity).saturating_sub(flows);
-        let min_flows_between_checks = capacity / CHECKS;
+        let min_flows_between_checks = capacity / CHECKS_PER_CAPACITY;
         let until_check = until_growth.max(min_flows_between_checks);
 
         // When their counter of new flows reaches `threshold`, the programs wake the agent. At `limit`, they accept no
-        // further flows. Despite its name, `is_limited` holds the counting mode.
-        let count = self.new_flows(group)?.count;
+        // further flows. Despite its name, `is_limited` holds the counting mode. Without any room, nothing is counted,
+        // so that no flow is refused.
+        let count = self.new_flow_counter(group)?.count;
         let budget = Budget {
             threshold: count.wrapping_add(until_check.min(remaining)),
             limit: count.wrapping_add(remaining),
             is_limited: if remaining > 0 { counting_mode } else { COUNTS_NOTHING },
         };
-        self.set_budget(group, budget, min_flows_between_checks)
+        let agent_allowance = min_flows_between_checks;
+        self.set_budget(group, budget, agent_allowance)
     }
 
     /// Renews the budget of new flows for a group whose tables cannot grow any more, so that the agent is woken in time
@@ -604,15 +646,18 @@ impl FlowTables {
             _ => return self.set_unlimited_budget(group),
         };
 
-        let table = &self.of(group)[0];
+        let table = self.main_table(group);
         let capacity = sizes::usable_entries(table.max_entries()) / table.spec.entries_per_flow;
         let room = capacity.saturating_sub(flows);
 
-        let is_nearly_full = room <= capacity / (2 * CHECKS);
-        let until_check = if is_nearly_full { (capacity / CHECKS).max(1) } else { room / 3 };
         // A table that is nearly full even after a sweep holds established flows, whose clients and backends may be
         // long gone. New flows then get no limit, and the kernel evicts the oldest records for them.
+        let is_nearly_full = room <= capacity / (2 * CHECKS_PER_CAPACITY);
         let until_limit = if is_nearly_full { UNREACHABLE } else { room };
+
+        // The next check is due when a third of the room is used, or, in a nearly full table, at a fixed interval.
+        let fixed_interval = (capacity / CHECKS_PER_CAPACITY).max(1);
+        let until_check = if is_nearly_full { fixed_interval } else { room / 3 };
 
         // At `threshold`, the programs wake the agent. At `limit`, they accept no further flows. Despite its name,
         // `is_limited` holds the counting mode, which says which flows use up the budget.
@@ -621,7 +666,8 @@ impl FlowTables {
             limit: count.wrapping_add(until_limit),
             is_limited: counting_mode,
         };
-        self.set_budget(group, budget, until_check)
+        let agent_allowance = until_check;
+        self.set_budget(group, budget, agent_allowance)
     }
 
     /// Lets both the programs and the agent add any number of flows to a group without a check.
@@ -635,6 +681,23 @@ impl FlowTables {
         self.groups[group as usize].allowance.store(allowance.into(), Ordering::Relaxed);
         sys::update(self.budgets.as_fd(), "BUDGETS", &(group as u32), &budget)
     }
+}
+
+/// Resizes each of `tables` to the number of entries beside it. `before_copy` runs when all new maps take flows, but
+/// the old records have not been copied to them yet. `pins` is the directory in which the maps are pinned, if any.
+fn grow_tables(
+    tables: &[(&FlowTable, u32)],
+    pins: Option<&Path>,
+    before_copy: impl FnOnce() -> Result<(), SysError>,
+) -> Result<(), SysError> {
+    let mut result = concurrently(tables, |(table, entries)| table.begin_resize(*entries, pins));
+    if result.is_ok() {
+        result = before_copy();
+    }
+
+    // A resize that has begun must finish even after an error, so that error is returned only afterwards.
+    concurrently(tables, |(table, _)| table.finish_resize(pins))?;
+    result
 }
 
 /// The number of flows that have begun since the programs' wrapping counter had the value `earlier_count`.
@@ -664,8 +727,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs `step` for each item on a thread of its own, or on this one if none can be spawned. Each write to an array of
-/// maps waits for an RCU grace period, which threads can share.
+/// Runs `step` for each item on a thread of its own, or on this one if none can be spawned, and returns the first
+/// error. The steps write to arrays of maps. Each such write waits for an RCU grace period, and concurrent writes share
+/// one.
 fn concurrently<T: Copy + Send>(
     items: impl IntoIterator<Item = T>,
     step: impl Fn(T) -> Result<(), SysError> + Sync,

@@ -5,7 +5,7 @@
 use std::io::{PipeReader, PipeWriter, pipe};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
-use std::thread::{self, JoinHandle};
+use std::thread::{self, JoinHandle, Scope};
 use std::time::{Duration, Instant};
 
 use aya::maps::{Map, MapData, RingBuf};
@@ -21,6 +21,9 @@ const INTERVAL: Duration = Duration::from_secs(10);
 /// Large tables are counted less often: the pause is at least this multiple of the CPU time.
 const PAUSE_FACTOR: u32 = 100;
 
+/// The monitor adds no flows itself, so its checks reserve no room for any.
+const NO_INCOMING_FLOWS: u32 = 0;
+
 /// Stops the thread on drop, after any growth in progress.
 pub(crate) struct Monitor(Option<(PipeWriter, JoinHandle<()>)>);
 
@@ -30,20 +33,21 @@ impl Monitor {
     pub(crate) fn start(tables: &Arc<FlowTables>) -> anyhow::Result<Self> {
         let low_budgets = MapData::from_fd(tables.low_budgets.try_clone()?)?;
         let ring = RingBuf::try_from(Map::RingBuf(low_budgets))?;
-        let (stopped, stop) = pipe()?;
+        let (stop_reader, stop_writer) = pipe()?;
 
         let tables = Arc::clone(tables);
         let thread = thread::Builder::new()
             .name("flow-tables".to_owned())
-            .spawn(move || run(&tables, ring, &stopped))?;
-        Ok(Self(Some((stop, thread))))
+            .spawn(move || run(&tables, ring, &stop_reader))?;
+        Ok(Self(Some((stop_writer, thread))))
     }
 }
 
 impl Drop for Monitor {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.0.take() {
-            drop(stop);
+        if let Some((stop_writer, thread)) = self.0.take() {
+            // Closing the pipe stops the thread.
+            drop(stop_writer);
             let _ = thread.join();
         }
     }
@@ -58,16 +62,19 @@ enum Wakeup {
     Early,
 }
 
-/// Blocks until the pipe `stopped` is closed, the programs report that room for new flows is running out, or the time
-/// `due` has come. Returns which of these happened.
-fn wait(tables: &FlowTables, stopped: &PipeReader, due: Instant) -> Wakeup {
-    let mut sources =
-        [stopped.as_fd(), tables.low_budgets.as_fd()].map(|fd| PollFd::new(fd, PollFlags::POLLIN));
+/// Blocks until the pipe of `stop_reader` is closed, the programs report that room for new flows is running out, or the
+/// time `due` has come. Returns which of these happened.
+fn wait(tables: &FlowTables, stop_reader: &PipeReader, due: Instant) -> Wakeup {
+    let mut sources = [
+        PollFd::new(stop_reader.as_fd(), PollFlags::POLLIN),
+        PollFd::new(tables.low_budgets.as_fd(), PollFlags::POLLIN),
+    ];
     let remaining = due.saturating_duration_since(Instant::now());
     let timeout = remaining.try_into().unwrap_or(PollTimeout::MAX);
     let has_timed_out = poll(&mut sources, timeout) == Ok(0);
 
-    let is_stopped = sources[0].any() == Some(true);
+    let [stop_source, _] = &sources;
+    let is_stopped = stop_source.any() == Some(true);
     if is_stopped {
         Wakeup::Stopped
     } else if has_timed_out || due <= Instant::now() {
@@ -77,42 +84,54 @@ fn wait(tables: &FlowTables, stopped: &PipeReader, due: Instant) -> Wakeup {
     }
 }
 
-/// The monitor thread's loop, which resizes the flow tables until the pipe `stopped` is closed. It checks a group of
-/// tables as soon as the programs report in `ring` that its room is running out, and all groups periodically.
-fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stopped: &PipeReader) {
+/// The monitor thread's loop, which resizes the flow tables until the pipe of `stop_reader` is closed. It checks a
+/// group of tables as soon as the programs report in `ring` that its room is running out, and all groups periodically.
+fn run(tables: &FlowTables, mut ring: RingBuf<MapData>, stop_reader: &PipeReader) {
     let mut due = Instant::now();
-    let mut last_cost = Duration::ZERO;
-    let incoming_flows = 0;
+    let mut last_cpu_time = Duration::ZERO;
 
     thread::scope(|scope| {
         loop {
-            let wakeup = wait(tables, stopped, due);
+            let wakeup = wait(tables, stop_reader, due);
             if wakeup == Wakeup::Stopped {
                 return;
             }
 
-            while let Some(record) = ring.next() {
-                let Some(index) = sys::read::<u32>(&record) else { continue };
-                let Some(&group) = Group::ALL.get(index as usize) else { continue };
-
-                // One group's growth must not delay another's.
-                let check = move || tables.check_and_resize(group, incoming_flows);
-                if thread::Builder::new().spawn_scoped(scope, check).is_err() {
-                    check();
-                }
-            }
+            check_reported_groups(scope, tables, &mut ring);
 
             if wakeup == Wakeup::Due {
-                let (_, cost) = timed(|| {
-                    Group::ALL.map(|group| tables.check_and_resize(group, incoming_flows))
-                });
+                let ((), cpu_time) = timed(|| check_all_groups(tables));
 
-                // Costly checks are run less often. The lower of the last two costs counts, because a check that has
-                // emptied a table says nothing about the cost of the next.
-                let usual_cost = cost.min(last_cost);
-                last_cost = cost;
-                due = Instant::now() + INTERVAL.max(usual_cost * PAUSE_FACTOR);
+                // Costly checks are run less often. The lower of the last two CPU times counts, because a check that
+                // has emptied a table says nothing about the cost of the next.
+                let usual_cpu_time = cpu_time.min(last_cpu_time);
+                last_cpu_time = cpu_time;
+                due = Instant::now() + INTERVAL.max(usual_cpu_time * PAUSE_FACTOR);
             }
         }
     });
+}
+
+/// Checks and resizes each group of flow tables for which the programs have reported in `ring` that its room is running
+/// out. Each gets a thread if possible, so that one group's growth does not delay another's.
+fn check_reported_groups<'scope>(
+    scope: &'scope Scope<'scope, '_>,
+    tables: &'scope FlowTables,
+    ring: &mut RingBuf<MapData>,
+) {
+    while let Some(report) = ring.next() {
+        let Some(group_index) = sys::read::<u32>(&report) else { continue };
+        let Some(&group) = Group::ALL.get(group_index as usize) else { continue };
+
+        let check = move || tables.check_and_resize(group, NO_INCOMING_FLOWS);
+        if thread::Builder::new().spawn_scoped(scope, check).is_err() {
+            check();
+        }
+    }
+}
+
+fn check_all_groups(tables: &FlowTables) {
+    for group in Group::ALL {
+        tables.check_and_resize(group, NO_INCOMING_FLOWS);
+    }
 }

@@ -67,14 +67,15 @@ impl FlowTables {
         if low_load.is_none() {
             *low_load = Some(LowLoadPeriod::begin(self.table_without_expiry(group))?);
         }
-        let Some(low_load) = low_load.take_if(|low_load| low_load.since.elapsed() >= LIFETIME)
+        let Some(ended_period) = low_load.take_if(|period| period.since.elapsed() >= LIFETIME)
         else {
             return Ok(false);
         };
 
         // A flood leaves records that never time out. Remove those that have not changed during the whole period.
-        self.remove_abandoned_records(group, &low_load)?;
-        self.shrink(group, flows.max(self.most_stored_flows(group)?))?;
+        self.remove_abandoned_records(group, &ended_period)?;
+        let stored_flows = self.most_stored_flows(group)?;
+        self.shrink(group, flows.max(stored_flows))?;
         Ok(true)
     }
 
@@ -94,17 +95,22 @@ impl FlowTables {
             return Ok(());
         }
 
-        let pins = lock(&self.pins).clone();
-        concurrently(&shrinking, |(table, new_entries)| {
-            let begun = table.begin_resize(*new_entries, pins.as_deref());
-            // A resize that has begun must finish even after an error.
-            let finished = table.finish_resize(pins.as_deref());
-            finished.and(begun)
-        })?;
-
-        let (table, entries) = shrinking[0];
-        info!(table = table.spec.name, entries, "shrank a flow table");
+        self.resize_tables(&shrinking)?;
+        if let Some(&(table, entries)) = shrinking.first() {
+            info!(table = table.spec.name, entries, "shrank a flow table");
+        }
         Ok(())
+    }
+
+    /// Resizes each of `tables` to the number of entries beside it, all at the same time.
+    fn resize_tables(&self, tables: &[(&FlowTable, u32)]) -> Result<(), SysError> {
+        let pins = lock(&self.pins).clone();
+        concurrently(tables, |(table, new_entries)| {
+            let begin_result = table.begin_resize(*new_entries, pins.as_deref());
+            // A resize that has begun must finish even after an error.
+            table.finish_resize(pins.as_deref())?;
+            begin_result
+        })
     }
 
     /// The tables of `group` that are larger than `flows` need, even with headroom. Each comes with the number of
@@ -112,7 +118,7 @@ impl FlowTables {
     fn oversized_tables(&self, group: Group, flows: u32) -> Vec<(&FlowTable, u32)> {
         let limits = lock(&self.limits);
         let mut tables = Vec::new();
-        for table in self.of(group) {
+        for table in self.tables(group) {
             let needed = sizes::entries(group, table.spec, &limits, flows.saturating_mul(HEADROOM));
             let full_size = sizes::full_size(group, table.spec, &limits);
             if needed < table.max_entries().min(full_size) {
@@ -125,7 +131,7 @@ impl FlowTables {
     /// The most flows that one of the group's tables holds.
     fn most_stored_flows(&self, group: Group) -> Result<u32, SysError> {
         let mut flows = 0;
-        for table in self.of(group) {
+        for table in self.tables(group) {
             flows = flows.max(table.current().count()? / table.spec.entries_per_flow);
         }
         Ok(flows)
@@ -137,7 +143,7 @@ impl FlowTables {
             Group::Flows4 => Some(self.half_open::<V4>()),
             Group::Flows6 => Some(self.half_open::<V6>()),
             // These groups have only one table.
-            Group::Rates | Group::Fragments => self.of(group).first(),
+            Group::Rates | Group::Fragments => self.tables(group).first(),
             _ => None,
         }
     }
@@ -155,12 +161,16 @@ impl FlowTables {
             Group::Flows4 => self.remove_abandoned_flows::<V4>(low_load),
             Group::Flows6 => self.remove_abandoned_flows::<V6>(low_load),
             _ => table.for_each_raw(|key, value| {
-                if low_load.is_unchanged(key, value) { table.current().remove(key) } else { Ok(()) }
+                if low_load.is_unchanged(key, value) {
+                    table.current().remove(key)?;
+                }
+                Ok(())
             }),
         }
     }
 
-    /// Removes the half-open flows whose records in both directions have not changed during the period of low load.
+    /// Removes the half-open flows whose records in both directions have not changed during the period of low load. A
+    /// UDP flow stays while it is within its idle timeout.
     fn remove_abandoned_flows<V: Version>(&self, low_load: &LowLoadPeriod) -> Result<(), SysError> {
         let flows = LocalFlows::<V>::new(self)?;
         let table = self.half_open::<V>();

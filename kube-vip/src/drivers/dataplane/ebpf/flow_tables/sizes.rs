@@ -11,10 +11,10 @@ use crate::config::Limits;
 use crate::linux::memory;
 
 /// Up to this capacity, a table needs most of its room for the flows that begin while it grows.
-const SMALL: u32 = 16384;
+const SMALL_CAPACITY: u32 = 16384;
 
 /// Flows that are never confirmed enlarge the tables of established flows only as this many would.
-const MAX_UNCONFIRMED: u32 = SMALL / 4;
+const MAX_UNCONFIRMED: u32 = SMALL_CAPACITY / 4;
 
 /// A large half-open table has room for at least one in this many of all flows, which gives it half the capacity of the
 /// other tables. A smaller one would have the agent check all tables more often.
@@ -76,9 +76,9 @@ pub(crate) fn entries(group: Group, spec: Spec, limits: &Limits, flows: u32) -> 
 
     // Capacities count flows.
     let max_capacity = max_capacity(group, spec, limits);
-    let mut capacity = if limits.grows { initial(group) } else { max_capacity };
+    let mut capacity = if limits.grows { initial_capacity(group) } else { max_capacity };
     while capacity < max_capacity && flows > max_load(capacity) {
-        let growth_factor = if capacity < SMALL { 4 } else { 2 };
+        let growth_factor = if capacity < SMALL_CAPACITY { 4 } else { 2 };
         capacity = capacity.saturating_mul(growth_factor);
     }
     capacity.min(max_capacity).saturating_mul(spec.entries_per_flow)
@@ -107,7 +107,7 @@ fn max_capacity(group: Group, spec: Spec, limits: &Limits) -> u32 {
 
 /// The number of flows above which a table grows.
 pub(super) fn max_load(capacity: u32) -> u32 {
-    if capacity <= SMALL { capacity / 4 } else { capacity / 8 * 3 }
+    if capacity <= SMALL_CAPACITY { capacity / 4 } else { capacity / 8 * 3 }
 }
 
 /// The flows for which a group's tables need room.
@@ -126,7 +126,7 @@ impl Demand {
     pub(super) const OVERRUN: u32 = u32::MAX;
 
     /// Adds flows that the agent itself is about to store.
-    pub(super) fn with(self, incoming: u32) -> Self {
+    pub(super) fn plus_incoming(self, incoming: u32) -> Self {
         Self {
             stored: self.stored.saturating_add(incoming),
             recent: self.recent.saturating_add(incoming),
@@ -141,23 +141,25 @@ impl Demand {
     /// The number of flows for which the table `spec` needs room, given its present `capacity`.
     ///
     /// Most tables need room for all stored or recently begun flows. But recent flows may be a SYN flood, which never
-    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`]. Likewise, real
-    /// connections have left the half-open table.
+    /// reaches the tables of established flows, so there they count only up to [`MAX_UNCONFIRMED`]. The table of
+    /// half-open flows has a rule of its own.
     pub(super) fn for_table(self, group: Group, spec: Spec, capacity: u32) -> u32 {
         if is_half_open(group, spec) {
-            return self.half_open();
+            return self.for_half_open_table();
         }
 
-        let is_established = matches!(group, Group::Flows4 | Group::Flows6);
+        let holds_only_established_flows = matches!(group, Group::Flows4 | Group::Flows6);
         // If flows begin faster than the agent can follow and this table is half full, they are real connections.
-        let is_overrun = self.recent == Self::OVERRUN && self.stored > capacity / 2;
-        if !is_established || is_overrun {
+        let is_burst_of_connections = self.recent == Self::OVERRUN && self.stored > capacity / 2;
+        if !holds_only_established_flows || is_burst_of_connections {
             return self.total();
         }
         self.stored.max(self.recent.min(MAX_UNCONFIRMED))
     }
 
-    fn half_open(self) -> u32 {
+    /// The number of flows for which the table of half-open flows needs room. Completed handshakes leave that table, so
+    /// it needs room for all flows only while they are few, or begin faster than the agent can follow.
+    fn for_half_open_table(self) -> u32 {
         let total = self.total();
         if total <= MAX_UNCONFIRMED || self.recent == Self::OVERRUN {
             return total;
@@ -213,7 +215,7 @@ pub(super) fn usable_entries(entries: u32) -> u32 {
 ///
 /// It scales with the CPUs. Each reserves up to 128 free entries (Linux `kernel/bpf/bpf_lru_list.c`,
 /// `LOCAL_FREE_TARGET`), so a table that is small for the machine would evict long before it is full.
-fn initial(group: Group) -> u32 {
+fn initial_capacity(group: Group) -> u32 {
     let cpus = CPUS.next_power_of_two().max(4);
     match group {
         Group::Strays4 | Group::Strays6 | Group::Rates | Group::Fragments => 256 * cpus,
@@ -258,7 +260,8 @@ mod tests {
         let [established, _, half_open] = tables(Group::Flows4) else { unreachable!() };
         let parts = |stored, recent| {
             let demand = Demand { stored, recent, unconfirmed: recent };
-            [established, half_open].map(|spec| demand.for_table(Group::Flows4, *spec, SMALL))
+            [established, half_open]
+                .map(|spec| demand.for_table(Group::Flows4, *spec, SMALL_CAPACITY))
         };
 
         assert_eq!(parts(100, u32::MAX), [MAX_UNCONFIRMED, u32::MAX]);
@@ -272,7 +275,8 @@ mod tests {
         let spec = tables(Group::Flows4)[2];
         let size = |flows| entries(Group::Flows4, spec, &limits, flows);
         let size_for = |stored, recent, unconfirmed| {
-            size(Demand { stored, recent, unconfirmed }.for_table(Group::Flows4, spec, SMALL))
+            let demand = Demand { stored, recent, unconfirmed };
+            size(demand.for_table(Group::Flows4, spec, SMALL_CAPACITY))
         };
 
         assert_eq!(size_for(10_000, 10_000, 50), size(MAX_UNCONFIRMED));

@@ -1,6 +1,7 @@
 //! Counts the flows in a table, removes finished ones, and [makes room](super::eviction) if it cannot grow.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, OwnedFd};
 
 use aya::Pod;
@@ -70,7 +71,7 @@ struct Scan<S: ClassifiedTable> {
 
 impl Sweeper {
     /// Removes a flow table's expired records, and counts the rest. If the table cannot grow, also removes the least
-    /// valuable records to keep room for new flows.
+    /// valuable records to keep room for new flows, and counts the established flows that were lost.
     ///
     /// `usable_entries` is the number of records that fit before the kernel evicts some, or `None` if the table can
     /// still grow. Flows are compared between sweeps by a fingerprint, the hash of their 5-tuple.
@@ -81,42 +82,31 @@ impl Sweeper {
         eviction_detector: &mut EvictionDetector,
     ) -> Result<Count, SysError> {
         let has_full_size = usable_entries.is_some();
-        let Scan { mut counts, mut removable, all_fingerprints, connection_fingerprints } =
+        let Scan { mut counts, removable, all_fingerprints, connection_fingerprints } =
             self.scan(table, has_full_size)?;
         let usable_entries = usable_entries.unwrap_or(u32::MAX);
 
         // The kernel evicts silently. In a full table, the established flows that have vanished count as evicted.
         let is_full = counts.total() > usable_entries;
-        let mut evicted =
+        let evicted_by_kernel =
             if is_full { eviction_detector.count_missing(all_fingerprints) } else { 0 };
 
-        // The least valuable and oldest come first. The fingerprint keeps the two records of a NAT flow together.
-        removable
-            .sort_unstable_by_key(|record| (record.class, record.last_used, record.fingerprint));
-        // TCP and SCTP connections always stay. The UDP sessions that stay are added below.
+        // The established flows are all TCP and SCTP connections, and the UDP sessions that are not removed here.
         let mut established_fingerprints = connection_fingerprints;
-        for Candidate { class, fingerprint, key, value, .. } in removable {
-            let is_session = class == Class::UdpSession;
-            // A flow stays if it has been used or replaced since the scan.
-            if counts.must_remove(class, usable_entries)
-                && table.flow_table().lookup(&key)? == Some(value)
-            {
-                table.remove(&key, &value)?;
-                counts.remove(class);
-                if is_session {
-                    evicted += 1;
-                }
-            } else if is_session {
-                established_fingerprints.push(fingerprint);
-            }
-        }
+        let removed_sessions = remove_least_valuable(
+            table,
+            removable,
+            usable_entries,
+            &mut counts,
+            &mut established_fingerprints,
+        )?;
         eviction_detector.set_established(established_fingerprints);
 
-        let per_flow = table.flow_table().spec.entries_per_flow;
+        let entries_per_flow = table.flow_table().spec.entries_per_flow;
         Ok(Count {
-            stored: counts.total() / per_flow,
-            open: counts.open() / per_flow,
-            evicted: evicted.div_ceil(per_flow.into()),
+            stored: counts.total() / entries_per_flow,
+            open: counts.open() / entries_per_flow,
+            evicted: (evicted_by_kernel + removed_sessions).div_ceil(entries_per_flow.into()),
         })
     }
 
@@ -141,17 +131,10 @@ impl Sweeper {
 
         table.flow_table().read_batches(|keys: &[S::Key], values: &[S::Value]| {
             for (&key, &value) in keys.iter().zip(values) {
-                let Classification { flow, mut class, last_used } = table.classify(&key, &value);
-                let age = now.saturating_sub(last_used);
-                // Session affinity learns a client's last backend even from a finished flow. Such a record counts as
-                // merely closed, so that it is removed only if room is needed.
-                if class == Class::Expired && age <= MAX_AFFINITY_TIMEOUT {
-                    let cached = affinity_by_frontend.entry((flow.vip, flow.protocol));
-                    let has_affinity = *cached.or_insert_with(|| self.has_affinity(&flow));
-                    if has_affinity {
-                        class = Class::Closed;
-                    }
-                }
+                let classification = table.classify(&key, &value);
+                let class =
+                    self.class_with_affinity(&classification, now, &mut affinity_by_frontend);
+                let Classification { flow, last_used, .. } = classification;
 
                 scan.counts.add(class);
                 let is_only_counted = !has_full_size && class != Class::Expired;
@@ -159,8 +142,7 @@ impl Sweeper {
                     continue;
                 }
 
-                let fingerprint = hash::of_flow(0, flow.client, flow.vip, flow.protocol)
-                    .map_or(0, FlowHash::value);
+                let fingerprint = fingerprint_of(&flow);
                 scan.all_fingerprints.push(fingerprint);
                 if class == Class::Connection {
                     scan.connection_fingerprints.push(fingerprint);
@@ -170,6 +152,28 @@ impl Sweeper {
             }
         })?;
         Ok(scan)
+    }
+
+    /// The class of a record, corrected for session affinity, which learns a client's last backend even from a finished
+    /// flow. An expired record that affinity may still need counts as merely closed, so that it is removed only if room
+    /// is needed.
+    ///
+    /// `affinity_by_frontend` caches which frontends have session affinity, by address and IP protocol.
+    fn class_with_affinity(
+        &self,
+        record: &Classification,
+        now: u32,
+        affinity_by_frontend: &mut BTreeMap<(SocketAddr, u8), bool>,
+    ) -> Class {
+        let Classification { flow, class, last_used } = *record;
+        let age = now.saturating_sub(last_used);
+        if class != Class::Expired || age > MAX_AFFINITY_TIMEOUT {
+            return class;
+        }
+
+        let cached = affinity_by_frontend.entry((flow.vip, flow.protocol));
+        let has_affinity = *cached.or_insert_with(|| self.has_affinity(&flow));
+        if has_affinity { Class::Closed } else { Class::Expired }
     }
 
     /// The current time in seconds, as the eBPF programs see it in the map `CLOCK`. They stamp flows with this clock,
@@ -200,4 +204,45 @@ impl Sweeper {
         let frontend = sys::lookup::<_, Frontend>(self.frontends.as_fd(), "FRONTENDS", &key);
         matches!(frontend, Ok(Some(frontend)) if frontend.flags & CLIENT_AFFINITY != 0)
     }
+}
+
+/// Removes the expired `candidates` from `table`, and as many others as it takes to keep room in a table that can hold
+/// `usable_entries` records. `counts` has the table's records by class, and is kept up to date.
+///
+/// Returns the number of removed records of UDP sessions. The fingerprints (5-tuple hashes) of the sessions that stay
+/// are appended to `kept_sessions`.
+fn remove_least_valuable<S: ClassifiedTable>(
+    table: &S,
+    mut candidates: Vec<Candidate<S>>,
+    usable_entries: u32,
+    counts: &mut ClassCounts,
+    kept_sessions: &mut Vec<u64>,
+) -> Result<u64, SysError> {
+    // The least valuable and oldest come first. The fingerprint keeps the two records of a NAT flow together.
+    candidates.sort_unstable_by_key(|record| (record.class, record.last_used, record.fingerprint));
+
+    let mut removed_sessions = 0;
+    for Candidate { class, fingerprint, key, value, .. } in candidates {
+        let is_session = class == Class::UdpSession;
+        // A record is read again, and stays if it has been used or replaced since it became a candidate.
+        if counts.must_remove(class, usable_entries)
+            && table.flow_table().lookup(&key)? == Some(value)
+        {
+            table.remove(&key, &value)?;
+            counts.remove(class);
+            if is_session {
+                removed_sessions += 1;
+            }
+        } else if is_session {
+            kept_sessions.push(fingerprint);
+        }
+    }
+    Ok(removed_sessions)
+}
+
+/// The hash of a flow's 5-tuple, by which it is recognised in the next sweep.
+fn fingerprint_of(flow: &Flow) -> u64 {
+    const SEED: u64 = 0;
+
+    hash::of_flow(SEED, flow.client, flow.vip, flow.protocol).map_or(0, FlowHash::value)
 }

@@ -24,8 +24,7 @@ struct Generations {
 }
 
 impl Generations {
-    /// The previous map first.
-    fn all(&self) -> impl DoubleEndedIterator<Item = BorrowedFd<'_>> {
+    fn oldest_first(&self) -> impl DoubleEndedIterator<Item = BorrowedFd<'_>> {
         self.previous.iter().chain([&self.current]).map(|map| map.map().as_fd())
     }
 }
@@ -60,7 +59,7 @@ impl FlowTable {
     /// Looks up `key` in the current map and, while a resize is in progress, then in the previous one.
     pub(crate) fn lookup<K: Pod, V: Pod + Default>(&self, key: &K) -> Result<Option<V>, SysError> {
         let maps = self.maps();
-        for map in maps.all().rev() {
+        for map in maps.oldest_first().rev() {
             if let Some(value) = sys::lookup(map, self.spec.name, key)? {
                 return Ok(Some(value));
             }
@@ -98,7 +97,7 @@ impl FlowTable {
     }
 
     pub(crate) fn remove<K: Pod>(&self, key: &K) -> Result<(), SysError> {
-        self.maps().all().try_for_each(|map| sys::remove(map, self.spec.name, key))
+        self.maps().oldest_first().try_for_each(|map| sys::remove(map, self.spec.name, key))
     }
 
     /// Passes all keys and values to `each`, in batches. During a resize, an entry may be seen twice, with the newer
@@ -108,7 +107,7 @@ impl FlowTable {
         mut each: impl FnMut(&[K], &[V]),
     ) -> Result<(), SysError> {
         let maps = self.maps().clone();
-        maps.all().try_for_each(|map| sys::read_batches(map, self.spec.name, &mut each))
+        maps.oldest_first().try_for_each(|map| sys::read_batches(map, self.spec.name, &mut each))
     }
 
     /// Passes the bytes of each key and value in the current map to `each`.
@@ -180,7 +179,9 @@ impl FlowTable {
         self.set_inner_maps([CURRENT], [&self.current()])
     }
 
-    /// Directs new entries to a new map. [`finish_resize`](Self::finish_resize) must follow.
+    /// Creates a map with room for `entries`, and makes it receive the table's new entries. If the maps are pinned in
+    /// the directory `pins`, the new one gets a temporary pin there. [`finish_resize`](Self::finish_resize) must
+    /// follow.
     pub(super) fn begin_resize(&self, entries: u32, pins: Option<&Path>) -> Result<(), SysError> {
         let what = self.spec.name;
         let template = MapTemplate::of(self.current().map().as_fd(), what)?;
@@ -188,7 +189,7 @@ impl FlowTable {
 
         if let Some(pins) = pins {
             let error = |source| SysError { call: "BPF_OBJ_PIN", what, source };
-            sys::pin(&self.new_pin(pins), map.as_fd()).map_err(error)?;
+            sys::pin(&self.temporary_pin(pins), map.as_fd()).map_err(error)?;
         }
         self.switch_to(RawMap::of(map, what)?)
     }
@@ -202,8 +203,9 @@ impl FlowTable {
         self.set_inner_maps([PREVIOUS, CURRENT], [&old, &new])
     }
 
-    /// Completes a resize, if one has begun: copies the entries of the previous map into the current one, and then
-    /// removes the previous map from the outer array through which the programs reach both.
+    /// Completes a resize, if one has begun: copies the entries of the previous map into the current one, lets the
+    /// current map take over the previous one's pin in `pins`, and removes the previous map from the outer array
+    /// through which the programs reach both.
     pub(super) fn finish_resize(&self, pins: Option<&Path>) -> Result<(), SysError> {
         let Generations { current, previous: Some(previous) } = self.maps().clone() else {
             return Ok(());
@@ -211,7 +213,10 @@ impl FlowTable {
 
         let key_size = previous.info.key_size as usize;
         previous.read(|keys, _| {
-            keys.chunks(key_size).try_for_each(|key| copy(key, &previous, &current))
+            for key in keys.chunks(key_size) {
+                copy_entry(key, &previous, &current)?;
+            }
+            Ok(())
         })?;
 
         // A running program may have looked in the current map before an entry was copied, and be about to try the
@@ -222,7 +227,7 @@ impl FlowTable {
         if let Some(pins) = pins {
             let what = self.spec.name;
             let error = |source| SysError { call: "rename", what, source };
-            std::fs::rename(self.new_pin(pins), pins.join(what)).map_err(error)?;
+            std::fs::rename(self.temporary_pin(pins), pins.join(what)).map_err(error)?;
         }
 
         self.set_maps(Generations { current, previous: None });
@@ -238,7 +243,7 @@ impl FlowTable {
         let Ok(map) = sys::open_pinned(&pins.join(spec.name)) else { return Ok(()) };
         let table = Self::new(spec, outer_map, map)?;
 
-        if let Ok(new) = RawMap::open_pinned(&table.new_pin(pins), spec.name) {
+        if let Ok(new) = RawMap::open_pinned(&table.temporary_pin(pins), spec.name) {
             // The temporary pin still exists, so the copy may be incomplete.
             table.switch_to(new)?;
             table.finish_resize(Some(pins))?;
@@ -249,14 +254,14 @@ impl FlowTable {
         Ok(())
     }
 
-    fn new_pin(&self, pins: &Path) -> PathBuf {
+    fn temporary_pin(&self, pins: &Path) -> PathBuf {
         pins.join(format!("{}_NEW", self.spec.name))
     }
 }
 
 /// Copies the entry for `key` from a flow table's old map to its new one, unless that already has the key. The eBPF
 /// programs may change or remove the old entry until the copy exists, so it is read again afterwards.
-fn copy(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
+fn copy_entry(key: &[u8], from: &RawMap, to: &RawMap) -> Result<(), SysError> {
     let Some(value) = from.get(key)? else { return Ok(()) };
     let is_inserted = to.insert(key, &value)?;
     if !is_inserted {

@@ -14,15 +14,15 @@ use crate::drivers::dataplane::ebpf::sys::SysError;
 /// The tolerance for comparing start times, in seconds. Peers report ages in whole seconds, and with a delay.
 const AGE_TOLERANCE: u32 = 3;
 
-/// Whether start time `one` is so much later than `other` that it must belong to a new connection with the same
-/// ports.
-fn is_newer(one: u32, other: u32) -> bool {
-    one != 0 && other != 0 && one > other.saturating_add(AGE_TOLERANCE)
+/// Whether `start` is so much later than `other_start` that it must belong to a new connection with the same ports. A
+/// start time of 0 is unknown.
+fn is_newer(start: u32, other_start: u32) -> bool {
+    start != 0 && other_start != 0 && start > other_start.saturating_add(AGE_TOLERANCE)
 }
 
 /// Calls `each(record, is_proxied)` for every open flow in `map`. `is_proxied` is true if the flow was left to the
 /// service proxy, such as kube-proxy.
-pub(super) fn live<V: Version>(
+pub(super) fn visit_open<V: Version>(
     map: &FlowTable,
     each: &mut impl FnMut(Recorded, bool),
 ) -> Result<(), SysError> {
@@ -53,7 +53,7 @@ pub(super) fn get<V: Version>(
 }
 
 /// Visits each flow whose backend is known, with that backend and its timestamp.
-pub(super) fn all<V: Version>(
+pub(super) fn visit_with_backend<V: Version>(
     map: &FlowTable,
     servers: &Servers<'_>,
     each: &mut impl FnMut(&Flow, SocketAddr, u32),
@@ -69,8 +69,8 @@ pub(super) fn all<V: Version>(
 
 /// Stores the `reported` flows as "strays": records that lead their packets to the peer `node`.
 ///
-/// Clients reuse ports, so a report may have the key of a flow that is known on another host. The newer flow then wins.
-/// Returns the known flows that have won against their report.
+/// Clients reuse ports, so a report may have the key of a flow that is known here or on another peer. If the known flow
+/// began later, the report is not stored, and the known flow is returned. If a local flow began earlier, it is removed.
 pub(super) fn put_strays<'a, V: Version>(
     tables: &FlowTables,
     reported: impl Iterator<Item = &'a Recorded> + Clone,
@@ -200,11 +200,11 @@ pub(super) fn remove_stray<V: Version>(tables: &FlowTables, flow: &Flow) -> Resu
 /// Whether this host has a record of the connection that lacks a FIN from at least one side. A reset does not count as
 /// a close, because it may have been forged.
 pub(super) fn may_be_open<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<bool, SysError> {
-    const FINS: u16 = CLIENT_DONE | BACKEND_DONE;
+    const BOTH_FINS: u16 = CLIENT_DONE | BACKEND_DONE;
 
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
     let record = tables.established::<V>().lookup::<_, V::Endpoint>(&key)?;
-    Ok(record.is_some_and(|record| V::flags(&record) & FINS != FINS))
+    Ok(record.is_some_and(|record| V::flags(&record) & BOTH_FINS != BOTH_FINS))
 }
 
 /// The start times of the known flows that have the key of a reported one.
@@ -231,8 +231,9 @@ fn conflicting_start_times<V: Version>(
     let peer_report = tables.strays::<V>().lookup::<_, Stray>(key)?;
 
     let local_start = endpoint.and_then(|endpoint| V::start_time_if_open(&endpoint));
-    let remote_start = peer_report
-        .filter(|peer_report| peer_report.node != node)
-        .map(|peer_report| peer_report.since);
+    let remote_start = match peer_report {
+        Some(report) if report.node != node => Some(report.since),
+        _ => None,
+    };
     Ok(ConflictingStartTimes { local_start, remote_start })
 }

@@ -139,6 +139,7 @@ macro_rules! version {
             }
 
             fn nat(direction: &Direction) -> $nat {
+                // The tuple only serves to convert the addresses to the octets of this IP version.
                 let ends = Self::tuple(direction.source, direction.destination, 0);
                 $nat {
                     source: ends.source,
@@ -187,25 +188,25 @@ pub(crate) fn flow<V: Version>(key: &V::Tuple) -> Flow {
 
 /// Decodes the next hop of a NAT record; `None` if it has none. The record stores the destination and then the source
 /// MAC address, twelve bytes in all, as three native-endian words.
-pub(super) fn link(direction: &Direction) -> Option<Link> {
-    let [a, b, c] = direction.link.map(u32::to_ne_bytes);
-    let destination = Mac([a[0], a[1], a[2], a[3], b[0], b[1]]);
-    let source = Mac([b[2], b[3], c[0], c[1], c[2], c[3]]);
-    (direction.ifindex != 0).then_some(Link {
-        interface: direction.ifindex,
-        there: destination,
-        own: source,
-    })
+pub(super) fn decode_next_hop(direction: &Direction) -> Option<Link> {
+    if direction.ifindex == 0 {
+        return None;
+    }
+
+    let [first, middle, last] = direction.link.map(u32::to_ne_bytes);
+    let destination = Mac([first[0], first[1], first[2], first[3], middle[0], middle[1]]);
+    let source = Mac([middle[2], middle[3], last[0], last[1], last[2], last[3]]);
+    Some(Link { interface: direction.ifindex, there: destination, own: source })
 }
 
-/// Encodes a next hop as a NAT record stores it: the destination and then the source MAC address, twelve bytes in all,
-/// as three native-endian words.
-pub(super) fn words(link: &Link) -> [u32; 3] {
-    let Link { there: Mac(there), own: Mac(own), .. } = *link;
+/// Encodes a next hop's MAC addresses as a NAT record stores them: the destination and then the source, twelve bytes in
+/// all, as three native-endian words.
+pub(super) fn encode_macs(next_hop: &Link) -> [u32; 3] {
+    let Link { there: Mac(destination), own: Mac(source), .. } = *next_hop;
     [
-        u32::from_ne_bytes([there[0], there[1], there[2], there[3]]),
-        u32::from_ne_bytes([there[4], there[5], own[0], own[1]]),
-        u32::from_ne_bytes([own[2], own[3], own[4], own[5]]),
+        u32::from_ne_bytes([destination[0], destination[1], destination[2], destination[3]]),
+        u32::from_ne_bytes([destination[4], destination[5], source[0], source[1]]),
+        u32::from_ne_bytes([source[2], source[3], source[4], source[5]]),
     ]
 }
 
@@ -235,13 +236,13 @@ mod tests {
             backend: 1,
             seen: 2,
             ifindex: 3,
-            link: words(&own),
+            link: encode_macs(&own),
             state: 4,
             flags: REPLY,
         };
         let read = V4::direction(&V4::nat(&direction));
         assert_eq!((read.source, read.destination, read.flags), (a, b, REPLY));
-        assert_eq!(link(&read), Some(own));
-        assert_eq!(link(&Direction { ifindex: 0, ..read }), None);
+        assert_eq!(decode_next_hop(&read), Some(own));
+        assert_eq!(decode_next_hop(&Direction { ifindex: 0, ..read }), None);
     }
 }

@@ -63,12 +63,9 @@ impl Flow {
 
     /// The flow's frontend; `None` unless the protocol is TCP, UDP or SCTP.
     pub fn port(&self) -> Option<TransportAddr> {
-        let protocol = match self.protocol {
-            6 => Protocol::Tcp,
-            17 => Protocol::Udp,
-            132 => Protocol::Sctp,
-            _ => return None,
-        };
+        let protocol = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp]
+            .into_iter()
+            .find(|protocol| *protocol as u8 == self.protocol)?;
         Some((self.vip.ip(), self.vip.port(), protocol))
     }
 }
@@ -156,13 +153,7 @@ pub enum Put {
 
 impl Records {
     fn table(&self, group: Group) -> &FlowTable {
-        &self.tables.of(group)[0]
-    }
-
-    /// The table, with room for one more flow.
-    fn reserved(&self, group: Group) -> &FlowTable {
-        self.tables.reserve(group, 1);
-        self.table(group)
+        self.tables.main_table(group)
     }
 
     /// The current time in `CLOCK` seconds.
@@ -185,11 +176,12 @@ impl Records {
         mut each: impl FnMut(Vec<Translation>) -> bool,
     ) -> Result<(), SysError> {
         let mut wants_more = true;
-        nat::all::<V4>(self.table(Group::Nat4), &mut wants_more, &mut each)?;
-        nat::all::<V6>(self.table(Group::Nat6), &mut wants_more, &mut each)
+        nat::visit_batches::<V4>(self.table(Group::Nat4), &mut wants_more, &mut each)?;
+        nat::visit_batches::<V6>(self.table(Group::Nat6), &mut wants_more, &mut each)
     }
 
-    /// Writes both directions of a NAT flow. With `keeps_existing`, an existing entry takes precedence.
+    /// Makes room for a NAT flow, and writes the records for both its directions. With `keeps_existing`, an existing
+    /// entry takes precedence.
     pub fn put_translation(
         &self,
         translation: &Translation,
@@ -197,10 +189,12 @@ impl Records {
     ) -> Result<Put, SysError> {
         match translation.server.ip() {
             IpAddr::V4(_) => {
-                nat::put::<V4>(self.reserved(Group::Nat4), translation, keeps_existing)
+                self.tables.reserve(Group::Nat4, 1);
+                nat::put::<V4>(self.table(Group::Nat4), translation, keeps_existing)
             }
             IpAddr::V6(_) => {
-                nat::put::<V6>(self.reserved(Group::Nat6), translation, keeps_existing)
+                self.tables.reserve(Group::Nat6, 1);
+                nat::put::<V6>(self.table(Group::Nat6), translation, keeps_existing)
             }
         }
     }
@@ -226,8 +220,8 @@ impl Records {
 
     /// Like [`Self::flows`], each with whether it was left to the service proxy.
     pub(crate) fn open_flows(&self, mut each: impl FnMut(Recorded, bool)) -> Result<(), SysError> {
-        flows::live::<V4>(self.table(Group::Flows4), &mut each)?;
-        flows::live::<V6>(self.table(Group::Flows6), &mut each)
+        flows::visit_open::<V4>(self.table(Group::Flows4), &mut each)?;
+        flows::visit_open::<V6>(self.table(Group::Flows6), &mut each)
     }
 
     /// Looks up a flow to a local backend, and returns it with its backend and start time.
@@ -239,23 +233,24 @@ impl Records {
         }
     }
 
-    /// Visits each flow with its backend and timestamp (0 if unknown): flows to local backends if `delivered`,
-    /// otherwise NAT flows.
+    /// Calls `each(flow, backend, timestamp)` for the flows to local backends if `to_local_backends`, and otherwise for
+    /// the NAT flows. An unknown timestamp is 0.
     pub fn visits(
         &self,
-        delivered: bool,
+        to_local_backends: bool,
         mut each: impl FnMut(&Flow, SocketAddr, u32),
     ) -> Result<(), SysError> {
-        if delivered {
+        if to_local_backends {
             let servers = Servers::new(&self.backends);
-            flows::all::<V4>(self.table(Group::Flows4), &servers, &mut each)?;
-            return flows::all::<V6>(self.table(Group::Flows6), &servers, &mut each);
+            flows::visit_with_backend::<V4>(self.table(Group::Flows4), &servers, &mut each)?;
+            return flows::visit_with_backend::<V6>(self.table(Group::Flows6), &servers, &mut each);
         }
 
         self.translations(|batch| {
             for translation in &batch {
                 each(&translation.flow, translation.server, translation.seen);
             }
+            // Continue with the next batch.
             true
         })
     }
@@ -267,8 +262,8 @@ impl Records {
         mut each: impl FnMut(&Flow, SocketAddr, u32),
     ) -> Result<(), SysError> {
         let servers = Servers::new(&self.backends);
-        flows::all::<V4>(self.tables.half_open::<V4>(), &servers, &mut each)?;
-        flows::all::<V6>(self.tables.half_open::<V6>(), &servers, &mut each)
+        flows::visit_with_backend::<V4>(self.tables.half_open::<V4>(), &servers, &mut each)?;
+        flows::visit_with_backend::<V6>(self.tables.half_open::<V6>(), &servers, &mut each)
     }
 
     /// Stores the flows reported by the peer at index `node` of `NODES`. Clients reuse ports, so an older local flow

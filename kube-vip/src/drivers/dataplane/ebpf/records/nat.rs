@@ -5,8 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use kube_vip_common::nat::REPLY;
 
-use super::ip_version::{Direction, Version, flow, link, words};
-use super::{Flow, Link, Put, Translation};
+use super::ip_version::{Direction, Version, decode_next_hop, encode_macs, flow};
+use super::{Link, Put, Translation};
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTable;
 use crate::drivers::dataplane::ebpf::sys::SysError;
 
@@ -60,14 +60,15 @@ fn assemble<V: Version>(
         backend: forward.backend,
         state: forward.state,
         seen: forward.seen,
-        to_client: link(&reply),
-        to_server: link(forward),
+        to_client: decode_next_hop(&reply),
+        to_server: decode_next_hop(forward),
     }))
 }
 
 /// Passes the NAT flows to `each` in batches, until `each` returns false. That clears `wants_more`, so that a call for
-/// the other IP version passes nothing either.
-pub(super) fn all<V: Version>(
+/// the other IP version passes nothing either. A flow that cannot be read is skipped, and the last such error is
+/// returned at the end.
+pub(super) fn visit_batches<V: Version>(
     map: &FlowTable,
     wants_more: &mut bool,
     each: &mut impl FnMut(Vec<Translation>) -> bool,
@@ -93,7 +94,8 @@ pub(super) fn all<V: Version>(
     result
 }
 
-/// Updates a known flow if a peer reports a later connection state.
+/// Gives a `known` NAT flow the connection state of the `reported` one, if both have the same NAT port and backend, and
+/// the reported state is later. Otherwise returns [`Put::Kept`].
 fn advance_state<V: Version>(
     map: &FlowTable,
     known: &Translation,
@@ -106,8 +108,7 @@ fn advance_state<V: Version>(
         return Ok(Put::Kept);
     }
 
-    let keeps_existing = false;
-    put::<V>(map, &Translation { state: reported.state, ..*known }, keeps_existing)
+    NatRecords::<V>::new(&Translation { state: reported.state, ..*known }).overwrite(map)
 }
 
 /// Points the NAT replies to each client in `next_hops` at its new next hop, and returns the number of changed flows.
@@ -118,31 +119,33 @@ pub(super) fn update_client_next_hops<V: Version>(
     map: &FlowTable,
     next_hops: &BTreeMap<IpAddr, (Link, bool)>,
 ) -> Result<usize, SysError> {
-    let routers = changed_routers::<V>(map, next_hops)?;
+    let changed_routers = changed_routers::<V>(map, next_hops)?;
 
-    let mut moved = Vec::new();
-    visit_replies::<V>(map, &mut |key, client, old| {
-        let new = match next_hops.get(&client) {
-            Some((link, _)) => Some(*link),
-            None => routers
-                .iter()
-                .find(|(old_router, _)| *old_router == old)
-                .map(|(_, new_router)| *new_router),
+    let mut moved_replies = Vec::new();
+    visit_replies::<V>(map, &mut |key, client, old_hop| {
+        let new_hop = match next_hops.get(&client) {
+            Some(&(next_hop, _)) => next_hop,
+            None => replacement_router(&changed_routers, old_hop).unwrap_or(old_hop),
         };
-        if let Some(new) = new
-            && new != old
-        {
-            moved.push((*key, new));
+        if new_hop != old_hop {
+            moved_replies.push((*key, new_hop));
         }
     })?;
 
-    for (key, link) in &moved {
+    for (key, new_hop) in &moved_replies {
         if let Some(reply) = lookup::<V>(map, key)? {
-            let reply = Direction { ifindex: link.interface, link: words(link), ..reply };
+            let reply =
+                Direction { ifindex: new_hop.interface, link: encode_macs(new_hop), ..reply };
             map.update(key, &V::nat(&reply))?;
         }
     }
-    Ok(moved.len())
+    Ok(moved_replies.len())
+}
+
+/// The router that replaces `router` according to the `(old, new)` pairs in `changed_routers`, if any.
+fn replacement_router(changed_routers: &[(Link, Link)], router: Link) -> Option<Link> {
+    let (_, new) = changed_routers.iter().find(|(old, _)| *old == router)?;
+    Some(*new)
 }
 
 /// Lists the routers that have changed, as `(old, new)` next hops. A change shows when the recorded next hop of a
@@ -170,7 +173,7 @@ fn visit_replies<V: Version>(
         for (key, nat) in keys.iter().zip(values) {
             let direction = V::direction(nat);
             if direction.flags & REPLY != 0
-                && let Some(next_hop) = link(&direction)
+                && let Some(next_hop) = decode_next_hop(&direction)
             {
                 each(key, direction.destination.ip(), next_hop);
             }
@@ -185,34 +188,62 @@ pub(super) fn put<V: Version>(
     translation: &Translation,
     keeps_existing: bool,
 ) -> Result<Put, SysError> {
-    let Flow { client, vip, protocol } = translation.flow;
-    let source = SocketAddr::new(vip.ip(), translation.port);
-
-    let forward_key = V::tuple(client, vip, protocol);
-    let forward =
-        V::nat(&direction(translation, source, translation.server, translation.to_server, 0));
-    let reply_key = V::tuple(translation.server, source, protocol);
-    let reply = V::nat(&direction(translation, vip, client, translation.to_client, REPLY));
-
+    let records = NatRecords::<V>::new(translation);
     if !keeps_existing {
-        map.update(&reply_key, &reply)?;
-        map.update(&forward_key, &forward)?;
-        return Ok(Put::Written);
+        return records.overwrite(map);
     }
 
-    if let Some(known) = get::<V>(map, &forward_key)? {
-        return advance_state::<V>(map, &known, translation);
+    match get::<V>(map, &records.forward_key)? {
+        Some(known) => advance_state::<V>(map, &known, translation),
+        None => records.insert(map),
+    }
+}
+
+/// The two map entries of a NAT flow.
+struct NatRecords<V: Version> {
+    forward_key: V::Tuple,
+    forward: V::Nat,
+    reply_key: V::Tuple,
+    reply: V::Nat,
+}
+
+impl<V: Version> NatRecords<V> {
+    /// Builds both entries of a NAT flow. The forward one rewrites the client's packets to go from the VIP and the NAT
+    /// port to the backend. The reply one rewrites the backend's packets to go from the frontend to the client.
+    fn new(translation: &Translation) -> Self {
+        const NO_FLAGS: u16 = 0;
+
+        let Translation { flow, port: nat_port, server, to_client, to_server, .. } = *translation;
+        let nat_source = SocketAddr::new(flow.vip.ip(), nat_port);
+        let forward = direction(translation, nat_source, server, to_server, NO_FLAGS);
+        let reply = direction(translation, flow.vip, flow.client, to_client, REPLY);
+
+        Self {
+            forward_key: V::tuple(flow.client, flow.vip, flow.protocol),
+            forward: V::nat(&forward),
+            reply_key: V::tuple(server, nat_source, flow.protocol),
+            reply: V::nat(&reply),
+        }
     }
 
-    // Claim the NAT port with the reply entry first, or replies could reach another client.
-    if !map.insert(&reply_key, &reply)? {
-        return Ok(Put::Kept);
+    fn overwrite(&self, map: &FlowTable) -> Result<Put, SysError> {
+        map.update(&self.reply_key, &self.reply)?;
+        map.update(&self.forward_key, &self.forward)?;
+        Ok(Put::Written)
     }
-    if !map.insert(&forward_key, &forward)? {
-        map.remove(&reply_key)?;
-        return Ok(Put::Kept);
+
+    /// Adds both entries of the NAT flow. If either key exists already, adds neither and returns [`Put::Kept`].
+    fn insert(&self, map: &FlowTable) -> Result<Put, SysError> {
+        // Claim the NAT port with the reply entry first, or replies could reach another client.
+        if !map.insert(&self.reply_key, &self.reply)? {
+            return Ok(Put::Kept);
+        }
+        if !map.insert(&self.forward_key, &self.forward)? {
+            map.remove(&self.reply_key)?;
+            return Ok(Put::Kept);
+        }
+        Ok(Put::Written)
     }
-    Ok(Put::Written)
 }
 
 /// Builds the NAT record for one direction of a flow. It rewrites packets to `source` and `destination`, and sends them
@@ -230,7 +261,7 @@ fn direction(
         backend: translation.backend,
         seen: translation.seen,
         ifindex: next_hop.map_or(0, |link| link.interface),
-        link: next_hop.map_or([0; 3], |link| words(&link)),
+        link: next_hop.map_or([0; 3], |link| encode_macs(&link)),
         state: translation.state,
         flags,
     }

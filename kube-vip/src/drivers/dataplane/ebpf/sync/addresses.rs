@@ -29,8 +29,8 @@ pub(super) struct VipInputs {
     /// The node id of each possible owner; `None` until its next hop is known.
     owners: BTreeMap<Symbol, Option<u32>>,
     unlisted_owners: bool,
-    own: Vec<IpAddr>,
-    sources: Vec<IpAddr>,
+    node_addresses: Vec<IpAddr>,
+    nat_sources: Vec<IpAddr>,
     probe_port: u16,
     proxy_flags: BTreeMap<IpAddr, u32>,
 }
@@ -55,18 +55,21 @@ impl VipInputs {
             | flag_if(EGRESS, vip.egress)
             | flag_if(CONFINED, vip.is_confined);
 
-        if vip.held || vip.routed {
-            flags |= self.proxy_flags.get(&address).unwrap_or(&0);
+        // These further flags let packets through to the service proxy, such as kube-proxy.
+        if (vip.held || vip.routed)
+            && let Some(proxy_flags) = self.proxy_flags.get(&address)
+        {
+            flags |= proxy_flags;
         }
         flags
     }
 
     /// The value of [`Vip::owner`], which says whose ARP and neighbour discovery claims of the address the programs
-    /// accept: an index into `NODES`, [`ANYONE`], or 0 for nobody.
+    /// accept: an index into `NODES`, [`ANYONE`], or [`NOBODY`].
     fn owner_id(&self, vip: &plan::Vip) -> u32 {
-        // A host's fixed address never moves. It belongs to this host if it is assigned here.
+        // A host's fixed address never moves. It belongs to this host if it is assigned here (`held`).
         if vip.host_address {
-            return if vip.held { THIS_NODE.into() } else { 0 };
+            return if vip.held { THIS_NODE.into() } else { NOBODY };
         }
         // A routed VIP has no single owner, and a virtual MAC address does not show which other host has it.
         let is_owned_here = vip.grant.is_some();
@@ -74,13 +77,13 @@ impl VipInputs {
             return ANYONE;
         }
 
-        match vip.owner {
-            // Accept any peer until the owner's MAC address is known.
-            Some(owner) => self.owners.get(&owner).copied().flatten().unwrap_or(ANYONE),
+        let Some(owner) = vip.owner else {
             // No owner is known, but it may be a host that this one has never heard of.
-            None if self.unlisted_owners => ANYONE,
-            None => 0,
-        }
+            return if self.unlisted_owners { ANYONE } else { NOBODY };
+        };
+        // An owner has no id here until its MAC address is known. Until then, any peer is accepted.
+        let owner_id = self.owners.get(&owner).copied().flatten();
+        owner_id.unwrap_or(ANYONE)
     }
 }
 
@@ -101,6 +104,9 @@ struct VipChanges {
     unwanted: Vec<IpAddr>,
 }
 
+/// The value of [`Vip::owner`] with which the programs accept no host's claim of the address.
+const NOBODY: u32 = 0;
+
 /// Marks an entry whose state is unknown after a failed batch. It differs from every desired value.
 const UNKNOWN_ENTRY: Vip = Vip { flags: u32::MAX, lease: NO_LEASE, owner: ANYONE };
 
@@ -114,8 +120,9 @@ const STALE_RATIO: usize = 16;
 pub(super) const FORCE_FILTER_REBUILD: usize = usize::MAX;
 
 impl MapSync {
-    /// Adds and updates entries in `VIPS`, after setting their bits in the bitmaps of `FILTER`. Removes nothing.
-    /// `changed_vips` lists the addresses whose plan may differ. The addresses of `local_backends` get entries too.
+    /// Adds and updates entries in the eBPF map `VIPS`, after setting their bits in the bitmaps of `FILTER`. Removes
+    /// nothing. `changed_vips` lists the addresses whose plan may differ. The addresses of `local_backends` get entries
+    /// too.
     ///
     /// Returns the number of written entries, and the addresses that the caller must pass to
     /// [`remove_vips`](Self::remove_vips) later.
@@ -124,44 +131,62 @@ impl MapSync {
         maps: &mut Maps,
         desired: &DataPlane,
         changed_vips: &[IpAddr],
-        local_backends: impl Iterator<Item = TransportAddr>,
+        local_backends: Vec<TransportAddr>,
     ) -> Result<(usize, Vec<IpAddr>), SyncError> {
         let new_backends = self.add_local_backends(local_backends);
         self.update_nat_sources(desired);
 
         let inputs = self.vip_inputs(desired);
         let scope = self.vip_scope(maps, &inputs);
-        let is_incremental = scope == Scope::Incremental;
-        let addresses = if is_incremental {
+        let addresses_to_compare = if scope == Scope::Incremental {
             distinct_addresses(changed_vips, &new_backends)
         } else {
-            let all = self.vips.keys().chain(desired.vips.keys()).chain(&inputs.own);
-            distinct_addresses(all, &self.known_local_backends)
+            self.current_and_planned_addresses(&inputs)
         };
-        let VipChanges { updates, unwanted: entries_to_remove } =
-            self.vip_changes(addresses, &inputs, scope);
+        let VipChanges { updates, unwanted } =
+            self.vip_changes(addresses_to_compare, &inputs, scope);
 
-        let (planned_vips, removed_vips): (Vec<IpAddr>, Vec<IpAddr>) =
-            changed_vips.iter().partition(|address| desired.vips.contains_key(address));
-        if !is_incremental {
-            self.write_filters(maps, &self.vips.iter().chain(&updates), desired)?;
-            // This filter still has the addresses that are about to be removed, so `remove_vips` must rebuild it.
+        if scope == Scope::Incremental {
+            self.add_changes_to_filters(maps, desired, changed_vips, &new_backends)?;
+        } else {
+            let old_and_new_entries = self.vips.iter().chain(&updates);
+            self.write_filters(maps, &old_and_new_entries, desired)?;
+            // These bitmaps still have the unwanted addresses, so `remove_vips` must rebuild them.
             self.stale_bits = FORCE_FILTER_REBUILD;
-        } else if !planned_vips.is_empty() || !new_backends.is_empty() {
-            extend_filters(maps, &planned_vips, &new_backends)?;
         }
-        self.stale_bits = self.stale_bits.saturating_add(removed_vips.len());
 
         self.applied_vips = Some(inputs);
         let written = self.write_vips(maps, updates)?;
-        Ok((written, entries_to_remove))
+        Ok((written, unwanted))
+    }
+
+    /// All addresses that have an entry in the eBPF map `VIPS` or should get one, in ascending order.
+    fn current_and_planned_addresses(&self, inputs: &VipInputs) -> Vec<IpAddr> {
+        let addresses = self.vips.keys().chain(inputs.vips.keys()).chain(&inputs.node_addresses);
+        distinct_addresses(addresses, &self.known_local_backends)
+    }
+
+    /// Sets the bits in the bitmaps of `FILTER` for `new_backends`, and for those of `changed_vips` that are still
+    /// planned. The bits of the removed VIPs stay set, and are counted as stale.
+    fn add_changes_to_filters(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        changed_vips: &[IpAddr],
+        new_backends: &[TransportAddr],
+    ) -> Result<(), SyncError> {
+        let (planned_vips, removed_vips): (Vec<IpAddr>, Vec<IpAddr>) =
+            changed_vips.iter().partition(|address| desired.vips.contains_key(address));
+
+        if !planned_vips.is_empty() || !new_backends.is_empty() {
+            extend_filters(maps, &planned_vips, new_backends)?;
+        }
+        self.stale_bits = self.stale_bits.saturating_add(removed_vips.len());
+        Ok(())
     }
 
     /// Records local backends, and returns those that are new.
-    fn add_local_backends(
-        &mut self,
-        backends: impl Iterator<Item = TransportAddr>,
-    ) -> Vec<TransportAddr> {
+    fn add_local_backends(&mut self, backends: Vec<TransportAddr>) -> Vec<TransportAddr> {
         let mut new = Vec::new();
         for backend in backends {
             if self.known_local_backends.insert(backend) {
@@ -194,18 +219,19 @@ impl MapSync {
         }
     }
 
-    /// Compares the entries that `addresses` should have with the current ones.
+    /// Compares the entries that `addresses` should have in the eBPF map `VIPS` with the current ones, and returns the
+    /// entries to write and the addresses to remove. With [`Scope::Rewrite`], unchanged entries are written too.
     fn vip_changes(&self, addresses: Vec<IpAddr>, inputs: &VipInputs, scope: Scope) -> VipChanges {
         let mut updates = Vec::new();
         let mut unwanted = Vec::new();
         for address in addresses {
             let current = self.vips.get(&address);
-            match self.vip_entry(address, inputs) {
-                Some(entry) if scope == Scope::Rewrite || current != Some(&entry) => {
-                    updates.push((address, entry));
+            if let Some(wanted) = self.vip_entry(address, inputs) {
+                if scope == Scope::Rewrite || current != Some(&wanted) {
+                    updates.push((address, wanted));
                 }
-                None if current.is_some() => unwanted.push(address),
-                _ => {}
+            } else if current.is_some() {
+                unwanted.push(address);
             }
         }
         VipChanges { updates: BTreeMap::from_iter(updates), unwanted }
@@ -301,8 +327,8 @@ impl MapSync {
             vips: desired.vips.clone(),
             owners: self.owners(desired),
             unlisted_owners: desired.unlisted_owners,
-            own: own_addresses(desired),
-            sources: self.nat_sources.iter().copied().collect(),
+            node_addresses: own_addresses(desired),
+            nat_sources: self.nat_sources.iter().copied().collect(),
             probe_port: desired.probe_port,
             proxy_flags: proxy_flags(desired),
         }
@@ -322,7 +348,7 @@ impl MapSync {
     /// The desired `VIPS` entry for a VIP, a node address or a local backend's address; `None` for any other address.
     /// `Vip` is the map's value type, and `plan::Vip` the planner's description from which it is derived.
     fn vip_entry(&self, address: IpAddr, inputs: &VipInputs) -> Option<Vip> {
-        let is_node_address = inputs.own.contains(&address);
+        let is_node_address = inputs.node_addresses.contains(&address);
         let is_backend_address = self.has_local_backend_at(address);
         let local_flags = flag_if(OWN, is_node_address) | flag_if(SERVED, is_backend_address);
 
@@ -330,11 +356,11 @@ impl MapSync {
             if local_flags == 0 {
                 return None;
             }
-            // The address is no VIP, so it has no lease and no owner (0). `HELD` passes its other packets to the
-            // kernel.
-            return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: 0 });
+            // The address is no VIP, so it has no lease and no owner. `HELD` passes unbalanced packets to the kernel.
+            return Some(Vip { flags: HELD | local_flags, lease: NO_LEASE, owner: NOBODY });
         };
 
+        // A routed VIP has no single owner, and so no lease.
         let lease = if planned.routed { None } else { self.lease_indices.get(&address) };
         Some(Vip {
             flags: inputs.flags(address, planned) | local_flags,
@@ -357,38 +383,56 @@ impl MapSync {
         vips: &(impl Iterator<Item = (&'a IpAddr, &'a Vip)> + Clone),
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        // The first bitmap has every address that the programs handle in any way.
-        let mut addresses = Box::new(Filter::EMPTY);
-        set_address_bits(&mut addresses, vips.clone().map(|(ip, _)| ip));
-        set_address_bits(&mut addresses, &self.nat_sources);
-        write_filter(maps, filter::ADDRESSES, &addresses)?;
+        write_filter(maps, filter::ADDRESSES, &self.address_filter(vips.clone()))?;
+        write_filter(maps, filter::TRANSPORT, &self.transport_filter(vips.clone(), desired))?;
+        write_filter(maps, filter::BACKENDS, &self.backend_filter())
+    }
 
-        // The second is for plain TCP and UDP. It has VIPs, frontend addresses and NAT sources as a whole. Of the
-        // host's other addresses it has only the probe port and the backends' ports, so that the host's own servers
-        // stay fast.
-        let mut transport = Box::new(Filter::EMPTY);
-        for (ip, vip) in vips.clone() {
+    /// Builds the bitmap of every address that the programs handle in any way: those of `vips`, and the NAT sources.
+    fn address_filter<'a>(&self, vips: impl Iterator<Item = (&'a IpAddr, &'a Vip)>) -> Box<Filter> {
+        let mut bitmap = Box::new(Filter::EMPTY);
+        set_address_bits(&mut bitmap, vips.map(|(ip, _)| ip));
+        set_address_bits(&mut bitmap, &self.nat_sources);
+        bitmap
+    }
+
+    /// Builds the bitmap of the destinations whose plain TCP and UDP packets the programs must examine. `vips` are
+    /// entries of the eBPF map `VIPS`, which also has this host's own addresses.
+    ///
+    /// VIPs, frontend addresses and NAT sources are covered as a whole. Of the host's other addresses, only the probe
+    /// port and the backends' ports are, so that the host's own servers stay fast.
+    fn transport_filter<'a>(
+        &self,
+        vips: impl Iterator<Item = (&'a IpAddr, &'a Vip)>,
+        desired: &DataPlane,
+    ) -> Box<Filter> {
+        let mut bitmap = Box::new(Filter::EMPTY);
+        for (ip, vip) in vips {
             if vip.flags & VIRTUAL != 0 {
-                Bit::of_ip(*ip).set(&mut transport);
+                Bit::of_ip(*ip).set(&mut bitmap);
             }
             if vip.flags & OWN != 0 && desired.probe_port != 0 {
-                Bit::of_ip(*ip).with_port(desired.probe_port).set(&mut transport);
+                Bit::of_ip(*ip).with_port(desired.probe_port).set(&mut bitmap);
             }
         }
-        set_address_bits(&mut transport, desired.vips.keys());
-        set_address_bits(&mut transport, self.frontend_entries.keys().map(|(ip, ..)| ip));
-        set_address_bits(&mut transport, &self.nat_sources);
-        set_port_bits(&mut transport, &self.known_local_backends);
-        write_filter(maps, filter::TRANSPORT, &transport)?;
 
-        // The third has the sources of the replies that the egress program must see: local backends, and the frontends
-        // for which the service proxy may reply.
-        let mut backends = Box::new(Filter::EMPTY);
-        set_port_bits(&mut backends, &self.known_local_backends);
+        set_address_bits(&mut bitmap, desired.vips.keys());
+        set_address_bits(&mut bitmap, self.frontend_entries.keys().map(|(ip, ..)| ip));
+        set_address_bits(&mut bitmap, &self.nat_sources);
+        set_port_bits(&mut bitmap, &self.known_local_backends);
+        bitmap
+    }
+
+    /// Builds the bitmap of the sources whose replies the egress program must see: local backends, and the frontends
+    /// for which the service proxy may reply.
+    fn backend_filter(&self) -> Box<Filter> {
+        let mut bitmap = Box::new(Filter::EMPTY);
+        set_port_bits(&mut bitmap, &self.known_local_backends);
+
         let proxied =
             self.frontend_entries.iter().filter(|(_, entry)| entry.flags & PROXY_CAN_SERVE != 0);
-        set_port_bits(&mut backends, proxied.map(|(port, _)| port));
-        write_filter(maps, filter::BACKENDS, &backends)
+        set_port_bits(&mut bitmap, proxied.map(|(port, _)| port));
+        bitmap
     }
 }
 
@@ -405,7 +449,8 @@ fn distinct_addresses<'a>(
     merged
 }
 
-/// The flags that let packets through to the service proxy, for the addresses that need any.
+/// For each address at which the service proxy (such as kube-proxy) serves a port, the flags in the eBPF map `VIPS`
+/// that let its packets through to that proxy.
 fn proxy_flags(desired: &DataPlane) -> BTreeMap<IpAddr, u32> {
     let mut all = BTreeMap::new();
     for port in &desired.service_proxy_ports {

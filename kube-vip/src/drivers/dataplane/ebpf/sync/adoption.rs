@@ -13,13 +13,14 @@ use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
 use super::deleted_ports::DeletedPorts;
+use super::has_service_proxy;
 use crate::config::{Protocol, TransportAddr};
 use crate::drivers::dataplane::ebpf::clock;
 use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
 use crate::drivers::dataplane::ebpf::records::Flow;
 use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::SysError;
-use crate::linux::netfilter::{Connection, Filter};
+use crate::linux::netfilter::{Connection, Filter, NetfilterError};
 use crate::plan::DataPlane;
 use crate::view::LastOwned;
 
@@ -38,7 +39,7 @@ const BUDGET_PERIOD: Duration = Duration::from_secs(20);
 pub(super) struct Adoption {
     first_update: Option<Instant>,
     period_start: Option<Instant>,
-    spent: Duration,
+    time_spent: Duration,
     /// All ports that the proxy had connections for when the whole table was last read.
     ports_in_last_full_read: BTreeSet<TransportAddr>,
     /// Empty after the agent's start.
@@ -63,9 +64,7 @@ impl Adoption {
     ) -> Result<(), SysError> {
         let first_update = self.first_update.get_or_insert_with(Instant::now);
         let is_starting = first_update.elapsed() < STARTUP_TIME;
-        // The plan leaves UDP sockets alone exactly if the host runs a service proxy.
-        let has_service_proxy = desired.clients.leaves_udp;
-        if !has_service_proxy {
+        if !has_service_proxy(desired) {
             return Ok(());
         }
         self.last_owned = if is_starting { last_owned.clone() } else { LastOwned::default() };
@@ -73,35 +72,46 @@ impl Adoption {
         let now = Instant::now();
         self.renew_budget(now);
 
-        // A port is likely to have connections if it predates this agent, or was deleted and is now added again. Other
-        // UDP ports are skipped, because their conntrack entries may lead to a deleted Service's Pods.
-        let likely_has_connections =
-            |port: &TransportAddr| is_starting || recently_deleted.contains(port);
+        // A port is likely to have connections if it predates this agent, or was deleted and is now added again.
+        let ports =
+            self.ports_to_examine(new_ports, |port| is_starting || recently_deleted.contains(port));
+        self.ports_with_connections = self.adopt(tables, desired, &ports)?;
+
+        // Only the slow reads of the whole conntrack table count against the time budget.
+        if needs_full_read(&ports) {
+            self.time_spent += now.elapsed();
+        }
+        Ok(())
+    }
+
+    /// Selects those of `new_ports` for which conntrack is searched for connections of the service proxy: all TCP
+    /// ports, and the others if they are likely to have any. Selects fewer if the time budget for that is spent.
+    fn ports_to_examine(
+        &self,
+        new_ports: impl Iterator<Item = TransportAddr>,
+        likely_has_connections: impl Fn(&TransportAddr) -> bool,
+    ) -> BTreeSet<TransportAddr> {
+        // Other UDP ports are skipped, because their conntrack entries may lead to a deleted Service's Pods.
         let mut ports: BTreeSet<_> = new_ports
             .filter(|port| likely_has_connections(port) || matches!(port, (_, _, Protocol::Tcp)))
             .collect();
 
         // For many ports, the whole conntrack table is read, which is slow. Once the time budget for that is spent,
         // only the promising ports are examined.
-        let is_budget_spent = self.spent >= BUDGET;
+        let is_budget_spent = self.time_spent >= BUDGET;
         if needs_full_read(&ports) && is_budget_spent {
             ports.retain(|port| {
                 likely_has_connections(port) || self.ports_in_last_full_read.contains(port)
             });
         }
-
-        self.ports_with_connections = self.adopt(tables, desired, &ports)?;
-        if needs_full_read(&ports) {
-            self.spent += now.elapsed();
-        }
-        Ok(())
+        ports
     }
 
     /// Resets the time spent on reading conntrack if a new [`BUDGET_PERIOD`] has begun.
     fn renew_budget(&mut self, now: Instant) {
         if self.period_start.is_none_or(|start| now > start + BUDGET_PERIOD) {
             self.period_start = Some(now);
-            self.spent = Duration::ZERO;
+            self.time_spent = Duration::ZERO;
         }
     }
 
@@ -122,6 +132,7 @@ impl Adoption {
     }
 
     /// Records the service proxy's connections to `ports` in the flow tables, and returns the ports that have any.
+    /// Skips the connections of local clients, which the balancer never sees, and UDP sessions that may be stale.
     fn adopt(
         &mut self,
         tables: &FlowTables,
@@ -143,23 +154,24 @@ impl Adoption {
             }
 
             match flow.vip {
-                SocketAddr::V4(_) => record::<V4>(tables, &flow)?,
-                SocketAddr::V6(_) => record::<V6>(tables, &flow)?,
+                SocketAddr::V4(_) => record_proxied_flow::<V4>(tables, &flow)?,
+                SocketAddr::V6(_) => record_proxied_flow::<V6>(tables, &flow)?,
             }
             ports_with_flows.extend(flow.port());
         }
         Ok(ports_with_flows)
     }
 
-    /// Whether clients send to this host for a VIP. Go kube-vip removes its addresses when it exits, but clients keep
+    /// Whether clients send to this host for a VIP: it is assigned here (`held`), or this host owned it before the
+    /// agent started and no other owner is known. Go kube-vip removes its addresses when it exits, but clients keep
     /// sending to its node until a successor answers.
     fn receives_client_traffic(&self, desired: &DataPlane, address: IpAddr) -> bool {
         let Some(vip) = desired.vips.get(&address) else { return false };
-        let local = desired.local().map(|(name, _)| name.as_str());
-        let has_other_owner = vip.owner.is_some_and(|owner| Some(owner.as_str()) != local);
+        let this_host = desired.local().map(|(name, _)| name.as_str());
+        let has_other_owner = vip.owner.is_some_and(|owner| Some(owner.as_str()) != this_host);
 
-        let LastOwned(last_owned) = &self.last_owned;
-        vip.held || (last_owned.contains(&address) && !has_other_owner)
+        let LastOwned(owned_before_start) = &self.last_owned;
+        vip.held || (owned_before_start.contains(&address) && !has_other_owner)
     }
 }
 
@@ -177,27 +189,11 @@ fn proxied_flows(
     ports_in_last_full_read: &mut BTreeSet<TransportAddr>,
 ) -> Vec<Flow> {
     let mut flows = Vec::new();
-    let result = Filter::open().and_then(|filter| {
-        if !needs_full_read(ports) {
-            for &(address, number, protocol) in ports {
-                let collect = |connection| flows.extend(proxied_flow(&connection));
-                filter.connections_to((address, number).into(), protocol as u8, collect)?;
-            }
-            return Ok(());
-        }
-
-        ports_in_last_full_read.clear();
-        filter.connections(|connection| {
-            if let Some(flow) = proxied_flow(&connection)
-                && let Some(port) = flow.port()
-            {
-                ports_in_last_full_read.insert(port);
-                if ports.contains(&port) {
-                    flows.push(flow);
-                }
-            }
-        })
-    });
+    let result = if needs_full_read(ports) {
+        read_all_of_conntrack(ports, &mut flows, ports_in_last_full_read)
+    } else {
+        search_conntrack(ports, &mut flows)
+    };
 
     if let Err(error) = result {
         warn!(
@@ -207,6 +203,41 @@ fn proxied_flows(
         );
     }
     flows
+}
+
+/// Has the kernel search conntrack for each of `ports`, and appends the service proxy's open connections to `flows`.
+fn search_conntrack(
+    ports: &BTreeSet<TransportAddr>,
+    flows: &mut Vec<Flow>,
+) -> Result<(), NetfilterError> {
+    let netfilter = Filter::open()?;
+    for &(address, port, protocol) in ports {
+        netfilter.connections_to(SocketAddr::new(address, port), protocol as u8, |connection| {
+            flows.extend(proxied_flow(&connection));
+        })?;
+    }
+    Ok(())
+}
+
+/// Reads the whole conntrack table, and extends `flows` by the open connections that the service proxy has at `ports`.
+/// Sets `all_proxied_ports` to all ports that have such connections, whether in `ports` or not.
+fn read_all_of_conntrack(
+    ports: &BTreeSet<TransportAddr>,
+    flows: &mut Vec<Flow>,
+    all_proxied_ports: &mut BTreeSet<TransportAddr>,
+) -> Result<(), NetfilterError> {
+    let netfilter = Filter::open()?;
+    all_proxied_ports.clear();
+    netfilter.connections(|connection| {
+        if let Some(flow) = proxied_flow(&connection)
+            && let Some(port) = flow.port()
+        {
+            all_proxied_ports.insert(port);
+            if ports.contains(&port) {
+                flows.push(flow);
+            }
+        }
+    })
 }
 
 /// The flow of a conntrack entry, if the connection is open and the service proxy has translated it.
@@ -224,17 +255,17 @@ fn proxied_flow(connection: &Connection) -> Option<Flow> {
 
 /// Records a connection of the service proxy in the flow tables, unless it is known. The records for both directions
 /// name the VIP as the address to rewrite to, so its packets pass unchanged.
-fn record<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
-    // A TCP flow's stamp is its start, which is unknown.
+fn record_proxied_flow<V: Version>(tables: &FlowTables, flow: &Flow) -> Result<(), SysError> {
+    // A UDP record's timestamp is that of its last packet. A TCP record's is its start, where 0 means unknown.
     let stamp = if flow.is_udp() { clock::seconds() } else { 0 };
-    let unchanged = V::endpoint(flow.vip, stamp);
+    let record = V::endpoint(flow.vip, stamp);
 
     tables.reserve(V::FLOWS, 1);
     let key = V::tuple(flow.client, flow.vip, flow.protocol);
-    let is_new = tables.established::<V>().insert(&key, &unchanged)?;
+    let is_new = tables.established::<V>().insert(&key, &record)?;
     if is_new {
         let reply_key = V::tuple(flow.vip, flow.client, flow.protocol);
-        tables.replies::<V>().insert(&reply_key, &unchanged)?;
+        tables.replies::<V>().insert(&reply_key, &record)?;
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use tracing::warn;
 
 use super::delta::Delta;
 use super::frontends::protocol_of;
-use super::{MapSync, SyncError, map_error};
+use super::{MapSync, SETTINGS_INDEX, SyncError, map_error, write_settings};
 use crate::config::TransportAddr;
 use crate::drivers::dataplane::ebpf::affinity::{Entries, Session, Sessions};
 use crate::drivers::dataplane::ebpf::maps::Maps;
@@ -39,6 +39,35 @@ impl Affinities {
     pub(super) fn flag(&self) -> u32 {
         if self.in_use { HAS_AFFINITIES } else { 0 }
     }
+
+    /// Starts, updates or stops tracking the sessions of each frontend in `delta`, according to its session affinity.
+    /// `specs` has the inputs of the Maglev tables of `delta.changed`, in the same order.
+    fn configure_frontends(&self, delta: &Delta, specs: &[(TransportAddr, Arc<TableSpec>)]) {
+        for port in &delta.gone {
+            self.sessions.remove_frontend(port);
+        }
+
+        for ((port, frontend), (_, spec)) in delta.changed.iter().zip(specs) {
+            match frontend.affinity {
+                frontend::Affinity::ClientIp => {
+                    self.sessions.configure_frontend(*port, frontend.affinity_timeout, spec);
+                }
+                frontend::Affinity::None => self.sessions.remove_frontend(port),
+            }
+        }
+    }
+
+    /// Sets the flag in the eBPF map `SETTINGS` that makes the programs consult `AFFINITIES`, unless it is set already.
+    fn enable_lookups(&mut self, maps: &mut Maps) -> Result<(), SyncError> {
+        if self.in_use {
+            return Ok(());
+        }
+        self.in_use = true;
+
+        let mut settings = maps.settings.get(&SETTINGS_INDEX, 0).map_err(map_error("SETTINGS"))?;
+        settings.flags |= HAS_AFFINITIES;
+        write_settings(maps, settings)
+    }
 }
 
 impl MapSync {
@@ -50,18 +79,19 @@ impl MapSync {
     /// Restores the affinity sessions from the entries that a previous agent left in the eBPF map `AFFINITIES`, and
     /// removes the stale entries. That agent's frontends must be recovered first.
     pub(super) fn recover_affinities(&mut self, maps: &Maps) -> Result<(), SyncError> {
-        let ports: BTreeMap<u32, TransportAddr> =
+        let ports_by_id: BTreeMap<u32, TransportAddr> =
             self.frontend_entries.iter().map(|(port, frontend)| (frontend.id, *port)).collect();
 
         for (key, affinity) in read_entries(maps)? {
             let backend = maps.backends.get(&affinity.slot.backend(), 0).unwrap_or_default();
             let backend_protocol = protocol_of(backend.protocol.into());
-            // The entry is stale if its frontend is gone, or its backend's protocol is not the frontend's.
-            let port =
-                ports.get(&key.frontend).filter(|(.., protocol)| *protocol == backend_protocol);
-            let Some(&port) = port else {
-                sys::remove(maps.affinities.as_fd(), MAP_NAME, &key)?;
-                continue;
+            let port = match ports_by_id.get(&key.frontend) {
+                Some(&port @ (_, _, protocol)) if protocol == backend_protocol => port,
+                // The entry is stale: its frontend is gone, or its backend's protocol is not the frontend's.
+                _ => {
+                    sys::remove(maps.affinities.as_fd(), MAP_NAME, &key)?;
+                    continue;
+                }
             };
 
             let client = key.address.to_ip();
@@ -84,20 +114,10 @@ impl MapSync {
         delta: &Delta,
         specs: &[(TransportAddr, Arc<TableSpec>)],
     ) -> Result<Vec<Entries>, SyncError> {
-        let sessions = &self.affinities.sessions;
-        for port in &delta.gone {
-            sessions.remove_frontend(port);
-        }
-        for ((port, frontend), (_, spec)) in delta.changed.iter().zip(specs) {
-            match frontend.affinity {
-                frontend::Affinity::ClientIp => {
-                    sessions.configure_frontend(*port, frontend.affinity_timeout, spec);
-                }
-                frontend::Affinity::None => sessions.remove_frontend(port),
-            }
-        }
+        self.affinities.configure_frontends(delta, specs);
 
         // Scan the flow maps first, so that the entries cover the most recent clients too.
+        let sessions = &self.affinities.sessions;
         if sessions.has_outdated_entries()
             && let Err(error) = sessions.look()
         {
@@ -106,10 +126,10 @@ impl MapSync {
 
         let wanted_entries = sessions.take_outdated_entries();
         for entries in &wanted_entries {
-            if let Err(error) = self.add_entries(maps, entries) {
-                self.affinities
-                    .sessions
-                    .mark_outdated(wanted_entries.iter().map(|entries| entries.port));
+            if let Err(error) = self.write_affinities(maps, entries) {
+                // Make the next update retry all of these frontends.
+                let ports = wanted_entries.iter().map(|entries| entries.port);
+                self.affinities.sessions.mark_outdated(ports);
                 return Err(error);
             }
         }
@@ -118,43 +138,25 @@ impl MapSync {
 
     /// Writes a frontend's new and changed session affinity entries to the eBPF map `AFFINITIES`. New clients are
     /// skipped once the map is full. The first entry also sets the flag that makes the programs consult the map.
-    fn add_entries(&mut self, maps: &mut Maps, entries: &Entries) -> Result<(), SyncError> {
-        let Some(size) = entries.size else { return Ok(()) };
+    fn write_affinities(&mut self, maps: &mut Maps, entries: &Entries) -> Result<(), SyncError> {
+        // The table size is `None` if the frontend has lost session affinity.
+        let Some(table_size) = entries.size else { return Ok(()) };
         if entries.by_client.is_empty() {
             return Ok(());
         }
 
-        let id = self.frontend_ids.get_or_take(&(entries.port, size), "frontends")?;
-        let mut entry_count: usize = self.affinities.written.values().map(BTreeMap::len).sum();
+        let id = self.frontend_ids.get_or_take(&(entries.port, table_size), "frontends")?;
+        let entries_in_map: usize = self.affinities.written.values().map(BTreeMap::len).sum();
+        let free_entries = CLIENTS.saturating_sub(entries_in_map);
         let written = self.affinities.written.entry((entries.port, id)).or_default();
+        let updates = entries_to_write(&entries.by_client, written, free_entries);
 
-        let mut updates = Vec::new();
-        for (client, affinity) in &entries.by_client {
-            let known = written.get(client);
-            if known == Some(affinity) {
-                continue;
-            }
-            if known.is_none() {
-                if entry_count >= CLIENTS {
-                    continue;
-                }
-                entry_count += 1;
-            }
-            updates.push((*client, *affinity));
-        }
-
-        let keys: Vec<_> = updates.iter().map(|(client, _)| key(*client, id)).collect();
+        let keys: Vec<_> = updates.iter().map(|(client, _)| affinity_key(*client, id)).collect();
         let values: Vec<_> = updates.iter().map(|(_, affinity)| *affinity).collect();
         sys::update_batch(maps.affinities.as_fd(), MAP_NAME, &keys, &values)?;
         written.extend(updates);
 
-        if !self.affinities.in_use {
-            self.affinities.in_use = true;
-            let mut settings = maps.settings.get(&0, 0).map_err(map_error("SETTINGS"))?;
-            settings.flags |= HAS_AFFINITIES;
-            maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
-        }
-        Ok(())
+        self.affinities.enable_lookups(maps)
     }
 
     /// Removes the entries of `AFFINITIES` that are not among the `wanted_entries` of their frontend. Such a client's
@@ -164,30 +166,64 @@ impl MapSync {
         maps: &Maps,
         wanted_entries: Vec<Entries>,
     ) -> Result<(), SyncError> {
-        for Entries { port, size: table_size, by_client: wanted_by_client } in wanted_entries {
-            // A frontend gets a new id when its table size changes. The size is `None` if it has lost session affinity.
-            let current_id = table_size.and_then(|size| self.frontend_ids.get(&(port, size)));
-            let written_by_id = self.affinities.written.range_mut((port, 0)..=(port, u32::MAX));
-            for ((_, id), written_by_client) in written_by_id {
-                let mut stale: Vec<IpAddr> = written_by_client.keys().copied().collect();
-                // Entries under a former id of the frontend are all stale.
-                if current_id == Some(*id) {
-                    stale.retain(|client| !wanted_by_client.contains_key(client));
-                }
-
-                for client in stale {
-                    sys::remove(maps.affinities.as_fd(), MAP_NAME, &key(client, *id))?;
-                    written_by_client.remove(&client);
-                }
-            }
+        for wanted in wanted_entries {
+            self.remove_frontend_affinities(maps, &wanted)?;
         }
 
-        self.affinities.written.retain(|_, written_by_client| !written_by_client.is_empty());
+        self.affinities.written.retain(|_, by_client| !by_client.is_empty());
         self.affinities.in_use = !self.affinities.written.is_empty();
+        Ok(())
+    }
+
+    /// Removes one frontend's entries from the eBPF map `AFFINITIES`, and from its copy in memory, except those of the
+    /// `wanted` clients under the frontend's current id.
+    fn remove_frontend_affinities(
+        &mut self,
+        maps: &Maps,
+        wanted: &Entries,
+    ) -> Result<(), SyncError> {
+        let port = wanted.port;
+        // A frontend gets a new id when its table size changes. The size is `None` if it has lost session affinity.
+        let current_id = wanted.size.and_then(|size| self.frontend_ids.get(&(port, size)));
+
+        let all_ids_of_port = (port, u32::MIN)..=(port, u32::MAX);
+        for (&(_, id), written) in self.affinities.written.range_mut(all_ids_of_port) {
+            let mut stale_clients: Vec<IpAddr> = written.keys().copied().collect();
+            if current_id == Some(id) {
+                stale_clients.retain(|client| !wanted.by_client.contains_key(client));
+            }
+
+            for client in stale_clients {
+                sys::remove(maps.affinities.as_fd(), MAP_NAME, &affinity_key(client, id))?;
+                written.remove(&client);
+            }
+        }
         Ok(())
     }
 }
 
+/// The `wanted` session affinity entries that differ from the `written` ones. Of the clients that have no entry yet,
+/// only the first `free_entries` are included.
+fn entries_to_write(
+    wanted: &BTreeMap<IpAddr, Affinity>,
+    written: &BTreeMap<IpAddr, Affinity>,
+    mut free_entries: usize,
+) -> Vec<(IpAddr, Affinity)> {
+    let mut updates = Vec::new();
+    for (client, affinity) in wanted {
+        if let Some(old_affinity) = written.get(client) {
+            if old_affinity != affinity {
+                updates.push((*client, *affinity));
+            }
+        } else if free_entries > 0 {
+            free_entries -= 1;
+            updates.push((*client, *affinity));
+        }
+    }
+    updates
+}
+
+/// Reads all entries of the eBPF map `AFFINITIES`.
 fn read_entries(maps: &Maps) -> Result<Vec<(Client, Affinity)>, SyncError> {
     let mut entries = Vec::new();
     sys::read_batches(
@@ -202,6 +238,6 @@ fn read_entries(maps: &Maps) -> Result<Vec<(Client, Affinity)>, SyncError> {
     Ok(entries)
 }
 
-fn key(client: IpAddr, frontend: u32) -> Client {
+fn affinity_key(client: IpAddr, frontend: u32) -> Client {
     Client { address: client.into(), frontend, pad: 0 }
 }

@@ -19,7 +19,7 @@ pub(super) struct RefCounts {
 
 impl RefCounts {
     /// Whether no frontend references the backend.
-    pub(super) const fn is_free(self) -> bool {
+    pub(super) const fn is_unused(self) -> bool {
         self.all == 0
     }
 
@@ -33,7 +33,7 @@ impl RefCounts {
     }
 
     /// Whether the backend accepts new flows.
-    pub(super) const fn serves(self) -> bool {
+    pub(super) const fn accepts_new_flows(self) -> bool {
         self.not_draining > 0
     }
 
@@ -59,7 +59,7 @@ pub(super) struct AffectedBackend {
     /// The index into `BACKENDS`; `None` if it was removed.
     pub(super) id: Option<u32>,
     /// The new counts.
-    pub(super) uses: RefCounts,
+    pub(super) ref_counts: RefCounts,
 }
 
 impl MapSync {
@@ -76,14 +76,8 @@ impl MapSync {
     ) -> Vec<AffectedBackend> {
         let mut affected = Vec::new();
         let mut old_tables = Vec::new();
-
-        // Count the new tables, and collect those that they replace.
         for (port, spec) in changed {
-            let (.., protocol) = *port;
-            for entry in spec.entries() {
-                self.ref_counts_mut(entry.backend).add(&entry);
-                affected.push((entry.backend, (entry.address, entry.port, protocol)));
-            }
+            self.add_references(port, spec, &mut affected);
             if let Some(old) = self.counted_tables.insert(*port, Arc::clone(spec)) {
                 old_tables.push((*port, old));
             }
@@ -91,23 +85,48 @@ impl MapSync {
         for port in gone {
             old_tables.extend(self.counted_tables.remove_entry(port));
         }
-
-        // Take back the references of the replaced and removed tables.
-        for ((.., protocol), spec) in &old_tables {
-            for entry in spec.entries() {
-                self.ref_counts[entry.backend as usize].remove(&entry);
-                affected.push((entry.backend, (entry.address, entry.port, *protocol)));
-            }
+        for (port, spec) in &old_tables {
+            self.remove_references(port, spec, &mut affected);
         }
 
         if !was_synced {
             return self.all_backends();
         }
 
-        // With up to 100,000 backends, sorting once is faster than inserting into a set.
+        // Remove duplicates. With up to 100,000 backends, sorting once is faster than inserting into a set.
         affected.sort_by_key(|(id, _)| *id);
         affected.dedup_by_key(|(id, _)| *id);
         affected.into_iter().map(|(id, server)| self.with_ref_counts(server, Some(id))).collect()
+    }
+
+    /// Counts a reference to each backend in the table `spec` of the frontend `port`, and appends the backends' ids
+    /// and addresses to `affected`.
+    fn add_references(
+        &mut self,
+        port: &TransportAddr,
+        spec: &TableSpec,
+        affected: &mut Vec<(u32, TransportAddr)>,
+    ) {
+        let (.., protocol) = *port;
+        for entry in spec.entries() {
+            self.ref_counts_mut(entry.backend).add(&entry);
+            affected.push((entry.backend, (entry.address, entry.port, protocol)));
+        }
+    }
+
+    /// Takes back the reference to each backend in the former table `spec` of the frontend `port`, and appends the
+    /// backends' ids and addresses to `affected`.
+    fn remove_references(
+        &mut self,
+        port: &TransportAddr,
+        spec: &TableSpec,
+        affected: &mut Vec<(u32, TransportAddr)>,
+    ) {
+        let (.., protocol) = *port;
+        for entry in spec.entries() {
+            self.ref_counts[entry.backend as usize].remove(&entry);
+            affected.push((entry.backend, (entry.address, entry.port, protocol)));
+        }
     }
 
     /// Lists every backend with its reference counts. That includes the local backends that have been removed, and so
@@ -134,7 +153,7 @@ impl MapSync {
     }
 
     fn with_ref_counts(&self, server: TransportAddr, id: Option<u32>) -> AffectedBackend {
-        let uses = id.and_then(|id| self.ref_counts.get(id as usize));
-        AffectedBackend { server, id, uses: uses.copied().unwrap_or_default() }
+        let ref_counts = id.and_then(|id| self.ref_counts.get(id as usize));
+        AffectedBackend { server, id, ref_counts: ref_counts.copied().unwrap_or_default() }
     }
 }

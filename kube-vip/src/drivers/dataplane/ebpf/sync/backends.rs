@@ -27,26 +27,27 @@ struct NewBackend {
 }
 
 impl MapSync {
-    /// Adds the reachable backends of the changed frontends, and returns each frontend's table inputs.
+    /// Adds the reachable backends of the `changed` frontends to the eBPF map `BACKENDS`, and returns the inputs of
+    /// each frontend's Maglev table, in the same order.
     pub(super) fn add_backends(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
         changed: &[(TransportAddr, Arc<Frontend>)],
     ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
-        let mut new = Vec::new();
-        let specs = self.build_table_specs(desired, changed, &mut new).and_then(|specs| {
-            self.write_new_backends(maps, &new)?;
-            Ok(specs)
-        });
+        let mut new_backends = Vec::new();
+        let result = match self.build_table_specs(desired, changed, &mut new_backends) {
+            Ok(specs) => self.write_new_backends(maps, &new_backends).map(|()| specs),
+            Err(error) => Err(error),
+        };
 
-        if specs.is_err() {
-            // Release the unwritten ids, so that the next attempt writes them.
-            for backend in &new {
+        if result.is_err() {
+            // A backend that has an id counts as written. Release the new ids, so that the next attempt writes them.
+            for backend in &new_backends {
                 self.backend_ids.release(&backend.server);
             }
         }
-        specs
+        result
     }
 
     /// Writes new backends to the eBPF map `BACKENDS`, after clearing the counters that a previous user of their id
@@ -60,7 +61,8 @@ impl MapSync {
         }
 
         let ids: Vec<_> = new.iter().map(|backend| backend.id).collect();
-        let values: Vec<_> = new.iter().map(|backend| value(&backend.server, IN_USE)).collect();
+        let values: Vec<_> =
+            new.iter().map(|backend| backend_entry(&backend.server, IN_USE)).collect();
         Ok(sys::update_batch(maps.backends_fd.as_fd(), "BACKENDS", &ids, &values)?)
     }
 
@@ -74,30 +76,42 @@ impl MapSync {
     ) -> Result<Vec<(TransportAddr, Arc<TableSpec>)>, SyncError> {
         let mut specs = Vec::with_capacity(changed.len());
         for (port, frontend) in changed {
-            let mut entries = self.assign_table_entries(desired, port, frontend, new)?;
-            let previous_spec = self.counted_tables.get(port);
-
-            // A local Pod that has just been replaced stays listed for a while with weight 0, because peers with the
-            // old table still send it new flows.
-            if let Some(pods) = self.retained.replaced_pods.get(port)
-                && let Some(previous) = previous_spec
-            {
-                entries.extend(replaced_entries(previous, pods));
-            }
-
-            // To save memory, the spec shares the Service's list of backends if that matches.
-            let service_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
-            let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, service_backends);
-            // If a client's session covers all ports of a Service, the tables of all of them must select the same Pod.
-            spec.ignores_ports =
-                self.service_ports.get(port).is_some_and(|port| plan::shares_sessions(port));
-            // An unchanged spec keeps its existing `Arc`.
-            specs.push((*port, reuse(previous_spec, spec)));
+            let entries = self.assign_table_entries(desired, port, frontend, new)?;
+            specs.push((*port, self.table_spec(port, frontend, entries)));
         }
         Ok(specs)
     }
 
-    /// Returns a table entry for each reachable backend. Those that had no id get one, and are appended to `new`.
+    /// Builds the inputs of a frontend's Maglev table from `entries`, which are its reachable backends. If they equal
+    /// the previous inputs, those are shared.
+    fn table_spec(
+        &self,
+        port: &TransportAddr,
+        frontend: &Frontend,
+        mut entries: Vec<Entry>,
+    ) -> Arc<TableSpec> {
+        let previous_spec = self.counted_tables.get(port);
+
+        // A local Pod that has just been replaced stays listed for a while with weight 0, because peers with the old
+        // table still send it new flows.
+        if let Some(pods) = self.retained.replaced_pods.get(port)
+            && let Some(previous_spec) = previous_spec
+        {
+            entries.extend(replaced_entries(previous_spec, pods));
+        }
+
+        // To save memory, the spec shares the Service's list of backends if that matches.
+        let service_backends = frontend.pods.as_ref().map(|pods| &pods.balancer.backends);
+        let mut spec = TableSpec::new(frontend.size, frontend.seed, &entries, service_backends);
+
+        // If a client's session covers all ports of a Service, the tables of all of them must select the same Pod.
+        let service_port = self.service_ports.get(port);
+        spec.ignores_ports = service_port.is_some_and(|balancer| plan::shares_sessions(balancer));
+        reuse(previous_spec, spec)
+    }
+
+    /// Returns a Maglev table entry for each reachable backend of a frontend. Backends that had no id get one, and are
+    /// appended to `new`. Also records in `incomplete_frontends` whether a backend had to be left out for now.
     fn assign_table_entries(
         &mut self,
         desired: &DataPlane,
@@ -111,23 +125,15 @@ impl MapSync {
 
         let mut entries = Vec::with_capacity(backends.len());
         for (address, backend) in backends.iter() {
-            let Some(name) = backend.path_name() else { continue };
-            let Some(node) = self.node_id(desired, &name) else {
+            // An unreachable backend has no path.
+            let Some(path_name) = backend.path_name() else { continue };
+            let Some(node) = self.node_id(desired, &path_name) else {
                 // The backend's node has no id yet, so the next update revisits this frontend.
                 self.incomplete_frontends.insert(*port);
                 continue;
             };
 
-            let server = server(protocol, *address);
-            let id = match self.backend_ids.get(&server) {
-                Some(id) => id,
-                None => {
-                    let id = self.backend_ids.take(server, "backends")?;
-                    new.push(NewBackend { server, id });
-                    id
-                }
-            };
-
+            let id = self.assign_backend_id(server(protocol, *address), new)?;
             entries.push(Entry {
                 address: address.ip(),
                 port: address.port(),
@@ -140,8 +146,25 @@ impl MapSync {
         Ok(entries)
     }
 
-    /// Updates the backends' `DOWN` flags. Call this after swapping the tables, so that UDP flows find a new backend.
-    pub(super) fn mark_down(
+    /// Returns the id of the backend `server`. If it has none, allocates one and appends the backend to `new`.
+    fn assign_backend_id(
+        &mut self,
+        server: TransportAddr,
+        new: &mut Vec<NewBackend>,
+    ) -> Result<u32, SyncError> {
+        if let Some(id) = self.backend_ids.get(&server) {
+            return Ok(id);
+        }
+
+        let id = self.backend_ids.take(server, "backends")?;
+        new.push(NewBackend { server, id });
+        Ok(id)
+    }
+
+    /// Sets or clears the flag `DOWN` in the eBPF map `BACKENDS` for the backends whose health has changed, and then
+    /// records that in `self.down`. Call this after installing the tables, so that the UDP flows of a failed backend
+    /// find another one.
+    pub(super) fn update_down_flags(
         &mut self,
         maps: &Maps,
         affected_backends: &[AffectedBackend],
@@ -149,12 +172,12 @@ impl MapSync {
         let mut ids = Vec::new();
         let mut values = Vec::new();
         let mut changed = Vec::new();
-        for AffectedBackend { server, id, uses } in affected_backends {
+        for AffectedBackend { server, id, ref_counts } in affected_backends {
             let Some(id) = *id else { continue };
-            let is_down = uses.is_down();
+            let is_down = ref_counts.is_down();
             if is_down != self.down.contains(server) {
                 ids.push(id);
-                values.push(value(server, if is_down { IN_USE | DOWN } else { IN_USE }));
+                values.push(backend_entry(server, if is_down { IN_USE | DOWN } else { IN_USE }));
                 changed.push((*server, is_down));
             }
         }
@@ -170,15 +193,16 @@ impl MapSync {
         Ok(())
     }
 
-    /// Releases the ids of unreferenced backends.
+    /// Frees the ids of the backends that no frontend references any more, and clears their entries in the eBPF maps
+    /// `FAR_NODES` and `BACKENDS`.
     pub(super) fn release_backends(
         &mut self,
         maps: &mut Maps,
         affected_backends: &[AffectedBackend],
     ) -> Result<(), SyncError> {
         let mut ids = Vec::new();
-        for AffectedBackend { server, uses, .. } in affected_backends {
-            if uses.is_free() {
+        for AffectedBackend { server, ref_counts, .. } in affected_backends {
+            if ref_counts.is_unused() {
                 ids.extend(self.backend_ids.release(server));
                 self.down.remove(server);
             }
@@ -191,7 +215,7 @@ impl MapSync {
 }
 
 /// Builds a backend's entry for the eBPF map `BACKENDS`.
-fn value((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
+fn backend_entry((address, port, protocol): &TransportAddr, flags: u16) -> Backend {
     Backend {
         address: (*address).into(),
         port: *port,

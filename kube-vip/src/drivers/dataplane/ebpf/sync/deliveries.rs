@@ -17,7 +17,7 @@ use crate::drivers::dataplane::ebpf::tables::TableSpec;
 use crate::drivers::dataplane::nftables::delivery::{DeliveryTables, Targets};
 use crate::linux::netfilter::{Connection, Filter};
 use crate::plan::DataPlane;
-use crate::plan::delivery::DeliveryPolicy;
+use crate::plan::delivery::{Delivery, DeliveryPolicy};
 
 #[derive(Default)]
 pub(super) struct Deliveries {
@@ -27,10 +27,11 @@ pub(super) struct Deliveries {
     /// `None` where the maps belong to no instance.
     tables: Option<DeliveryTables>,
     /// The frontends whose new flows go through netfilter.
-    chosen: BTreeSet<TransportAddr>,
+    netfilter_ports: BTreeSet<TransportAddr>,
 }
 
-type Changes = Vec<(TransportAddr, Option<Targets>)>;
+/// For some frontends, the backends that their DNAT rules must lead to. `None` removes the rules.
+type RuleChanges = Vec<(TransportAddr, Option<Targets>)>;
 
 impl Deliveries {
     /// Whether some frontend could leave its DNAT to netfilter instead of the eBPF programs. The default policy never
@@ -73,14 +74,14 @@ impl Deliveries {
         outdated
     }
 
-    /// Writes the `final_targets` of some frontends, and deletes the conntrack entries of the SYNs that their removed
-    /// backends have not answered.
+    /// Reduces the DNAT rules of some frontends to the backends in `final_targets`, and deletes the conntrack entries
+    /// of the SYNs that the removed backends have not answered.
     ///
     /// Such an entry lasts two minutes. Until then, it would send every connection from the same client port to the
     /// removed backend.
-    pub(super) fn remove_old_rules(&mut self, final_targets: Changes) {
+    pub(super) fn remove_old_rules(&mut self, final_targets: RuleChanges) {
         let removed = self.removed_tcp_backends(&final_targets);
-        self.write(final_targets);
+        self.write_rules(final_targets);
 
         if !removed.is_empty() {
             delete_connections(|Connection { target, server, protocol, is_replied, .. }| {
@@ -91,7 +92,10 @@ impl Deliveries {
     }
 
     /// The pairs of a TCP frontend and a backend that have a rule now, but none in `final_targets`.
-    fn removed_tcp_backends(&self, final_targets: &Changes) -> BTreeSet<(SocketAddr, SocketAddr)> {
+    fn removed_tcp_backends(
+        &self,
+        final_targets: &RuleChanges,
+    ) -> BTreeSet<(SocketAddr, SocketAddr)> {
         let mut removed = BTreeSet::new();
         for (port, wanted) in final_targets {
             let (vip, number, Protocol::Tcp) = *port else { continue };
@@ -107,7 +111,7 @@ impl Deliveries {
         removed
     }
 
-    fn write(&mut self, changes: Changes) {
+    fn write_rules(&mut self, changes: RuleChanges) {
         if let Some(tables) = &mut self.tables {
             tables.update(changes);
         }
@@ -133,7 +137,7 @@ impl MapSync {
     /// If our DNAT rules could not be written, that holds only for the ports of Services, which kube-proxy's rules then
     /// translate. Other ports, such as the control plane's, would have no rule at all.
     pub(super) fn uses_netfilter(&self, port: &TransportAddr) -> bool {
-        if !self.deliveries.chosen.contains(port) {
+        if !self.deliveries.netfilter_ports.contains(port) {
             return false;
         }
         let are_rules_written = self.delivery_error().is_none();
@@ -141,55 +145,68 @@ impl MapSync {
     }
 
     /// Decides which changed frontends leave their DNAT to netfilter, and adds the rules for their new local backends.
-    /// The rules for the old backends stay for now. Returns the final targets of those frontends; writing them removes
-    /// the old rules, once no table needs those.
-    pub(super) fn add_deliveries(
+    /// `specs` has the inputs of the Maglev tables of `delta.changed`, in the same order.
+    ///
+    /// The rules for old backends stay, because the installed tables may still select those. Returns the final rules,
+    /// which the caller must write once the tables are replaced.
+    pub(super) fn add_dnat_rules(
         &mut self,
         delta: &Delta,
         specs: &[(TransportAddr, Arc<TableSpec>)],
-    ) -> Changes {
-        let deliveries = &mut self.deliveries;
-        let mut old_and_new_targets = Changes::new();
-        let mut final_targets = Changes::new();
+    ) -> RuleChanges {
+        let mut old_and_new_targets = RuleChanges::new();
+        let mut final_targets = RuleChanges::new();
 
         for ((port, frontend), (_, spec)) in delta.changed.iter().zip(specs) {
-            let delivery = deliveries.policy.choose(port, frontend);
+            let delivery = self.deliveries.policy.choose(port, frontend);
             let is_left_to_service_proxy = frontend.delegated.is_some();
             if delivery.uses_netfilter && !is_left_to_service_proxy {
-                deliveries.chosen.insert(*port);
+                self.deliveries.netfilter_ports.insert(*port);
             } else {
-                deliveries.chosen.remove(port);
+                self.deliveries.netfilter_ports.remove(port);
             }
 
-            // A port that is left to the service proxy for now still needs the rules, because a probe must pass through
-            // them before the port is taken back. Only a port that is configured to bypass the balancer needs none.
-            let service_port = self.service_ports.get(port);
-            let is_balanced = service_port.is_none_or(|port| port.forwarding != Forwarding::Bypass);
-            let needs_rules = delivery.uses_netfilter && is_balanced;
-            if !needs_rules && !deliveries.has_rules_for(port) {
-                continue;
+            if let Some(wanted) = self.wanted_targets(port, &delivery, spec) {
+                let merged = self.deliveries.merged_targets(port, &wanted);
+                old_and_new_targets.push((*port, Some(merged)));
+                final_targets.push((*port, Some(wanted)));
             }
-
-            let local = spec.entries().filter(|entry| entry.node == THIS_NODE);
-            let wanted = Targets {
-                backends: local.map(|entry| SocketAddr::new(entry.address, entry.port)).collect(),
-                needs_mark: service_port
-                    .is_some_and(|balancer| delivery.needs_proxy_mark(balancer)),
-            };
-
-            old_and_new_targets.push((*port, Some(deliveries.merged_targets(port, &wanted))));
-            final_targets.push((*port, Some(wanted)));
         }
 
         for port in &delta.gone {
-            if deliveries.has_rules_for(port) {
-                deliveries.chosen.remove(port);
+            if self.deliveries.has_rules_for(port) {
+                self.deliveries.netfilter_ports.remove(port);
                 final_targets.push((*port, None));
             }
         }
 
-        deliveries.write(old_and_new_targets);
+        self.deliveries.write_rules(old_and_new_targets);
         final_targets
+    }
+
+    /// The local backends in `spec`, as the targets of a frontend's DNAT rules; `None` if the frontend neither needs
+    /// nor has such rules. `delivery` says whether it leaves its DNAT to netfilter.
+    fn wanted_targets(
+        &self,
+        port: &TransportAddr,
+        delivery: &Delivery,
+        spec: &TableSpec,
+    ) -> Option<Targets> {
+        // A port that is left to the service proxy for now still needs the rules, because a probe must pass through
+        // them before the port is taken back. Only a port that is configured to bypass the balancer needs none.
+        let service_port = self.service_ports.get(port);
+        let is_balanced =
+            service_port.is_none_or(|balancer| balancer.forwarding != Forwarding::Bypass);
+        let needs_rules = delivery.uses_netfilter && is_balanced;
+        if !needs_rules && !self.deliveries.has_rules_for(port) {
+            return None;
+        }
+
+        let local_entries = spec.entries().filter(|entry| entry.node == THIS_NODE);
+        let backends =
+            local_entries.map(|entry| SocketAddr::new(entry.address, entry.port)).collect();
+        let needs_mark = service_port.is_some_and(|balancer| delivery.needs_proxy_mark(balancer));
+        Some(Targets { backends, needs_mark })
     }
 
     /// Restores our nftables DNAT rules after a firewall has flushed the ruleset, and deletes the conntrack entries of
@@ -198,24 +215,19 @@ impl MapSync {
         let Some(tables) = &mut self.deliveries.tables else { return };
         let had_failed = tables.error().is_some();
         let is_restored = tables.repair();
-        // Whether a frontend uses netfilter depends on whether the rules could be written.
         let has_failed = tables.error().is_some();
-        self.deliveries.is_outdated |= had_failed != has_failed;
+
+        // Whether a frontend uses netfilter depends on whether the rules could be written, so the next update must
+        // reconsider that.
+        if had_failed != has_failed {
+            self.deliveries.is_outdated = true;
+        }
         if !is_restored {
             return;
         }
 
         info!("restored the nftables rules for delivery through netfilter");
-
-        // A flow that began meanwhile would stay untranslated for as long as its client sends.
-        delete_connections(|Connection { target, server, protocol, is_replied, .. }| {
-            let is_udp = *protocol == Protocol::Udp as u8;
-            let protocol = if is_udp { Protocol::Udp } else { Protocol::Tcp };
-            let frontend = (target.ip(), target.port(), protocol);
-            let is_untranslated = server == target;
-            let is_stuck = is_untranslated && (is_udp || !is_replied);
-            is_stuck && tables.ports().contains_key(&frontend)
-        });
+        delete_connections(|connection| has_missed_dnat_rules(connection, tables));
     }
 
     /// Removes the nftables DNAT rules that lead to local backends, also those of an earlier agent.
@@ -226,6 +238,18 @@ impl MapSync {
             warn!(%error, "failed to remove the nftables rules for delivery through netfilter");
         }
     }
+}
+
+/// Whether a conntrack entry is for a frontend with DNAT rules in `tables`, but was not translated. Such a flow would
+/// stay untranslated for as long as its client sends. A TCP connection that has been answered does not count.
+fn has_missed_dnat_rules(connection: &Connection, tables: &DeliveryTables) -> bool {
+    // `target` is the original destination, and `server` the destination after DNAT.
+    let Connection { target, server, protocol, is_replied, .. } = *connection;
+    let is_udp = protocol == Protocol::Udp as u8;
+    let is_stuck = server == target && (is_udp || !is_replied);
+
+    let protocol = if is_udp { Protocol::Udp } else { Protocol::Tcp };
+    is_stuck && tables.ports().contains_key(&(target.ip(), target.port(), protocol))
 }
 
 /// Deletes the conntrack entries that `is_stale` selects. A failure is only logged.

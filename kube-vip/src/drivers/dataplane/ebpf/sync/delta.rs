@@ -22,41 +22,46 @@ pub(super) struct Delta {
 
 impl MapSync {
     /// Lists the frontends that must be written or removed, by comparing `desired` with the last plan. Unless that plan
-    /// was fully applied (`was_synced`), also looks for stale frontends in the maps.
+    /// was fully applied (`was_synced`), the maps are searched for the frontends to remove instead.
     ///
-    /// Some frontends must be written even if their plan is unchanged: those in `must_rewrite`, those whose replaced
-    /// Pods have `expired` and leave the table now, and those that lacked a backend last time because its node had no
-    /// id.
-    pub(super) fn delta(
-        &self,
-        desired: &DataPlane,
-        expired: BTreeSet<TransportAddr>,
-        mut must_rewrite: BTreeSet<TransportAddr>,
-        was_synced: bool,
-    ) -> Delta {
-        let mut delta = Delta { expired, ..Delta::default() };
-        for change in self.applied_frontends.changes(&desired.frontends) {
-            delta.affects_source_ranges |=
-                change.values().any(|frontend| frontend.sources.is_some());
-            match change.new {
-                Some(new) => delta.changed.push((*change.key, Arc::clone(new))),
-                None => delta.gone.push(*change.key),
-            }
-        }
+    /// Also takes the pending requests to rewrite frontends whose plan is unchanged, and lists those as changed.
+    pub(super) fn take_delta(&mut self, desired: &DataPlane, was_synced: bool) -> Delta {
+        let expired = std::mem::take(&mut self.retained.expired);
+        let mut delta = Delta { expired, ..self.compare_with_applied_plan(desired) };
 
-        must_rewrite.extend(self.incomplete_frontends.union(&delta.expired));
+        // A frontend is rewritten if it may switch between eBPF and netfilter DNAT, if it lacked a backend whose node
+        // had no id, or if its table has kept replaced Pods that have `expired`.
+        let mut must_rewrite = self.deliveries.take_outdated(desired);
+        must_rewrite.extend(&self.incomplete_frontends);
+        must_rewrite.extend(&delta.expired);
         for port in &must_rewrite {
             let Some(frontend) = desired.frontends.get(port) else { continue };
-            // The loop above has listed the frontends whose plan has changed.
-            let is_listed = self.applied_frontends.get(port) != Some(frontend);
-            if !is_listed {
+            // A frontend whose plan has changed is in the list already.
+            let has_same_plan = self.applied_frontends.get(port) == Some(frontend);
+            if has_same_plan {
                 delta.changed.push((*port, Arc::clone(frontend)));
             }
         }
 
         if !was_synced {
-            let known = self.frontend_entries.keys().copied();
-            delta.gone = known.filter(|port| !desired.frontends.contains_key(port)).collect();
+            let in_maps = self.frontend_entries.keys().copied();
+            delta.gone = in_maps.filter(|port| !desired.frontends.contains_key(port)).collect();
+        }
+        delta
+    }
+
+    /// Lists the frontends that `desired` adds, modifies or removes, compared with the last applied plan.
+    fn compare_with_applied_plan(&self, desired: &DataPlane) -> Delta {
+        let mut delta = Delta::default();
+        for change in self.applied_frontends.changes(&desired.frontends) {
+            let has_or_had_source_ranges =
+                change.values().any(|frontend| frontend.sources.is_some());
+            delta.affects_source_ranges |= has_or_had_source_ranges;
+
+            match change.new {
+                Some(new) => delta.changed.push((*change.key, Arc::clone(new))),
+                None => delta.gone.push(*change.key),
+            }
         }
         delta
     }

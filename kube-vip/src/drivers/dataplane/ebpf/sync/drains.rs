@@ -1,16 +1,17 @@
 //! Ends the flows of draining local backends after `drainTimeout`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::Instant;
 
-use kube_vip_common::flow::{Endpoint4, Endpoint6, Tuple4, Tuple6};
+use kube_vip_common::flow::{Endpoint4, Tuple4};
 
 use super::backend_refs::AffectedBackend;
 use super::frontends::protocol_of;
+use super::server;
 use crate::config::TransportAddr;
+use crate::drivers::dataplane::ebpf::flow_tables::FlowTables;
 use crate::drivers::dataplane::ebpf::maps::Maps;
-use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6};
+use crate::drivers::dataplane::ebpf::records::ip_version::{V4, V6, Version};
 use crate::drivers::dataplane::ebpf::sys::SysError;
 use crate::plan::DataPlane;
 
@@ -20,24 +21,24 @@ pub(super) struct Drains {
     started: BTreeMap<TransportAddr, Option<Instant>>,
 }
 
-/// Lists the backends that have flows, including those that a previous agent removed.
-pub(super) fn recover(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
+/// Lists the local backends that have established flows, including those that a previous agent removed.
+pub(super) fn backends_with_flows(maps: &Maps) -> Result<BTreeSet<TransportAddr>, SysError> {
     let mut backends = BTreeSet::new();
-    maps.flow_tables.established::<V4>().read_batches(
-        |keys: &[Tuple4], values: &[Endpoint4]| {
-            for (tuple, endpoint) in keys.iter().zip(values) {
-                backends.insert(server(tuple.protocol, endpoint.address.into(), endpoint.port));
-            }
-        },
-    )?;
-    maps.flow_tables.established::<V6>().read_batches(
-        |keys: &[Tuple6], values: &[Endpoint6]| {
-            for (tuple, endpoint) in keys.iter().zip(values) {
-                backends.insert(server(tuple.protocol, endpoint.address.into(), endpoint.port));
-            }
-        },
-    )?;
+    add_backends_with_flows::<V4>(&maps.flow_tables, &mut backends)?;
+    add_backends_with_flows::<V6>(&maps.flow_tables, &mut backends)?;
     Ok(backends)
+}
+
+/// Adds the backend of each established flow of IP version `V` to `backends`.
+fn add_backends_with_flows<V: Version>(
+    tables: &FlowTables,
+    backends: &mut BTreeSet<TransportAddr>,
+) -> Result<(), SysError> {
+    tables.established::<V>().read_batches(|keys: &[V::Tuple], records: &[V::Endpoint]| {
+        for (key, record) in keys.iter().zip(records) {
+            backends.insert(backend_of_flow::<V>(key, record));
+        }
+    })
 }
 
 impl Drains {
@@ -49,8 +50,8 @@ impl Drains {
         affected_backends: &[AffectedBackend],
     ) {
         let now = Instant::now();
-        for AffectedBackend { server, uses, .. } in affected_backends {
-            if uses.serves() {
+        for AffectedBackend { server, ref_counts, .. } in affected_backends {
+            if ref_counts.accepts_new_flows() {
                 self.started.remove(server);
             } else if local.contains(server) {
                 self.started.entry(*server).or_insert(Some(now));
@@ -96,27 +97,40 @@ impl Drains {
 /// Removes the established and half-open flows to these backends.
 fn remove_flows(maps: &Maps, backends: &BTreeSet<TransportAddr>) -> Result<(), SysError> {
     let tables = &maps.flow_tables;
-    for table in [tables.established::<V4>(), tables.half_open::<V4>()] {
-        table.remove_if(|tuple: &Tuple4, endpoint: &Endpoint4| {
-            backends.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
-        })?;
-    }
-    for table in [tables.established::<V6>(), tables.half_open::<V6>()] {
-        table.remove_if(|tuple: &Tuple6, endpoint: &Endpoint6| {
-            backends.contains(&server(tuple.protocol, endpoint.address.into(), endpoint.port))
-        })?;
-    }
+    remove_flow_records::<V4>(tables, backends)?;
+    remove_flow_records::<V6>(tables, backends)?;
 
     // A handshake in the flow cache, which exists only for IPv4, has no flow record that the passes above could find.
     // It has only a reply record, whose key has the backend as its source. Removing that ends the handshake.
-    tables.half_open::<V4>().remove_if(|reply: &Tuple4, _: &Endpoint4| {
-        backends.contains(&server(reply.protocol, reply.source.into(), reply.source_port))
+    tables.half_open::<V4>().remove_if(|reply_key: &Tuple4, _: &Endpoint4| {
+        backends.contains(&backend_of_reply(reply_key))
     })?;
 
     // The flow cache may still have copies of the removed connections.
     tables.cache.pause()
 }
 
-pub(super) fn server(protocol: u32, address: IpAddr, port: u16) -> TransportAddr {
-    (address, port, protocol_of(protocol as u16))
+/// Removes the records of the established and half-open flows of IP version `V` that lead to one of `backends`.
+fn remove_flow_records<V: Version>(
+    tables: &FlowTables,
+    backends: &BTreeSet<TransportAddr>,
+) -> Result<(), SysError> {
+    for table in [tables.established::<V>(), tables.half_open::<V>()] {
+        table.remove_if(|key: &V::Tuple, record: &V::Endpoint| {
+            backends.contains(&backend_of_flow::<V>(key, record))
+        })?;
+    }
+    Ok(())
+}
+
+/// The backend to which a flow's record rewrites its packets.
+pub(super) fn backend_of_flow<V: Version>(key: &V::Tuple, record: &V::Endpoint) -> TransportAddr {
+    let (.., protocol) = V::parts(key);
+    server(protocol_of(protocol.into()), V::address(record))
+}
+
+/// The backend that sends the IPv4 replies with this key.
+pub(super) fn backend_of_reply(reply_key: &Tuple4) -> TransportAddr {
+    let (backend, _, protocol) = V4::parts(reply_key);
+    server(protocol_of(protocol.into()), backend)
 }

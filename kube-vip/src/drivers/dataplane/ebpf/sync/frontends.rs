@@ -11,6 +11,7 @@ use kube_vip_common::frontend::{
     HOST_ADDRESS, PROXY_CAN_SERVE, PROXY_SERVES_PODS, Protocol, RESTRICTED, RETIRED, SILENT,
     THROUGH_NETFILTER,
 };
+use kube_vip_common::history::Past;
 use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::pool::PooledTable;
 use kube_vip_common::rate;
@@ -25,7 +26,7 @@ use crate::config::{NatSource, TransportAddr};
 use crate::drivers::dataplane::ebpf::history::{PreviousTable, Words};
 use crate::drivers::dataplane::ebpf::maps::Maps;
 use crate::drivers::dataplane::ebpf::sys::{self, Length};
-use crate::drivers::dataplane::ebpf::tables::TableSpec;
+use crate::drivers::dataplane::ebpf::tables::{Table, TableSpec};
 use crate::drivers::dataplane::ebpf::{clock, counters};
 use crate::plan::{self, DataPlane};
 
@@ -71,8 +72,34 @@ impl BuiltTable {
     }
 }
 
-/// A map of tables, and its name.
-type Outer<'a> = (BorrowedFd<'a>, &'static str);
+/// One of the two arrays of maps that hold the Maglev tables which have a map of their own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OuterMap {
+    DefaultSize,
+    OtherSizes,
+}
+
+impl OuterMap {
+    fn for_size(size: TableSize) -> Self {
+        if size.is_usual() { Self::DefaultSize } else { Self::OtherSizes }
+    }
+
+    fn fd_and_name(self, maps: &Maps) -> (BorrowedFd<'_>, &'static str) {
+        match self {
+            Self::DefaultSize => (maps.tables.fd().as_fd(), "TABLES"),
+            Self::OtherSizes => (maps.tables_sized.fd().as_fd(), "TABLES_SIZED"),
+        }
+    }
+}
+
+/// Pending writes to `FRONTENDS`.
+#[derive(Default)]
+struct FrontendUpdates {
+    keys: Vec<FrontendKey>,
+    values: Vec<Frontend>,
+    /// The old entries whose ids become free.
+    entries_with_unused_id: Vec<(TransportAddr, Frontend)>,
+}
 
 /// The inputs of slot histories, other than the tables.
 struct HistoryInputs<'a> {
@@ -88,13 +115,28 @@ struct HistoryInputs<'a> {
     inherited_slots: UsedSlots,
 }
 
+impl HistoryInputs<'_> {
+    /// Whether the host `node` stays among the previous hosts of a frontend's slots. It must be running, and must not
+    /// count as lost for this frontend. For UDP, it must also be among the `udp_hosts`, which may have sessions.
+    fn keeps_host(
+        &self,
+        port: &TransportAddr,
+        node: u32,
+        udp_hosts: Option<&BTreeSet<u32>>,
+    ) -> bool {
+        self.running_hosts.contains(&node)
+            && !self.absent.is_lost(port, node)
+            && udp_hosts.is_none_or(|hosts| hosts.contains(&node))
+    }
+}
+
 impl MapSync {
-    /// Builds and installs new Maglev tables, and returns their number.
+    /// Builds and installs new Maglev tables for the frontends in `specs`, and returns their number.
     ///
     /// Each slot has a history, a list of the hosts that it pointed to before, where the programs look for connections
     /// that they do not know. A new table inherits these histories, without the hosts that are not among
-    /// `running_hosts`.
-    pub(super) fn swap_tables(
+    /// `running_hosts`. If a host must leave or join the histories, the tables of all other frontends are checked too.
+    pub(super) fn update_tables(
         &mut self,
         maps: &Maps,
         desired: &DataPlane,
@@ -102,45 +144,45 @@ impl MapSync {
         mut specs: Vec<(TransportAddr, Arc<TableSpec>)>,
         running_hosts: &BTreeSet<u32>,
     ) -> Result<usize, SyncError> {
+        // Absent hosts run without an agent, or count as lost for some frontend. Forget the flows of the lost ones.
         let absent = AbsentNodes::new(&self.open_flows, &self.node_ids);
-        // Forget the flows that were reported by hosts which their frontend has given up.
         absent.remove_lost_strays(&maps.flow_tables)?;
-
-        // In a previous agent's tables, the slots that have flows on this host must remember that.
-        let inherited_slots = if self.inherited_tables.is_empty() {
-            UsedSlots::new()
-        } else {
-            used_slots(&maps.flow_tables, &self.frontend_entries)?
-        };
-        // These peers know endpoints that this host has missed, and may have connections to them.
+        // Hosts are "ahead" if they know Pods that this host has missed, and so may have connections to them.
         let hosts_ahead = HostsAhead::new(&self.open_flows, &self.node_ids);
 
-        // A host must leave the histories if it has stopped, or if its absence has changed.
-        let are_all_running = self.history_hosts.is_subset(running_hosts);
-        let has_same_absent_hosts = absent == self.absent_nodes;
-        let keeps_all_hosts = are_all_running && has_same_absent_hosts;
+        let has_host_stopped = !self.history_hosts.is_subset(running_hosts);
         let inputs = HistoryInputs {
             desired,
             running_hosts,
             absent: &absent,
-            keeps_all_hosts,
+            keeps_all_hosts: !has_host_stopped && absent == self.absent_nodes,
             hosts_ahead: &hosts_ahead,
             rehashed_frontends: self.find_rehashed_frontends(delta),
-            inherited_slots,
+            inherited_slots: self.slots_with_inherited_flows(maps)?,
         };
 
-        // A host must leave or join the histories, which may affect unchanged frontends too.
-        if !inputs.keeps_all_hosts || hosts_ahead != self.hosts_ahead {
-            self.add_unchanged(&mut specs);
+        let may_affect_all_tables = !inputs.keeps_all_hosts || hosts_ahead != self.hosts_ahead;
+        if may_affect_all_tables {
+            self.add_unchanged_frontends(&mut specs);
         }
+
         // Until all tables are replaced, histories may name both the old and the new hosts.
         self.history_hosts.extend(running_hosts);
-
         let count = self.rebuild_tables(maps, &specs, &inputs)?;
+
         self.history_hosts.clone_from(running_hosts);
         self.absent_nodes = absent;
         self.hosts_ahead = hosts_ahead;
         Ok(count)
+    }
+
+    /// The Maglev slots that have flows on this host, by frontend id. A previous agent's tables may not mark those
+    /// slots, so the flows are read while such a table is installed. Otherwise the result is empty.
+    fn slots_with_inherited_flows(&self, maps: &Maps) -> Result<UsedSlots, SyncError> {
+        if self.inherited_tables.is_empty() {
+            return Ok(UsedSlots::new());
+        }
+        Ok(used_slots(&maps.flow_tables, &self.frontend_entries)?)
     }
 
     /// Builds and installs a new Maglev table for each frontend in `specs` whose table is outdated, and returns their
@@ -168,7 +210,8 @@ impl MapSync {
         result.map(|()| count)
     }
 
-    /// The frontends whose table size or hash has changed, each with the id and size of its present table.
+    /// The frontends whose flows hash to other slots after `delta`, because the table size, the seed or the session
+    /// affinity changes. Each comes with the id and size of its present Maglev table.
     fn find_rehashed_frontends(&self, delta: &Delta) -> BTreeMap<TransportAddr, (u32, TableSize)> {
         let mut rehashed = BTreeMap::new();
         for (port, new) in &delta.changed {
@@ -184,8 +227,8 @@ impl MapSync {
         rehashed
     }
 
-    /// Builds and installs tables, and appends them to `installed`. Installing is slow, so the next batch is built
-    /// meanwhile.
+    /// Builds and installs the outdated Maglev tables among `requests` in batches, and appends the frontend id and spec
+    /// of each to `installed`. Installing is slow, so a thread installs one batch while the next is built.
     fn replace_tables(
         &self,
         maps: &Maps,
@@ -204,10 +247,11 @@ impl MapSync {
                 }
 
                 let built = built?;
-                if batches.peek().is_some() {
-                    installer = Some(scope.spawn(|| self.install_tables(maps, built)));
-                } else {
+                let is_last_batch = batches.peek().is_none();
+                if is_last_batch {
                     installed.extend(self.install_tables(maps, built)?);
+                } else {
+                    installer = Some(scope.spawn(|| self.install_tables(maps, built)));
                 }
                 (self.progress)();
             }
@@ -224,21 +268,8 @@ impl MapSync {
         maps: &Maps,
         built: Vec<BuiltTable>,
     ) -> Result<Vec<(u32, Arc<TableSpec>)>, SyncError> {
-        // Tables of the default size have one outer array, and all other sizes share another.
-        for is_default_size in [true, false] {
-            let mut ids = Vec::new();
-            let mut fds = Vec::new();
-            for BuiltTable { id, spec, storage } in &built {
-                if spec.size.is_usual() == is_default_size
-                    && let Storage::Map { table, .. } = storage
-                {
-                    ids.push(*id);
-                    fds.push(sys::fd_number(table.as_fd()));
-                }
-            }
-            let (map, name) = outer_map(maps, is_default_size);
-            sys::update_batch(map, name, &ids, &fds)?;
-        }
+        install_table_maps(maps, OuterMap::DefaultSize, &built)?;
+        install_table_maps(maps, OuterMap::OtherSizes, &built)?;
 
         // The new maps are in use, so their pins can replace those of the old ones.
         for table in &built {
@@ -247,6 +278,7 @@ impl MapSync {
             }
         }
 
+        // The pool also gets the other frontends, as `None`, because their previous table may have been in it.
         let pooled: Vec<_> = built.iter().map(|table| (table.id, table.pooled())).collect();
         let mut pool = self.pool.write().unwrap_or_else(PoisonError::into_inner);
         pool.set(maps, &self.table_pins, &pooled)?;
@@ -298,7 +330,7 @@ impl MapSync {
         Ok(tables)
     }
 
-    /// Builds a frontend's new Maglev table; `None` if the current one is up to date. Each slot gets a history: the
+    /// Builds a frontend's new Maglev table; `None` if the installed one is up to date. Each slot gets a history: the
     /// previous hosts that may still have its connections.
     fn build_table(
         &self,
@@ -307,67 +339,92 @@ impl MapSync {
         inputs: &HistoryInputs<'_>,
     ) -> Result<Option<BuiltTable>, SyncError> {
         let TableRequest { port, id, spec } = *request;
+        // An unchanged table is rebuilt only to remove a host from its histories.
         let is_unchanged = self.is_table_unchanged(request, inputs);
-        let has_same_hosts_ahead = inputs.hosts_ahead.get(&port) == self.hosts_ahead.get(&port);
-        if is_unchanged && inputs.keeps_all_hosts && has_same_hosts_ahead {
+        if is_unchanged && !self.may_remove_host_from_histories(&port, inputs) {
             return Ok(None);
         }
 
         let udp_hosts = self.udp_hosts(request, inputs);
-        // A host stays in the histories if it runs, this frontend has not given it up, and, for UDP, it may have
-        // sessions.
-        let is_kept = |node: u16| {
-            let node = u32::from(node);
-            inputs.running_hosts.contains(&node)
-                && !inputs.absent.is_lost(&port, node)
-                && udp_hosts.as_ref().is_none_or(|hosts| hosts.contains(&node))
-        };
+        let is_kept = |node: u16| inputs.keeps_host(&port, node.into(), udp_hosts.as_ref());
         let previous = self.read_history(maps, request, inputs)?;
-        // An unchanged table is rebuilt only to remove a host from its histories.
         if is_unchanged {
             let must_remove_host =
-                previous.as_ref().is_some_and(|old| old.references_removed_host(is_kept));
+                previous.as_ref().is_some_and(|table| table.references_removed_host(is_kept));
             if !must_remove_host {
                 return Ok(None);
             }
         }
 
         let mut table = spec.table();
-        let predecessor =
+        let previous =
             self.complete_history(previous, &table.nodes, request, inputs, udp_hosts.as_ref());
         let histories =
-            predecessor.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
+            previous.carry_over(&mut table, is_kept, |node| self.is_nat_hop(node.into()));
 
         // For a moment after `changed_at`, the programs drop segments of unknown connections instead of resetting them.
         // Skip that grace period if only a lost host is removed, because its clients have waited long enough.
-        let resets_at_once = is_unchanged && inputs.absent.lost.contains_key(&port);
-        let changed_at = if resets_at_once { 0 } else { clock::seconds() };
+        let skips_grace_period = is_unchanged && inputs.absent.lost.contains_key(&port);
+        let changed_at = if skips_grace_period { 0 } else { clock::seconds() };
 
-        // The first frontends get a map each. Later ones share the table pool, if their table fits its compact form.
-        let storage = if id >= FIRST_POOLED_ID
-            && let Some(pooled) =
-                PooledTable::new(&table.slots, &table.locals, &histories, changed_at)
-        {
-            Storage::Pooled(Box::new(pooled))
-        } else {
-            self.create_table_map(id, spec.size, &table.lines(&histories, changed_at))?
-        };
+        let storage = self.create_storage(request, &table, &histories, changed_at)?;
         Ok(Some(BuiltTable { id, spec: Arc::clone(spec), storage }))
+    }
+
+    /// Converts a computed Maglev `table` to the form in which it will be installed. `histories` has each slot's
+    /// previous hosts, and `changed_at` is the second that is recorded as the time of the change.
+    ///
+    /// The first frontends get an eBPF map each. Later ones share the table pool, if their table fits its compact form.
+    fn create_storage(
+        &self,
+        request: &TableRequest<'_>,
+        table: &Table,
+        histories: &[Past],
+        changed_at: u32,
+    ) -> Result<Storage, SyncError> {
+        if request.id >= FIRST_POOLED_ID
+            && let Some(pooled) =
+                PooledTable::new(&table.slots, &table.locals, histories, changed_at)
+        {
+            return Ok(Storage::Pooled(Box::new(pooled)));
+        }
+        self.create_table_map(request.id, request.spec.size, &table.lines(histories, changed_at))
+    }
+
+    /// Whether a host may have to leave the histories (the slots' lists of previous hosts) of a frontend's table,
+    /// because a host has stopped, or the absent hosts or those that know Pods which this host has missed have changed.
+    fn may_remove_host_from_histories(
+        &self,
+        port: &TransportAddr,
+        inputs: &HistoryInputs<'_>,
+    ) -> bool {
+        !inputs.keeps_all_hosts || inputs.hosts_ahead.get(port) != self.hosts_ahead.get(port)
     }
 
     /// Whether the installed Maglev table has the requested backends, size and hash, and no host must be added to its
     /// slots' lists of previous hosts (their histories). Whether a host must be removed from those is not checked here.
     fn is_table_unchanged(&self, request: &TableRequest<'_>, inputs: &HistoryInputs<'_>) -> bool {
-        let hosts_ahead = inputs.hosts_ahead.get(&request.port);
-        let is_new_for_delegated_port = inputs.hosts_ahead.includes_delegated(&request.port)
-            && !self.hosts_ahead.includes_delegated(&request.port);
-        let has_new_host_ahead = is_new_for_delegated_port
-            || !hosts_ahead.is_subset(self.hosts_ahead.get(&request.port));
-        let lacks_host_in_histories =
-            has_new_host_ahead && self.must_try_hosts_with_unknown_pods(request, inputs);
-        !lacks_host_in_histories
+        !self.must_add_host_to_histories(request, inputs)
             && !inputs.rehashed_frontends.contains_key(&request.port)
             && self.installed_specs.get(&request.id) == Some(request.spec)
+    }
+
+    /// Whether a frontend's table must name a further peer among its slots' previous hosts, so that unknown flows are
+    /// looked for there. That concerns the "hosts ahead": peers that know Pods which this host has not heard of.
+    fn must_add_host_to_histories(
+        &self,
+        request: &TableRequest<'_>,
+        inputs: &HistoryInputs<'_>,
+    ) -> bool {
+        let port = &request.port;
+        let old = &self.hosts_ahead;
+        let new = inputs.hosts_ahead;
+
+        // A port that is delegated (left to the service proxy) may get a list of such peers of its own.
+        let has_new_list =
+            new.has_hosts_for_delegated_port(port) && !old.has_hosts_for_delegated_port(port);
+        let has_new_host = has_new_list || !new.get(port).is_subset(old.get(port));
+        has_new_host && self.must_try_hosts_with_unknown_pods(request, inputs)
     }
 
     /// The hosts that may have sessions of a UDP frontend; `None` for other protocols. These are the hosts of its known
@@ -389,16 +446,16 @@ impl MapSync {
     /// Whether this host must look for a frontend's unknown flows on the peers that know Pods which it has not heard
     /// of.
     ///
-    /// That is necessary for a Service that this host balances to a backend of its own, or that it has left to the
-    /// service proxy because of such a peer. It would otherwise keep those Pods' flows, whereas it forwards the packets
-    /// for remote backends anyway.
+    /// That is necessary if this host would otherwise keep the packets of those Pods' flows: at a port that it leaves
+    /// to its service proxy while such a peer exists, and at a Service that has a local backend. Packets for remote
+    /// backends are forwarded anyway.
     fn must_try_hosts_with_unknown_pods(
         &self,
         request: &TableRequest<'_>,
         inputs: &HistoryInputs<'_>,
     ) -> bool {
         let TableRequest { port, spec, .. } = *request;
-        if inputs.hosts_ahead.includes_delegated(&port) {
+        if inputs.hosts_ahead.has_hosts_for_delegated_port(&port) {
             return true;
         }
 
@@ -428,9 +485,12 @@ impl MapSync {
         Ok(Some(old.rehashed(size.slots(), |node| self.is_nat_hop(node.into()))))
     }
 
-    /// Returns the `previous` table, or a substitute if there is none, with further hosts in its slots' histories:
-    /// those that may have a slot's flows although the table never pointed to them. `new_nodes` has each slot's host in
-    /// the new table.
+    /// Returns the `previous` Maglev table, or a substitute if there is none, with further hosts in its slots'
+    /// histories (their lists of previous hosts). These are the hosts that may have a slot's flows although the table
+    /// never pointed to them.
+    ///
+    /// `new_nodes` has each slot's host in the new table. `udp_hosts` lists the hosts that may have sessions, and is
+    /// `None` unless the frontend is for UDP.
     fn complete_history(
         &self,
         previous: Option<PreviousTable>,
@@ -441,41 +501,52 @@ impl MapSync {
     ) -> PreviousTable {
         let TableRequest { port, id, spec } = *request;
         let is_recreated = previous.is_none() && self.deleted_ports.contains(&port);
-        // Peers that consider this host dead use the table without its backends. The hosts in that table are the
-        // standbys.
-        let standbys = spec.without_this_host().map(|others| others.nodes());
-        let initial_nodes = standbys.as_deref().unwrap_or(new_nodes);
-        let mut table = previous.unwrap_or_else(|| PreviousTable::of(initial_nodes));
 
+        // Peers that consider this host dead use the table without its backends. A slot's host in that table is its
+        // standby.
+        let standbys = spec.without_this_host().map(|others| others.nodes());
+        let substitute_nodes = standbys.as_deref().unwrap_or(new_nodes);
+        let mut previous = previous.unwrap_or_else(|| PreviousTable::of(substitute_nodes));
         if let Some(standbys) = &standbys {
-            table.add_standbys(new_nodes, standbys);
+            previous.add_standbys(new_nodes, standbys);
         }
+
         // Some peers may have connections to Pods that this host has not heard of.
         let hosts_ahead = inputs.hosts_ahead.get(&port);
         if !hosts_ahead.is_empty() && self.must_try_hosts_with_unknown_pods(request, inputs) {
-            table.add_hosts(new_nodes, hosts_ahead);
+            previous.add_hosts(new_nodes, hosts_ahead);
         }
+
         // This host may have flows in any slot: those of a deleted frontend at the same port, or those of the service
         // proxy.
-        let has_proxy_connections = self.adoption.ports_with_connections.contains(&port);
-        if is_recreated || has_proxy_connections {
-            table.add_this_host();
+        if is_recreated || self.adoption.ports_with_connections.contains(&port) {
+            previous.add_this_host();
         }
         // These slots have flows that arrived here before this agent started.
         if let Some(slots) = inputs.inherited_slots.get(&id) {
-            table.add_this_host_to(slots);
+            previous.add_this_host_to(slots);
         }
 
-        // In two cases, a UDP session may be on any host with a backend. While a host runs without its agent, its
-        // peers' tables differ. And a table from a previous agent lacks the changes from the time without an agent.
-        if let Some(hosts) = udp_hosts {
-            let has_absent_agent = !hosts.is_disjoint(&inputs.absent.without_agent);
-            let is_inherited = self.inherited_tables.contains(&id);
-            if has_absent_agent || is_inherited {
-                table.add_hosts(new_nodes, hosts);
-            }
+        if let Some(udp_hosts) = udp_hosts
+            && self.may_have_sessions_anywhere(id, udp_hosts, inputs.absent)
+        {
+            previous.add_hosts(new_nodes, udp_hosts);
         }
-        table
+        previous
+    }
+
+    /// Whether a session of the UDP frontend `id` may be on any of `udp_hosts`, whatever its Maglev slot says.
+    ///
+    /// That happens in two cases. While one of these hosts runs without its agent, its table differs from those of its
+    /// peers. And a table from a previous agent lacks the changes from the time without an agent.
+    fn may_have_sessions_anywhere(
+        &self,
+        id: u32,
+        udp_hosts: &BTreeSet<u32>,
+        absent: &AbsentNodes,
+    ) -> bool {
+        let has_host_without_agent = !udp_hosts.is_disjoint(&absent.without_agent);
+        has_host_without_agent || self.inherited_tables.contains(&id)
     }
 
     /// Creates an eBPF array for the Maglev table of frontend `id`, fills it with `lines` (its elements, which hold
@@ -507,7 +578,7 @@ impl MapSync {
     }
 
     /// Adds each frontend that is not in `specs` yet, with the inputs of its installed Maglev table.
-    fn add_unchanged(&self, specs: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
+    fn add_unchanged_frontends(&self, specs: &mut Vec<(TransportAddr, Arc<TableSpec>)>) {
         let changed: BTreeSet<TransportAddr> = specs.iter().map(|(port, _)| *port).collect();
         for (port, frontend) in &self.frontend_entries {
             if !changed.contains(port)
@@ -530,32 +601,44 @@ impl MapSync {
             return Ok(None);
         }
 
-        // A node index that is too large for a slot is stored separately.
-        let node_of = |slot: Slot| self.far_nodes.node_of(slot);
         if let Some(table) =
             self.pool.read().unwrap_or_else(PoisonError::into_inner).get(maps, id)?
         {
+            // A node index that is too large for a slot is stored separately.
+            let node_of = |slot: Slot| self.far_nodes.node_of(slot);
             return Ok(Some(PreviousTable::from_pooled(&table, size.slots(), node_of)));
         }
+        self.read_table_map(maps, id, size)
+    }
 
-        let is_default_size = size.is_usual();
-        let (map, name) = outer_map(maps, is_default_size);
-        let Some(map_id) = sys::inner_id(map, name, id)? else {
+    /// Reads the installed Maglev table of frontend `id` from its own eBPF map; `None` if it has none. If the map
+    /// cannot be opened, the table is recomputed instead, which loses its slots' previous hosts.
+    fn read_table_map(
+        &self,
+        maps: &Maps,
+        id: u32,
+        size: TableSize,
+    ) -> Result<Option<PreviousTable>, SyncError> {
+        let (outer_fd, outer_name) = OuterMap::for_size(size).fd_and_name(maps);
+        let Some(map_id) = sys::inner_id(outer_fd, outer_name, id)? else {
             return Ok(None);
         };
+
+        // Opening a map that is not pinned needs `CAP_SYS_ADMIN`.
         let pinned = self.table_pins.get(id, map_id);
-        let Some(table) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
-            // Opening an unpinned table needs `CAP_SYS_ADMIN`. Recompute its slots instead, which loses their previous
-            // hosts.
+        let Some(table_map) = pinned.or_else(|| sys::map_by_id(map_id).ok()) else {
             let spec = self.installed_specs.get(&id);
             return Ok(spec.map(|spec| PreviousTable::of(&spec.nodes())));
         };
 
         // Each element of the map is one cache line of 32-bit words.
         let mut lines = Vec::new();
-        sys::read_batches(table.as_fd(), "a table", |_: &[u32], batch: &[Words]| {
+        sys::read_batches(table_map.as_fd(), "a table", |_: &[u32], batch: &[Words]| {
             lines.extend_from_slice(batch);
         })?;
+
+        // A node index that is too large for a slot is stored separately.
+        let node_of = |slot: Slot| self.far_nodes.node_of(slot);
         Ok(PreviousTable::read(&lines, size.slots(), node_of))
     }
 
@@ -583,8 +666,9 @@ impl MapSync {
         }
 
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
-        self.frontend_entries.extend(keys.iter().map(frontend_port).zip(values));
-        self.update_cache(maps, &keys, &[])
+        self.copy_frontend_entries(&keys, &values);
+        let removed_frontends = [];
+        self.update_frontend_cache(maps, &keys, &removed_frontends)
     }
 
     /// Writes the changed frontends to `FRONTENDS` and removes those that are gone. Also updates the map's lookup cache
@@ -592,93 +676,106 @@ impl MapSync {
     pub(super) fn switch_frontends(
         &mut self,
         maps: &mut Maps,
-        Delta { changed, gone, .. }: &Delta,
+        delta: &Delta,
     ) -> Result<usize, SyncError> {
-        let mut keys = Vec::new();
-        let mut values = Vec::new();
-        // The old entries whose ids become free. A frontend gets a new id when its table size changes.
-        let mut replaced_entries = Vec::new();
-        for (port, frontend) in changed {
-            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
-            let value = self.frontend_entry(port, frontend, id);
-            let previous = self.frontend_entries.get(port).copied();
-            if previous == Some(value) {
-                continue;
-            }
-
-            let has_new_id = previous.is_none_or(|previous| previous.id != id);
-            if has_new_id && self.frontend_ids.take_reused(id) {
-                counters::clear(&mut maps.frontend_stats, id);
-            }
-            if has_new_id && let Some(previous) = previous {
-                replaced_entries.push((*port, previous));
-            }
-            keys.push(frontend_key(port));
-            values.push(value);
-        }
-
+        let FrontendUpdates { keys, values, mut entries_with_unused_id } =
+            self.prepare_frontend_updates(maps, delta)?;
         sys::update_batch(maps.frontends_fd.as_fd(), "FRONTENDS", &keys, &values)?;
-        for (key, value) in keys.iter().zip(&values) {
-            self.frontend_entries.insert(frontend_port(key), *value);
-        }
+        self.copy_frontend_entries(&keys, &values);
 
-        for port in gone {
-            ignore_missing(maps.frontends.remove(&frontend_key(port)))
-                .map_err(map_error("FRONTENDS"))?;
+        for port in &delta.gone {
+            let result = maps.frontends.remove(&frontend_key(port));
+            ignore_missing(result).map_err(map_error("FRONTENDS"))?;
             self.incomplete_frontends.remove(port);
             self.deleted_ports.insert(*port);
-            replaced_entries.extend(self.frontend_entries.remove_entry(port));
+            entries_with_unused_id.extend(self.frontend_entries.remove_entry(port));
         }
 
         // An id is free only when the cache no longer refers to it either.
-        self.update_cache(maps, &keys, gone)?;
-        for (port, entry) in replaced_entries {
+        self.update_frontend_cache(maps, &keys, &delta.gone)?;
+        for (port, entry) in entries_with_unused_id {
             self.release_frontend_id(port, &entry);
         }
-        Ok(keys.len() + gone.len())
+        Ok(keys.len() + delta.gone.len())
     }
 
-    /// A frontend's value in `FRONTENDS`. Its table must be installed.
-    fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
-        let is_left_to_proxy = frontend.delegated.is_some();
-        // At a host's own address, or a port that is left to the service proxy, the kernel may have connections for
-        // which there is no flow record. Unknown packets must therefore pass to it.
-        let is_shared_with_host = frontend.host_address || is_left_to_proxy;
-        let is_service = self.service_ports.contains_key(port);
-        let proxy_serves_pods = is_service && !self.options.redirects_pods;
-        let has_affinity = frontend.affinity == Affinity::ClientIp;
+    /// Computes the entries of `FRONTENDS` for the changed frontends, and returns those that differ from the map.
+    /// Allocates ids as needed, and clears the counters that a previous user of such an id has left.
+    fn prepare_frontend_updates(
+        &mut self,
+        maps: &mut Maps,
+        delta: &Delta,
+    ) -> Result<FrontendUpdates, SyncError> {
+        let mut updates = FrontendUpdates::default();
+        for (port, frontend) in &delta.changed {
+            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
+            let new_entry = self.frontend_entry(port, frontend, id);
+            let old_entry = self.frontend_entries.get(port).copied();
+            if old_entry == Some(new_entry) {
+                continue;
+            }
 
+            // An existing frontend gets a new id when its table size changes.
+            let has_new_id = old_entry.is_none_or(|old_entry| old_entry.id != id);
+            if has_new_id {
+                if self.frontend_ids.take_reused(id) {
+                    counters::clear(&mut maps.frontend_stats, id);
+                }
+                if let Some(old_entry) = old_entry {
+                    updates.entries_with_unused_id.push((*port, old_entry));
+                }
+            }
+
+            updates.keys.push(frontend_key(port));
+            updates.values.push(new_entry);
+        }
+        Ok(updates)
+    }
+
+    /// Stores entries that were written to `FRONTENDS` in the agent's copy of that map.
+    fn copy_frontend_entries(&mut self, keys: &[FrontendKey], values: &[Frontend]) {
+        for (key, value) in keys.iter().zip(values) {
+            self.frontend_entries.insert(frontend_port(key), *value);
+        }
+    }
+
+    /// Builds a frontend's value in the eBPF map `FRONTENDS`. Its Maglev table must be installed under `id`.
+    fn frontend_entry(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> Frontend {
+        Frontend {
+            seed: frontend.seed,
+            id,
+            slots: frontend.size.slots(),
+            flags: self.frontend_flags(port, frontend, id),
+            interval: frontend.rate_limit.map_or(0, rate::interval),
+        }
+    }
+
+    /// Computes the flags of a frontend's value in the eBPF map `FRONTENDS`. Its Maglev table must be installed under
+    /// `id`. "Proxy" means the host's service proxy, such as kube-proxy.
+    fn frontend_flags(&self, port: &TransportAddr, frontend: &plan::Frontend, id: u32) -> u32 {
+        // At a host's own address, or a port that is left to the proxy, the kernel may have connections for which there
+        // is no flow record. Unknown packets must therefore pass to the kernel.
+        let is_left_to_proxy = frontend.delegated.is_some();
+        let is_shared_with_host = frontend.host_address || is_left_to_proxy;
+
+        let is_service = self.service_ports.contains_key(port);
         let spec = self.installed_specs.get(&id);
-        // A refused TCP connection can be retried with another backend, unless the proxy selects the backend, all
-        // backends fail their health checks, or a Service's client must stay with its backend.
-        let is_tcp = matches!(port, (_, _, Protocol::Tcp));
-        let keeps_clients = is_service && has_affinity;
-        let may_retry_elsewhere =
-            is_tcp && !is_left_to_proxy && !frontend.all_down && !keeps_clients;
-        let has_spare_backend =
-            may_retry_elsewhere && spec.is_some_and(|spec| spec.has_spare_backend());
+        let has_spare_backend = may_retry_other_backend(port, frontend, is_service)
+            && spec.is_some_and(|spec| spec.has_spare_backend());
         let has_no_serving_backend =
             spec.is_none_or(|spec| spec.entries().all(|entry| entry.weight == 0));
 
-        let flags = flag_if(CLIENT_AFFINITY, has_affinity)
+        flag_if(CLIENT_AFFINITY, frontend.affinity == Affinity::ClientIp)
             | flag_if(AWAITS_BACKEND, has_no_serving_backend && frontend.awaits_backend())
             | flag_if(HAS_SPARE_BACKEND, has_spare_backend)
             | flag_if(HOST_ADDRESS, is_shared_with_host)
             | flag_if(FROM_NODE, frontend.from_node)
             | flag_if(RESTRICTED, frontend.sources.is_some())
-            | flag_if(PROXY_SERVES_PODS, proxy_serves_pods)
+            | flag_if(PROXY_SERVES_PODS, is_service && !self.options.redirects_pods)
             | flag_if(PROXY_CAN_SERVE, self.proxy_can_serve(port))
             | flag_if(THROUGH_NETFILTER, self.uses_netfilter(port))
             | flag_if(RETIRED, self.retained.retired_ports.contains(port))
-            | flag_if(SILENT, frontend.silent);
-
-        Frontend {
-            seed: frontend.seed,
-            id,
-            slots: frontend.size.slots(),
-            flags,
-            interval: frontend.rate_limit.map_or(0, rate::interval),
-        }
+            | flag_if(SILENT, frontend.silent)
     }
 
     /// Whether this node's service proxy can reach all backends of the port. That holds for a Service with
@@ -699,8 +796,9 @@ impl MapSync {
         }
     }
 
-    /// Updates the frontend cache for these changes, or for all frontends if its contents are unknown.
-    pub(super) fn update_cache(
+    /// Writes the `changed` frontends to the cache through which the programs look up `FRONTENDS`, and removes those
+    /// that are `gone`. If the cache's contents are unknown, as after a restart, all frontends are written.
+    pub(super) fn update_frontend_cache(
         &mut self,
         maps: &Maps,
         changed: &[FrontendKey],
@@ -708,11 +806,9 @@ impl MapSync {
     ) -> Result<(), SyncError> {
         let mut entries = Vec::new();
         if self.frontend_cache.are_unknown() {
-            entries.extend(
-                self.frontend_entries
-                    .iter()
-                    .map(|(port, frontend)| (frontend_key(port), *frontend)),
-            );
+            for (port, frontend) in &self.frontend_entries {
+                entries.push((frontend_key(port), *frontend));
+            }
         } else {
             for key in changed {
                 if let Some(frontend) = self.frontend_entries.get(&frontend_port(key)) {
@@ -730,14 +826,40 @@ fn join_thread<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// The array of maps that holds the Maglev tables of the default size, or else the one for all other sizes, with its
-/// name.
-fn outer_map(maps: &Maps, is_default_size: bool) -> Outer<'_> {
-    if is_default_size {
-        (maps.tables.fd().as_fd(), "TABLES")
-    } else {
-        (maps.tables_sized.fd().as_fd(), "TABLES_SIZED")
+/// Stores those of the `built` Maglev tables that belong in `outer_map` there, each at its frontend's id. Tables that
+/// live in the shared table pool have no map to store, and are skipped.
+fn install_table_maps(
+    maps: &Maps,
+    outer_map: OuterMap,
+    built: &[BuiltTable],
+) -> Result<(), SyncError> {
+    let mut ids = Vec::new();
+    let mut fds = Vec::new();
+    for BuiltTable { id, spec, storage } in built {
+        if OuterMap::for_size(spec.size) == outer_map
+            && let Storage::Map { table, .. } = storage
+        {
+            ids.push(*id);
+            fds.push(sys::fd_number(table.as_fd()));
+        }
     }
+
+    let (outer_fd, outer_name) = outer_map.fd_and_name(maps);
+    Ok(sys::update_batch(outer_fd, outer_name, &ids, &fds)?)
+}
+
+/// Whether a refused connection to this frontend may be retried with another backend. That holds for TCP, unless the
+/// service proxy selects the backend, all backends fail their health checks, or a Service's client must stay with its
+/// backend.
+fn may_retry_other_backend(
+    port: &TransportAddr,
+    frontend: &plan::Frontend,
+    is_service: bool,
+) -> bool {
+    let is_tcp = matches!(port, (_, _, Protocol::Tcp));
+    let is_left_to_proxy = frontend.delegated.is_some();
+    let has_service_affinity = is_service && frontend.affinity == Affinity::ClientIp;
+    is_tcp && !is_left_to_proxy && !frontend.all_down && !has_service_affinity
 }
 
 pub(crate) fn frontend_key((address, port, protocol): &TransportAddr) -> FrontendKey {

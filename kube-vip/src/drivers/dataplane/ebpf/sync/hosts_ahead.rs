@@ -17,16 +17,20 @@ pub(super) struct HostsAhead {
 }
 
 impl HostsAhead {
+    /// Translates the names of the "hosts ahead", the peers that know Pods which this host has missed, to their node
+    /// ids. Hosts without an id are skipped.
     pub(super) fn new(flows: &OpenFlows, node_ids: &Ids<String>) -> Self {
         let mut hosts = Self::default();
         for (name, lead) in &flows.ahead {
             let Some(id) = node_ids.get(name) else { continue };
             hosts.all.insert(id);
+            // This host may also have missed that peer's reports of its UDP sessions.
             if *lead == Lead::Unreported {
                 hosts.unreported.insert(id);
             }
         }
 
+        // Some delegated ports, which are left to the service proxy, have a list of their own.
         for (port, names) in &flows.ahead_at_delegated_ports {
             let ids = names.iter().filter_map(|name| node_ids.get(name)).collect();
             hosts.at_delegated_ports.insert(*port, ids);
@@ -35,14 +39,15 @@ impl HostsAhead {
     }
 
     /// Whether a port has hosts ahead although it is left to the service proxy.
-    pub(super) fn includes_delegated(&self, port: &TransportAddr) -> bool {
+    pub(super) fn has_hosts_for_delegated_port(&self, port: &TransportAddr) -> bool {
         self.at_delegated_ports.contains_key(port)
     }
 
-    /// The hosts that the histories of a frontend's table must name.
+    /// The peers on which to look for a frontend's unknown flows, because they know Pods that this host has missed.
     ///
-    /// A needless host costs a new TCP connection nothing. But the first datagram of each new UDP flow would visit it,
-    /// and be lost if it has just failed.
+    /// For UDP, these are only the peers whose reports of their sessions may be missing here. A needless host costs a
+    /// new TCP connection nothing, but the first datagram of each new UDP flow would visit it, and be lost if it has
+    /// just failed.
     pub(super) fn get(&self, port: &TransportAddr) -> &BTreeSet<u32> {
         if let Some(hosts) = self.at_delegated_ports.get(port) {
             return hosts;

@@ -34,14 +34,7 @@ impl MapSync {
         addresses: &[IpAddr],
         desired: &DataPlane,
     ) -> Result<Vec<LeaseAssignment>, SyncError> {
-        // Keep a previous agent's indices, which the running programs still use.
-        for (vip, index) in std::mem::take(&mut self.inherited_lease_indices) {
-            if desired.has_lease(&vip) && self.lease_indices.get(&vip).is_none() {
-                self.lease_indices.adopt(vip, index);
-            } else {
-                self.inherited_lease_indices.insert(vip, index);
-            }
-        }
+        self.restore_lease_indices(desired);
 
         let mut leases = Vec::new();
         for address in addresses {
@@ -53,6 +46,25 @@ impl MapSync {
             }
         }
         Ok(leases)
+    }
+
+    /// Gives each planned VIP that has no index into `LEASES` the one that it had under a previous agent, which the
+    /// running programs still use. The other inherited indices are kept for a later plan.
+    fn restore_lease_indices(&mut self, desired: &DataPlane) {
+        for (vip, index) in std::mem::take(&mut self.inherited_lease_indices) {
+            if desired.has_lease(&vip) && self.lease_indices.get(&vip).is_none() {
+                self.lease_indices.adopt(vip, index);
+            } else {
+                self.inherited_lease_indices.insert(vip, index);
+            }
+        }
+    }
+
+    /// Frees the indices into `LEASES` of those of `addresses` that are no longer VIPs.
+    pub(super) fn release_lease_indices(&mut self, addresses: &[IpAddr], desired: &DataPlane) {
+        for (vip, _) in self.lost_leases(addresses, desired) {
+            self.lease_indices.release(&vip);
+        }
     }
 
     /// The VIPs whose plan may differ from the maps, in ascending order. After a complete update, these are just the

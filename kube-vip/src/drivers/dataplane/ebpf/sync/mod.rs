@@ -68,6 +68,7 @@ use self::inherited_hops::InheritedHops;
 pub(crate) use self::leases::LeaseAssignment;
 use self::proxy_sessions::ProxyPods;
 use self::unrouted::Unrouted;
+use super::affinity::Entries;
 use super::counters::TrafficReader;
 use super::frontend_cache::FrontendCache;
 use super::ids::{CapacityError, Ids};
@@ -98,6 +99,9 @@ pub enum SyncError {
 
 /// An update with more changes than this is followed by compacting the in-memory state.
 pub(crate) const COMPACTION_THRESHOLD: usize = 100;
+
+/// The index of the only element of the array `SETTINGS`.
+const SETTINGS_INDEX: u32 = 0;
 
 /// Builds a backend's key from its protocol and socket address.
 pub fn server(protocol: Protocol, address: SocketAddr) -> TransportAddr {
@@ -221,11 +225,16 @@ fn map_error(map: &'static str) -> impl FnOnce(MapError) -> SyncError {
     move |source| SyncError::Map { map, source }
 }
 
+fn write_settings(maps: &mut Maps, settings: Settings) -> Result<(), SyncError> {
+    maps.settings.set(SETTINGS_INDEX, settings, 0).map_err(map_error("SETTINGS"))
+}
+
 fn flag_if(flag: u32, condition: bool) -> u32 {
     if condition { flag } else { 0 }
 }
 
 impl MapSync {
+    /// Returns the name, the number of ids in use and the number of all ids, for frontends and for backends.
     pub(crate) fn usage(&self) -> [(&'static str, (u64, u64)); 2] {
         [("frontends", self.frontend_ids.usage()), ("backends", self.backend_ids.usage())]
     }
@@ -344,7 +353,7 @@ impl MapSync {
             maps: Some(Arc::clone(&maps.traffic)),
             frontends: self.frontend_ids.all(),
             backends: self.backend_ids.all(),
-            shared: self.ref_counts.iter().map(|uses| uses.is_shared()).collect(),
+            shared: self.ref_counts.iter().map(|counts| counts.is_shared()).collect(),
         }
     }
 
@@ -360,23 +369,30 @@ impl MapSync {
         closed_port: u16,
     ) -> Result<Changes, SyncError> {
         let changed_vips = self.changed_vips(desired);
+        // `is_synced` stays false unless this update completes.
         let was_synced = std::mem::replace(&mut self.is_synced, false);
         if !was_synced {
             // The maps may hold a partial update, so resynchronise everything.
-            self.applied_frontends = CowMap::default();
-            self.frontend_snapshots = CowMap::default();
-            self.ref_counts.clear();
-            self.counted_tables.clear();
-            self.applied_vips = None;
+            self.forget_applied_plan();
         }
 
         let changes = self.write_changes(maps, desired, &changed_vips, closed_port, was_synced)?;
         self.applied_frontends = desired.frontends.clone();
         self.is_synced = true;
+
         if changes.frontends > COMPACTION_THRESHOLD {
-            self.pack();
+            self.release_spare_memory();
         }
         Ok(changes)
+    }
+
+    /// Forgets which plan was applied last, so that all frontends and VIPs count as changed.
+    fn forget_applied_plan(&mut self) {
+        self.applied_frontends = CowMap::default();
+        self.frontend_snapshots = CowMap::default();
+        self.ref_counts.clear();
+        self.counted_tables.clear();
+        self.applied_vips = None;
     }
 
     /// Completes [`apply`](Self::apply) once the programs are attached, by recording the connections that the service
@@ -395,8 +411,8 @@ impl MapSync {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Releases spare memory after a bulk update.
-    fn pack(&mut self) {
+    /// Shrinks the largest collections to fit their contents, after a bulk update.
+    fn release_spare_memory(&mut self) {
         self.frontend_cache.pack();
         pack(&mut self.counted_tables);
         pack(&mut self.frontend_entries);
@@ -430,31 +446,23 @@ impl MapSync {
         closed_port: u16,
         was_synced: bool,
     ) -> Result<Changes, SyncError> {
-        let settings = self.settings(desired, closed_port);
-        maps.settings.set(0, settings, 0).map_err(map_error("SETTINGS"))?;
-        // The plan leaves UDP sockets alone exactly if the host runs a service proxy such as kube-proxy.
-        let has_service_proxy = desired.clients.leaves_udp;
-        maps.flow_tables.set_service_proxy(has_service_proxy);
+        let settings = self.apply_settings(maps, desired, closed_port)?;
         self.add_nodes(maps, desired)?;
         self.write_egress_tunnels(maps, desired)?;
 
         // Find the changed frontends, and add their backends. Those that netfilter translates also need DNAT rules.
-        let expired = std::mem::take(&mut self.retained.expired);
-        let outdated = self.deliveries.take_outdated(desired);
-        let delta = self.delta(desired, expired, outdated, was_synced);
+        let delta = self.take_delta(desired, was_synced);
         let specs = self.add_backends(maps, desired, &delta.changed)?;
-        let dnat_rule_removals = self.add_deliveries(&delta, &specs);
+        let final_dnat_rules = self.add_dnat_rules(&delta, &specs);
         let switching_to_netfilter = self.udp_ports_switching_to_netfilter(&delta);
 
         // Add the addresses that the programs must recognise: the VIPs and those of the local backends.
         self.adopt_proxy_connections(maps, desired, &delta)?;
         self.sweep_former_backends(maps, desired, closed_port);
-        let local_backends = self.local_backends_and_translated_ports(&specs);
         self.assign_lease_indices(changed_vips, desired)?;
-        let backends_and_closed_ports =
-            local_backends.into_iter().chain(closed_ports(desired, closed_port));
+        let destinations = self.local_destinations(desired, &specs, closed_port);
         let (written_vips, unwanted_vips) =
-            self.add_vips(maps, desired, changed_vips, backends_and_closed_ports)?;
+            self.add_vips(maps, desired, changed_vips, destinations)?;
         self.watch_proxy_replies(maps, &delta)?;
 
         // Switch the frontends to their new tables.
@@ -467,13 +475,25 @@ impl MapSync {
         self.unrouted.end_sessions(&maps.flow_tables, desired)?;
 
         // The remaining steps only remove unreferenced entries.
-        self.deliveries.remove_old_rules(dnat_rule_removals);
+        self.deliveries.remove_old_rules(final_dnat_rules);
         self.remove_vips(maps, desired, &unwanted_vips)?;
         self.release_nodes(maps, desired)?;
-        for (vip, _) in self.lost_leases(changed_vips, desired) {
-            self.lease_indices.release(&vip);
-        }
+        self.release_lease_indices(changed_vips, desired);
         Ok(Changes { vips: written_vips + unwanted_vips.len(), ..changes })
+    }
+
+    /// Writes the programs' global settings and returns them. Also tells the flow tables whether this host runs a
+    /// service proxy such as kube-proxy. `closed_port` is the port used for TCP resets, or 0.
+    fn apply_settings(
+        &self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        closed_port: u16,
+    ) -> Result<Settings, SyncError> {
+        let settings = self.settings(desired, closed_port);
+        write_settings(maps, settings)?;
+        maps.flow_tables.set_service_proxy(has_service_proxy(desired));
+        Ok(settings)
     }
 
     /// Records the connections that the service proxy (such as kube-proxy) already has at the frontends that are new to
@@ -490,18 +510,26 @@ impl MapSync {
         self.adoption.begin(&maps.flow_tables, desired, new_ports, &self.deleted_ports, last_owned)
     }
 
-    /// The addresses to which this host delivers balanced packets. These are the local backends in `specs`, and also
-    /// some frontends: if the service proxy or netfilter does the DNAT, the programs deliver to the frontend's own
-    /// address.
-    fn local_backends_and_translated_ports(
+    /// The addresses and ports to which this host delivers balanced packets: the local backends in `specs`, the
+    /// frontends whose DNAT is left to the service proxy or to netfilter, and the `closed_port` that resets segments.
+    fn local_destinations(
         &self,
+        desired: &DataPlane,
         specs: &[(TransportAddr, Arc<TableSpec>)],
+        closed_port: u16,
     ) -> Vec<TransportAddr> {
-        let mut local = local_backends(specs);
+        let mut destinations = local_backends(specs);
+
         // At these new frontends, the service proxy still has open connections.
-        local.extend(&self.adoption.ports_with_connections);
-        local.extend(specs.iter().map(|(port, _)| *port).filter(|port| self.uses_netfilter(port)));
-        local
+        destinations.extend(&self.adoption.ports_with_connections);
+        for (port, _) in specs {
+            if self.uses_netfilter(port) {
+                destinations.push(*port);
+            }
+        }
+
+        destinations.extend(closed_ports(desired, closed_port));
+        destinations
     }
 
     /// Clears [`HAS_UNATTENDED_PEER`], which says that a peer's programs run without an agent, if all peers have an
@@ -510,15 +538,15 @@ impl MapSync {
     fn clear_unattended_flag(&self, maps: &mut Maps, settings: Settings) -> Result<(), SyncError> {
         if settings.flags & HAS_UNATTENDED_PEER != 0 && !self.has_unattended_peer() {
             let flags = settings.flags & !HAS_UNATTENDED_PEER;
-            maps.settings
-                .set(0, Settings { flags, ..settings }, 0)
-                .map_err(map_error("SETTINGS"))?;
+            write_settings(maps, Settings { flags, ..settings })?;
         }
         Ok(())
     }
 
-    /// Switches the frontends to new Maglev tables that are built from `specs`, and then releases the backends that no
-    /// table uses. Whatever a table or frontend refers to is written before it, and removed after it.
+    /// Switches the frontends to new Maglev tables that are built from `specs`, and then cleans up after the backends
+    /// that have left. Whatever a table or frontend refers to is written before it, and removed after it.
+    ///
+    /// `was_synced` is false if the maps may hold a partial update. The result counts no VIPs.
     fn update_frontends(
         &mut self,
         maps: &mut Maps,
@@ -530,33 +558,24 @@ impl MapSync {
         // Write what the new tables need: the node indices that are too large for a slot, and the entries that keep
         // clients with session affinity on their backends.
         let moved_backends = self.far_nodes.add(maps, specs)?;
-        let affinity_entries = self.add_affinities(maps, delta, specs)?;
+        let wanted_affinities = self.add_affinities(maps, delta, specs)?;
 
-        let running_nodes = self.running_nodes(desired);
         // If a host that the old tables may name has left or stopped, forget the UDP sessions that it has reported.
-        if !was_synced || !self.history_hosts.is_subset(&running_nodes) {
-            udp_flows::retain_hosts(maps, &running_nodes)?;
+        let running_hosts = self.running_nodes(desired);
+        if !was_synced || !self.history_hosts.is_subset(&running_hosts) {
+            udp_flows::retain_sessions_of(maps, &running_hosts)?;
         }
 
         // Install the tables.
         self.switch_to_netfilter(maps, delta)?;
-        let tables = self.swap_tables(maps, desired, delta, specs.to_vec(), &running_nodes)?;
+        let tables = self.update_tables(maps, desired, delta, specs.to_vec(), &running_hosts)?;
         self.far_nodes.write(maps, &moved_backends)?;
 
         let affected_backends = self.update_ref_counts(specs, &delta.gone, was_synced);
-        self.mark_down(maps, &affected_backends)?;
+        self.update_down_flags(maps, &affected_backends)?;
 
-        // Update the frontends' entries. Their allowed source ranges share a map with the networks to which this host
-        // has no route, so a change of either rewrites it.
-        let ranges_may_change =
-            !was_synced || delta.affects_source_ranges || self.unrouted.has_changed;
-        let wanted_ranges =
-            if ranges_may_change { Some(self.add_sources(maps, desired)?) } else { None };
-        let frontends = self.switch_frontends(maps, delta)?;
-        self.remove_affinities(maps, affinity_entries)?;
-        if let Some(wanted_ranges) = wanted_ranges {
-            self.remove_sources(maps, wanted_ranges)?;
-        }
+        let frontends =
+            self.update_frontend_entries(maps, desired, delta, wanted_affinities, was_synced)?;
 
         // Clean up after the backends that have left or are draining.
         self.end_udp_flows(maps, desired, delta, was_synced)?;
@@ -564,6 +583,33 @@ impl MapSync {
         self.release_backends(maps, &affected_backends)?;
         self.drains.expire(maps, desired)?;
         Ok(Changes { tables, frontends, vips: 0 })
+    }
+
+    /// Updates the eBPF map `FRONTENDS`, and returns the number of changed entries. New source ranges (the clients that
+    /// a frontend allows) are added beforehand. Old ones are removed afterwards, as are the session affinity entries
+    /// that are not in `wanted_affinities`.
+    fn update_frontend_entries(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        delta: &Delta,
+        wanted_affinities: Vec<Entries>,
+        was_synced: bool,
+    ) -> Result<usize, SyncError> {
+        // Source ranges share a map with the networks to which this host has no route, so a change of either rewrites
+        // that map.
+        let ranges_may_change =
+            !was_synced || delta.affects_source_ranges || self.unrouted.has_changed;
+        let wanted_ranges =
+            if ranges_may_change { Some(self.add_source_ranges(maps, desired)?) } else { None };
+
+        let changed_entries = self.switch_frontends(maps, delta)?;
+
+        self.remove_affinities(maps, wanted_affinities)?;
+        if let Some(wanted_ranges) = wanted_ranges {
+            self.remove_source_ranges(maps, wanted_ranges)?;
+        }
+        Ok(changed_entries)
     }
 
     /// Whether a peer is "unattended": its programs run without an agent, so it cannot report its UDP sessions.
@@ -576,12 +622,12 @@ impl MapSync {
 
     /// Computes [`Settings::flags`], the global switches of the programs.
     fn settings_flags(&self, desired: &DataPlane) -> u32 {
-        let local = desired.local().map(|(name, _)| Symbol::from(name));
-        let owns_vip = desired.vips.values().any(|vip| vip.owner.is_some() && vip.owner == local);
-        // With replication, a host that has just lost its VIPs can still apply NAT to late packets. And replies to its
-        // own address keep arriving here, regardless of the VIP's owner.
+        let owns_vip = owns_any_vip(desired);
+        // A host without a VIP applies NAT in two cases: to late packets of flows that are replicated between hosts,
+        // and to replies that arrive at its own address because that was the NAT source.
         let has_own_nat_source = !desired.nat_ports.is_empty() || !desired.hop_sources.is_empty();
-        let translates = owns_vip || desired.replicates || has_own_nat_source;
+        let applies_nat = owns_vip || desired.replicates || has_own_nat_source;
+
         // A Kubernetes node that cannot report a failing backend to peers can exclude it only if it owns a VIP.
         let can_exclude_backends = self.options.has_peers || self.options.is_plain_host || owns_vip;
         // Side devices are the interfaces other than uplinks that run the balancer.
@@ -597,7 +643,7 @@ impl MapSync {
             | flag_if(LOG, desired.logging)
             | flag_if(ALL_CLIENTS, desired.clients.whose == LocalClients::All)
             | flag_if(SKIP_UDP_SOCKETS, desired.clients.leaves_udp)
-            | flag_if(TRANSLATES, translates)
+            | flag_if(TRANSLATES, applies_nat)
             | flag_if(REPLICATES, desired.replicates)
             | flag_if(HAS_UNATTENDED_PEER, self.has_unattended_peer())
             | flag_if(REDIRECT_WITHOUT_AGENT, has_assigned_vip)
@@ -626,6 +672,16 @@ impl MapSync {
             abandoned_after: desired.abandoned_after.as_secs() as u32,
         }
     }
+}
+
+/// Whether this host runs a service proxy such as kube-proxy. The plan leaves UDP sockets alone exactly if it does.
+fn has_service_proxy(desired: &DataPlane) -> bool {
+    desired.clients.leaves_udp
+}
+
+fn owns_any_vip(desired: &DataPlane) -> bool {
+    let this_host = desired.local().map(|(name, _)| Symbol::from(name));
+    this_host.is_some() && desired.vips.values().any(|vip| vip.owner == this_host)
 }
 
 /// Treats the removal of a missing key as success.

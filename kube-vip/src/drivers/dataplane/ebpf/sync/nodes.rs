@@ -67,7 +67,7 @@ impl MapSync {
 
     /// Computes the contents of the eBPF map `PEERS`: for each source MAC address from which a host's frames arrive,
     /// that host's node id.
-    fn senders(&self, desired: &DataPlane) -> BTreeMap<MacAddress, u32> {
+    fn node_ids_by_source_mac(&self, desired: &DataPlane) -> BTreeMap<MacAddress, u32> {
         let mut senders = BTreeMap::new();
         for (mac, name) in &desired.senders {
             if let Some(id) = self.node_id(desired, name) {
@@ -80,7 +80,7 @@ impl MapSync {
             if let Some(mac) = on_link_mac(node) {
                 senders.insert(mac, id);
             }
-            // Decapsulated frames get a synthetic source address.
+            // The programs give the frames that they decapsulate from a peer's tunnel a synthetic source address.
             if !node.local {
                 senders.insert(tunnelled(id), id);
             }
@@ -96,31 +96,46 @@ impl MapSync {
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
         let encoder = HopEncoder::new(desired);
+
         // Inherited tables and flows refer to a previous agent's node ids, so those are restored first.
         self.restore_host_ids(desired);
         self.restore_nat_hop_ids(desired, &encoder);
         self.inherited_hops.expire(Instant::now());
-        // Recount the entries that find no room.
-        self.omitted_paths = 0;
 
+        // The following steps count the entries that find no room in the maps.
+        self.omitted_paths = 0;
+        self.add_hosts(maps, desired, &encoder)?;
+        self.add_peer_macs(maps, desired)?;
+        self.add_alternate_paths(maps, desired, &encoder)?;
+        self.add_nat_hops(maps, desired, &encoder)
+    }
+
+    /// Writes each host's entry in the eBPF map `NODES`, and its IP addresses in `PEER_IPS`. A host that finds no room
+    /// is skipped.
+    fn add_hosts(
+        &mut self,
+        maps: &mut Maps,
+        desired: &DataPlane,
+        encoder: &HopEncoder<'_>,
+    ) -> Result<(), SyncError> {
         // A host's id is its index into `NODES`, and differs between hosts. Its rank is its position in name order, on
         // which all hosts agree.
         for (rank, (name, node)) in (0..).zip(&desired.nodes) {
             let id = if node.local { Some(THIS_NODE.into()) } else { self.take_node_id(name) };
             let Some(id) = id else { continue };
 
-            let mut entry = Node { rank, ..host_entry(node, &encoder) };
+            let mut entry = Node { rank, ..host_entry(node, encoder) };
+            // The programs look for an unknown connection last on the hosts that have stopped answering.
             if self.open_flows.silent.contains(name) {
                 entry.rank |= SILENT_RANK;
             }
+            // A previous agent's next hops to the host are used until this agent has resolved its own.
             self.inherited_hops.fill_in_if_unresolved(id, &mut entry);
+
             self.write_node(maps, id, entry)?;
             self.add_peer_ips(maps, node, id)?;
         }
-
-        self.add_peer_macs(maps, desired)?;
-        self.add_alternate_paths(maps, desired, &encoder)?;
-        self.add_nat_hops(maps, desired, &encoder)
+        Ok(())
     }
 
     /// Maps each IP address of a peer to its node `id` in the eBPF map `PEER_IPS`. Unchanged entries are skipped.
@@ -130,6 +145,7 @@ impl MapSync {
         node: &plan::Node,
         id: u32,
     ) -> Result<(), SyncError> {
+        // `LINKED` marks a peer that forwards over a shared link, and so sends no tunnel packets.
         let peer = Peer { node: if node.linked { id | LINKED } else { id } };
         for &address in peer_addresses(node) {
             if self.peer_ips.get(&address) == Some(&peer.node) {
@@ -137,7 +153,7 @@ impl MapSync {
             }
 
             let result = maps.peer_ips.insert(Address::from(address), peer, 0);
-            if self.check_inserted("PEER_IPS", result)? {
+            if self.note_insertion("PEER_IPS", result)? {
                 self.peer_ips.insert(address, peer.node);
             }
         }
@@ -146,13 +162,13 @@ impl MapSync {
 
     /// Maps the hosts' source MAC addresses to their node ids in the eBPF map `PEERS`. Unchanged entries are skipped.
     fn add_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
-        for (mac, id) in self.senders(desired) {
+        for (mac, id) in self.node_ids_by_source_mac(desired) {
             if self.peers.get(&mac) == Some(&id) {
                 continue;
             }
 
             let result = maps.peers.insert(PeerKey::new(mac.octets), Peer { node: id }, 0);
-            if self.check_inserted("PEERS", result)? {
+            if self.note_insertion("PEERS", result)? {
                 self.peers.insert(mac, id);
             }
         }
@@ -171,8 +187,9 @@ impl MapSync {
         id
     }
 
-    /// Whether an insertion has found room. A full map is no error, but counts towards `omitted_paths`.
-    fn check_inserted(
+    /// Interprets the `result` of an insertion into the eBPF hash map `map`, and returns whether the entry was stored.
+    /// A full map (`E2BIG`) is no error: it only increments `omitted_paths`, about which the operator is warned.
+    fn note_insertion(
         &mut self,
         map: &'static str,
         result: Result<(), MapError>,
@@ -268,8 +285,8 @@ impl MapSync {
     }
 
     /// Gives each host, and each alternate path to one, the index into `NODES` that it had under the previous agent.
-    /// Old entries are matched by their IP addresses. An index without a match stays reserved until nothing references
-    /// it.
+    /// Old entries are matched by their IP addresses, and their next hops are remembered for a while. An index without
+    /// a match is reserved until the end of this update.
     fn restore_host_ids(&mut self, desired: &DataPlane) {
         // Entries with the forwarding mode `NAT` are next hops, not hosts, and are restored separately.
         let old_hosts: Vec<_> =
@@ -278,22 +295,19 @@ impl MapSync {
             return;
         }
 
-        let mut by_address = BTreeMap::new();
-        for (name, node) in &desired.nodes {
-            if !node.local {
-                let (v4, v6) = first_addresses(&node.addresses);
-                by_address.insert([v4.octets, v6.octets], (name, node));
-            }
-        }
+        let peers = peers_by_addresses(desired);
+        for (id, old_entry) in old_hosts {
+            self.inherited_hops.insert(id, old_entry, Instant::now());
 
-        for (id, old) in old_hosts {
-            self.inherited_hops.insert(id, old, Instant::now());
-            let host = by_address.get(&[old.v4.octets, old.v6.octets]);
-            let name = host.and_then(|(name, node)| self.matching_path(desired, name, node, &old));
-            // An unmatched index is reserved under a placeholder name. No real name can equal that, because none
-            // contains a newline.
-            let name = name.unwrap_or_else(|| format!("\n{id}"));
-            self.node_ids.adopt(name, id);
+            if let Some(&(host, node)) = peers.get(&[old_entry.v4.octets, old_entry.v6.octets])
+                && let Some(path_name) = self.matching_path(desired, host, node, &old_entry)
+            {
+                self.node_ids.adopt(path_name, id);
+            } else {
+                // No real name can equal this placeholder, because none contains a newline.
+                let placeholder = format!("\n{id}");
+                self.node_ids.adopt(placeholder, id);
+            }
         }
     }
 
@@ -340,7 +354,8 @@ impl MapSync {
         ids
     }
 
-    /// Removes the entries and indexes that the plan no longer has, and frees their ids.
+    /// Removes the hosts, alternate paths and NAT next hops that the plan no longer has from the eBPF map `NODES`, and
+    /// frees their ids. First removes the stale MAC and IP addresses that lead to such ids.
     pub(super) fn release_nodes(
         &mut self,
         maps: &mut Maps,
@@ -362,7 +377,7 @@ impl MapSync {
 
     /// Removes the MAC addresses that no host sends from any more from the eBPF map `PEERS`.
     fn remove_peer_macs(&mut self, maps: &mut Maps, desired: &DataPlane) -> Result<(), SyncError> {
-        let current = self.senders(desired);
+        let current = self.node_ids_by_source_mac(desired);
         let stale: Vec<_> =
             self.peers.keys().filter(|mac| !current.contains_key(mac)).copied().collect();
 
@@ -387,6 +402,18 @@ impl MapSync {
         }
         Ok(())
     }
+}
+
+/// The name and plan of each peer, by the octets of its first IPv4 and its first IPv6 address.
+fn peers_by_addresses(desired: &DataPlane) -> BTreeMap<[[u8; 16]; 2], (&String, &plan::Node)> {
+    let mut peers = BTreeMap::new();
+    for (name, node) in &desired.nodes {
+        if !node.local {
+            let (v4, v6) = first_addresses(&node.addresses);
+            peers.insert([v4.octets, v6.octets], (name, node));
+        }
+    }
+    peers
 }
 
 fn needs_node_id(desired: &DataPlane, name: &str) -> bool {

@@ -14,11 +14,19 @@ use crate::plan::Frontend;
 /// For each port that was taken over from the proxy, the remaining Pods of that time.
 pub(super) type ProxyPods = BTreeMap<TransportAddr, BTreeSet<SocketAddr>>;
 
+/// What becomes of the service proxy's UDP sessions at a changed frontend.
+enum ProxySessions {
+    Ended,
+    MayContinue,
+    /// The port was taken over from the proxy. Its sessions may continue while one of these Pods remains.
+    MayContinueWithPods(BTreeSet<SocketAddr>),
+}
+
 impl MapSync {
     /// Returns the changed UDP ports at which no session of the service proxy (such as kube-proxy) can continue. Also
     /// updates `proxy_pods`, the Pods that those sessions may use. `was_synced` is false after a restart or a failed
     /// update, when the previous plan is unknown.
-    pub(super) fn ended_proxy_sessions(
+    pub(super) fn update_proxy_sessions(
         &mut self,
         delta: &Delta,
         was_synced: bool,
@@ -33,61 +41,65 @@ impl MapSync {
                 continue;
             }
 
-            let may_have_sessions = self.track_proxy_sessions(port, frontend, was_synced);
-            if !may_have_sessions {
-                ended.insert(*port);
+            let earlier_pods = self.proxy_pods.remove(port);
+            match self.proxy_sessions_at(port, frontend, earlier_pods, was_synced) {
+                ProxySessions::Ended => {
+                    ended.insert(*port);
+                }
+                ProxySessions::MayContinue => {}
+                ProxySessions::MayContinueWithPods(pods) => {
+                    self.proxy_pods.insert(*port, pods);
+                }
             }
         }
         ended
     }
 
-    /// Returns whether the service proxy may still have UDP sessions at a changed frontend. For a port that was taken
-    /// over from the proxy, also updates the list in `proxy_pods` of the Pods that those sessions may use.
-    fn track_proxy_sessions(
-        &mut self,
+    /// Decides whether the UDP sessions of the service proxy (such as kube-proxy) can continue at a changed frontend.
+    ///
+    /// If the port was taken over from the proxy earlier, `earlier_pods` has the Pods that remain from that time.
+    /// `was_synced` is false after a restart or a failed update, when the previous plan is unknown.
+    fn proxy_sessions_at(
+        &self,
         port: &TransportAddr,
         frontend: &Frontend,
+        earlier_pods: Option<BTreeSet<SocketAddr>>,
         was_synced: bool,
-    ) -> bool {
-        let earlier_pods = self.proxy_pods.remove(port);
+    ) -> ProxySessions {
         // The proxy has been dropping this port's traffic, so it has no working sessions.
         if self.open_flows.dropped_by_proxy.contains(port) {
-            return false;
+            return ProxySessions::Ended;
         }
 
         // While the port is left to the proxy, the frontend's own address is among its backends.
         let backends = frontend.served_by();
-        let (address, number, _) = *port;
-        let is_proxy_a_backend = backends.contains_key(&SocketAddr::new(address, number));
-        if is_proxy_a_backend {
-            return true;
+        let (address, port_number, _) = *port;
+        if backends.contains_key(&SocketAddr::new(address, port_number)) {
+            return ProxySessions::MayContinue;
         }
 
-        // The port was taken over from the proxy earlier. Its sessions may last while one of the Pods of that time
-        // remains.
         if let Some(mut pods) = earlier_pods {
             pods.retain(|pod| backends.contains_key(pod));
             if pods.is_empty() {
-                return false;
+                return ProxySessions::Ended;
             }
-            self.proxy_pods.insert(*port, pods);
-            return true;
+            return ProxySessions::MayContinueWithPods(pods);
         }
 
-        // If the port is being taken over from the proxy now, remember its Pods.
-        let old = self.applied_frontends.get(port);
-        let was_left_to_proxy = old.is_some_and(|old| old.delegated.is_some());
+        // If this update takes the port over from the proxy, its sessions may use any of the present Pods.
+        let old_frontend = self.applied_frontends.get(port);
+        let was_left_to_proxy = old_frontend.is_some_and(|old| old.delegated.is_some());
         if self.adoption.ports_with_connections.contains(port) || was_left_to_proxy {
-            self.proxy_pods.insert(*port, backends.keys().copied().collect());
-            return true;
+            return ProxySessions::MayContinueWithPods(backends.keys().copied().collect());
         }
 
         // Even at a balanced port, the proxy serves the clients to which a Pod's node has no route. Those sessions can
         // continue if any Pod of the old plan remains.
-        match old {
+        let may_have_kept_pod = match old_frontend {
             Some(old) => old.served_by().keys().any(|pod| backends.contains_key(pod)),
-            // The frontend is new, unless the old plan was lost in a restart or a failed update.
+            // The frontend is new, unless the previous plan is unknown.
             None => !was_synced,
-        }
+        };
+        if may_have_kept_pod { ProxySessions::MayContinue } else { ProxySessions::Ended }
     }
 }

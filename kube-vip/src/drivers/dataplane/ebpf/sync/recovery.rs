@@ -27,7 +27,7 @@ impl MapSync {
         self.recover_vips(maps);
         self.recover_backends(maps);
 
-        match drains::recover(maps) {
+        match drains::backends_with_flows(maps) {
             Ok(servers) => self.known_local_backends.extend(servers),
             Err(error) => {
                 warn!(%error, "failed to read the flow maps; connections to removed backends may break");
@@ -46,6 +46,7 @@ impl MapSync {
 
     /// Reads a previous agent's frontends from the eBPF map `FRONTENDS`, so that they keep their ids and tables.
     fn recover_frontends(&mut self, maps: &Maps) {
+        // Any id may have old counters, and the frontends' lookup cache may hold anything.
         self.frontend_ids.mark_inherited();
         self.frontend_cache = FrontendCache::unknown();
 
@@ -66,15 +67,18 @@ impl MapSync {
         self.vips = entries.map(|(address, vip)| (address.to_ip(), vip)).collect();
 
         // Only addresses that move between hosts (`VIRTUAL`) have a lease, and of those not the routed ones.
-        let with_lease =
-            self.vips.iter().filter(|(_, vip)| vip.flags & VIRTUAL != 0 && vip.flags & ROUTED == 0);
-        self.inherited_lease_indices =
-            with_lease.map(|(address, vip)| (*address, vip.lease)).collect();
+        self.inherited_lease_indices.clear();
+        for (address, vip) in &self.vips {
+            if vip.flags & VIRTUAL != 0 && vip.flags & ROUTED == 0 {
+                self.inherited_lease_indices.insert(*address, vip.lease);
+            }
+        }
     }
 
     /// Reads a previous agent's backends from the eBPF map `BACKENDS`, so that they keep their ids and health. `VIPS`
     /// must be recovered first, because its flag `SERVED` shows which backends are local.
     fn recover_backends(&mut self, maps: &Maps) {
+        // Any id may have old counters.
         self.backend_ids.mark_inherited();
 
         // Id 0 means no backend.
@@ -94,6 +98,8 @@ impl MapSync {
                 self.known_local_backends.insert(server);
             }
         }
+
+        // Flow records may still name the ids that the previous agent released last, so delay their reuse.
         self.backend_ids.quarantine_inherited();
     }
 

@@ -82,13 +82,11 @@ impl MapSync {
         }
     }
 
-    /// Updates the snapshot entries of the changed frontends.
+    /// Applies `delta` to the frontends that are kept for snapshots of the maps: stores each changed one with the
+    /// inputs of its installed Maglev table, and removes those that are gone or have no table.
     pub(super) fn update_snapshot_frontends(&mut self, delta: &Delta) {
         for (port, frontend) in &delta.changed {
-            let table_spec = self
-                .frontend_entries
-                .get(port)
-                .and_then(|entry| self.installed_specs.get(&entry.id));
+            let table_spec = self.frontend_id(port).and_then(|id| self.installed_specs.get(&id));
             let snapshot = table_spec.map(|table_spec| FrontendSnapshot {
                 from_node: frontend.from_node,
                 by_client: frontend.affinity == Affinity::ClientIp,

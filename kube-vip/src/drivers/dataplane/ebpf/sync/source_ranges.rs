@@ -14,48 +14,61 @@ use crate::plan::DataPlane;
 /// An LPM trie key: prefix length and data.
 pub(super) type TrieKey = (u32, Source);
 
-const NAME: &str = "SOURCE_RANGES";
+const MAP_NAME: &str = "SOURCE_RANGES";
 
 impl MapSync {
-    /// Adds the missing ranges to the LPM trie `SOURCE_RANGES`, and returns all ranges that it should hold.
-    ///
-    /// The trie has the allowed client ranges of each frontend, under its id. Under a reserved id for each IP version,
-    /// it also has the networks to which this host has no route.
-    pub(super) fn add_sources(
+    /// Adds the missing ranges to the LPM trie `SOURCE_RANGES`, and returns all ranges that it should hold. Those
+    /// include the networks to which this host has no route, so their pending change is cleared.
+    pub(super) fn add_source_ranges(
         &mut self,
         maps: &mut Maps,
         desired: &DataPlane,
     ) -> Result<BTreeSet<TrieKey>, SyncError> {
-        let mut wanted = BTreeSet::new();
-        for (port, frontend) in desired.frontends.iter() {
-            let Some(sources) = &frontend.sources else { continue };
-            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
-            wanted.extend(sources.iter().map(|range| trie_key(id, range)));
-        }
+        /// The trie is used as a set, so only its keys matter.
+        const UNUSED_VALUE: u32 = 0;
 
-        for network in &self.unrouted.networks {
-            wanted.insert(trie_key(unrouted_id(network.addr().is_ipv4()), network));
-        }
+        let wanted = self.collect_source_ranges(desired)?;
         self.unrouted.has_changed = false;
 
-        let new: Vec<TrieKey> = wanted.difference(&self.source_ranges).copied().collect();
-        for range in new {
-            // Only the key matters.
-            maps.source_ranges.insert(&key(range), 0, 0).map_err(map_error(NAME))?;
+        let missing: Vec<TrieKey> = wanted.difference(&self.source_ranges).copied().collect();
+        for range in missing {
+            let result = maps.source_ranges.insert(&to_aya_key(range), UNUSED_VALUE, 0);
+            result.map_err(map_error(MAP_NAME))?;
             self.source_ranges.insert(range);
         }
         Ok(wanted)
     }
 
+    /// Lists the keys that the LPM trie `SOURCE_RANGES` should hold. The allowed client ranges of a frontend are stored
+    /// under its id, which is allocated if necessary. The networks to which this host has no route are stored under a
+    /// reserved id for each IP version.
+    fn collect_source_ranges(
+        &mut self,
+        desired: &DataPlane,
+    ) -> Result<BTreeSet<TrieKey>, SyncError> {
+        let mut keys = BTreeSet::new();
+        for (port, frontend) in desired.frontends.iter() {
+            let Some(allowed_ranges) = &frontend.sources else { continue };
+            let id = self.frontend_ids.get_or_take(&(*port, frontend.size), "frontends")?;
+            keys.extend(allowed_ranges.iter().map(|range| trie_key(id, range)));
+        }
+
+        for network in &self.unrouted.networks {
+            let reserved_id = unrouted_id(network.addr().is_ipv4());
+            keys.insert(trie_key(reserved_id, network));
+        }
+        Ok(keys)
+    }
+
     /// Removes the ranges that are not in `wanted`.
-    pub(super) fn remove_sources(
+    pub(super) fn remove_source_ranges(
         &mut self,
         maps: &mut Maps,
         wanted: BTreeSet<TrieKey>,
     ) -> Result<(), SyncError> {
         for range in self.source_ranges.difference(&wanted) {
-            let removed = maps.source_ranges.remove(&key(*range));
-            ignore_missing(removed).map_err(map_error(NAME))?;
+            let removed = maps.source_ranges.remove(&to_aya_key(*range));
+            ignore_missing(removed).map_err(map_error(MAP_NAME))?;
         }
         self.source_ranges = wanted;
         Ok(())
@@ -76,6 +89,6 @@ fn trie_key(frontend_id: u32, range: &IpNet) -> TrieKey {
     (key_bits, Source { frontend: frontend_id, address })
 }
 
-fn key((bits, source): TrieKey) -> Key<Source> {
+fn to_aya_key((bits, source): TrieKey) -> Key<Source> {
     Key::new(bits, source)
 }

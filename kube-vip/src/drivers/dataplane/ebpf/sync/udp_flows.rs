@@ -25,7 +25,7 @@ use crate::drivers::dataplane::ebpf::records::ip_version::{Direction, V4, V6, Ve
 use crate::drivers::dataplane::ebpf::records::servers::Servers;
 use crate::drivers::dataplane::ebpf::sys::SysError;
 use crate::drivers::dataplane::ebpf::tables::TableSpec;
-use crate::linux::netfilter::{Connection, Filter};
+use crate::linux::netfilter::{Connection, Filter, NetfilterError};
 use crate::plan::{DataPlane, Frontend};
 
 /// Where a frontend's flows may continue.
@@ -41,8 +41,10 @@ struct Affected {
 }
 
 impl MapSync {
-    /// Ends the UDP flows whose backend has left a changed frontend. Call this after switching the tables, so that the
-    /// flows select their backends from the new ones.
+    /// Ends the UDP flows whose backend has left a changed frontend: in the flow tables, for local sockets, and in
+    /// conntrack. Call this after switching the tables, so that the flows select their backends from the new ones.
+    ///
+    /// `was_synced` is false after a restart or a failed update, when the previous plan is unknown.
     pub(super) fn end_udp_flows(
         &mut self,
         maps: &Maps,
@@ -50,8 +52,9 @@ impl MapSync {
         delta: &Delta,
         was_synced: bool,
     ) -> Result<(), SysError> {
-        let without_proxy = self.ended_proxy_sessions(delta, was_synced);
-        let affected = self.affected_frontends(desired, delta, &without_proxy);
+        // At these ports, no session of the service proxy (such as kube-proxy) can continue either.
+        let ports_without_proxy = self.update_proxy_sessions(delta, was_synced);
+        let affected = self.affected_frontends(desired, delta, &ports_without_proxy);
 
         let tables = &maps.flow_tables;
         let servers = Servers::new(&maps.backends_fd);
@@ -65,38 +68,39 @@ impl MapSync {
             affected.end_socket_redirects(tables)?;
         }
 
-        self.end_translations(&affected);
+        self.delete_stale_conntrack_entries(&affected);
         Ok(())
     }
 
     /// Deletes outdated conntrack entries of the affected UDP frontends that have our DNAT rules: the entries whose
     /// backend has left, and those without any DNAT. Netfilter decides NAT only for a flow's first packet, so such a
     /// flow would otherwise never reach the backend that the programs select now.
-    fn end_translations(&self, affected: &Affected) {
-        let has_rules = |frontend: &SocketAddr| {
-            self.deliveries.has_rules_for(&server(Protocol::Udp, *frontend))
-        };
-        if !affected.frontends.keys().any(has_rules) {
+    fn delete_stale_conntrack_entries(&self, affected: &Affected) {
+        if !affected.frontends.keys().any(|frontend| self.has_udp_dnat_rules(*frontend)) {
             return;
         }
 
         delete_connections(|Connection { target: frontend, server: backend, protocol, .. }| {
             let Some(members) = affected.members(*frontend, *protocol) else { return false };
             let is_untranslated = backend == frontend;
-            has_rules(frontend) && (is_untranslated || !members.backends.contains(backend))
+            let has_backend_left = !members.backends.contains(backend);
+            self.has_udp_dnat_rules(*frontend) && (is_untranslated || has_backend_left)
         });
     }
 
-    /// The UDP frontends that are about to be delivered through netfilter. Call this before switching the frontends.
+    fn has_udp_dnat_rules(&self, frontend: SocketAddr) -> bool {
+        self.deliveries.has_rules_for(&server(Protocol::Udp, frontend))
+    }
+
+    /// The existing UDP frontends whose DNAT is about to move from the eBPF programs to netfilter. Call this before
+    /// their entries in `FRONTENDS` are updated.
     pub(super) fn udp_ports_switching_to_netfilter(&self, delta: &Delta) -> BTreeSet<SocketAddr> {
         let mut ports = BTreeSet::new();
         for (port, _) in &delta.changed {
             if matches!(port, (_, _, Protocol::Udp))
                 && self.uses_netfilter(port)
-                && self
-                    .frontend_entries
-                    .get(port)
-                    .is_some_and(|old| old.flags & THROUGH_NETFILTER == 0)
+                && let Some(old_entry) = self.frontend_entries.get(port)
+                && old_entry.flags & THROUGH_NETFILTER == 0
             {
                 ports.insert(socket_address(port));
             }
@@ -104,13 +108,13 @@ impl MapSync {
         ports
     }
 
-    /// The changed UDP frontends that may have lost a backend. At the ports in `without_proxy`, the service proxy's
-    /// sessions end too.
+    /// The changed UDP frontends that may have lost a backend, each with its "members": the backends and hosts with
+    /// which its flows may continue. At `ports_without_proxy`, the service proxy is not among those.
     fn affected_frontends(
         &self,
         desired: &DataPlane,
         delta: &Delta,
-        without_proxy: &BTreeSet<TransportAddr>,
+        ports_without_proxy: &BTreeSet<TransportAddr>,
     ) -> Affected {
         let mut frontends = BTreeMap::new();
         for (port, frontend) in &delta.changed {
@@ -121,7 +125,7 @@ impl MapSync {
             let address = socket_address(port);
             let mut members = self.members(desired, address, frontend);
             // The frontend's own address stands for the service proxy.
-            if without_proxy.contains(port) {
+            if ports_without_proxy.contains(port) {
                 members.backends.remove(&address);
             }
 
@@ -133,7 +137,9 @@ impl MapSync {
                 // A new frontend may have the address of a deleted one, or flows from before this agent's start.
                 None => true,
             };
-            if delta.expired.contains(port) || may_have_lost_backend {
+            // A replaced Pod stays in the table for a while, and leaves it without a change of the plan.
+            let has_replaced_pod_expired = delta.expired.contains(port);
+            if has_replaced_pod_expired || may_have_lost_backend {
                 frontends.insert(address, members);
             }
         }
@@ -171,7 +177,7 @@ impl MapSync {
     }
 
     /// The backends and hosts with which the flows of the frontend at `address` may continue. Draining and unreachable
-    /// backends are members too.
+    /// backends are members too, but those that are `excluded` for being down are not.
     fn members(&self, desired: &DataPlane, address: SocketAddr, frontend: &Frontend) -> Members {
         let mut members = Members { backends: BTreeSet::new(), hosts: BTreeSet::new() };
         for (server, backend) in frontend.served_by().iter() {
@@ -183,7 +189,9 @@ impl MapSync {
 
         // A detour is an alternate path to a host, and has an index of its own. Include those to the hosts found above.
         for (name, path) in &desired.detours {
-            if self.node_id(desired, &path.peer).is_some_and(|peer| members.hosts.contains(&peer)) {
+            if let Some(peer) = self.node_id(desired, &path.peer)
+                && members.hosts.contains(&peer)
+            {
                 members.hosts.extend(self.node_id(desired, name));
             }
         }
@@ -214,22 +222,30 @@ pub(super) fn end_flows_dropped_by_firewall(
         return Ok(());
     }
 
-    let mut known_to_conntrack = BTreeSet::new();
-    let listed = Filter::open().and_then(|filter| {
-        filter.connections(|Connection { protocol, addresses, client_port, target, .. }| {
-            if protocol == Protocol::Udp as u8 {
-                let [client, ..] = addresses;
-                known_to_conntrack.insert((SocketAddr::new(client, client_port), target));
-            }
-        })
-    });
-    if let Err(error) = listed {
-        warn!(%error, "failed to list conntrack entries; a UDP client that keeps its port may fail");
-        return Ok(());
-    }
+    let known_to_conntrack = match udp_flows_in_conntrack() {
+        Ok(flows) => flows,
+        Err(error) => {
+            warn!(%error, "failed to list conntrack entries; a UDP client that keeps its port may fail");
+            return Ok(());
+        }
+    };
 
     end_flows_unknown_to_conntrack::<V4>(&maps.flow_tables, ports, &known_to_conntrack)?;
     end_flows_unknown_to_conntrack::<V6>(&maps.flow_tables, ports, &known_to_conntrack)
+}
+
+/// Lists the source and the original destination of each UDP flow in conntrack.
+fn udp_flows_in_conntrack() -> Result<BTreeSet<(SocketAddr, SocketAddr)>, NetfilterError> {
+    let mut flows = BTreeSet::new();
+    Filter::open()?.connections(
+        |Connection { protocol, addresses, client_port, target, .. }| {
+            if protocol == Protocol::Udp as u8 {
+                let [client_ip, ..] = addresses;
+                flows.insert((SocketAddr::new(client_ip, client_port), target));
+            }
+        },
+    )?;
+    Ok(flows)
 }
 
 /// Removes the UDP flows to `ports` that have not passed the firewall. `known_to_conntrack` has the client and backend
@@ -259,7 +275,7 @@ fn end_flows_unknown_to_conntrack<V: Version>(
 }
 
 /// Forgets the sessions of all but these hosts. The others have left, or have lost their flow tables.
-pub(super) fn retain_hosts(maps: &Maps, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
+pub(super) fn retain_sessions_of(maps: &Maps, hosts: &BTreeSet<u32>) -> Result<(), SysError> {
     retain_strays::<V4>(&maps.flow_tables, hosts)?;
     retain_strays::<V6>(&maps.flow_tables, hosts)
 }
@@ -291,45 +307,65 @@ impl Affected {
         tables: &FlowTables,
         servers: &Servers<'_>,
     ) -> Result<(), SysError> {
-        // Half-open flows first, or one that is confirmed meanwhile would be missed in both tables.
-        for table in [tables.half_open::<V>(), tables.established::<V>()] {
-            table.remove_if(|key: &V::Tuple, endpoint: &V::Endpoint| {
-                let (_, frontend, protocol) = V::parts(key);
-                let Some(members) = self.members(frontend, protocol) else { return false };
-                let Some((backend, _)) = servers.of::<V>(endpoint) else { return true };
-                !members.backends.contains(&backend)
-            })?;
-        }
-
-        tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
-            let (_, frontend, protocol) = V::parts(key);
-            let Some(members) = self.members(frontend, protocol) else { return false };
-            !members.hosts.contains(&stray.node)
-        })?;
-
+        self.end_local_flows::<V>(tables, servers)?;
+        self.forget_strays::<V>(tables)?;
         self.end_nat_flows::<V>(tables)
     }
 
-    /// Clears the backend of the NAT flows whose backend has left, which ends each with its client's next datagram.
-    /// The entries stay, because a reply needs both.
-    fn end_nat_flows<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
-        let nat = tables.nat::<V>();
-        let ended = nat.filter(|key: &V::Tuple, value: &V::Nat| {
+    /// Removes the affected UDP frontends' flows to local backends, if that backend has left the frontend or cannot be
+    /// identified any more.
+    fn end_local_flows<V: Version>(
+        &self,
+        tables: &FlowTables,
+        servers: &Servers<'_>,
+    ) -> Result<(), SysError> {
+        // Half-open flows come first, or one that is confirmed meanwhile would be missed in both tables.
+        for table in [tables.half_open::<V>(), tables.established::<V>()] {
+            table.remove_if(|key: &V::Tuple, record: &V::Endpoint| {
+                let (_, frontend, protocol) = V::parts(key);
+                let Some(remaining) = self.members(frontend, protocol) else { return false };
+                let backend = servers.of::<V>(record).map(|(backend, _)| backend);
+                backend.is_none_or(|backend| !remaining.backends.contains(&backend))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Removes the affected UDP frontends' "strays" (records of flows that a peer has reported as its own), if that
+    /// peer no longer hosts one of the frontend's backends.
+    fn forget_strays<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
+        tables.strays::<V>().remove_if(|key: &V::Tuple, stray: &Stray| {
             let (_, frontend, protocol) = V::parts(key);
-            let direction = V::direction(value);
-            let is_active = direction.flags & REPLY == 0 && direction.backend != NO_BACKEND;
-            is_active && self.has_left(frontend, protocol, direction.destination)
+            let Some(remaining) = self.members(frontend, protocol) else { return false };
+            !remaining.hosts.contains(&stray.node)
+        })
+    }
+
+    /// Ends the UDP flows through NAT whose backend has left their frontend, by clearing the backend in the record for
+    /// the client's direction. The flow then ends with the client's next datagram. The record is not removed, because a
+    /// reply needs the records of both directions.
+    fn end_nat_flows<V: Version>(&self, tables: &FlowTables) -> Result<(), SysError> {
+        let nat_table = tables.nat::<V>();
+        let records_to_end = nat_table.filter(|key: &V::Tuple, record: &V::Nat| {
+            let (_, frontend, protocol) = V::parts(key);
+            let direction = V::direction(record);
+            let is_from_client = direction.flags & REPLY == 0;
+            let has_backend = direction.backend != NO_BACKEND;
+            is_from_client
+                && has_backend
+                && self.has_left(frontend, protocol, direction.destination)
         })?;
-        for (key, value) in ended {
-            let direction = Direction { backend: NO_BACKEND, ..V::direction(&value) };
-            nat.update(&key, &V::nat(&direction))?;
+
+        for (key, record) in records_to_end {
+            let without_backend = Direction { backend: NO_BACKEND, ..V::direction(&record) };
+            nat_table.update(&key, &V::nat(&without_backend))?;
         }
         Ok(())
     }
 
     /// Removes the records that redirect this host's own UDP sockets to a backend which has left its frontend.
     fn end_socket_redirects(&self, tables: &FlowTables) -> Result<(), SysError> {
-        tables.of(Group::Clients)[0].remove_if(|key: &ClientKey, end: &ClientEnd| {
+        tables.main_table(Group::Clients).remove_if(|key: &ClientKey, end: &ClientEnd| {
             let frontend = SocketAddr::new(key.address.to_ip(), key.port);
             let backend = SocketAddr::new(end.address.to_ip(), end.port);
             key.direction == TO_BACKEND && self.has_left(frontend, key.protocol, backend)

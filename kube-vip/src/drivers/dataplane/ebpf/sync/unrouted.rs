@@ -1,6 +1,5 @@
 //! Follows the networks to which this host has no route. They share `SOURCE_RANGES` with the frontends' ranges.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
@@ -33,9 +32,14 @@ impl Unrouted {
         tables: &FlowTables,
         desired: &DataPlane,
     ) -> Result<(), SysError> {
-        let is_due = self.deadline.take_if(|deadline| *deadline <= Instant::now()).is_some();
+        let is_due = self.deadline.is_some_and(|deadline| deadline <= Instant::now());
+        if !is_due {
+            return Ok(());
+        }
+        self.deadline = None;
+
         // Without a route to any peer, the whole uplink is down, and the sessions can continue when it returns.
-        if is_due && self.has_route_to_any_peer(desired) {
+        if self.has_route_to_any_peer(desired) {
             self.end_sessions_in::<V4>(tables)?;
             self.end_sessions_in::<V6>(tables)?;
         }
@@ -46,8 +50,7 @@ impl Unrouted {
     fn has_route_to_any_peer(&self, desired: &DataPlane) -> bool {
         let peers = desired.nodes.values().filter(|node| !node.local);
         let mut addresses = peers.filter_map(|node| node.addresses.first());
-        let has_route = |address: &IpAddr| !self.is_unrouted(IpNet::from(*address));
-        addresses.any(has_route)
+        addresses.any(|address| !self.is_unrouted(IpNet::from(*address)))
     }
 
     /// Removes the established UDP flows of IP version `V` whose client is in a network to which this host has no
