@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use kube_vip_common::table::Slot;
 
-use super::nodes::{self, primary_address};
+use super::nodes::{self, IPV4, IPV6, primary_address};
 use super::{AlternatePath, HopKind, NextHop, Node, paths};
 use crate::config::{Config, Forwarding, Peer};
 use crate::view::{Link, PathState, View};
@@ -52,8 +52,8 @@ fn forced_tunnels(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths
 
         let path = AlternatePath {
             peer: peer.id.clone(),
-            hop4: tunnel_hop(view, peer, node, true),
-            hop6: tunnel_hop(view, peer, node, false),
+            hop4: tunnel_hop(view, peer, node, IPV4),
+            hop6: tunnel_hop(view, peer, node, IPV6),
         };
         if path.hop4.is_some() || path.hop6.is_some() {
             tunnels.push((AlternatePath::tunnel(&peer.id), path));
@@ -82,6 +82,7 @@ fn tunnel_hop(view: &View, peer: &Peer, node: &Node, v4: bool) -> Option<NextHop
 /// §2.2) and avoids MTU mismatches.
 fn paths_over_vip_links(view: &View, nodes: &BTreeMap<String, Node>) -> AlternatePaths {
     let config = &view.config;
+    // `link_addresses` has the addresses that peers have on further links, by peer id.
     if config.link_addresses.is_empty() {
         return AlternatePaths::new();
     }
@@ -89,41 +90,56 @@ fn paths_over_vip_links(view: &View, nodes: &BTreeMap<String, Node>) -> Alternat
     let interfaces = vip_interfaces(view);
     let mut alternate_paths = AlternatePaths::new();
     for peer in config.probed_peers() {
-        let are_other_links_blocked = are_other_links_blocked(view, peer);
         let Some(addresses) = config.link_addresses.get(&peer.id) else { continue };
         let Some(node) = nodes.get(&peer.id) else { continue };
 
         for (name, interface) in &interfaces {
-            // The default path already uses this link.
-            if node.hop4.as_ref().is_some_and(|default| default.interface == interface.index) {
-                continue;
+            if let Some(path) = path_over_interface(view, peer, node, addresses, interface) {
+                alternate_paths.insert(AlternatePath::over(name, &peer.id), path);
             }
-
-            let mut hops = addresses.iter().filter_map(|address| nodes::link(view, *address));
-            let direct_hop = hops.find(|hop| hop.interface == interface.index);
-            let is_peer_on_link = direct_hop.is_some() || has_subnet_of(interface, addresses);
-            if !is_peer_on_link {
-                continue;
-            }
-
-            let (hop4, hop6) = match direct_hop {
-                // The peer's MAC address serves both IP families.
-                Some(hop) if !are_other_links_blocked => (Some(hop.clone()), Some(hop)),
-                // The link has failed. The entry must stay, because open connections refer to it, so it is given the
-                // next hops of the default path.
-                _ => (node.hop4.clone(), node.hop6.clone()),
-            };
-            let path = AlternatePath { peer: peer.id.clone(), hop4, hop6 };
-            alternate_paths.insert(AlternatePath::over(name, &peer.id), path);
         }
     }
     alternate_paths
 }
 
+/// Plans the path to `peer` over `interface`. `node` has the next hops of the peer's default path, and
+/// `link_addresses` are the peer's addresses on further links.
+///
+/// Returns `None` if the peer is not on that link, or if its default path uses the link already.
+fn path_over_interface(
+    view: &View,
+    peer: &Peer,
+    node: &Node,
+    link_addresses: &[IpAddr],
+    interface: &Link,
+) -> Option<AlternatePath> {
+    let is_default_link = node.hop4.as_ref().is_some_and(|hop| hop.interface == interface.index);
+    if is_default_link {
+        return None;
+    }
+
+    let mut hops = link_addresses.iter().filter_map(|address| nodes::direct_hop(view, *address));
+    let direct_hop = hops.find(|hop| hop.interface == interface.index);
+    let is_peer_on_link = direct_hop.is_some() || has_subnet_of(interface, link_addresses);
+    if !is_peer_on_link {
+        return None;
+    }
+
+    let (hop4, hop6) = match direct_hop {
+        // The peer's MAC address serves both IP families.
+        Some(hop) if !are_other_links_blocked(view, peer) => (Some(hop.clone()), Some(hop)),
+        // The link has failed. The path must stay, because open connections refer to it, so it is given the next hops
+        // of the default path.
+        _ => (node.hop4.clone(), node.hop6.clone()),
+    };
+    Some(AlternatePath { peer: peer.id.clone(), hop4, hop6 })
+}
+
 /// Whether the probes of either IP family show that packets do not reach `peer` over its non-default links.
 fn are_other_links_blocked(view: &View, peer: &Peer) -> bool {
-    let is_blocked = |v4| paths::of(&view.probes, peer, v4).other_links == PathState::Blocked;
-    [true, false].into_iter().any(is_blocked)
+    [IPV4, IPV6]
+        .into_iter()
+        .any(|v4| paths::probe_results(&view.probes, peer, v4).other_links == PathState::Blocked)
 }
 
 /// The existing interfaces on which VIPs are configured, each once and with its name.

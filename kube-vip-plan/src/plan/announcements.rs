@@ -37,7 +37,7 @@ pub struct Announcement {
 /// Plans how this host attracts traffic for its VIPs: by gratuitous ARP or neighbour advertisements on its links, and
 /// by routes.
 pub(super) fn plan(view: &View, vips: &Vips) -> Announcements {
-    let link = view.config.vips.addresses().flat_map(|vip| on_link(view, vips, vip));
+    let link = view.config.vips.addresses().flat_map(|vip| link_announcements(view, vips, vip));
     Announcements {
         link: link.collect(),
         link_interval: view.config.announce_interval,
@@ -54,8 +54,8 @@ pub(super) fn replan(
 ) -> Announcements {
     let mut link = last.desired.announcements.link.clone();
     for vip in changed {
-        let before = on_link(last.view, &last.desired.dataplane.vips, vip);
-        replace_in_set(&mut link, &before, on_link(view, vips, vip));
+        let before = link_announcements(last.view, &last.desired.dataplane.vips, vip);
+        replace_in_set(&mut link, &before, link_announcements(view, vips, vip));
     }
 
     let routing = routes::plan(view, vips, Some(last));
@@ -63,20 +63,25 @@ pub(super) fn replan(
 }
 
 /// The gratuitous ARP or neighbour advertisements to send for a VIP, one for each of its interfaces that is up. There
-/// are none unless this host owns the VIP.
-fn on_link(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
-    let is_on_link =
+/// are none unless this host owns the VIP, the VIP is announced on a link rather than by a route, and gratuitous ARP is
+/// enabled.
+fn link_announcements(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<Announcement> {
+    let is_announced_on_link =
         view.config.vips.get(vip).is_some_and(|record| record.announce == Announce::Link);
-    if !is_on_link || !vips::is_owned(vips, vip) || !view.config.gratuitous_arp {
+    if !is_announced_on_link || !vips::is_owned(vips, vip) || !view.config.gratuitous_arp {
         return Vec::new();
     }
 
     let mut announcements = Vec::new();
     let other_links = vips::other_links(view, vip).map(|(_, link)| link);
-    for link in other_links.chain(vips::link(view, vip)) {
+    for link in other_links.chain(vips::main_link(view, vip)) {
         // Wait for carrier, or the initial burst would be lost.
         if link.up && link.carrier {
-            let mac = view.config.vips.macvlan(vip).map_or(link.mac, |macvlan| Mac(macvlan.mac));
+            // A VIP with a macvlan has a MAC address of its own.
+            let mac = match view.config.vips.macvlan(vip) {
+                Some(macvlan) => Mac(macvlan.mac),
+                None => link.mac,
+            };
             announcements.push(Announcement { interface: link.index, mac, address: *vip });
         }
     }

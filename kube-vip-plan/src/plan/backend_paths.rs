@@ -42,12 +42,12 @@ pub(super) struct Topology<'a> {
     pub(super) alternate_paths: &'a BTreeMap<String, AlternatePath>,
     pub(super) vips: &'a Vips,
     /// The addresses of all hosts.
-    pub(super) hosts: HashSet<IpAddr>,
-    /// See [`side_networks::of`].
+    pub(super) host_addresses: HashSet<IpAddr>,
+    /// See [`side_networks::find`].
     pub(super) side_networks: Vec<(u32, IpNet)>,
     pub(super) blocked_peers: BlockedPeers<'a>,
     /// Host ids by MAC address, computed lazily.
-    by_mac: OnceCell<BTreeMap<Mac, String>>,
+    hosts_by_mac: OnceCell<BTreeMap<Mac, String>>,
     /// For IPv6 and IPv4, computed lazily.
     is_cut_off: [OnceCell<bool>; 2],
     /// Cache of the paths to each node's Pods.
@@ -61,18 +61,19 @@ impl<'a> Topology<'a> {
         alternate_paths: &'a BTreeMap<String, AlternatePath>,
         vips: &'a Vips,
     ) -> Self {
-        let hosts = view.config.peers().flat_map(|peer| &peer.addresses).copied().collect();
+        let host_addresses =
+            view.config.peers().flat_map(|peer| &peer.addresses).copied().collect();
 
         Self {
             view,
-            seed: seed::of(view),
+            seed: seed::from_view(view),
             nodes,
             alternate_paths,
             vips,
-            hosts,
-            side_networks: side_networks::of(view),
+            host_addresses,
+            side_networks: side_networks::find(view),
             blocked_peers: BlockedPeers::of(view),
-            by_mac: OnceCell::new(),
+            hosts_by_mac: OnceCell::new(),
             is_cut_off: Default::default(),
             path_cache: RefCell::default(),
         }
@@ -91,7 +92,7 @@ impl<'a> Topology<'a> {
     }
 
     /// Whether an address is a virtual IP.
-    pub(super) fn is_virtual(&self, address: &IpAddr) -> bool {
+    pub(super) fn is_vip(&self, address: &IpAddr) -> bool {
         self.vips.get(address).is_some_and(|vip| !vip.host_address)
     }
 
@@ -147,8 +148,8 @@ impl<'a> Topology<'a> {
             return ForwardingPath::Here;
         }
 
-        let Some(reason) = self.obstacle(balancer, host, vip.is_ipv4()) else {
-            return self.to_peer(host, vip);
+        let Some(reason) = self.forwarding_obstacle(balancer, host, vip.is_ipv4()) else {
+            return self.path_to_peer(host, vip);
         };
 
         if nat::preserves_client_ip(balancer) {
@@ -159,18 +160,19 @@ impl<'a> Topology<'a> {
 
     /// Explains why the packets of `balancer` cannot be forwarded to `peer` over IPv4 (if `v4`) or IPv6. Returns `None`
     /// if they can.
-    pub(super) fn obstacle(
+    pub(super) fn forwarding_obstacle(
         &self,
         balancer: &LoadBalancer,
         peer: &Peer,
         v4: bool,
     ) -> Option<String> {
-        peers::unusable_for(self.view, self.seed, balancer, peer, v4)
+        peers::unusable_reason_for(self.view, self.seed, balancer, peer, v4)
             .or_else(|| self.blocked_peers.reason(self.view, balancer, peer, v4))
     }
 
-    /// Determines a backend's host and forwarding path.
-    pub(super) fn locate(
+    /// Finds the host on which a backend runs, and the path by which packets for `vip` get there. The result has no
+    /// health state yet.
+    pub(super) fn locate_backend(
         &self,
         balancer: &LoadBalancer,
         backend: &config::Backend,
@@ -181,39 +183,40 @@ impl<'a> Topology<'a> {
             return Backend::new(Some(local_id.into()), backend.weight, path);
         }
 
-        let host = backend.node.as_deref().or_else(|| self.host_of(backend.address));
-        if host == Some(local_id) {
-            // A local Pod, which the kernel routes to.
+        let host_id = backend.node.as_deref().or_else(|| self.infer_host(backend.address));
+        if host_id == Some(local_id) {
+            // The backend is a Pod on this host, to which the kernel has a route.
             return Backend::new(Some(local_id.into()), backend.weight, ForwardingPath::Here);
         }
 
-        let peer = self.find_peer(host, backend.address);
+        let peer = self.find_peer(host_id, backend.address);
         let path = self.remote_path(balancer, backend, peer, vip);
         Backend::new(peer.map(|peer| Symbol::from(&peer.id)), backend.weight, path)
     }
 
-    /// The path to a backend whose address belongs to this host. Returns `None` for any other address.
-    ///
-    /// A VIP does not count merely because it is assigned here at the moment.
+    /// The path to a backend whose address belongs to this host: local delivery, or no path if the address is
+    /// configured for this host but missing from its interfaces. Returns `None` for any other address.
     fn path_to_own_address(&self, address: IpAddr) -> Option<ForwardingPath> {
         let is_configured = self.view.config.local_peer.addresses.contains(&address);
         let is_assigned = self.view.is_assigned(address);
 
-        if is_assigned && (is_configured || !self.is_virtual(&address)) {
-            Some(ForwardingPath::Here)
-        } else if is_configured {
-            Some(ForwardingPath::None(format!("{address} is no longer assigned to this host")))
-        } else {
-            None
+        // A VIP does not belong to this host merely because it is assigned here at the moment.
+        if is_assigned && (is_configured || !self.is_vip(&address)) {
+            return Some(ForwardingPath::Here);
         }
+        if is_configured {
+            let reason = format!("{address} is no longer assigned to this host");
+            return Some(ForwardingPath::None(reason));
+        }
+        None
     }
 
-    /// The peer with this id or this address.
+    /// Finds the peer on which a backend runs, by the host's `id` if that is known, or by the backend's `address`.
     fn find_peer(&self, id: Option<&str>, address: IpAddr) -> Option<&'a Peer> {
         let config = &self.view.config;
-        // A Pod's address is no host's, so only the id can match.
+        // If no host has the address, as with a Pod's, only the id can match.
         if let Some(id) = id
-            && !self.hosts.contains(&address)
+            && !self.host_addresses.contains(&address)
         {
             return config.remote_peer(id);
         }
@@ -224,7 +227,8 @@ impl<'a> Topology<'a> {
             .find(|peer| Some(peer.id.as_str()) == id || peer.addresses.contains(&address))
     }
 
-    /// The path to a backend that is not on this host.
+    /// Chooses the path to a backend that is not on this host. `peer` is the backend's host, if that is a member of the
+    /// cluster. `ForwardingPath::None` means that the backend cannot be used, and carries the reason.
     fn remote_path(
         &self,
         balancer: &LoadBalancer,
@@ -238,21 +242,22 @@ impl<'a> Topology<'a> {
         if view.config.wireguard.is_some() {
             return wireguard::forwarding_path(view, balancer);
         }
-        if let Some(forwards) = &view.forwards
+        // `view.forwards` is set only if the data plane is nftables instead of eBPF.
+        if let Some(ip_forwarding) = &view.forwards
             && method != Forwarding::Local
         {
-            return nat::by_nftables(view, forwards, backend.address);
+            return nat::nftables_path(view, ip_forwarding, backend.address);
         }
 
         match (method, peer) {
-            (Forwarding::Local, _) => excluded_by(method, "only backends on this host are used"),
+            (Forwarding::Local, _) => ruled_out_by(method, "only backends on this host are used"),
             (Forwarding::Masquerade, _) | (Forwarding::Auto, None) => {
                 nat::forwarding_path(view, balancer, backend.address, backend.node.as_deref())
             }
             (Forwarding::Tunnel | Forwarding::DirectRoute, None) => {
-                excluded_by(method, "the backend is not on a peer")
+                ruled_out_by(method, "the backend is not on a peer")
             }
-            (Forwarding::Bypass, None) => excluded_by(method, "packets are left to the kernel"),
+            (Forwarding::Bypass, None) => ruled_out_by(method, "packets are left to the kernel"),
             (_, Some(peer)) => self.path_via_peer(balancer, backend, peer, vip),
         }
     }
@@ -268,29 +273,35 @@ impl<'a> Topology<'a> {
     ) -> ForwardingPath {
         let method = balancer.forwarding;
         let v4 = backend.address.is_ipv4();
-        let hop = self.nodes.get(&peer.id).and_then(|node| node.hop(v4));
-        let hop_kind = hop.map(|hop| hop.through);
+        let default_hop = self.nodes.get(&peer.id).and_then(|node| node.hop(v4));
+        let hop_kind = default_hop.map(|hop| hop.through);
 
         if method == Forwarding::DirectRoute && hop_kind == Some(HopKind::Tunnel) {
-            return excluded_by(method, "the peer can only be reached through a tunnel");
+            return ruled_out_by(method, "the peer can only be reached through a tunnel");
         }
 
+        // If the peer cannot take forwarded packets, NAT may still reach the backend.
         let obstacle = self
-            .obstacle(balancer, peer, v4)
+            .forwarding_obstacle(balancer, peer, v4)
             .or_else(|| peers::missing_frontend_error(self.view, balancer, peer, vip));
         if let Some(reason) = obstacle {
             return self.nat_fallback(balancer, backend).unwrap_or(ForwardingPath::None(reason));
         }
 
         if method == Forwarding::Tunnel && hop_kind == Some(HopKind::Link) {
-            let tunnel = self.alternate_paths.get(&AlternatePath::tunnel(&peer.id));
-            return match tunnel.and_then(|tunnel| tunnel.hop(v4)) {
-                Some(_) => ForwardingPath::Tunnel,
-                None => excluded_by(method, "this host or the peer has no address of the family"),
-            };
+            return self.forced_tunnel(peer, v4);
         }
+        self.path_to_peer(peer, vip)
+    }
 
-        self.to_peer(peer, vip)
+    /// The path to an on-link peer for a load balancer whose forwarding method demands a tunnel, over IPv4 if `v4` and
+    /// else over IPv6.
+    fn forced_tunnel(&self, peer: &Peer, v4: bool) -> ForwardingPath {
+        let tunnel = self.alternate_paths.get(&AlternatePath::tunnel(&peer.id));
+        if tunnel.is_some_and(|tunnel| tunnel.hop(v4).is_some()) {
+            return ForwardingPath::Tunnel;
+        }
+        ruled_out_by(Forwarding::Tunnel, "this host or the peer has no address of the family")
     }
 
     /// The NAT path to a backend whose host cannot take forwarded packets. `None` if the forwarding method is not
@@ -312,7 +323,7 @@ impl<'a> Topology<'a> {
 
     /// Infers the name of the host on which a backend runs: from the hosts' Pod CIDRs, or else from the kernel's next
     /// hop to the backend's address.
-    fn host_of(&self, address: IpAddr) -> Option<&str> {
+    fn infer_host(&self, address: IpAddr) -> Option<&str> {
         let view = self.view;
         let config = &view.config;
         for peer in config.peers() {
@@ -324,7 +335,7 @@ impl<'a> Topology<'a> {
         match view.hops.get(&address)? {
             Hop::Neighbour { mac, interface } if uplinks::is_uplink_index(view, *interface) => {
                 // A neighbour on an uplink is the peer that has this MAC address, if any.
-                let peers_by_mac = self.by_mac.get_or_init(|| nodes::senders(view));
+                let peers_by_mac = self.hosts_by_mac.get_or_init(|| nodes::hosts_by_mac(view));
                 peers_by_mac.get(mac).map(String::as_str)
             }
             Hop::Neighbour { interface, .. } | Hop::Unresolved { interface } => {
@@ -343,11 +354,12 @@ impl<'a> Topology<'a> {
         }
     }
 
-    /// Chooses the path over which packets for `vip` are forwarded to `peer`: the VIP's own link if there is an
-    /// alternate path over it, or else the default path. The caller has checked that the peer accepts forwarded
-    /// packets.
-    pub(super) fn to_peer(&self, peer: &Peer, vip: IpAddr) -> ForwardingPath {
-        // However a packet reached the peer, its reply would leave by the VIP's link.
+    /// Chooses the path over which packets for `vip` are forwarded to `peer`: over the VIP's own link if such a path is
+    /// planned, or else the default path. The caller has checked that the peer accepts forwarded packets.
+    ///
+    /// The result is `ForwardingPath::None` if the peer does not answer on the VIP's link, or has no next hop.
+    pub(super) fn path_to_peer(&self, peer: &Peer, vip: IpAddr) -> ForwardingPath {
+        // The peer's replies leave by the VIP's link, so no other path helps if that link is dead.
         if let Some(name) = self.view.config.interface_of(&vip)
             && let Some(link) = self.view.links.get(name)
             && self.view.dead_links().has_peer(&peer.id, link.index)
@@ -361,26 +373,28 @@ impl<'a> Topology<'a> {
             return ForwardingPath::None(nodes::no_next_hop_reason(self.view, peer, v4));
         }
 
-        match self.over_link(vip, peer) {
+        match self.path_over_vip_link(vip, peer) {
             Some(path_name) => ForwardingPath::Link(path_name),
             None => ForwardingPath::Peer,
         }
     }
 
-    /// The name of the alternate path to a peer over the VIP's link, if there is one.
-    fn over_link(&self, vip: IpAddr, peer: &Peer) -> Option<String> {
+    /// The name of the planned path to `peer` over the VIP's link, if there is one and that link works.
+    fn path_over_vip_link(&self, vip: IpAddr, peer: &Peer) -> Option<String> {
         if self.alternate_paths.is_empty() {
             return None;
         }
 
         let interface = self.view.config.interface_of(&vip)?;
-        let name = AlternatePath::over(interface, &peer.id);
-        let hop = self.alternate_paths.get(&name)?.hop(vip.is_ipv4())?;
-        let link = self.view.links.get(interface)?;
-        (hop.interface == link.index).then_some(name)
+        let path_name = AlternatePath::over(interface, &peer.id);
+        let next_hop = self.alternate_paths.get(&path_name)?.hop(vip.is_ipv4())?;
+
+        // The path over a failed link stays in the plan, but with the next hop of the default link.
+        let vip_link = self.view.links.get(interface)?;
+        (next_hop.interface == vip_link.index).then_some(path_name)
     }
 }
 
-fn excluded_by(method: Forwarding, reason: &str) -> ForwardingPath {
+fn ruled_out_by(method: Forwarding, reason: &str) -> ForwardingPath {
     ForwardingPath::None(format!("forwardingMethod is {}: {reason}", method.word()))
 }

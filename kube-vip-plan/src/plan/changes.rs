@@ -40,17 +40,18 @@ impl<'a> Changes<'a> {
         let mut addresses = changed_vips(last.view, view)?;
         let services = changed_services(last.view, view, &addresses)?;
 
-        // Addresses that appeared on or left an interface are added only now, because they do not affect any Service's
-        // status.
-        for (before, now) in last.view.links.values().zip(view.links.values()) {
-            let diff = AddressDiff::between(&before.addresses, &now.addresses)?;
+        // Addresses that appeared on or left an interface do not affect any Service's status, so they are added after
+        // the Services have been found. Both views have the same interfaces in the same order.
+        for (old_link, new_link) in last.view.links.values().zip(view.links.values()) {
+            let diff = AddressDiff::between(&old_link.addresses, &new_link.addresses)?;
             addresses.extend(diff.removed.iter().chain(&diff.added).map(IpNet::addr));
         }
 
         Some(Self { addresses, services })
     }
 
-    /// The Service ports that changed or are on a changed address; `None` if there are too many.
+    /// The Service ports that must be planned again: those that have changed since the `last` plan, and all old and new
+    /// ports on a changed address. Returns `None` if so many have changed that a full plan is faster.
     pub(super) fn affected_ports(
         &self,
         last: &PreviousPlan<'_>,
@@ -82,7 +83,8 @@ fn changed_vips(old: &View, new: &View) -> Option<BTreeSet<IpAddr>> {
     Some(BTreeSet::from_iter(vips))
 }
 
-/// The Services that changed themselves, or that use one of `changed_vips`. Returns `None` if a full plan is needed.
+/// Finds the Services that must be planned again: those that have changed, those that an optional feature names, and
+/// those that use one of `changed_vips`. Returns `None` if a full plan is needed.
 fn changed_services<'a>(
     old: &'a View,
     new: &'a View,
@@ -90,7 +92,7 @@ fn changed_services<'a>(
 ) -> Option<ChangedServices<'a>> {
     let services = &new.config.services;
     let changes = collect_bounded(old.config.services.changes(services))?;
-    let mut changed: BTreeMap<_, _> =
+    let mut changed: ChangedServices<'a> =
         changes.iter().map(|change| (change.key, change.new)).collect();
 
     for feature in features::ALL {
@@ -99,23 +101,25 @@ fn changed_services<'a>(
         }
     }
 
-    // A VIP is added or removed only with a change of its Services, which are in `changed` already. The Services of the
-    // other VIPs must be searched for.
-    let mut vips_to_search = Vec::from_iter(changed_vips);
-    vips_to_search.retain(|vip| {
-        let is_added_or_removed = old.config.vips.contains(vip) != new.config.vips.contains(vip);
-        !is_added_or_removed
-    });
-    if vips_to_search.is_empty() {
-        return Some(changed);
+    // A VIP is added or removed only with a change of its Services, which are in `changed` already.
+    let mut lasting_vips = Vec::from_iter(changed_vips);
+    lasting_vips.retain(|vip| old.config.vips.contains(vip) == new.config.vips.contains(vip));
+    add_services_using(new, &lasting_vips, &mut changed);
+
+    Some(changed)
+}
+
+/// Adds to `changed` each Service that uses one of `vips`.
+fn add_services_using<'a>(view: &'a View, vips: &[&IpAddr], changed: &mut ChangedServices<'a>) {
+    if vips.is_empty() {
+        return;
     }
 
-    for service in services.values() {
-        if service.vips.iter().any(|vip| vips_to_search.contains(&vip)) {
+    for service in view.config.services.values() {
+        if service.vips.iter().any(|vip| vips.contains(&vip)) {
             changed.insert(&service.name, Some(service));
         }
     }
-    Some(changed)
 }
 
 /// Whether the interfaces may have addresses that the `last` plan does not account for, so that the address driver must
@@ -131,14 +135,15 @@ pub fn has_foreign_addresses(last: &PreviousPlan<'_>, view: &View) -> bool {
         return true;
     }
 
-    for ((name, before), now) in last.view.links.iter().zip(view.links.values()) {
-        if has_unplanned_change(last, name, before, now) {
+    // Both views have the same interfaces in the same order, so they can be compared in pairs.
+    for ((name, old_link), new_link) in last.view.links.iter().zip(view.links.values()) {
+        if has_unplanned_change(last, name, old_link, new_link) {
             return true;
         }
 
         for vip in &changed_vips {
-            let mut assigned = now.addresses.iter().filter(|net| net.addr() == **vip);
-            if assigned.any(|net| !is_planned(last, name, net)) {
+            let mut assignments = new_link.addresses.iter().filter(|net| net.addr() == **vip);
+            if assignments.any(|net| !is_planned(last, name, net)) {
                 return true;
             }
         }
@@ -169,7 +174,8 @@ fn is_planned(last: &PreviousPlan<'_>, interface: &str, net: &IpNet) -> bool {
     is_host_prefix(net) && last.desired.addresses.contains(&held)
 }
 
-/// Replaces `old` with `new` in a set.
+/// Removes the items in `old` from a set, and inserts those in `new`. If the two lists are equal, the set is not
+/// touched, and thus not copied.
 pub(super) fn replace_in_set<T: Ord + Clone>(set: &mut CowSet<T>, old: &[T], new: Vec<T>) {
     if old == new {
         return;
@@ -246,7 +252,8 @@ struct AddressDiff {
 }
 
 impl AddressDiff {
-    /// Compares two address lists in the kernel's order; `None` if there are too many changes.
+    /// Finds the addresses that were removed from and added to an interface, given both lists in the kernel's order.
+    /// Returns `None` if there are too many changes.
     fn between(mut old: &[IpNet], mut new: &[IpNet]) -> Option<Self> {
         // Skip the common suffix.
         while !old.is_empty() && old.last() == new.last() {
@@ -254,13 +261,20 @@ impl AddressDiff {
             new = &new[..new.len() - 1];
         }
 
-        // Walk both lists in step. An old address that is not the next new one counts as removed, and the new addresses
-        // that are left at the end count as added.
+        // Walk both lists in step. An old address counts as removed unless it is the next new one.
         let mut rest_of_new = new.iter().copied().peekable();
-        let unmatched_old = old.iter().copied().filter(|net| rest_of_new.next_if_eq(net).is_none());
-        let removed = collect_bounded(unmatched_old)?;
-        let added = collect_bounded(rest_of_new)?;
+        let mut removed = Vec::new();
+        for address in old {
+            let is_kept = rest_of_new.next_if_eq(address).is_some();
+            if !is_kept {
+                removed.push(*address);
+            }
+            if removed.len() > MAX_CHANGES {
+                return None;
+            }
+        }
 
+        let added = collect_bounded(rest_of_new)?;
         Some(Self { removed, added })
     }
 }

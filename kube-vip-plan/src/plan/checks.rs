@@ -34,14 +34,15 @@ pub fn check_results(
     let mut results = BTreeMap::new();
     for check in l4_checks(config) {
         let result = match health.get(&check) {
+            // A backend that is up is not `sure` until enough probes have completed.
             Some(Health { sure: true, up: true, .. }) => CheckResult::Up,
             Some(health) if !health.up && !health.is_pending() => CheckResult::Down,
             Some(_) | None => CheckResult::Unsure,
         };
 
         // Checks that differ only in timers or CA share a key, which gets the worst of their results.
-        let known = results.entry(check.question()).or_insert(result);
-        *known = result.max(*known);
+        let worst = results.entry(check.question()).or_insert(result);
+        *worst = result.max(*worst);
     }
     results
 }

@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use super::backend_paths::Topology;
 use super::changes::Changes;
+use super::frontends::Frontends;
 use super::vips::Vips;
 use super::{
     BackendNetworks, Clients, DataPlane, Desired, PreviousPlan, alternate_paths, features,
-    frontends, mss, nodes, ownership, proxies, reply_devices, routes, seed, silent_hosts, stranded,
-    uplinks,
+    frontends, mss, nat, nodes, ownership, proxies, reply_devices, routes, seed, silent_hosts,
+    stranded, uplinks,
 };
 use crate::config::{ChangedPorts, Config, Election, ServicePorts};
 use crate::view::View;
@@ -24,40 +25,43 @@ pub fn plan(view: &View) -> Desired {
 /// Computes the state that this host should be in, given the configuration and observations in `view`. The result
 /// equals that of [`plan`], but the unchanged parts of the `last` plan are reused.
 pub fn replan(view: &View, last: Option<PreviousPlan<'_>>) -> Desired {
+    // `changes` is `None` if there is no last plan, or if too much has changed to update it.
     let changes = last.as_ref().and_then(|last| Changes::since(last, view));
     let ownership = match (&last, &changes) {
         (Some(last), Some(changes)) => ownership::replan(view, last, changes),
         _ => ownership::plan(view),
     };
-    let networks = match &last {
+    let backend_networks = match &last {
         Some(last) => last.desired.networks.updated(&last.view.ports, &view.ports),
         None => BackendNetworks::default().updated(&ServicePorts::new(), &view.ports),
     };
 
+    let proxies = proxies::plan(view, &ownership.vips);
+    let address_count = ownership.addresses.len();
+    let dataplane = plan_dataplane(view, ownership.vips, address_count, last, changes.as_ref());
+
     let mut desired = Desired {
-        proxies: proxies::plan(view, &ownership.vips),
-        dataplane: plan_dataplane(
-            view,
-            ownership.vips,
-            ownership.addresses.len(),
-            last,
-            changes.as_ref(),
-        ),
+        proxies,
+        dataplane,
         addresses: ownership.addresses,
         announcements: ownership.announcements,
         statuses: ownership.statuses,
+        // `news` holds the Services for which this host emits Kubernetes events.
         news: ownership.event_services,
-        networks,
+        networks: backend_networks,
         ..Desired::default()
     };
 
+    // Each optional feature adds its part to the otherwise complete plan.
     for feature in features::ALL {
         feature.plan(view, &mut desired);
     }
     desired
 }
 
-/// Plans the data plane's paths, frontends and settings. `address_count` is the number of addresses to assign.
+/// Plans what the data plane (the eBPF programs or nftables) is configured with: the next hops to all hosts, the
+/// load-balanced ports (frontends), and the settings. `address_count` is the number of addresses that this host assigns
+/// to its interfaces.
 fn plan_dataplane(
     view: &View,
     vips: Vips,
@@ -65,49 +69,66 @@ fn plan_dataplane(
     last: Option<PreviousPlan<'_>>,
     changes: Option<&Changes<'_>>,
 ) -> DataPlane {
-    let config = &view.config;
     // Peers that have stopped answering keep their last known next hops.
-    let with_last_hops = silent_hosts::with_last_hops(view);
-    let nodes = nodes::plan(&with_last_hops);
-    let alternate_paths = alternate_paths::plan(&with_last_hops, &nodes);
+    let view_with_last_hops = silent_hosts::with_last_hops(view);
+    let nodes = nodes::plan(&view_with_last_hops);
+    let alternate_paths = alternate_paths::plan(&view_with_last_hops, &nodes);
 
     let topology = Topology::new(view, &nodes, &alternate_paths, &vips);
-    let (frontends, hops) = frontends::plan(&topology, last, changes);
-
-    let clients = Clients {
-        whose: config.local_clients,
-        leaves_udp: view.has_service_proxy,
-        cgroup: config.cgroup_root.clone(),
-        ports: frontends::without_listener(config, &frontends, &vips),
-    };
+    let (frontends, nat_hops) = frontends::plan(&topology, last, changes);
 
     DataPlane {
+        clients: plan_local_clients(view, &frontends, &vips),
         uplinks: uplinks::plan(view),
         reply_devices: reply_devices::plan(view),
-        senders: nodes::senders(&with_last_hops),
+        senders: nodes::hosts_by_mac(&view_with_last_hops),
         service_proxy_ports: frontends::service_proxy_ports(view, &vips, last),
+        hop_sources: nat::plan_source_addresses(view),
+        mss: mss::plan(view, &nodes, &alternate_paths),
+        stopped: frontends::paths_to_stopped_peers(view, &alternate_paths),
         vips,
-        unlisted_owners: config.election.is_by_lease() || config.election.vrrp().is_some(),
-        hops,
-        hop_sources: super::nat::sources(view),
-        nat_ports: config.nat_ports.unwrap_or_default(),
         frontends,
-        clients,
+        hops: nat_hops,
+        nodes,
+        detours: alternate_paths,
+        ..dataplane_settings(view, address_count)
+    }
+}
+
+/// A data plane with only its plain settings filled in. `address_count` is the number of addresses that this host
+/// assigns to its interfaces.
+fn dataplane_settings(view: &View, address_count: usize) -> DataPlane {
+    let config = &view.config;
+    let may_have_unknown_owners = config.election.is_by_lease() || config.election.vrrp().is_some();
+    let has_peers = !config.remote_peers.is_empty();
+    let has_service_ports = !view.ports.is_empty();
+
+    DataPlane {
+        unlisted_owners: may_have_unknown_owners,
+        nat_ports: config.nat_ports.unwrap_or_default(),
         logging: config.log_data_plane,
         udp_idle: config.udp_idle,
         abandoned_after: config.abandoned_after,
         addresses_expire: addresses_expire(config, address_count),
         routes_expire: routes_expire(view),
         cut_off: view.cut_off,
-        mss: mss::of(view, &nodes, &alternate_paths),
-        stopped: frontends::stopped(view, &alternate_paths),
-        nodes,
-        detours: alternate_paths,
         drain_timeout: config.drain_timeout,
-        probe_port: if config.remote_peers.is_empty() { 0 } else { config.local_peer.port },
-        digest: seed::of(view),
-        replicates: replicates(config, !view.ports.is_empty()),
+        probe_port: if has_peers { config.local_peer.port } else { 0 },
+        digest: seed::from_view(view),
+        replicates: replicates_flows(config, has_service_ports),
         ..DataPlane::default()
+    }
+}
+
+/// Plans socket load balancing, which redirects the connections of this host's own processes to backends.
+fn plan_local_clients(view: &View, frontends: &Frontends, vips: &Vips) -> Clients {
+    let config = &view.config;
+    Clients {
+        whose: config.local_clients,
+        // A connected UDP socket would stick to a deleted Pod, whereas a service proxy moves its flow.
+        leaves_udp: view.has_service_proxy,
+        cgroup: config.cgroup_root.clone(),
+        ports: frontends::ports_without_listener(config, frontends, vips),
     }
 }
 
@@ -136,39 +157,35 @@ pub fn follow(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> boo
         return false;
     }
 
-    // A port whose Pods this host cannot reach ("stranded") also affects other parts of the plan.
-    if let Some(obstacles) = stranded::Obstacles::of(view)
+    // A port is "stranded" if this host owns its VIP but can reach none of its Pods. That needs a full plan too.
+    if let Some(obstacles) = stranded::ForwardingObstacles::of(view)
         && changed.iter().any(|(port, new)| obstacles.is_stranded(&desired.dataplane, port, new))
     {
         return false;
     }
-    if !update_frontends(view, desired, changed) {
+
+    if !try_update_frontends(view, desired, changed) {
         return false;
     }
 
+    // Keep the index of the backends' subnets up to date.
     for (port, new) in changed {
         desired.networks.replace_balancer(view.ports.get(port), Some(new));
     }
     true
 }
 
-/// Brings the frontends of the `changed` Service ports up to date. Returns false, changing nothing, if that takes a
-/// full plan.
-fn update_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
+/// Replans the frontends of the Service ports whose endpoints have `changed`. Returns false, leaving `desired`
+/// untouched, if that takes a full plan.
+fn try_update_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) -> bool {
     let dataplane = &desired.dataplane;
     if view.uses_nftables() {
-        // nftables leaves Service ports to the service proxy, and has a frontend only for a port that it takes over
-        // because a node is offline. There is nothing to update unless a port has or needs such a frontend.
-        let offline = frontends::OfflineNodes::of(view);
-        let needs_full_plan = changed.iter().any(|(port, balancer)| {
-            let (vip, ..) = *port;
-            dataplane.frontends.contains_key(port) || offline.require_takeover(balancer, vip)
-        });
-        return !needs_full_plan;
+        // These frontends are never updated in part, so this succeeds only if there is nothing to update.
+        return !affects_nftables_frontend(view, dataplane, changed);
     }
 
     let topology = Topology::new(view, &dataplane.nodes, &dataplane.detours, &dataplane.vips);
-    let mut frontends = Vec::with_capacity(changed.len());
+    let mut replanned = Vec::with_capacity(changed.len());
     for (port, balancer) in changed {
         let (vip, ..) = *port;
         if !dataplane.vips.contains_key(&vip) {
@@ -176,29 +193,36 @@ fn update_frontends(view: &View, desired: &mut Desired, changed: &ChangedPorts) 
         }
 
         let Some(old) = dataplane.frontends.get(port) else { return false };
-        let new = frontends::of_service(&topology, balancer, vip);
+        let new = frontends::plan_service_frontend(&topology, balancer, vip);
         // All ports share one list of NAT next hops, which only a full plan computes.
         if old.has_nat_backend() || new.has_nat_backend() {
             return false;
         }
-        frontends.push((*port, Arc::new(new)));
+        replanned.push((*port, Arc::new(new)));
     }
 
-    desired.dataplane.frontends.extend(frontends);
+    desired.dataplane.frontends.extend(replanned);
     true
 }
 
-/// Whether this host copies its connection table to its peers, so that connections survive a failover. `has_ports`
-/// tells whether there is any Service port.
-///
-/// With Lease election, peers are known only if there is load balancing.
-fn replicates(config: &Config, has_ports: bool) -> bool {
+/// Whether any of the `changed` Service ports has or needs a frontend in the nftables data plane. That data plane
+/// leaves Services to the service proxy, and takes a port over only if some of its Pods are on an offline node.
+fn affects_nftables_frontend(view: &View, dataplane: &DataPlane, changed: &ChangedPorts) -> bool {
+    let offline_nodes = frontends::OfflineNodes::of(view);
+    changed.iter().any(|(port, balancer)| {
+        let (vip, ..) = *port;
+        dataplane.frontends.contains_key(port) || offline_nodes.require_takeover(balancer, vip)
+    })
+}
+
+/// Whether this host copies its connection table to its peers, so that connections survive a failover.
+fn replicates_flows(config: &Config, has_service_ports: bool) -> bool {
+    let has_load_balancers = !config.load_balancers.is_empty();
     match &config.election {
         Election::Quorum(_) => !config.single_node,
-        Election::Lease { .. } => has_ports || !config.load_balancers.is_empty(),
-        Election::Vrrp(vrrp) => {
-            vrrp.secret.is_some() || (vrrp.discovered && !config.load_balancers.is_empty())
-        }
+        // The peers are known only if there is load balancing.
+        Election::Lease { .. } => has_service_ports || has_load_balancers,
+        Election::Vrrp(vrrp) => vrrp.secret.is_some() || (vrrp.discovered && has_load_balancers),
         Election::File => false,
     }
 }

@@ -395,8 +395,9 @@ impl Frontend {
             let Some(path) = paths.get(node) else { continue };
 
             let address = SocketAddr::new(pod.address, pod.port);
-            // The service proxy gets all new connections of a delegated port.
-            let weight = if self.delegated.is_some() { 0 } else { pod.weight };
+            // If the port is left to the service proxy, that gets all new connections instead of the Pods.
+            let is_left_to_proxy = self.delegated.is_some();
+            let weight = if is_left_to_proxy { 0 } else { pod.weight };
             backends.push((address, Backend::new(pod.node, weight, path.clone())));
         }
 
@@ -410,6 +411,12 @@ impl Frontend {
         let backends = self.served_by();
         let is_out_of_reach = |backend: &Backend| matches!(backend.way, ForwardingPath::None(_));
         backends.values().any(is_out_of_reach) && !backends.values().any(Backend::is_usable)
+    }
+
+    /// Replaces all backends, including the Pods that are stored in compact form.
+    pub(super) fn replace_backends(&mut self, backends: BTreeMap<SocketAddr, Backend>) {
+        self.backends = backends;
+        self.pods = None;
     }
 
     /// Whether any backend needs its own NAT next hop. Those in `pods` use their node's.
@@ -460,7 +467,8 @@ impl Backend {
         if self.excluded { 0 } else { self.weight }
     }
 
-    /// The name of the node through which the backend is reached; `None` if it is unreachable.
+    /// The name of the path over which the backend is reached: its host's id, or the name of an alternate path or NAT
+    /// next hop. Returns `None` if the backend is unreachable.
     #[doc(hidden)]
     pub fn path_name(&self) -> Option<Cow<'_, str>> {
         match &self.way {

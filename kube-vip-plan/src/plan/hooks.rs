@@ -49,26 +49,23 @@ pub fn choose_hooks<'a>(
 ) -> BTreeMap<String, Uplink> {
     let uplinks: Vec<_> = names.into_iter().filter_map(|name| links.get_key_value(name)).collect();
 
-    let obstacles = obstacles(mode, &uplinks, links);
+    let obstacles = find_obstacles(mode, &uplinks, links);
     // Some obstacles only forbid attaching or detaching XDP. If all are of that kind, a native program that an earlier
     // agent has attached may stay, although the plan says TC.
     let may_keep_native = obstacles.values().all(|obstacle| obstacle.keeps_native);
 
     let mut planned = BTreeMap::new();
     for &(name, link) in &uplinks {
-        // One uplink's obstacle moves all of them to TC.
-        let reason = match obstacles.get(name) {
-            Some(obstacle) => Some(obstacle.reason.clone()),
-            None => obstacles.keys().next().map(|other| shares_tc_with(other)),
-        };
+        let tc_reason = reason_for_tc(name, &obstacles);
+        let must_use_tc = tc_reason.is_some();
 
         let uplink = Uplink {
             has_upper_uplink: upper_uplink(link, &uplinks, links).is_some(),
             index: link.index,
             mac: link.mac,
-            xdp: if reason.is_some() { XdpMode::Tc } else { mode },
-            keeps_native: reason.is_some() && may_keep_native,
-            reason,
+            xdp: if must_use_tc { XdpMode::Tc } else { mode },
+            keeps_native: must_use_tc && may_keep_native,
+            reason: tc_reason,
             ports: bond_ports(link, links).map(|port| port.index).collect(),
             lacks_ethernet: link.lacks_ethernet,
             macvlan_vips: Vec::new(),
@@ -79,8 +76,20 @@ pub fn choose_hooks<'a>(
     planned
 }
 
-/// The obstacles to XDP, by the name of the uplink that has one.
-fn obstacles<'a>(
+/// Explains why the uplink `name` must use TC instead of XDP: it has an obstacle to XDP itself, or another uplink has.
+/// Returns `None` if there are no obstacles.
+fn reason_for_tc(name: &String, obstacles: &BTreeMap<&String, Obstacle>) -> Option<String> {
+    if let Some(obstacle) = obstacles.get(name) {
+        return Some(obstacle.reason.clone());
+    }
+
+    let other_uplink = obstacles.keys().next()?;
+    Some(shares_tc_with(other_uplink))
+}
+
+/// Finds what keeps each of the `uplinks` from using XDP in the configured `mode`, by the uplink's name. Uplinks that
+/// can use XDP have no entry.
+fn find_obstacles<'a>(
     mode: XdpMode,
     uplinks: &[(&'a String, &Link)],
     links: &Links,
@@ -129,7 +138,7 @@ fn uplink_obstacle(
     if mode != XdpMode::Auto {
         return None;
     }
-    xdp_manager(links).or_else(|| device_obstacle(link, links))
+    xdp_manager_obstacle(links).or_else(|| device_obstacle(link, links))
 }
 
 /// Returns the message that explains why an uplink uses TC although only the uplink `other` needs to. Most drivers drop
@@ -140,7 +149,7 @@ pub fn shares_tc_with(other: &str) -> String {
 
 /// Looks for another product that manages the XDP hook on this host, and returns it as an obstacle to using XDP. Such a
 /// product is recognised by the names of the interfaces that it creates.
-fn xdp_manager(links: &Links) -> Option<Obstacle> {
+fn xdp_manager_obstacle(links: &Links) -> Option<Obstacle> {
     for (product, prefixes) in XDP_MANAGERS {
         for prefix in prefixes {
             if links.keys().any(|name| name.starts_with(prefix)) {
@@ -151,13 +160,14 @@ fn xdp_manager(links: &Links) -> Option<Obstacle> {
     None
 }
 
-/// Why native XDP is not tried on this kind of device. A physical device has an empty kind.
+/// Explains why native XDP is not tried on this kind of device. Returns `None` if it may be tried.
 fn device_obstacle(link: &Link, links: &Links) -> Option<Obstacle> {
     match link.kind.as_str() {
+        // A physical device has an empty kind.
         "" => driver_obstacle(&link.driver),
         "tun" => None,
         "bond" => bond_ports(link, links).find_map(|port| device_obstacle(port, links)),
-        // drivers/net/veth.c, `veth_xdp_xmit`.
+        // See `veth_xdp_xmit` in Linux's drivers/net/veth.c.
         "veth" => Some(
             "a veth needs an XDP program at its other end too; if it has one, set xdpMode: native"
                 .to_owned()

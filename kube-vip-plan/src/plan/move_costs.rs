@@ -46,7 +46,8 @@ pub fn move_costs(
     let vips = &view.config.vips;
     let mut costs = BTreeMap::new();
 
-    // Connections to the control plane survive a move only if the eBPF programs balance them.
+    // Connections to the control plane survive a move only if the eBPF programs balance them. A VIP whose owner is
+    // `Everyone` is anycast, and never moves.
     let is_control_plane_balanced = view.uses_ebpf() && !view.config.load_balancers.is_empty();
     for vip in vips.records() {
         let is_elected_control_plane = !vip.of_service && vip.owner != Owner::Everyone;
@@ -55,6 +56,7 @@ pub fn move_costs(
         }
     }
 
+    // The service proxy's connections exist only on the node that has translated them.
     for (address, name) in proxied_ports(view, dataplane, with_proxy_connections) {
         if let Some(vip) = vips.get(address).filter(|vip| vip.owner != Owner::Everyone) {
             costs.entry(vip.lease()).or_insert_with(|| MoveCost::ProxiedPort(Arc::clone(name)));
@@ -64,7 +66,10 @@ pub fn move_costs(
     costs.into_iter().map(|(lease, cost)| (lease.cloned(), cost)).collect()
 }
 
-/// The address and name of each port that the service proxy serves.
+/// The address and name of each Service port that has connections through the service proxy, such as kube-proxy.
+///
+/// With nftables, these are all ports. With eBPF, they are the ports that are left to the proxy, and those in
+/// `with_proxy_connections`.
 fn proxied_ports<'a>(
     view: &'a View,
     dataplane: &'a DataPlane,
@@ -79,7 +84,8 @@ fn proxied_ports<'a>(
 
     let mut ports = Vec::new();
     for (port, frontend) in dataplane.frontends.iter() {
-        if frontend.delegated.is_some() || with_proxy_connections.contains(port) {
+        let is_left_to_proxy = frontend.delegated.is_some();
+        if is_left_to_proxy || with_proxy_connections.contains(port) {
             let (address, ..) = port;
             ports.push((address, &frontend.name));
         }

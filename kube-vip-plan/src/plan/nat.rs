@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use super::backend_paths::Topology;
 use super::frontends::Frontends;
-use super::nodes::{mtu, primary_address, unresolved_error};
-use super::peers::unusable;
+use super::nodes::{IPV4, IPV6, interface_mtu, primary_address, unresolved_error};
+use super::peers::unusable_reason;
 use super::{ForwardingPath, HopKind, NextHop, nodes, uplinks};
 use crate::config::{Affinity, Config, Forwarding, LoadBalancer, NatSource, Peer, is_link_local};
 use crate::view::{Hop, IpForwarding, Link, View};
@@ -52,23 +52,24 @@ pub(super) fn forwarding_path(
         ));
     }
 
-    if uses_host_address_as_source(balancer) && view.config.nat_ports.is_none() {
+    // NAT from this host's own address, instead of the VIP, needs such an address and a range of source ports.
+    let uses_host_address = uses_host_address_as_source(balancer);
+    if uses_host_address && view.config.nat_ports.is_none() {
         return ForwardingPath::None(format!(
             "{address} is not on a peer and needs NAT, but no source ports are configured; \
              set natPorts, or bindToVip: true"
         ));
     }
-
-    if uses_host_address_as_source(balancer) && lacks_source_address(view, address) {
+    if uses_host_address && lacks_source_address(view, address) {
         return ForwardingPath::None(format!("localPeer has no address to reach {address} from"));
     }
 
-    match hop_to(view, address, node) {
+    match hop_to_backend(view, address, node) {
         // Replies would arrive on an interface with no program to reverse the NAT.
         Ok(hop) if !uplinks::is_uplink_index(view, hop.interface) => {
             ForwardingPath::None(nodes::non_uplink_error(view, address, hop.interface))
         }
-        Ok(hop) => ForwardingPath::Nat(name(&hop)),
+        Ok(hop) => ForwardingPath::Nat(hop_name(&hop)),
         Err(reason) => ForwardingPath::None(reason),
     }
 }
@@ -78,29 +79,30 @@ fn lacks_source_address(view: &View, backend: IpAddr) -> bool {
     if primary_address(&view.config.local_peer, backend.is_ipv4()).is_some() {
         return false;
     }
-    hop(view, backend).is_ok_and(|hop| source(view, &hop, backend).is_none())
+    next_hop(view, backend).is_ok_and(|hop| source_for_hop(view, &hop, backend).is_none())
 }
 
-/// Finds the source addresses for NAT that replace this host's primary address, keyed by the name of the next hop for
-/// which each is used. The entry [`ANY_HOP`] has all those at which replies may arrive.
+/// Finds the addresses that NAT uses as its source where this host's primary address does not suit a backend. They are
+/// keyed by the name of the next hop towards that backend.
 ///
-/// See [`DataPlane::hop_sources`](super::DataPlane::hop_sources).
-pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
+/// One more entry, [`ANY_HOP`], has all the addresses at which replies may arrive, whichever next hops are resolved.
+pub(super) fn plan_source_addresses(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
     let mut sources = BTreeMap::<_, BTreeSet<_>>::new();
     let balancers =
         view.config.load_balancers.iter().filter(|balancer| uses_host_address_as_source(balancer));
 
     for backend in balancers.flat_map(|balancer| balancer.backends.iter()) {
         let address = backend.address;
-        if let Ok(hop) = hop(view, address)
-            && let Some(source) = source(view, &hop, address)
+        if let Ok(hop) = next_hop(view, address)
+            && let Some(source) = source_for_hop(view, &hop, address)
         {
-            sources.entry(name(&hop)).or_default().insert(source);
+            sources.entry(hop_name(&hop)).or_default().insert(source);
         }
 
-        // After an outage, replies arrive before the next hop is resolved again. The kernel would reset them.
+        // After an outage, replies can arrive before the next hop is resolved again. Unless their address is listed,
+        // they would reach the kernel, which would reset their connections.
         for link in view.uplinks() {
-            if let Some(source) = source_on(view, link, address) {
+            if let Some(source) = source_on_link(view, link, address) {
                 sources.entry(ANY_HOP.to_owned()).or_default().insert(source);
             }
         }
@@ -108,13 +110,13 @@ pub(super) fn sources(view: &View) -> BTreeMap<String, BTreeSet<IpAddr>> {
     sources
 }
 
-fn source(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
-    source_on(view, view.link_by_index(hop.interface)?, backend)
+fn source_for_hop(view: &View, hop: &NextHop, backend: IpAddr) -> Option<IpAddr> {
+    source_on_link(view, view.link_by_index(hop.interface)?, backend)
 }
 
 /// Chooses the address on `link` that NAT uses as the source towards `backend`. Returns `None` if the default applies,
-/// which is this host's primary address from `localPeer`.
-fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
+/// which is this host's primary address from `localPeer`. It always does where VIPs are announced by routes.
+fn source_on_link(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
     let config = &view.config;
     if config.routing.is_some() {
         return None;
@@ -136,32 +138,35 @@ fn source_on(view: &View, link: &Link, backend: IpAddr) -> Option<IpAddr> {
         let is_secondary = Some(net.addr()) != primary;
         (is_other_subnet, is_secondary)
     })?;
-    if Some(best.addr()) == primary {
-        return None;
-    }
-    Some(best.addr())
+
+    let source = best.addr();
+    if Some(source) == primary { None } else { Some(source) }
 }
 
 /// The NAT path to a host's Pods, if any.
 pub(super) fn path_to_pods(view: &View, peer: &Peer, v4: bool) -> Option<ForwardingPath> {
-    hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(name(&hop)))
+    hop_to_pods(view, peer, v4).ok().map(|hop| ForwardingPath::Nat(hop_name(&hop)))
 }
 
 /// Plans how the nftables data plane reaches the backend at `address`, which it does by masquerading. `forwards` has,
 /// for each IP family, the reason why the kernel does not forward packets, if any.
-pub(super) fn by_nftables(view: &View, forwards: &IpForwarding, address: IpAddr) -> ForwardingPath {
+pub(super) fn nftables_path(
+    view: &View,
+    forwards: &IpForwarding,
+    address: IpAddr,
+) -> ForwardingPath {
     let obstacle = if address.is_ipv4() { &forwards.v4 } else { &forwards.v6 };
     if let Some(reason) = obstacle {
         return ForwardingPath::None(reason.clone());
     }
 
-    match hop(view, address) {
-        Ok(hop) => ForwardingPath::Nat(name(&hop)),
+    match next_hop(view, address) {
+        Ok(hop) => ForwardingPath::Nat(hop_name(&hop)),
         Err(reason) => ForwardingPath::None(reason),
     }
 }
 
-/// Whether nftables would forward to remote backends, as `[IPv4, IPv6]`.
+/// Whether the nftables data plane would have to forward packets to backends on other hosts, as `[for IPv4, for IPv6]`.
 pub fn forwarded(config: &Config) -> [bool; 2] {
     let mut has_v4 = false;
     let mut has_v6 = false;
@@ -182,36 +187,37 @@ pub fn forwarded(config: &Config) -> [bool; 2] {
 
 /// The NAT next hop to the backend at `address`, or why there is none. A Pod on a known `node` is reached through that
 /// node, and any other backend by the route to its own address.
-fn hop_to(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, String> {
+fn hop_to_backend(view: &View, address: IpAddr, node: Option<&str>) -> Result<NextHop, String> {
     let peer = node.and_then(|node| view.config.remote_peer(node));
     let node_of_pod = peer.filter(|peer| !peer.addresses.contains(&address));
     match node_of_pod {
         Some(peer) => hop_to_pods(view, peer, address.is_ipv4()),
-        None => hop(view, address),
+        None => next_hop(view, address),
     }
 }
 
-/// The next hop to a node's Pods. The node must be on-link, since routers may lack Pod routes.
+/// The NAT next hop to the Pods on `peer`, over IPv4 if `v4` and else over IPv6, or why there is none. The peer must be
+/// on-link, since a router may lack routes to its Pods.
 fn hop_to_pods(view: &View, peer: &Peer, v4: bool) -> Result<NextHop, String> {
-    let Some(next) = primary_address(peer, v4) else {
+    let Some(peer_address) = primary_address(peer, v4) else {
         return Err(format!("{} has no address of this family", peer.id));
     };
 
-    match view.hops.get(&next) {
+    match view.hops.get(&peer_address) {
         Some(Hop::Routed { gateway, .. }) => Err(format!(
             "{} is behind router {gateway}, which may have no route to its Pods",
             peer.id
         )),
-        _ => hop(view, next),
+        _ => next_hop(view, peer_address),
     }
 }
 
 /// The NAT next hop to an address, or why there is none.
-fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
+fn next_hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
     match view.hops.get(&address) {
         Some(Hop::Neighbour { mac, interface } | Hop::Routed { mac: Some(mac), interface, .. }) => {
-            let full = mtu(view, *interface);
-            Ok(NextHop { mac: *mac, interface: *interface, through: HopKind::Nat, mtu: full, full })
+            let mtu = interface_mtu(view, *interface);
+            Ok(NextHop { mac: *mac, interface: *interface, through: HopKind::Nat, mtu, full: mtu })
         }
         Some(Hop::Routed { gateway, mac: None, .. }) => {
             Err(format!("no ARP/NDP reply from router {gateway}, the next hop to {address}"))
@@ -226,7 +232,7 @@ fn hop(view: &View, address: IpAddr) -> Result<NextHop, String> {
 }
 
 /// Names a next hop, so that backends behind one router share it. The leading space avoids collisions with peer ids.
-fn name(hop: &NextHop) -> String {
+fn hop_name(hop: &NextHop) -> String {
     format!(" {} on {}", hop.mac, hop.interface)
 }
 
@@ -234,28 +240,39 @@ fn name(hop: &NextHop) -> String {
 ///
 /// These are the hops to the backends that are reached by NAT now. While there are Services, they include the hops to
 /// the nodes that cannot take forwarded packets, because a Pod may start there at any time.
-pub(super) fn hops(frontends: &Frontends, topology: &Topology<'_>) -> BTreeMap<String, NextHop> {
+pub(super) fn plan_hops(
+    frontends: &Frontends,
+    topology: &Topology<'_>,
+) -> BTreeMap<String, NextHop> {
     let view = topology.view;
     let mut hops = Vec::new();
     for (address, backend) in frontends.values().flat_map(|frontend| &frontend.backends) {
         if matches!(backend.way, ForwardingPath::Nat(_))
-            && let Ok(hop) = hop_to(view, address.ip(), backend.node.as_deref())
+            && let Ok(hop) = hop_to_backend(view, address.ip(), backend.node.as_deref())
         {
             hops.push(hop);
         }
     }
 
-    if !view.ports.is_empty() {
-        for peer in nodes::watched_peers(view) {
-            for v4 in [true, false] {
-                let needs_nat = unusable(view, topology.seed, peer, v4).is_some()
-                    || topology.blocked_peers.contains(&peer.id, v4);
-                if needs_nat && let Ok(hop) = hop_to_pods(view, peer, v4) {
-                    hops.push(hop);
-                }
+    let has_service_ports = !view.ports.is_empty();
+    if has_service_ports {
+        add_hops_to_unusable_peers(topology, &mut hops);
+    }
+
+    hops.into_iter().map(|hop| (hop_name(&hop), hop)).collect()
+}
+
+/// Adds the NAT next hops to the Pods of each node that cannot take forwarded packets, because its data plane is
+/// unusable or a stateful firewall is in the way.
+fn add_hops_to_unusable_peers(topology: &Topology<'_>, hops: &mut Vec<NextHop>) {
+    let view = topology.view;
+    for peer in nodes::watched_peers(view) {
+        for v4 in [IPV4, IPV6] {
+            let needs_nat = unusable_reason(view, topology.seed, peer, v4).is_some()
+                || topology.blocked_peers.contains(&peer.id, v4);
+            if needs_nat && let Ok(hop) = hop_to_pods(view, peer, v4) {
+                hops.push(hop);
             }
         }
     }
-
-    hops.into_iter().map(|hop| (name(&hop), hop)).collect()
 }

@@ -53,7 +53,7 @@ impl BackendNetworks {
 
     /// Whether an address may be a backend's.
     pub(super) fn may_contain_backend(&self, address: IpAddr) -> bool {
-        self.0.contains_key(&network(address))
+        self.0.contains_key(&subnet_of(address))
     }
 }
 
@@ -61,11 +61,11 @@ impl BackendNetworks {
 /// counted together, which is efficient because they are sorted.
 fn subnet_counts(balancer: &LoadBalancer) -> impl Iterator<Item = (IpNet, usize)> {
     let runs =
-        balancer.backends.chunk_by(|one, next| network(one.address) == network(next.address));
-    runs.map(|run| (network(run[0].address), run.len()))
+        balancer.backends.chunk_by(|one, next| subnet_of(one.address) == subnet_of(next.address));
+    runs.map(|run| (subnet_of(run[0].address), run.len()))
 }
 
-fn network(address: IpAddr) -> IpNet {
+fn subnet_of(address: IpAddr) -> IpNet {
     let prefix_len = if address.is_ipv4() { 16 } else { 64 };
     IpNet::new_assert(address, prefix_len).trunc()
 }

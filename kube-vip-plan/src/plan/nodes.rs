@@ -9,6 +9,10 @@ use super::{HopKind, NextHop, Node, paths, uplinks};
 use crate::config::{Backend, Config, Election, Peer, ServicePorts};
 use crate::view::{Hop, Mac, PathState, Probe, View};
 
+/// The values of a parameter `v4`, which selects an IP family.
+pub(super) const IPV4: bool = true;
+pub(super) const IPV6: bool = false;
+
 /// The IPv6 minimum MTU (RFC 8200 §5). Lower path MTUs are ignored, since ICMP errors can be forged.
 const MIN_MTU: u32 = 1280;
 
@@ -48,25 +52,25 @@ fn local_node(view: &View) -> Node {
 /// over a shared link without a tunnel (`linked`).
 fn remote_node(view: &View, peer: &Peer) -> Node {
     // An on-link peer's MAC address serves both IP families.
-    let link = peer.addresses.iter().find_map(|address| link(view, *address));
+    let on_link_hop = peer.addresses.iter().find_map(|address| direct_hop(view, *address));
     let uses_tunnel = asks_for_tunnels(&view.config) || paths::needs_tunnel(&view.probes, peer);
 
     Node {
         local: false,
-        hop4: next_hop(view, peer, link.as_ref(), true),
-        hop6: next_hop(view, peer, link.as_ref(), false),
+        hop4: next_hop(view, peer, on_link_hop.as_ref(), IPV4),
+        hop6: next_hop(view, peer, on_link_hop.as_ref(), IPV6),
         addresses: peer.addresses.clone(),
         pods: peer.pods.clone(),
-        linked: !uses_tunnel && link.is_some_and(|hop| has_own_address_on_link(view, &hop)),
+        linked: !uses_tunnel && on_link_hop.is_some_and(|hop| has_own_address_on_link(view, &hop)),
     }
 }
 
-/// The next hop to a peer over IPv4 (if `v4`) or IPv6. An on-link peer has the direct next hop `link`, which is used
-/// unless it needs a fallback tunnel. Any other peer is reached through a tunnel.
-fn next_hop(view: &View, peer: &Peer, link: Option<&NextHop>, v4: bool) -> Option<NextHop> {
-    match link {
-        Some(link) => fallback_tunnel(view, peer, link, v4).or_else(|| Some(link.clone())),
-        None => tunnel(view, peer, v4),
+/// The next hop to a peer over IPv4 (if `v4`) or IPv6. An on-link peer has an `on_link_hop`, which is used unless the
+/// peer needs a fallback tunnel. Any other peer is reached through a tunnel.
+fn next_hop(view: &View, peer: &Peer, on_link_hop: Option<&NextHop>, v4: bool) -> Option<NextHop> {
+    match on_link_hop {
+        Some(hop) => fallback_tunnel(view, peer, hop, v4).or_else(|| Some(hop.clone())),
+        None => routed_tunnel(view, peer, v4),
     }
 }
 
@@ -105,7 +109,7 @@ fn has_own_address_on_link(view: &View, hop: &NextHop) -> bool {
 
 /// Maps the MAC addresses from which this host and its peers may send to their host ids. A host can have several,
 /// because it may send from another interface than it receives on.
-pub(super) fn senders(view: &View) -> BTreeMap<Mac, String> {
+pub(super) fn hosts_by_mac(view: &View) -> BTreeMap<Mac, String> {
     let config = &view.config;
     let mut senders = Vec::new();
     for link in view.uplinks() {
@@ -128,24 +132,22 @@ pub(super) fn link_addresses<'a>(config: &'a Config, peer: &Peer) -> &'a [IpAddr
 }
 
 /// The direct next hop to an address, if it is a resolved neighbour on an uplink.
-pub(super) fn link(view: &View, address: IpAddr) -> Option<NextHop> {
+pub(super) fn direct_hop(view: &View, address: IpAddr) -> Option<NextHop> {
     let Hop::Neighbour { mac, interface } = *view.hops.get(&address)? else { return None };
     if !uplinks::is_uplink_index(view, interface) {
         return None;
     }
 
-    let full = mtu(view, interface);
-    Some(NextHop { mac, interface, through: HopKind::Link, mtu: full, full })
+    let mtu = interface_mtu(view, interface);
+    Some(NextHop { mac, interface, through: HopKind::Link, mtu, full: mtu })
 }
 
 /// The next hop for an IP tunnel to a peer behind a router, over IPv4 if `v4` and else over IPv6. Returns `None` unless
 /// both hosts have an address of that family, and the router is resolved and on an uplink.
-fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
-    // The tunnel endpoints are both hosts' first addresses of the family.
-    primary_address(&view.config.local_peer, v4)?;
-    let end = primary_address(peer, v4)?;
-
-    let Hop::Routed { mac: Some(mac), interface, mtu: route_mtu, .. } = *view.hops.get(&end)?
+fn routed_tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
+    let endpoint = tunnel_endpoint(view, peer, v4)?;
+    let Hop::Routed { mac: Some(mac), interface, mtu: route_mtu, .. } =
+        *view.hops.get(&endpoint)?
     else {
         return None;
     };
@@ -153,45 +155,56 @@ fn tunnel(view: &View, peer: &Peer, v4: bool) -> Option<NextHop> {
         return None;
     }
 
-    let route_mtu = route_mtu.map_or(u32::MAX, |mtu| mtu.max(MIN_MTU));
-    let full_mtu = route_mtu.min(mtu(view, interface));
-    let mtu = tunnel_mtu(view, end, full_mtu);
+    let mut full_mtu = interface_mtu(view, interface);
+    if let Some(route_mtu) = route_mtu {
+        // A route's MTU may come from a forged ICMP error, so it never counts as less than `MIN_MTU`.
+        full_mtu = full_mtu.min(route_mtu.max(MIN_MTU));
+    }
+
+    let mtu = tunnel_mtu(view, endpoint, full_mtu);
     Some(NextHop { mac, interface, through: HopKind::Tunnel, mtu, full: full_mtu })
 }
 
-/// A tunnel to an on-link peer, to be used instead of the direct next hop `link`. There are two reasons for one.
-///
-/// The network may drop frames with a client's source address. Or the peer has stopped answering and may have rebooted,
-/// while it is still sent the segments of its former connections. Without the eBPF programs it ignores encapsulated
-/// segments, whereas its service proxy would reset plain ones.
-fn fallback_tunnel(view: &View, peer: &Peer, link: &NextHop, v4: bool) -> Option<NextHop> {
-    // Both hosts need an address of the family.
-    primary_address(&view.config.local_peer, v4)?;
-    let end = primary_address(peer, v4)?;
+/// The peer's end of an IP tunnel over IPv4 (if `v4`) or IPv6. A tunnel runs between the hosts' primary addresses of
+/// that family, so the result is `None` if either host has none.
+fn tunnel_endpoint(view: &View, peer: &Peer, v4: bool) -> Option<IpAddr> {
+    let has_local_endpoint = primary_address(&view.config.local_peer, v4).is_some();
+    if has_local_endpoint { primary_address(peer, v4) } else { None }
+}
 
-    let is_blocked = paths::of(&view.probes, peer, v4).direct == PathState::Blocked;
+/// Turns the direct next hop to an on-link peer into an IP tunnel, if the direct path is unsafe. Returns `None` if it
+/// is safe, or if no tunnel is possible over IPv4 (if `v4`) or IPv6.
+fn fallback_tunnel(view: &View, peer: &Peer, on_link_hop: &NextHop, v4: bool) -> Option<NextHop> {
+    let endpoint = tunnel_endpoint(view, peer, v4)?;
+
+    // The network may drop frames that have a client's source address.
+    let is_blocked = paths::probe_results(&view.probes, peer, v4).direct == PathState::Blocked;
+
+    // A peer that has stopped answering is still sent the segments of its connections, but may have rebooted and lost
+    // its eBPF programs. Its service proxy would then reset plain segments, whereas encapsulated ones are ignored.
     let silent_host = view.silent_hosts().get(&peer.id);
     let may_have_rebooted =
         silent_host.is_some_and(|host| host.may_have_rebooted && host.keeps_connections());
+
     if !is_blocked && !may_have_rebooted {
         return None;
     }
 
-    let link_mtu = link.full;
-    let mtu = tunnel_mtu(view, end, link_mtu);
-    Some(NextHop { through: HopKind::Tunnel, mtu, ..*link })
+    let link_mtu = on_link_hop.full;
+    let mtu = tunnel_mtu(view, endpoint, link_mtu);
+    Some(NextHop { through: HopKind::Tunnel, mtu, ..*on_link_hop })
 }
 
-/// The MTU to use for a tunnel to the address `end`. That is the `full` MTU of the route, unless probes have shown that
-/// full-sized packets are lost (`narrow`).
-fn tunnel_mtu(view: &View, end: IpAddr, full: u32) -> u32 {
-    match view.probes.get(&end) {
-        Some(Probe::Answered(answer)) if answer.narrow => full.min(MIN_MTU),
-        _ => full,
+/// The MTU to use for a tunnel to `endpoint`. That is the route's `full_mtu`, unless probes have shown that full-sized
+/// packets are lost (`narrow`).
+fn tunnel_mtu(view: &View, endpoint: IpAddr, full_mtu: u32) -> u32 {
+    match view.probes.get(&endpoint) {
+        Some(Probe::Answered(reply)) if reply.narrow => full_mtu.min(MIN_MTU),
+        _ => full_mtu,
     }
 }
 
-pub(super) fn mtu(view: &View, interface: u32) -> u32 {
+pub(super) fn interface_mtu(view: &View, interface: u32) -> u32 {
     view.link_by_index(interface).map_or(MIN_MTU, |link| link.mtu)
 }
 
@@ -200,7 +213,8 @@ pub(super) fn primary_address(peer: &Peer, v4: bool) -> Option<IpAddr> {
     peer.addresses.iter().copied().find(|address| address.is_ipv4() == v4)
 }
 
-/// Explains why there is no next hop to a peer in this IP family.
+/// Explains to the user why there is no next hop to a peer over IPv4 (if `v4`) or IPv6, judging by the kernel's route
+/// to the peer's address.
 pub(super) fn no_next_hop_reason(view: &View, peer: &Peer, v4: bool) -> String {
     let Some(address) = primary_address(peer, v4) else {
         return format!("{} has no address of this family", peer.id);
@@ -246,28 +260,29 @@ pub(super) fn unresolved_error(address: IpAddr) -> String {
 pub fn wanted(config: &Config, ports: &ServicePorts) -> BTreeSet<IpAddr> {
     let of_services = ports.values().map(Arc::as_ref);
     let balancers = config.load_balancers.iter().chain(of_services);
-    let hosts: HashSet<&str> = config.peers().map(|peer| peer.id.as_str()).collect();
+    let host_ids: HashSet<&str> = config.peers().map(|peer| peer.id.as_str()).collect();
 
-    let mut with_backends = HashSet::new();
+    // A backend on a known host is reached through that host. Any other remote backend needs its own next hop.
+    let mut hosts_with_backends = HashSet::new();
     let mut addresses = BTreeSet::new();
     for backend in balancers.flat_map(|balancer| balancer.backends.iter()) {
         if let Some(node) = backend.node.as_deref()
-            && hosts.contains(node)
+            && host_ids.contains(node)
         {
-            with_backends.insert(node);
+            hosts_with_backends.insert(node);
         } else if !config.local_peer.addresses.contains(&backend.address) {
             addresses.insert(backend.address);
         }
     }
 
-    // A Service with DHCP can choose its own MAC address, and must be refused that of the default router. Resolving an
-    // address that only the default route covers reveals the router's. Nothing is sent to the address itself.
+    // A Service with DHCP can choose its own MAC address, but must not get the default router's. To learn that MAC
+    // address, an IP address is resolved that only the default route covers. Nothing is sent to it.
     if !config.network.dhcp.is_empty() {
         addresses.insert(IpAddr::from(DOCUMENTATION_ADDRESS));
     }
 
     for peer in &config.remote_peers {
-        if config.may_have_agent(&peer.id) || with_backends.contains(peer.id.as_str()) {
+        if config.may_have_agent(&peer.id) || hosts_with_backends.contains(peer.id.as_str()) {
             addresses.extend(&peer.addresses);
             addresses.extend(link_addresses(config, peer));
         }

@@ -30,55 +30,76 @@ pub struct OpenFlows {
 
 impl OpenFlows {
     /// Finds what the data plane must know to keep or end open flows when `dataplane` replaces `previous`: which hosts
-    /// have lost their flows, which run without an agent, which know of Pods that this host has missed, and which ports
-    /// return from a service proxy that dropped their traffic.
+    /// have stopped answering or lost their flows, which run without an agent, which know of Pods that this host has
+    /// missed (they are "ahead"), and which ports return from a service proxy that dropped their traffic.
     pub fn plan(view: &View, previous: &DataPlane, dataplane: &DataPlane) -> Self {
         // These are the VIPs that this node owned before its agent started.
         let last_owned = view.config.features.data.get::<LastOwned>().cloned().unwrap_or_default();
-        let mut flows = Self {
+
+        Self {
             last_owned,
             silent: view.silent_hosts().keys().cloned().collect(),
             lost: paths_to_lost_hosts(view, dataplane),
+            unattended: paths_to_peers_without_agent(view, dataplane),
+            ahead: peers_ahead(view),
             ahead_at_delegated_ports: ahead_at_delegated_ports(view, dataplane),
             dropped_by_proxy: dropped_by_proxy(view, previous, dataplane),
-            ..Self::default()
-        };
-
-        for peer in view.config.probed_peers() {
-            let lacks_agent = answers_without_agent(view, peer);
-            if lacks_agent {
-                flows.unattended.extend(path_names(dataplane, &peer.id));
-            }
-
-            let Some(&lead) = view.peers_ahead().get(&peer.id) else { continue };
-            if lead == Lead::Unknown || (!lacks_agent && is_answering(view, peer)) {
-                flows.ahead.insert(peer.id.clone(), lead);
-            }
         }
-        flows
     }
 }
 
-/// For each TCP port that is left to the service proxy, the peers that may have its connections all the same.
+/// The names of all paths to the peers whose eBPF programs answer probes while their agent is not running.
+fn paths_to_peers_without_agent(view: &View, dataplane: &DataPlane) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for peer in view.config.probed_peers() {
+        if answers_without_agent(view, peer) {
+            paths.extend(path_names(dataplane, &peer.id));
+        }
+    }
+    paths
+}
+
+/// The peers that may have connections to Pods which this host has missed, by id.
 ///
-/// A host that was cut off sees changes late. It therefore takes them for missed by each peer whose agent stopped
-/// meanwhile, although that peer may have applied them, and got connections from the other hosts.
+/// A peer counts only while it answers probes and has an agent. The exception is one whose agent stopped while this
+/// host was cut off (`Lead::Unknown`), which always counts.
+fn peers_ahead(view: &View) -> BTreeMap<String, Lead> {
+    let mut peers = BTreeMap::new();
+    for peer in view.config.probed_peers() {
+        let Some(&lead) = view.peers_ahead().get(&peer.id) else { continue };
+
+        let answers_with_agent = !answers_without_agent(view, peer) && is_answering(view, peer);
+        if answers_with_agent || lead == Lead::Unknown {
+            peers.insert(peer.id.clone(), lead);
+        }
+    }
+    peers
+}
+
+/// For each TCP port that this host leaves to the service proxy, the peers that may have connections of that port all
+/// the same.
+///
+/// Those are peers whose agent stopped while this host was cut off. This host sees the port's changes late, and so
+/// assumes that such a peer has missed them. But the peer may have applied them, and got connections from other hosts.
 fn ahead_at_delegated_ports(
     view: &View,
     dataplane: &DataPlane,
 ) -> BTreeMap<TransportAddr, BTreeSet<String>> {
     let mut peers_by_port = BTreeMap::<_, BTreeSet<_>>::new();
-    for (peer, outdated_ports) in view.outdated_ports() {
-        if view.peers_ahead().get(peer) != Some(&Lead::Unknown) {
+    for (peer, seemingly_missed_ports) in view.outdated_ports() {
+        let stopped_during_partition = view.peers_ahead().get(peer) == Some(&Lead::Unknown);
+        if !stopped_during_partition {
             continue;
         }
 
-        for port in outdated_ports {
+        for port in seemingly_missed_ports {
             let (_, _, Protocol::Tcp) = port else { continue };
             let Some(balancer) = view.ports.get(port) else { continue };
             let Some(frontend) = dataplane.frontends.get(port) else { continue };
 
-            if frontend.delegated.is_some() && balancer.forwarding != Forwarding::Bypass {
+            let is_left_to_proxy = frontend.delegated.is_some();
+            let is_normally_balanced = balancer.forwarding != Forwarding::Bypass;
+            if is_left_to_proxy && is_normally_balanced {
                 peers_by_port.entry(*port).or_default().insert(peer.clone());
             }
         }
@@ -93,6 +114,8 @@ fn paths_to_lost_hosts(
     dataplane: &DataPlane,
 ) -> BTreeMap<TransportAddr, BTreeSet<String>> {
     let mut lost = BTreeMap::<_, BTreeSet<_>>::new();
+
+    // A host that has stopped answering keeps its connections for a while, but not those to a lost API server.
     for (id, host) in view.silent_hosts() {
         if host.has_lost_api_server && host.keeps_connections() {
             for port in control_plane_ports(view) {
@@ -101,6 +124,7 @@ fn paths_to_lost_hosts(
         }
     }
 
+    // These hosts have no agent, and their data plane knows only Pods of the UDP port that are gone.
     for (port, hosts) in view.lost_sessions() {
         for host in hosts {
             lost.entry(*port).or_default().extend(path_names(dataplane, host));

@@ -40,48 +40,49 @@ pub(super) fn plan(view: &View) -> Ownership {
     }
 }
 
-/// Updates the last plan for the changed addresses and Services: first the VIPs' state and announcements, then their
-/// assignments to interfaces, then the Services' statuses and events.
+/// Like [`plan`], but starts from the `last` plan, and plans only the changed addresses and Services again.
 pub(super) fn replan(view: &View, last: &PreviousPlan<'_>, changes: &Changes<'_>) -> Ownership {
-    let PreviousPlan { view: old_view, desired } = *last;
-    let old_planned_vips = &desired.dataplane.vips;
-
-    let mut planned_vips = old_planned_vips.clone();
-    for vip in &changes.addresses {
-        planned_vips.set(vip, vips::of(view, vip));
-    }
-    let announcements = announcements::replan(view, &planned_vips, last, &changes.addresses);
-
-    let mut assignments = desired.addresses.clone();
-    let changed_ports = old_view.ports.changes(&view.ports).map(|change| change.key);
-    let vips_of_changed_ports = changed_ports.map(|(vip, ..)| vip);
-    for vip in changes.addresses.iter().chain(vips_of_changed_ports) {
-        let assigned_before = interface_assignments(old_view, old_planned_vips, vip);
-        replace_in_set(
-            &mut assignments,
-            &assigned_before,
-            interface_assignments(view, &planned_vips, vip),
-        );
+    let mut vips = last.desired.dataplane.vips.clone();
+    for address in &changes.addresses {
+        vips.set(address, vips::plan_one(view, address));
     }
 
-    let mut statuses = desired.statuses.clone();
+    let announcements = announcements::replan(view, &vips, last, &changes.addresses);
+    let addresses = replan_assignments(view, &vips, last, changes);
+
+    let mut statuses = last.desired.statuses.clone();
     // `news` holds the Services for which this host emits Kubernetes events.
-    let mut event_services = desired.news.clone();
+    let mut event_services = last.desired.news.clone();
+    // `service` is `None` for a deleted Service, and setting `None` removes an entry.
     for (name, service) in &changes.services {
-        let status = service.and_then(|service| statuses::of(view, &planned_vips, service));
+        let status = service.and_then(|service| statuses::plan_one(view, &vips, service));
         statuses.set(name, status);
 
-        let reported = service.filter(|service| events::emits_events(view, &planned_vips, service));
-        event_services.set(name, reported.cloned());
+        let event_service = service.filter(|service| events::emits_events(view, &vips, service));
+        event_services.set(name, event_service.cloned());
     }
 
-    Ownership {
-        addresses: assignments,
-        announcements,
-        vips: planned_vips,
-        statuses,
-        event_services,
+    Ownership { addresses, announcements, vips, statuses, event_services }
+}
+
+/// Updates the `last` plan's assignments of VIPs to interfaces, for each VIP that has changed or whose Service ports
+/// have.
+fn replan_assignments(
+    view: &View,
+    vips: &Vips,
+    last: &PreviousPlan<'_>,
+    changes: &Changes<'_>,
+) -> CowSet<HeldAddress> {
+    let changed_ports = last.view.ports.changes(&view.ports).map(|change| change.key);
+    let vips_of_changed_ports = changed_ports.map(|(vip, ..)| vip);
+
+    let mut assignments = last.desired.addresses.clone();
+    for vip in changes.addresses.iter().chain(vips_of_changed_ports) {
+        let old = interface_assignments(last.view, &last.desired.dataplane.vips, vip);
+        let new = interface_assignments(view, vips, vip);
+        replace_in_set(&mut assignments, &old, new);
     }
+    assignments
 }
 
 /// All interfaces to which this host should assign a VIP: its main interface, followed by any further ones that answer
@@ -101,17 +102,19 @@ fn interface_assignments(view: &View, vips: &Vips, vip: &IpAddr) -> Vec<HeldAddr
 fn main_assignment(view: &View, planned_vips: &Vips, vip: &IpAddr) -> Option<HeldAddress> {
     let planned = planned_vips.get(vip)?;
     let is_owner = planned.grant.is_some();
-    // `held` can also be true for a former owner that may keep the address for now.
+    // `held` says that the address is on an interface already. A former owner may keep it there for now.
     let may_have_address = is_owner || planned.held;
 
     let interface = if planned.routed {
-        routes::device(view, vip, view.config.vips.get(vip)?, is_owner)?
+        let vip_config = view.config.vips.get(vip)?;
+        routes::device_to_assign(view, vip, vip_config, is_owner)?
     } else if may_have_address && !is_unassigned(view, vip) {
         view.config.interface_of(vip)?
     } else {
         return None;
     };
 
+    // A VIP with a MAC address of its own is assigned to its macvlan instead.
     let interface = view.config.vips.macvlan(vip).map_or(interface, |macvlan| &macvlan.name);
     if !view.links.contains_key(interface) {
         return None;

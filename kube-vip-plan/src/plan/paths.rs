@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use super::nodes::{link, link_addresses, primary_address};
+use super::nodes::{IPV4, IPV6, direct_hop, link_addresses, primary_address};
 use super::{DataPlane, ForwardingPath, NextHop, nat, vips};
 use crate::config::{Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, PathTarget, Paths, Probe, ProbeHop, ProbeReply, Probes, View};
@@ -16,20 +16,21 @@ const MAX_PORTS: usize = 256;
 
 /// What the probes have found about the network paths to a peer over IPv4 (if `v4`) or IPv6. If that family is not
 /// probed, the other's results are used. A peer that has not answered gets the default.
-pub(super) fn of(probes: &Probes, peer: &Peer, v4: bool) -> Paths {
-    match probe(probes, peer, v4).or_else(|| probe(probes, peer, !v4)) {
+pub(super) fn probe_results(probes: &Probes, peer: &Peer, v4: bool) -> Paths {
+    match probe_in_family(probes, peer, v4).or_else(|| probe_in_family(probes, peer, !v4)) {
         Some(Probe::Answered(answer)) => answer.paths,
         _ => Paths::default(),
     }
 }
 
-fn probe<'a>(probes: &'a Probes, peer: &Peer, v4: bool) -> Option<&'a Probe> {
+fn probe_in_family<'a>(probes: &'a Probes, peer: &Peer, v4: bool) -> Option<&'a Probe> {
     probes.get(&primary_address(peer, v4)?)
 }
 
 /// Whether the peer has asked this host to accept its tunnel.
 pub(super) fn needs_tunnel(probes: &Probes, peer: &Peer) -> bool {
-    let mut reports = [true, false].into_iter().filter_map(|v4| of(probes, peer, v4).report);
+    let mut reports =
+        [IPV4, IPV6].into_iter().filter_map(|v4| probe_results(probes, peer, v4).report);
     reports.any(|report| report.needs_tunnel)
 }
 
@@ -65,14 +66,16 @@ impl Blockage {
     }
 }
 
-/// Why the probes rule out forwarding to a peer, even through a tunnel; `None` if they do not.
+/// Why the probes rule out forwarding to a peer over IPv4 (if `v4`) or IPv6, even through a tunnel. Returns `None` if
+/// they do not.
 pub(super) fn blockage(probes: &Probes, peer: &Peer, v4: bool) -> Option<Blockage> {
-    let paths = of(probes, peer, v4);
+    let paths = probe_results(probes, peer, v4);
+    // The peer itself reports whether the packets that it sends from a VIP get through.
     if paths.report.is_some_and(|report| report.replies_blocked) {
         Some(Blockage::Replies)
     } else if paths.tunnel == PathState::Blocked {
         Some(Blockage::Tunnel)
-    } else if paths.direct == PathState::Blocked && probe(probes, peer, v4).is_none() {
+    } else if paths.direct == PathState::Blocked && probe_in_family(probes, peer, v4).is_none() {
         // A tunnel would help, but a family is left unprobed if one of the hosts has no address in it.
         Some(Blockage::NoTunnelAddress)
     } else {
@@ -94,9 +97,9 @@ pub(super) fn is_any_blocked(probes: &Probes) -> bool {
 /// the remedy.
 pub fn degradation(probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     // A family in which the peer is not probed has no path of its own to report.
-    probe(probes, peer, v4)?;
+    probe_in_family(probes, peer, v4)?;
 
-    let paths = of(probes, peer, v4);
+    let paths = probe_results(probes, peer, v4);
     let id = &peer.id;
     if let Some(blockage) = blockage(probes, peer, v4) {
         let cause = blockage.describe(id, v4);
@@ -129,16 +132,16 @@ pub(super) fn targets(view: &View, desired: &DataPlane) -> BTreeMap<IpAddr, Path
     }
 
     let mut targets = BTreeMap::new();
-    for v4 in [true, false] {
+    for v4 in [IPV4, IPV6] {
         let Some(source) = primary_address(&config.local_peer, v4) else { continue };
         let vips = SampledVips {
-            configured: configured_vips(view, desired, v4),
-            of_services: service_vips(view, v4),
+            configured: sample_configured_vips(view, desired, v4),
+            of_services: sample_service_vips(view, v4),
         };
 
         for peer in config.probed_peers() {
             if let Some(address) = primary_address(peer, v4)
-                && let Some(target) = target(view, desired, peer, source, &vips)
+                && let Some(target) = plan_target(view, desired, peer, source, &vips)
             {
                 targets.insert(address, target);
             }
@@ -156,7 +159,7 @@ struct SampledVips {
 
 /// Plans the probes of the network paths to one peer: from this host's address `source` over each link, and from the
 /// sampled `vips`. Returns `None` if the peer has no next hop on an uplink.
-fn target(
+fn plan_target(
     view: &View,
     desired: &DataPlane,
     peer: &Peer,
@@ -164,34 +167,48 @@ fn target(
     vips: &SampledVips,
 ) -> Option<PathTarget> {
     let node = desired.nodes.get(&peer.id)?;
-    let hop = probe_hop(desired, node.hop(source.is_ipv4())?)?;
-    let on_link = peer.addresses.iter().any(|address| link(view, *address).is_some());
-
-    let mut other_links = Vec::new();
-    for address in link_addresses(&view.config, peer) {
-        if let Some(next_hop) = link(view, *address)
-            && next_hop.interface != hop.interface
-        {
-            other_links.extend(probe_hop(desired, &next_hop));
-        }
-    }
-    other_links.dedup();
+    let default_hop = probe_hop(desired, node.hop(source.is_ipv4())?)?;
 
     let mut target = PathTarget {
         source,
-        hop,
-        on_link,
-        other_links,
+        hop: default_hop,
+        on_link: peer.addresses.iter().any(|address| direct_hop(view, *address).is_some()),
+        other_links: hops_on_other_links(view, desired, peer, default_hop.interface),
         vips: Vec::new(),
         service_vips: Vec::new(),
     };
+
     for vip in &vips.configured {
-        target.vips.extend(vip_probe(view, desired, &target, vip));
+        if let Some(probe) = vip_probe(view, desired, &target, vip) {
+            target.vips.push(probe);
+        }
     }
     for vip in &vips.of_services {
-        target.service_vips.extend(vip_probe(view, desired, &target, vip));
+        if let Some(probe) = vip_probe(view, desired, &target, vip) {
+            target.service_vips.push(probe);
+        }
     }
     Some(target)
+}
+
+/// The next hops for probing a peer on the uplinks that it shares with this host, other than `default_interface`.
+fn hops_on_other_links(
+    view: &View,
+    desired: &DataPlane,
+    peer: &Peer,
+    default_interface: u32,
+) -> Vec<ProbeHop> {
+    let mut hops = Vec::new();
+    for address in link_addresses(&view.config, peer) {
+        if let Some(next_hop) = direct_hop(view, *address)
+            && next_hop.interface != default_interface
+            && let Some(hop) = probe_hop(desired, &next_hop)
+        {
+            hops.push(hop);
+        }
+    }
+    hops.dedup();
+    hops
 }
 
 fn probe_hop(desired: &DataPlane, hop: &NextHop) -> Option<ProbeHop> {
@@ -207,14 +224,15 @@ fn vip_probe(
     target: &PathTarget,
     vip: &IpAddr,
 ) -> Option<(IpAddr, ProbeHop)> {
-    // A router's reverse path check (RFC 3704) would drop the probe whenever the route is withdrawn.
+    // From a routed VIP, only on-link peers are probed. A router's reverse path check (RFC 3704) would drop the probe
+    // whenever the VIP's route is withdrawn.
     if desired.vips.get(vip)?.routed {
         return target.on_link.then_some((*vip, target.hop));
     }
 
-    let interface = vips::link(view, vip)?.index;
-    let mut hops = target.other_links.iter().chain([&target.hop]);
-    let hop = hops.find(|hop| hop.interface == interface)?;
+    let vip_interface = vips::main_link(view, vip)?.index;
+    let mut hops_to_peer = target.other_links.iter().chain([&target.hop]);
+    let hop = hops_to_peer.find(|hop| hop.interface == vip_interface)?;
     Some((*vip, *hop))
 }
 
@@ -226,7 +244,7 @@ fn may_forward_to_peers(balancer: &LoadBalancer) -> bool {
 ///
 /// Only VIPs with a backend on this host qualify, since this host sends replies from those anyway. Some networks learn
 /// an address's location from any packet, so a probe from another VIP could divert its traffic.
-fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
+fn sample_configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAddr> {
     let config = &view.config;
     let balancers = config
         .load_balancers
@@ -237,7 +255,7 @@ fn configured_vips(view: &View, desired: &DataPlane, v4: bool) -> BTreeSet<IpAdd
         let balancer_vips = balancer.on(&config.vips);
         balancer_vips.filter(|vip| has_local_backend(desired, balancer, **vip))
     });
-    sample(vips.copied(), v4)
+    sample_of_family(vips.copied(), v4)
 }
 
 fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) -> bool {
@@ -249,17 +267,18 @@ fn has_local_backend(desired: &DataPlane, balancer: &LoadBalancer, vip: IpAddr) 
 
 /// Chooses a few VIPs of Services as source addresses for path probes, among those that Pods on this node may send
 /// from.
-fn service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
+fn sample_service_vips(view: &View, v4: bool) -> BTreeSet<IpAddr> {
     // The ports are sorted by address, so the search starts at the lowest address of the IP family.
     let lowest = if v4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let ports = view.ports.starting_at(&(lowest, 0, Protocol::Tcp)).take(MAX_PORTS);
+    let first_key = (lowest, 0, Protocol::Tcp);
+    let ports = view.ports.starting_at(&first_key).take(MAX_PORTS);
 
     let vips = ports
         .filter(|((vip, ..), balancer)| {
             may_forward_to_peers(balancer) && local_pods_may_send_from(view, balancer, vip)
         })
         .map(|((vip, ..), _)| *vip);
-    sample(vips, v4)
+    sample_of_family(vips, v4)
 }
 
 /// Whether Pods on this node may send packets from a Service's VIP. With `externalTrafficPolicy: Cluster` that needs no
@@ -271,7 +290,7 @@ fn local_pods_may_send_from(view: &View, balancer: &LoadBalancer, vip: &IpAddr) 
 }
 
 /// The first [`MAX_VIPS`] distinct addresses of an IP family.
-fn sample(vips: impl Iterator<Item = IpAddr>, v4: bool) -> BTreeSet<IpAddr> {
+fn sample_of_family(vips: impl Iterator<Item = IpAddr>, v4: bool) -> BTreeSet<IpAddr> {
     let mut sample = BTreeSet::new();
     for vip in vips.filter(|vip| vip.is_ipv4() == v4) {
         sample.insert(vip);

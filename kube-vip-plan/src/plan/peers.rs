@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use kube_vip_common::hash::HASH_VERSION;
 
-use super::nodes::primary_address;
+use super::nodes::{IPV4, IPV6, primary_address};
 use super::{DataPlane, HopKind, Node, paths};
 use crate::config::{Affinity, Config, LoadBalancer, Peer};
 use crate::view::{Probe, Probes, Served, Target, Targets, View};
@@ -25,30 +25,37 @@ pub(super) enum Obstacle {
 /// Finds what, according to its probe replies, rules out forwarding to a peer over IPv4 (if `v4`) or IPv6. `digest`
 /// identifies this host's hash seed, which the peer must share.
 ///
-/// Returns `None` if the peer is usable, or if its first probe is still pending.
-pub(super) fn obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<Obstacle> {
+/// Returns `None` if the peer is usable, is not probed, or has its first probe still pending.
+pub(super) fn probe_obstacle(
+    digest: u64,
+    probes: &Probes,
+    peer: &Peer,
+    v4: bool,
+) -> Option<Obstacle> {
     // Use the other family's result if this family is not probed.
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
-    let (address, probe) = addresses.find_map(|ip| Some((ip, probes.get(&ip)?)))?;
+    let address = addresses.find(|address| probes.contains_key(address))?;
 
-    match probe {
+    match &probes[&address] {
         Probe::Pending => None,
         Probe::Silent => Some(Obstacle::Silent(address)),
         Probe::Left => Some(Obstacle::Left),
-        Probe::Answered(answer) if answer.hash != HASH_VERSION => {
-            Some(Obstacle::HashVersion(answer.hash))
+        Probe::Answered(reply) if reply.hash != HASH_VERSION => {
+            Some(Obstacle::HashVersion(reply.hash))
         }
-        Probe::Answered(answer) if answer.digest != digest => Some(Obstacle::OtherDigest),
-        Probe::Answered(answer) if !answer.has_agent() => Some(Obstacle::NoAgent),
+        Probe::Answered(reply) if reply.digest != digest => Some(Obstacle::OtherDigest),
+        Probe::Answered(reply) if !reply.has_agent() => Some(Obstacle::NoAgent),
         Probe::Answered(_) => paths::blockage(probes, peer, v4).map(Obstacle::Blocked),
     }
 }
 
-/// Explains to the user why its probe results rule out forwarding to a peer (see [`obstacle`]). Frontends store the
-/// text and are compared between plans, so it must not change with time.
+/// Explains to the user why a peer's probe results rule out forwarding to it, or returns `None` if they do not.
+/// `digest` identifies this host's hash seed, which the peer must share.
+///
+/// Frontends store the text and are compared between plans, so it must not change with time.
 fn describe_probe_obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) -> Option<String> {
     let id = &peer.id;
-    let reason = match obstacle(digest, probes, peer, v4)? {
+    let reason = match probe_obstacle(digest, probes, peer, v4)? {
         Obstacle::Silent(address) => format!(
             "no probe reply from {id} at {address}, UDP port {} (not started, without eBPF, or filtered)",
             peer.port
@@ -72,7 +79,7 @@ fn describe_probe_obstacle(digest: u64, probes: &Probes, peer: &Peer, v4: bool) 
 /// agent is still being tested, or its probe results rule it out. Returns `None` if they can.
 ///
 /// `digest` identifies this host's hash seed, which the peer must share.
-pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
+pub(super) fn unusable_reason(view: &View, digest: u64, peer: &Peer, v4: bool) -> Option<String> {
     if view.untested_peers().contains(&peer.id) {
         return Some(format!("the path to the new agent of {} is being tested", peer.id));
     }
@@ -80,6 +87,7 @@ pub(super) fn unusable(view: &View, digest: u64, peer: &Peer, v4: bool) -> Optio
         return describe_probe_obstacle(digest, &view.probes, peer, v4);
     }
 
+    // A peer without an agent is never usable. If it does not even answer ARP or NDP, that is reported instead.
     if let Some(address) = primary_address(peer, v4)
         && view.is_unresolved(&address)
     {
@@ -98,8 +106,8 @@ fn tolerates_missing_agent(view: &View, balancer: &LoadBalancer) -> bool {
 /// Why one load balancer cannot forward to a peer; `None` if it can. `digest` identifies this host's hash seed, which
 /// the peer must share.
 ///
-/// Unlike [`unusable`], this may accept a peer whose agent is down.
-pub(super) fn unusable_for(
+/// Unlike [`unusable_reason`], this may accept a peer whose agent is down.
+pub(super) fn unusable_reason_for(
     view: &View,
     digest: u64,
     balancer: &LoadBalancer,
@@ -110,10 +118,15 @@ pub(super) fn unusable_for(
     let tracks_missed_changes = view.outdated_ports().contains_key(&peer.id);
     let ignores_missing_agent = tracks_missed_changes && tolerates_missing_agent(view, balancer);
     if !ignores_missing_agent {
-        return unusable(view, digest, peer, v4);
+        return unusable_reason(view, digest, peer, v4);
     }
 
     // The peer is judged as if its agent had just been seen, so that only other obstacles count.
+    describe_probe_obstacle(digest, &probes_as_if_agent_ran(view, peer), peer, v4)
+}
+
+/// A copy of a peer's probe results, in which each reply says that the peer's agent has just been active.
+fn probes_as_if_agent_ran(view: &View, peer: &Peer) -> Probes {
     let mut probes = Probes::new();
     for address in &peer.addresses {
         let Some(mut probe) = view.probes.get(address).copied() else { continue };
@@ -122,7 +135,7 @@ pub(super) fn unusable_for(
         }
         probes.insert(*address, probe);
     }
-    describe_probe_obstacle(digest, &probes, peer, v4)
+    probes
 }
 
 /// Why a peer has no up-to-date frontend for this port, if that is so: its agent is down and has missed a change of the
@@ -149,29 +162,32 @@ pub(super) fn missing_frontend_error(
         return None;
     }
 
-    let vips_of_peer =
-        peer.addresses.iter().find_map(|address| match view.probes.get(address)? {
-            Probe::Answered(answer) => answer.served,
-            _ => None,
-        })?;
-    if vips_of_peer.contains(vip) {
+    if vips_reported_by(view, peer)?.contains(vip) {
         return None;
     }
     Some(format!("{} has no frontend for {vip} yet", peer.id))
 }
 
+/// The VIPs for which a peer says in its probe replies that it has frontends. Returns `None` if it has sent no list.
+fn vips_reported_by(view: &View, peer: &Peer) -> Option<Served> {
+    peer.addresses.iter().find_map(|address| match view.probes.get(address)? {
+        Probe::Answered(reply) => reply.served,
+        _ => None,
+    })
+}
+
 /// The VIPs of configured load balancers that this host has frontends for, in the form in which it reports them to its
 /// peers. Returns `None` if there are too many to report.
-fn served(config: &Config, desired: &DataPlane) -> Option<Served> {
+fn served_vips(config: &Config, desired: &DataPlane) -> Option<Served> {
     let balancers = config.load_balancers.iter().filter(|balancer| balancer.bind_to_vip);
     let vips = balancers.flat_map(|balancer| balancer.on(&config.vips)).copied();
     Served::new(vips.filter(|vip| desired.vips.contains_key(vip)))
 }
 
 /// The IP families to probe; `true` is IPv4.
-fn versions(config: &Config) -> impl Iterator<Item = bool> + use<> {
+fn probed_families(config: &Config) -> impl Iterator<Item = bool> + use<> {
     let ipv6 = config.limits.ipv6;
-    [true, false].into_iter().filter(move |v4| *v4 || ipv6)
+    [IPV4, IPV6].into_iter().filter(move |v4| *v4 || ipv6)
 }
 
 /// Lists each probed address of each peer, as the peer's id, the address, and the reason why packets cannot be
@@ -183,7 +199,7 @@ pub fn peer_obstacles<'a>(
 ) -> Vec<(&'a str, IpAddr, Option<String>)> {
     let mut obstacles = Vec::new();
     for peer in config.probed_peers() {
-        for v4 in versions(config) {
+        for v4 in probed_families(config) {
             let Some(address) = primary_address(peer, v4) else { continue };
             let reason = describe_probe_obstacle(digest, probes, peer, v4);
             obstacles.push((peer.id.as_str(), address, reason));
@@ -199,25 +215,31 @@ pub fn targets(view: &View, desired: &DataPlane) -> Targets {
 
     let mut peers = BTreeMap::new();
     for peer in view.config.probed_peers() {
-        for v4 in versions(&view.config) {
+        for v4 in probed_families(&view.config) {
             // Probing needs an address of the family on both hosts.
             let Some(address) = primary_address(peer, v4) else { continue };
             if primary_address(local, v4).is_none() {
                 continue;
             }
 
-            let size = desired.nodes.get(&peer.id).and_then(|node| probe_size(node, v4));
-            peers.insert(address, Target { port: peer.port, size });
+            let mtu_probe_size = desired.nodes.get(&peer.id).and_then(|node| probe_size(node, v4));
+            peers.insert(address, Target { port: peer.port, size: mtu_probe_size });
         }
     }
 
-    let mut from = Vec::new();
+    let mut source_addresses = Vec::new();
     if !view.config.remote_peers.is_empty() {
-        from.extend(versions(&view.config).filter_map(|v4| primary_address(local, v4)));
+        let families = probed_families(&view.config);
+        source_addresses.extend(families.filter_map(|v4| primary_address(local, v4)));
     }
 
-    let paths = paths::targets(view, desired);
-    Targets { from, port: local.port, peers, paths, served: served(&view.config, desired) }
+    Targets {
+        from: source_addresses,
+        port: local.port,
+        peers,
+        paths: paths::targets(view, desired),
+        served: served_vips(&view.config, desired),
+    }
 }
 
 /// The probe size for a tunnelled peer: the full MTU, to detect black holes.

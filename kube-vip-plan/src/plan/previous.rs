@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::backend_paths::Topology;
 use super::frontends::side_networks;
+use super::nodes::{IPV4, IPV6};
 use super::stateful::BlockedPeers;
-use super::{DataPlane, Desired, Frontend, delivery, peers};
+use super::{Desired, Frontend, delivery, peers};
 use crate::config::{Config, LoadBalancer, TransportAddr};
 use crate::view::View;
 use crate::view::firewall::Rule;
@@ -22,21 +23,23 @@ impl<'a> PreviousPlan<'a> {
     /// Whether everything that the paths to backends depend on, apart from the Services, is the same in `topology` as
     /// it was for this plan.
     pub(super) fn has_same_paths(&self, topology: &Topology<'_>) -> bool {
+        let old_view = self.view;
+        let old_dataplane = &self.desired.dataplane;
         let Topology { view, seed, nodes, alternate_paths, .. } = *topology;
-        let DataPlane { digest: old_seed, nodes: old_nodes, detours: old_alternate_paths, .. } =
-            &self.desired.dataplane;
 
-        has_same_path_settings(&self.view.config, &view.config)
-            && *old_seed == seed
-            && old_nodes == nodes
-            && old_alternate_paths == alternate_paths
-            && has_same_observations(self.view, view)
+        has_same_path_settings(&old_view.config, &view.config)
+            // The hash seed.
+            && old_dataplane.digest == seed
+            // The default and alternate next hops to all hosts.
+            && old_dataplane.nodes == *nodes
+            && old_dataplane.detours == *alternate_paths
+            && has_same_observations(old_view, view)
             // This node's networks on further interfaces, which a Pod's node may lack.
-            && side_networks::of(self.view) == topology.side_networks
+            && side_networks::find(old_view) == topology.side_networks
             // The peers behind a stateful firewall.
-            && BlockedPeers::of(self.view) == topology.blocked_peers
+            && BlockedPeers::of(old_view) == topology.blocked_peers
             // The peers whose probe results rule out forwarding.
-            && peer_obstacles(self.view, seed) == peer_obstacles(view, seed)
+            && peer_obstacles(old_view, seed) == peer_obstacles(view, seed)
     }
 
     /// Whether a VIP has been added or removed whose address is also that of a Service's backend. Such a backend loses
@@ -96,6 +99,7 @@ fn has_same_path_settings(old: &Arc<Config>, new: &Arc<Config>) -> bool {
 
 /// Whether a VIP has changed its interface, or the way in which it is announced.
 fn has_moved_vip(old: &Config, new: &Config) -> bool {
+    // The rules of an address pool can add routes to a VIP that is announced on a link.
     for change in old.features.rules.changes(&new.features.rules) {
         if old.is_also_anycast(change.key) != new.is_also_anycast(change.key) {
             return true;
@@ -125,7 +129,7 @@ fn has_same_observations(old: &View, new: &View) -> bool {
         && delivery::requested_datapaths(old) == delivery::requested_datapaths(new)
         && forward_filters(old).eq(forward_filters(new))
         && old.dead_links() == new.dead_links()
-        && links(old) == links(new)
+        && link_properties(old) == link_properties(new)
         && assigned_local_addresses(old) == assigned_local_addresses(new)
 }
 
@@ -138,15 +142,15 @@ fn forward_filters(view: &View) -> impl Iterator<Item = &Rule> {
 fn peer_obstacles(view: &View, seed: u64) -> Vec<Option<peers::Obstacle>> {
     let mut obstacles = Vec::new();
     for peer in view.config.probed_peers() {
-        for v4 in [true, false] {
-            obstacles.push(peers::obstacle(seed, &view.probes, peer, v4));
+        for v4 in [IPV4, IPV6] {
+            obstacles.push(peers::probe_obstacle(seed, &view.probes, peer, v4));
         }
     }
     obstacles
 }
 
 /// The interface properties that affect paths: name, index and MTU.
-fn links(view: &View) -> Vec<(&String, u32, u32)> {
+fn link_properties(view: &View) -> Vec<(&String, u32, u32)> {
     view.links.iter().map(|(name, link)| (name, link.index, link.mtu)).collect()
 }
 

@@ -8,6 +8,13 @@ use super::{Proxy, Upstream, backups, checks, proxy_loops};
 use crate::config::{AllDown, HttpBackend, HttpBalancer, LoadBalancer};
 use crate::view::{Check, Health, View};
 
+/// An address of a proxy.
+struct Listener {
+    address: IpAddr,
+    /// This host should listen there now.
+    is_active: bool,
+}
+
 /// Plans the user-space HTTP and TCP proxies, by listening address. A proxy's field `here` tells whether this host
 /// should listen there now.
 pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
@@ -15,36 +22,39 @@ pub(super) fn plan(view: &View, vips: &Vips) -> BTreeMap<SocketAddr, Proxy> {
     let mut proxies = BTreeMap::new();
 
     for balancer in &config.http_balancers {
-        for (address, here) in http_listeners(view, vips, balancer) {
-            let proxy = Proxy { here, ..http(view, balancer) };
+        for Listener { address, is_active } in http_listeners(view, vips, balancer) {
+            let proxy = Proxy { here: is_active, ..plan_http_proxy(view, balancer) };
             proxies.insert(SocketAddr::new(address, balancer.port), proxy);
         }
     }
 
     for balancer in &config.load_balancers {
-        for (address, here) in tcp_listeners(view, vips, balancer) {
-            let proxy = Proxy { here, ..tcp(view, balancer) };
+        for Listener { address, is_active } in tcp_listeners(view, vips, balancer) {
+            let proxy = Proxy { here: is_active, ..plan_tcp_proxy(view, balancer) };
             proxies.insert(SocketAddr::new(address, balancer.port), proxy);
         }
     }
 
-    proxy_loops::exclude(view, &mut proxies);
+    proxy_loops::exclude_looping_backends(view, &mut proxies);
     proxies
 }
 
 /// The addresses of an HTTP proxy, each with whether this host should listen there now. They are all VIPs, or the
 /// wildcard address if the proxy is not bound to VIPs.
-fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<(IpAddr, bool)> {
+fn http_listeners(view: &View, vips: &Vips, balancer: &HttpBalancer) -> Vec<Listener> {
     if !balancer.bind_to_vip {
-        return vec![(Ipv6Addr::UNSPECIFIED.into(), true)];
+        return vec![Listener { address: Ipv6Addr::UNSPECIFIED.into(), is_active: true }];
     }
 
-    view.config.vips.addresses().map(|vip| (*vip, listens_at(view, vips, vip))).collect()
+    let addresses = view.config.vips.addresses();
+    addresses
+        .map(|vip| Listener { address: *vip, is_active: listens_at(view, vips, vip) })
+        .collect()
 }
 
 /// The addresses of a load balancer's TCP proxy, each with whether this host should listen there now: the load
 /// balancer's VIPs, if the proxy serves those, and its `listen` addresses.
-fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<(IpAddr, bool)> {
+fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<Listener> {
     let options = view.config.options_of(&balancer.name);
 
     let mut listeners = Vec::new();
@@ -54,12 +64,14 @@ fn tcp_listeners(view: &View, vips: &Vips, balancer: &LoadBalancer) -> Vec<(IpAd
             // A wildcard among the `listen` addresses already accepts the connections to this VIP.
             let has_wildcard_listener = options.covers(*vip);
             if !has_wildcard_listener {
-                listeners.push((*vip, listens_at(view, vips, vip)));
+                listeners.push(Listener { address: *vip, is_active: listens_at(view, vips, vip) });
             }
         }
     }
 
-    listeners.extend(options.listen.iter().map(|address| (*address, true)));
+    for address in &options.listen {
+        listeners.push(Listener { address: *address, is_active: true });
+    }
     listeners
 }
 
@@ -77,7 +89,7 @@ fn listens_at(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
 }
 
 /// Plans an HTTP proxy with its backends' health checks and the certificate authorities that it trusts.
-fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
+fn plan_http_proxy(view: &View, balancer: &HttpBalancer) -> Proxy {
     let backends = balancer
         .backends
         .iter()
@@ -85,13 +97,14 @@ fn http(view: &View, balancer: &HttpBalancer) -> Proxy {
 
     Proxy {
         trust: balancer.trust.clone(),
-        ..proxy(view, &balancer.name, balancer.all_down, backends)
+        ..plan_proxy(view, &balancer.name, balancer.all_down, backends)
     }
 }
 
-/// Plans a TCP proxy. Its backends have no HTTP settings, and its backups have weight 0 while they are not needed.
-fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
+/// Plans the TCP proxy of a load balancer, with its backends' health checks.
+fn plan_tcp_proxy(view: &View, balancer: &LoadBalancer) -> Proxy {
     let backends = balancer.backends.iter().map(|backend| {
+        // Both kinds of proxy use `HttpBackend`. A TCP proxy leaves its HTTP settings empty.
         let target = HttpBackend {
             address: SocketAddr::new(backend.address, backend.port),
             authority: String::new(),
@@ -101,27 +114,34 @@ fn tcp(view: &View, balancer: &LoadBalancer) -> Proxy {
         };
         (target, checks::l4_check(&view.config, balancer, backend))
     });
-    let mut proxy = proxy(view, &balancer.name, balancer.all_down, backends);
 
+    let mut proxy = plan_proxy(view, &balancer.name, balancer.all_down, backends);
+    disable_standby_backups(view, balancer, &mut proxy);
+    proxy
+}
+
+/// Sets the weight of a proxy's backup backends to 0 while a regular backend, or a backup of a better rank, is
+/// available.
+fn disable_standby_backups(view: &View, balancer: &LoadBalancer, proxy: &mut Proxy) {
     let available = proxy
         .upstreams
         .iter()
         .filter(|upstream| upstream.share() > 0)
         .map(|upstream| upstream.backend.address);
     let standby = backups::on_standby(view.config.options_of(&balancer.name), available);
+
     for upstream in &mut proxy.upstreams {
         if standby.contains(&upstream.backend.address) {
             upstream.backend.weight = 0;
         }
     }
-    proxy
 }
 
 /// Plans a proxy from its backends, each given with its health check. Unhealthy backends are excluded.
 ///
 /// If all have failed and `all_down` is `Keep`, none is excluded: the proxy fails open. The caller sets `here` and
 /// `trust`.
-fn proxy(
+fn plan_proxy(
     view: &View,
     name: &str,
     all_down: AllDown,

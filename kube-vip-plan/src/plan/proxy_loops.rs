@@ -21,8 +21,8 @@ struct Edge {
 }
 
 /// Excludes each backend that leads back to its own proxy, directly or through other local proxies.
-pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
-    let graph = graph(view, proxies);
+pub(super) fn exclude_looping_backends(view: &View, proxies: &mut Proxies) {
+    let graph = build_graph(view, proxies);
 
     let mut looping_backends = BTreeSet::new();
     for (address, edges) in &graph {
@@ -45,7 +45,7 @@ pub(super) fn exclude(view: &View, proxies: &mut Proxies) {
 
 /// Builds the graph of local proxies that connect to each other. A listener has an edge for each of its backends that
 /// is itself a local listener.
-fn graph(view: &View, proxies: &Proxies) -> Graph {
+fn build_graph(view: &View, proxies: &Proxies) -> Graph {
     let mut graph = Graph::new();
     for (address, proxy) in proxies {
         for (index, upstream) in proxy.upstreams.iter().enumerate() {

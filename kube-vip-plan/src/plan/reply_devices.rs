@@ -33,7 +33,7 @@ const MAX_SIDE_DEVICES: usize = MAX_ROUTABLE;
 /// behind them reach the VIPs.
 pub(super) fn plan(view: &View) -> BTreeMap<String, Uplink> {
     let balances_on_reply_devices = balances_on_reply_devices(view);
-    let mut devices = select(view);
+    let mut devices = select_devices(view);
     devices.sort_by_key(|(_, link)| link.index);
 
     let mut planned = BTreeMap::new();
@@ -66,39 +66,37 @@ fn balances_on_reply_devices(view: &View) -> bool {
 
 /// Selects the interfaces, other than uplinks, through which a backend's reply may leave: those that the user has
 /// named, overlays, and a limited number of others that may lead to clients or containers.
-fn select(view: &View) -> Vec<(&String, &Link)> {
+fn select_devices(view: &View) -> Vec<(&String, &Link)> {
     let rules = &view.config.reply_devices;
-    let tunnel_group = LinkGroups::of(&view.config.instance).wireguard();
-    let covers_routable_devices = covers_routable_devices(view);
-    let balances_on_reply_devices = balances_on_reply_devices(view);
+    let own_wireguard_group = LinkGroups::of(&view.config.instance).wireguard();
+    let includes_routable = covers_routable_devices(view);
+    let includes_containers = balances_on_reply_devices(view);
 
-    let mut devices = Vec::new();
-    let mut others = Vec::new();
+    let mut selected = Vec::new();
+    let mut candidates = Vec::new();
     for (name, link) in &view.links {
+        // The eBPF programs can parse Ethernet frames and bare IP packets.
         let has_known_framing = link.mac != Mac::default() || link.lacks_ethernet;
-        if !has_known_framing || link.group == tunnel_group || view.is_uplink(name) {
+        if !has_known_framing || link.group == own_wireguard_group || view.is_uplink(name) {
             continue;
         }
 
-        let is_overlay = OVERLAYS.contains(&link.kind.as_str());
         let is_named_by_user = rules.name(name);
-        if is_named_by_user || (rules.by_kind && is_overlay) {
-            devices.push((name, link));
-            continue;
-        }
-
-        let may_carry_replies = (covers_routable_devices && is_routable(view, name, link))
-            || (balances_on_reply_devices && leads_to_containers(view, name, link));
-        if may_carry_replies {
-            others.push((name, link));
+        let is_selected_overlay = rules.by_kind && OVERLAYS.contains(&link.kind.as_str());
+        if is_named_by_user || is_selected_overlay {
+            selected.push((name, link));
+        } else if (includes_routable && is_routable(view, name, link))
+            || (includes_containers && leads_to_containers(view, name, link))
+        {
+            candidates.push((name, link));
         }
     }
 
-    // The lowest indices are the oldest devices, which include the host's cards.
-    others.sort_by_key(|(_, link)| link.index);
-    others.truncate(MAX_ROUTABLE);
-    devices.extend(others);
-    devices
+    // The lowest indices are the oldest devices, which include the host's network cards.
+    candidates.sort_by_key(|(_, link)| link.index);
+    candidates.truncate(MAX_ROUTABLE);
+    selected.extend(candidates);
+    selected
 }
 
 /// Whether an interface that carries replies is also planned to get the load balancer's ingress program, so that

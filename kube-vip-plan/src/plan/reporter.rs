@@ -2,7 +2,7 @@
 //!
 //! The last owner comes first because the host that wrote a status has to correct it.
 
-use super::nodes::primary_address;
+use super::nodes::{IPV4, IPV6, primary_address};
 use super::vips::is_anycast;
 use crate::config::{Peer, Service};
 use crate::view::{Probe, View};
@@ -39,7 +39,7 @@ pub(super) fn is_anycast_reporter(view: &View, service: &Service) -> bool {
 
 /// Whether a peer's agent is running, or its probe is still pending.
 pub(super) fn has_live_agent(view: &View, peer: &Peer) -> bool {
-    let mut addresses = [true, false].into_iter().filter_map(|v4| primary_address(peer, v4));
+    let mut addresses = [IPV4, IPV6].into_iter().filter_map(|v4| primary_address(peer, v4));
     addresses.any(|address| match view.probes.get(&address) {
         Some(Probe::Answered(answer)) => answer.has_agent(),
         Some(Probe::Pending) => true,

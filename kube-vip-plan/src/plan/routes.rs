@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use kube_vip_base::{CowMap, reuse};
-use kube_vip_bgp::{Aggregates, Community, Routes};
+use kube_vip_bgp::{Aggregates, Attributes, Community, Routes};
 
 use super::features::wireguard;
 use super::vips::{Vips, ports_at};
@@ -74,35 +74,39 @@ impl Withheld {
     }
 }
 
-/// Plans the BGP and kernel routes of the VIPs that this host can serve; `None` unless routing is configured.
+/// Plans the BGP and kernel routes of the VIPs that this host can serve. Returns `None` unless routing is configured.
 pub(super) fn plan(view: &View, vips: &Vips, last: Option<&PreviousPlan<'_>>) -> Option<Routing> {
     let routing = view.config.routing.as_ref()?;
 
-    let mut bgp = Vec::new();
-    let mut table = Vec::new();
+    let mut bgp_routes = Vec::new();
+    let mut table_routes = Vec::new();
     for (address, vip) in view.config.vips.iter() {
+        // An address pool can add BGP routes even to a VIP that is announced on a link.
         let has_route = vip.is_routed() || view.config.routes_of(address).is_some();
         if !has_route || withhold_reason(view, vips, address, vip).is_some() {
             continue;
         }
 
         match vip.announce {
-            Announce::Routers | Announce::Link => bgp.push((*address, vip.attributes.clone())),
+            Announce::Routers | Announce::Link => {
+                bgp_routes.push((*address, vip.attributes.clone()));
+            }
             Announce::Table => {
-                if let Some(interface) = route_link(view, address) {
-                    table.push((*address, interface));
+                if let Some(interface) = table_route_interface(view, address) {
+                    table_routes.push((*address, interface));
                 }
             }
             Announce::WireGuard => {}
         }
     }
 
+    // `reuse` keeps the last plan's `Arc` if the routes are unchanged, so that drivers can skip them.
     let old = last.and_then(|last| last.desired.announcements.routing.as_ref());
     Some(Routing {
         peerings: routing.peerings.clone(),
-        bgp: reuse(old.map(|old| &old.bgp), bgp.into_iter().collect()),
+        bgp: reuse(old.map(|old| &old.bgp), bgp_routes.into_iter().collect()),
         table: routing.table.clone(),
-        table_routes: reuse(old.map(|old| &old.table_routes), table),
+        table_routes: reuse(old.map(|old| &old.table_routes), table_routes),
         converged: view.converged,
         drained: view.drained,
     })
@@ -122,30 +126,35 @@ pub fn routes_for(
         return Arc::clone(all);
     }
 
-    let key = (router.address.clone(), router.port);
+    let this_router = (router.address.clone(), router.port);
     let mut selected = Vec::new();
     for (address, vip_attributes) in all.iter() {
-        let Some(routes) = rules.get(address).and_then(|rule| rule.routes.as_ref()) else {
+        let Some(pool_routes) = rules.get(address).and_then(|rule| rule.routes.as_ref()) else {
             selected.push((*address, vip_attributes.clone()));
             continue;
         };
-        let Some(route) = routes.iter().find(|route| route.router == key) else { continue };
 
-        // The pool's attributes come from the administrator, so they win over a tenant's.
-        let pool = &route.attributes;
-        let mut merged = pool.over(vip_attributes);
-        if merged.communities.len() > Community::MOST {
-            merged.communities = pool.communities.iter().take(Community::MOST).copied().collect();
+        if let Some(route) = pool_routes.iter().find(|route| route.router == this_router) {
+            selected.push((*address, merge_attributes(&route.attributes, vip_attributes)));
         }
-        selected.push((*address, merged));
     }
     Arc::new(Routes::from_iter(selected))
+}
+
+/// Combines the BGP path attributes of an address pool with those of a VIP. The pool's come from the administrator, so
+/// they win over a tenant's. If there are too many communities in all, only the pool's are kept.
+fn merge_attributes(pool: &Attributes, vip: &Attributes) -> Attributes {
+    let mut merged = pool.over(vip);
+    if merged.communities.len() > Community::MOST {
+        merged.communities = pool.communities.iter().take(Community::MOST).copied().collect();
+    }
+    merged
 }
 
 /// The aggregate routes to advertise to one router, with their merged attributes. `reaches` lists the aggregates that
 /// each address asks for; only the addresses in `announced` count.
 pub fn aggregates_for(router: &Router, announced: &Routes, reaches: &Reaches) -> Aggregates {
-    let key = (router.address.clone(), router.port);
+    let this_router = (router.address.clone(), router.port);
 
     let mut aggregates = Aggregates::new();
     for (address, reach) in reaches.iter() {
@@ -153,7 +162,11 @@ pub fn aggregates_for(router: &Router, announced: &Routes, reaches: &Reaches) ->
             continue;
         }
 
-        for (prefix, route) in reach.aggregates.iter().filter(|(_, route)| route.router == key) {
+        for (prefix, route) in &reach.aggregates {
+            if route.router != this_router {
+                continue;
+            }
+
             // Addresses may share a prefix. Their communities are combined; for other attributes, the first one wins.
             let attributes = aggregates.entry(*prefix).or_default();
             *attributes = attributes.over(&route.attributes);
@@ -199,67 +212,72 @@ fn withhold_reason(
     if view.config.interface_of(address).is_none() {
         return Some(Withheld::NoInterface);
     }
+    // A local server whose health check has no result yet counts as down.
     if vip.needs_local_server && is_server_up(view) != Some(true) {
         return Some(Withheld::ServerDown);
     }
 
+    // A routed VIP is announced only after it has been assigned to its device, if it has one.
     let must_be_on_interface = vip.is_routed() && vip.holding != Holding::Nowhere;
     let is_on_interface = planned.is_some_and(|planned| planned.held);
     if must_be_on_interface && !is_on_interface {
         return Some(Withheld::NotHeld);
     }
 
-    // A port without a frontend is served by the service proxy, which gets its packets only where the address is
-    // assigned. A VIP that is announced on a link is assigned only at its owner.
-    let ports: Vec<_> = ports_at(&view.ports, *address).collect();
-    let lacks_address = !is_owner && !vip.is_routed();
-    if lacks_address && ports.iter().any(|(_, balancer)| balancer.lacks_frontend()) {
+    // The service proxy gets its packets only where the address is assigned. A VIP that is announced on a link is
+    // assigned only at its owner.
+    let is_assigned_elsewhere = !is_owner && !vip.is_routed();
+    if is_assigned_elsewhere && has_port_left_to_proxy(view, address) {
         return Some(Withheld::NotOwner);
     }
 
-    reason_of_all_ports(view, &ports, address)
+    missing_endpoints_on_all_ports(view, address)
 }
 
-/// The first port's reason to withhold the route, if every port has one. Services may share an address, and one that
-/// can be served here is enough.
-fn reason_of_all_ports(
-    view: &View,
-    ports: &[(&config::TransportAddr, &Arc<LoadBalancer>)],
-    address: &IpAddr,
-) -> Option<Withheld> {
+/// Whether any Service port on a VIP has no frontend, and is left entirely to the service proxy.
+fn has_port_left_to_proxy(view: &View, vip: &IpAddr) -> bool {
+    ports_at(&view.ports, *vip).any(|(_, balancer)| balancer.lacks_frontend())
+}
+
+/// If none of the Service ports on a VIP has endpoints that justify a route to this host, returns the first port's
+/// reason. Services may share an address, and one that can be served here is enough.
+fn missing_endpoints_on_all_ports(view: &View, vip: &IpAddr) -> Option<Withheld> {
     let mut first_reason = None;
-    for (_, balancer) in ports {
-        // A port without a reason ends the search with `None`.
-        let reason = missing_endpoint_reason(view, balancer, address)?;
+    for (_, balancer) in ports_at(&view.ports, *vip) {
+        // A port without a reason can be served here, and ends the search with `None`.
+        let reason = missing_endpoint_reason(view, balancer, vip)?;
         first_reason.get_or_insert(reason);
     }
     first_reason
 }
 
-/// Why a port's endpoints do not justify a route to this host; `None` if they do. Terminating Pods count while they
-/// serve, so rolling updates keep a route.
+/// Why the endpoints of a Service port do not justify a route for `vip` to this host; `None` if they do. Terminating
+/// Pods count while they serve, so that a rolling update keeps the route.
 fn missing_endpoint_reason(view: &View, balancer: &LoadBalancer, vip: &IpAddr) -> Option<Withheld> {
     let has_endpoints = balancer.serving_endpoints().next().is_some();
-    // Pods may need egress to become ready.
-    if !has_endpoints && view.config.vips.get(vip).is_some_and(|record| record.egress) {
-        return None;
-    }
-    if !has_endpoints && balancer.all_down == AllDown::Refuse {
-        return Some(Withheld::NoEndpoint);
+    if !has_endpoints {
+        // Pods may need their outgoing connections from an egress VIP to become ready, so its route stays.
+        let is_egress_vip = view.config.vips.get(vip).is_some_and(|record| record.egress);
+        if is_egress_vip {
+            return None;
+        }
+
+        // The policy is `Refuse` unless the Service has opted in to being announced without endpoints.
+        if balancer.all_down == AllDown::Refuse {
+            return Some(Withheld::NoEndpoint);
+        }
     }
 
     let mut pods_of_family =
         balancer.serving_endpoints().filter(|pod| pod.address.is_ipv4() == vip.is_ipv4());
-    if nat::preserves_client_ip(balancer) {
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    if has_policy_local {
         let has_local_pod = pods_of_family.any(|pod| view.is_local_pod(pod));
         return if has_local_pod { None } else { Some(Withheld::NoLocalEndpoint) };
     }
 
-    // A Service without endpoints only gets here if it opted in to being announced.
-    if has_endpoints && pods_of_family.next().is_none() {
-        return Some(Withheld::NoEndpoint);
-    }
-    None
+    let has_only_other_family = has_endpoints && pods_of_family.next().is_none();
+    has_only_other_family.then_some(Withheld::NoEndpoint)
 }
 
 /// Whether the `changed` ports' new endpoints may change the announced routes.
@@ -276,25 +294,26 @@ pub(super) fn may_change(view: &View, changed: &ChangedPorts) -> bool {
 }
 
 /// The name of the device to which this host should assign a routed VIP, or `None` if it should not have the address.
-/// `owns` tells whether it has won the VIP's election.
+/// `is_owner` tells whether this host has won the VIP's election.
 ///
 /// A VIP that needs the local server is not assigned while that is down, so that local clients are routed to a healthy
 /// host.
-pub(super) fn device<'a>(
+pub(super) fn device_to_assign<'a>(
     view: &'a View,
     address: &IpAddr,
     vip: &'a config::Vip,
-    owns: bool,
+    is_owner: bool,
 ) -> Option<&'a str> {
-    let is_down = vip.needs_local_server && is_server_up(view) == Some(false);
-    let is_here =
-        owns || vip.owner == Owner::Everyone || view.inherited_addresses().contains(address);
-    if is_down || !is_here {
+    let is_server_down = vip.needs_local_server && is_server_up(view) == Some(false);
+    let is_anycast = vip.owner == Owner::Everyone;
+    // The last owner keeps an "inherited" address until the election names the next one.
+    let belongs_here = is_owner || is_anycast || view.inherited_addresses().contains(address);
+    if is_server_down || !belongs_here {
         return None;
     }
 
     if vip.announce == Announce::WireGuard {
-        let (name, _) = wireguard::link(view, address)?;
+        let (name, _) = wireguard::owned_tunnel_link(view, address)?;
         return Some(name);
     }
 
@@ -313,7 +332,7 @@ pub fn is_server_up(view: &View) -> Option<bool> {
 
 /// The index of the interface for a VIP's route in the kernel's routing table: the device configured for that table, or
 /// else the VIP's own interface.
-fn route_link(view: &View, address: &IpAddr) -> Option<u32> {
+fn table_route_interface(view: &View, address: &IpAddr) -> Option<u32> {
     let routing = view.config.routing.as_ref()?;
     let table = routing.table.as_ref()?;
 

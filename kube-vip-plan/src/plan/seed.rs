@@ -11,7 +11,7 @@ const START: u64 = u64::from_be_bytes(*b"kube-vip");
 ///
 /// It is the shared secret, if there is one, and then survives membership changes. Otherwise it is a hash of the sorted
 /// list of hosts.
-pub(super) fn of(view: &View) -> u64 {
+pub(super) fn from_view(view: &View) -> u64 {
     if let Some(secret) = view.secret {
         return secret;
     }

@@ -4,7 +4,8 @@
 //! chance there, and are lost on the way instead of being reset.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use super::backend_paths::Topology;
 use super::{Backend, ForwardingPath, Frontend, peers};
@@ -42,7 +43,7 @@ pub(super) fn formerly_usable_peer<'a>(
     backend: &Backend,
     vip: IpAddr,
 ) -> Option<(&'a Peer, Silence)> {
-    let host = host_of(topology.view, backend)?;
+    let host = silent_host_of(topology.view, backend)?;
     let peer = topology.view.config.remote_peer(backend.node.as_deref()?)?;
     let v4 = vip.is_ipv4();
 
@@ -52,15 +53,15 @@ pub(super) fn formerly_usable_peer<'a>(
     }
 
     // The host is judged by its last probe results from before the silence. They must show the same hash seed as here.
-    let obstacle = peers::obstacle(topology.seed, &host.probes, peer, v4);
+    let obstacle = peers::probe_obstacle(topology.seed, &host.probes, peer, v4);
     let was_usable = host.had_data_plane() && obstacle.is_none();
     was_usable.then_some((peer, host.silence))
 }
 
-/// Adjusts a frontend whose backends have no path because their host has stopped answering.
+/// Adjusts a frontend whose backends have no path because their host has stopped answering probes (it is "silent").
 ///
-/// While such a host may come back, its backends get a path again where the frontend needs one. The frontend is also
-/// made to drop new connections instead of refusing them, where clients should retry.
+/// While such a host may come back, its backends get a path again where the frontend needs one. Where clients should
+/// retry, the frontend is also made to drop new connections instead of refusing them.
 pub(super) fn restore_paths(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -71,57 +72,46 @@ pub(super) fn restore_paths(
     if view.silent_hosts().is_empty() {
         return;
     }
+    // Neither of these forwards packets to a peer's load balancer.
     if balancer.forwarding == Forwarding::Local || view.config.wireguard.is_some() {
         return;
     }
 
+    // Clients should wait for a silent host if there is no other backend, or if session affinity ties them to it.
+    // nftables needs the paths in any case, to keep its UDP flows.
     let mut backends = frontend.served_by().into_owned();
     let has_usable_backend = backends.values().any(Backend::is_usable);
-    let uses_nftables = view.uses_nftables();
-    // With session affinity, a client that is sent elsewhere loses its session.
-    let can_wait = !has_usable_backend || balancer.affinity == Affinity::ClientIp;
-    if !can_wait && !uses_nftables {
+    let clients_should_wait = !has_usable_backend || balancer.affinity == Affinity::ClientIp;
+    if !clients_should_wait && !view.uses_nftables() {
         return;
     }
 
-    let port = Port { topology, balancer, vip, has_usable_backend, uses_nftables };
-    let is_service = view.is_service_port(balancer);
-    let mut has_changed = false;
-    for backend in backends.values_mut() {
-        let Some(host) = host_of(view, backend) else { continue };
-        if !matches!(backend.way, ForwardingPath::None(_)) {
-            continue;
-        }
-
-        // The configured load balancers serve the control plane, so they do not wait for a host whose API server is
-        // known to be gone.
-        let may_come_back = host.keeps_connections() && (is_service || !host.has_lost_api_server);
-        let must_drop = if may_come_back {
-            let restored = port.restore_path(backend);
-            has_changed = true;
-            port.must_drop_after(restored)
-        } else {
-            // A refusal helps only a client that can go to another backend, or whose connection a reboot has ended.
-            !has_usable_backend && backend.weight > 0 && host.silence != Silence::Rebooted
-        };
-        // The flag `silent` makes the frontend drop what it would otherwise refuse.
-        frontend.silent |= must_drop;
+    let restorer = PathRestorer { topology, balancer, vip, has_usable_backend };
+    let outcome = restorer.restore_all(&mut backends);
+    if outcome.must_drop {
+        // This flag makes the frontend drop what it would otherwise refuse.
+        frontend.silent = true;
     }
-
-    if has_changed {
-        // `backends` lists every Pod, so it replaces the compact list in `pods`.
-        frontend.backends = backends;
-        frontend.pods = None;
+    if outcome.has_changed_backends {
+        frontend.replace_backends(backends);
     }
 }
 
-/// A load balancer on one VIP, as it is before any path is restored.
-struct Port<'a, 'view> {
+/// Restores the paths of one load balancer on one VIP to its backends on silent hosts.
+struct PathRestorer<'a, 'view> {
     topology: &'a Topology<'view>,
     balancer: &'a LoadBalancer,
     vip: IpAddr,
+    /// Some backend was usable before any path was restored.
     has_usable_backend: bool,
-    uses_nftables: bool,
+}
+
+/// What follows for a frontend from its backends on silent hosts.
+#[derive(Default)]
+struct Outcome {
+    has_changed_backends: bool,
+    /// New connections must be dropped instead of refused.
+    must_drop: bool,
 }
 
 /// The path that a backend on a silent host has been given.
@@ -132,12 +122,45 @@ enum RestoredPath {
     None,
 }
 
-impl Port<'_, '_> {
-    /// Gives a path, if possible, to a backend whose host has stopped answering but may come back.
+impl PathRestorer<'_, '_> {
+    /// Visits each backend that has no path and whose host has stopped answering, and tries to give it one if that host
+    /// may come back. The result also tells whether the frontend must drop connections instead of refusing them.
+    fn restore_all(&self, backends: &mut BTreeMap<SocketAddr, Backend>) -> Outcome {
+        let view = self.topology.view;
+        let is_service = view.is_service_port(self.balancer);
+
+        let mut outcome = Outcome::default();
+        for backend in backends.values_mut() {
+            let Some(host) = silent_host_of(view, backend) else { continue };
+            if !matches!(backend.way, ForwardingPath::None(_)) {
+                continue;
+            }
+
+            // A load balancer that is not a Service's serves the control plane, so it does not wait for a host whose
+            // API server is known to be gone.
+            let may_come_back =
+                host.keeps_connections() && (is_service || !host.has_lost_api_server);
+            if may_come_back {
+                let restored = self.restore_path(backend);
+                outcome.has_changed_backends = true;
+                outcome.must_drop |= self.must_drop_after(restored);
+            } else {
+                // A refusal helps only a client that can go to another backend, or whose connection a reboot has ended.
+                let would_refusal_help =
+                    self.has_usable_backend || host.silence == Silence::Rebooted;
+                outcome.must_drop |= backend.weight > 0 && !would_refusal_help;
+            }
+        }
+        outcome
+    }
+
+    /// Gives a path, if possible, to a backend whose host has stopped answering but may come back. Returns the kind of
+    /// path that it got.
     fn restore_path(&self, backend: &mut Backend) -> RestoredPath {
-        let Self { topology, balancer, vip, has_usable_backend, uses_nftables } = *self;
-        if uses_nftables {
-            // nftables would end the UDP flows of a backend without a path. New flows prefer the other backends.
+        let Self { topology, balancer, vip, has_usable_backend } = *self;
+        if topology.view.uses_nftables() {
+            // nftables would end the UDP flows of a backend without a path, so it gets one through the kernel. New
+            // flows go to the other backends, if there are any.
             backend.way = ForwardingPath::Kernel(topology.view.config.local_peer.id.clone());
             if has_usable_backend {
                 backend.weight = 0;
@@ -145,12 +168,13 @@ impl Port<'_, '_> {
             return RestoredPath::ThroughKernel;
         }
 
+        // With eBPF, the path is restored only while the host's silence is brief.
         let is_direct = matches!(balancer.forwarding, Forwarding::Auto | Forwarding::DirectRoute);
         if is_direct
             && let Some((peer, Silence::Brief)) =
                 formerly_usable_peer(topology, balancer, backend, vip)
         {
-            backend.way = topology.to_peer(peer, vip);
+            backend.way = topology.path_to_peer(peer, vip);
             return RestoredPath::ToPeer;
         }
         RestoredPath::None
@@ -161,8 +185,8 @@ impl Port<'_, '_> {
     fn must_drop_after(&self, restored: RestoredPath) -> bool {
         match restored {
             RestoredPath::ThroughKernel => false,
-            // The flag also stops the eBPF programs from sending a datagram to other hosts in search of its session.
-            // The datagrams of the usable backends' clients would be lost at the silent host.
+            // Without the flag, the eBPF programs send a UDP datagram to other hosts in search of its session. The
+            // datagrams of the usable backends' clients could then be lost at the host that does not answer.
             RestoredPath::ToPeer => self.has_usable_backend,
             // With no backend left, the client's retransmitted SYN may find the host back.
             RestoredPath::None => !self.has_usable_backend,
@@ -170,6 +194,6 @@ impl Port<'_, '_> {
     }
 }
 
-fn host_of<'a>(view: &'a View, backend: &Backend) -> Option<&'a SilentHost> {
+fn silent_host_of<'a>(view: &'a View, backend: &Backend) -> Option<&'a SilentHost> {
     view.silent_hosts().get(backend.node.as_deref()?)
 }

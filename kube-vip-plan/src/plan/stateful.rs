@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use kube_vip_config::settings::Datapath;
 
-use super::nodes::{link, primary_address};
+use super::nodes::{IPV4, IPV6, direct_hop, primary_address};
 use super::{delivery, is_entry, paths};
 use crate::config::{Config, Forwarding, LoadBalancer, Peer, Protocol};
 use crate::view::{PathState, Probe, StatefulSides, View};
@@ -35,7 +35,7 @@ impl<'a> BlockedPeers<'a> {
         let mut peers = BTreeSet::new();
         let mut has_peer_without_firewall = false;
         for peer in view.config.probed_peers() {
-            for v4 in [true, false] {
+            for v4 in [IPV4, IPV6] {
                 if host_with_blocking_firewall(view, peer, v4).is_some() {
                     peers.insert((peer.id.as_str(), v4));
                 }
@@ -74,7 +74,7 @@ impl<'a> BlockedPeers<'a> {
         if !self.must_be_avoided_by(view, balancer) {
             return None;
         }
-        host_with_blocking_firewall(view, peer, v4).map(describe)
+        host_with_blocking_firewall(view, peer, v4).map(describe_firewall)
     }
 }
 
@@ -94,26 +94,27 @@ fn depends_on_firewall_test(balancer: &LoadBalancer) -> bool {
 /// overrules that.
 pub(super) fn heeds_stateful_firewalls(view: &View, balancer: &LoadBalancer) -> bool {
     depends_on_firewall_test(balancer)
-        && delivery::requested(view, &balancer.name) != Datapath::Fast
+        && delivery::requested_datapath(view, &balancer.name) != Datapath::Fast
 }
 
 /// Whether a peer's programs answer probes, and no stateful firewall was found in front of it.
 fn runs_without_firewall(view: &View, peer: &Peer) -> bool {
     let has_answered = |address| matches!(view.probes.get(address), Some(Probe::Answered(_)));
-    let prefers_v4 = true;
-    peer.addresses.iter().any(has_answered) && !find_firewalls(view, peer, prefers_v4).at_peer
+    peer.addresses.iter().any(has_answered) && !find_firewalls(view, peer, IPV4).at_peer
 }
 
-/// Which ends of the path to a peer have a stateful firewall, according to the test in this IP family, or in the other
-/// while this one has no probe result.
+/// Finds which ends of the path to a peer have a stateful firewall, according to the test over IPv4 (if `v4`) or IPv6.
+/// While that family has no probe result, the other family's test is used.
 fn find_firewalls(view: &View, peer: &Peer, v4: bool) -> StatefulSides {
     let mut addresses = [v4, !v4].into_iter().filter_map(|v4| primary_address(peer, v4));
-    let with_result = addresses
+    let tested_address = addresses
         .find(|address| view.probes.get(address).is_some_and(|probe| *probe != Probe::Pending));
 
     // Until a first probe completes, the primary address may still have the result of this host's previous agent.
-    let address = with_result.or_else(|| primary_address(peer, v4));
-    address.and_then(|address| view.stateful_paths().get(&address)).copied().unwrap_or_default()
+    let Some(address) = tested_address.or_else(|| primary_address(peer, v4)) else {
+        return StatefulSides::default();
+    };
+    view.stateful_paths().get(&address).copied().unwrap_or_default()
 }
 
 /// The id of the host, this one or the peer, whose stateful firewall would drop the connections that are forwarded to
@@ -131,12 +132,12 @@ pub(super) fn host_with_blocking_firewall<'a>(
 
     // On the direct path, the peer's firewall sees both directions. With a tunnel it sees the replies, but the client's
     // packets only encapsulated, so it drops the replies.
-    let is_direct = peer.addresses.iter().any(|address| link(view, *address).is_some())
-        && paths::of(&view.probes, peer, v4).direct != PathState::Blocked;
+    let is_direct = peer.addresses.iter().any(|address| direct_hop(view, *address).is_some())
+        && paths::probe_results(&view.probes, peer, v4).direct != PathState::Blocked;
     (firewalls.at_peer && !is_direct).then_some(&peer.id)
 }
 
-fn describe(host: &str) -> String {
+fn describe_firewall(host: &str) -> String {
     format!(
         "a stateful firewall in front of {host} drops TCP connections whose replies take another \
          way; allow invalid connection states there, or use stateless security groups"
@@ -158,7 +159,7 @@ pub fn path_degradation(view: &View, peer: &Peer, v4: bool) -> Option<String> {
         && let Some(host) = host_with_blocking_firewall(view, peer, v4)
         && balancers.any(|balancer| heeds_stateful_firewalls(view, balancer))
     {
-        let cause = describe(host);
+        let cause = describe_firewall(host);
         return Some(format!(
             "not forwarding TCP to {}, using NAT or the service proxy: {cause}",
             peer.id

@@ -82,7 +82,7 @@ impl Wanted for Status {
 /// The desired status of each Service whose status this host must write, by name.
 pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
     let statuses = view.config.services.values().filter_map(|service| {
-        let status = of(view, vips, service)?;
+        let status = plan_one(view, vips, service)?;
         Some((service.name.clone(), status))
     });
     statuses.collect()
@@ -92,11 +92,12 @@ pub(super) fn plan(view: &View, vips: &Vips) -> CowMap<Name, Status> {
 ///
 /// The owner of one of its VIPs writes it. For a Service that all hosts announce, or that none serves, one host is
 /// chosen to do so: the reporter.
-pub(super) fn of(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
+pub(super) fn plan_one(view: &View, vips: &Vips, service: &Arc<Service>) -> Option<Status> {
     let owns_vip = service.vips.iter().any(|vip| is_owned(vips, vip));
     let served = owns_vip || is_anycast_reporter(view, service);
 
-    // A Service that is not served has entries here only if its status needs to be written.
+    // `true_status` has the ingress entries to write while the Service is not served. It is `None` if the Service's
+    // status is right already.
     let unserved_ingress = service.true_status.as_ref();
     let must_write = served || (unserved_ingress.is_some() && is_reporter(view, service));
     if !must_write {

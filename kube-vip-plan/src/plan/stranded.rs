@@ -6,15 +6,15 @@ use std::sync::Arc;
 use kube_vip_types::services::Name;
 
 use super::delivery::CALICO_EBPF_DEVICE;
-use super::vips::is_owned;
+use super::vips::{is_owned, ports_at};
 use super::{DataPlane, nat, paths, stateful};
-use crate::config::{Forwarding, LoadBalancer, Peer, Protocol, ServicePorts, TransportAddr};
+use crate::config::{Forwarding, LoadBalancer, Peer, ServicePorts, TransportAddr};
 use crate::view::{Probe, View};
 
 /// The Services with `externalTrafficPolicy: Local` whose address this host owns, but to whose Pods it cannot forward.
 /// Temporary causes, such as an absent agent, do not count.
 pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
-    let Some(obstacles) = Obstacles::of(view) else { return BTreeSet::new() };
+    let Some(obstacles) = ForwardingObstacles::of(view) else { return BTreeSet::new() };
 
     let mut names = BTreeSet::new();
     for (port, balancer) in view.ports.iter() {
@@ -37,7 +37,8 @@ pub fn stranded_services(view: &View, dataplane: &DataPlane) -> BTreeSet<Name> {
 /// the service proxy. The election then prefers such a node as the owner.
 pub fn ports_for_election(view: &View) -> ServicePorts {
     let mut ports = view.ports.clone();
-    let obstacles = Obstacles::of(view);
+    let obstacles = ForwardingObstacles::of(view);
+    // A peer that does not answer probes may be running without the eBPF programs.
     let has_unanswered_probe = view.uses_ebpf() && view.probes.values().any(is_unanswered);
     if obstacles.is_none() && !has_unanswered_probe {
         return ports;
@@ -48,27 +49,27 @@ pub fn ports_for_election(view: &View) -> ServicePorts {
             .as_ref()
             .is_some_and(|obstacles| obstacles.needs_owner_with_pod(port, balancer));
         if is_obstructed || (has_unanswered_probe && would_lose_all_clients(view, port, balancer)) {
-            let proxied =
+            let bypassed =
                 LoadBalancer { forwarding: Forwarding::Bypass, ..LoadBalancer::clone(balancer) };
-            ports.insert(*port, Arc::new(proxied));
+            ports.insert(*port, Arc::new(bypassed));
         }
     }
     ports
 }
 
-/// Whether this host would drop all clients of a port with policy Local, because no node with a Pod runs the eBPF
-/// programs. Without an owner, clients keep sending to the last one, whose service proxy still serves them.
+/// Whether this host, as the VIP's owner, would drop all clients of a port with `externalTrafficPolicy: Local`, because
+/// all its Pods are on peers that run no eBPF programs.
+///
+/// The VIP is then better left without an owner: clients keep sending to the last one, whose service proxy serves them.
 fn would_lose_all_clients(view: &View, port: &TransportAddr, balancer: &LoadBalancer) -> bool {
-    if !nat::preserves_client_ip(balancer) {
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    if !has_policy_local {
         return false;
     }
 
-    // A Service with policy Cluster at the same address works on any owner.
+    // A Service with `externalTrafficPolicy: Cluster` at the same address works on any owner.
     let (vip, ..) = *port;
-    let lowest_key = (vip, 0, Protocol::Tcp);
-    let mut ports_at_vip =
-        view.ports.starting_at(&lowest_key).take_while(|((address, ..), _)| *address == vip);
-    if ports_at_vip.any(|(_, other)| !nat::preserves_client_ip(other)) {
+    if ports_at(&view.ports, vip).any(|(_, other)| !nat::preserves_client_ip(other)) {
         return false;
     }
 
@@ -78,7 +79,8 @@ fn would_lose_all_clients(view: &View, port: &TransportAddr, balancer: &LoadBala
     })
 }
 
-/// A silent peer does not count, because it may return with its connections.
+/// Whether a peer is probed, but has no eBPF programs to answer. A peer that has recently stopped answering does not
+/// count, because it may return with its connections.
 fn runs_without_programs(view: &View, peer: &Peer) -> bool {
     let mut probes = peer.addresses.iter().filter_map(|address| view.probes.get(address));
     let is_probed = probes.clone().next().is_some();
@@ -89,13 +91,13 @@ fn is_unanswered(probe: &Probe) -> bool {
     matches!(probe, Probe::Silent | Probe::Left)
 }
 
-pub(super) struct Obstacles<'a> {
+pub(super) struct ForwardingObstacles<'a> {
     view: &'a View,
     has_calico: bool,
     has_blocked_peer: bool,
 }
 
-impl<'a> Obstacles<'a> {
+impl<'a> ForwardingObstacles<'a> {
     /// Collects what may keep this host from forwarding to Pods on other nodes: Calico's eBPF mode, a network that
     /// blocks forwarded packets, firewall rules that need the service proxy, or a stateful firewall.
     ///

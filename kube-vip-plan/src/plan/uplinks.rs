@@ -1,6 +1,6 @@
 //! Plans the uplinks, which get the balancer and the egress program.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::features::wireguard;
@@ -85,26 +85,32 @@ fn add_bridge_ports(view: &View, uplinks: &mut BTreeMap<String, Uplink>) {
         }
     }
 
-    // The ports of containers and VMs sort last, so the limit drops them first.
-    let mut ports = BTreeSet::new();
+    let mut ports = Vec::new();
     for link in view.links.values() {
-        let Some(bridge) = link.controller else { continue };
-        if bridges.contains_key(&bridge) && !is_uplink_index(view, link.index) {
-            let is_guest = ["veth", "tun"].contains(&link.kind.as_str());
-            ports.insert((is_guest, link.index, bridge));
+        let Some(bridge_index) = link.controller else { continue };
+        if bridges.contains_key(&bridge_index) && !is_uplink_index(view, link.index) {
+            ports.push((link, bridge_index));
         }
     }
 
-    for (_, port, bridge) in ports.into_iter().take(MAX_BRIDGE_PORTS) {
-        if let Some(uplink) = bridges.get_mut(&bridge) {
-            uplink.ports.push(port);
+    // The ports of containers and VMs sort last, so the limit drops them first.
+    ports.sort_by_key(|(port, _)| {
+        let is_guest = ["veth", "tun"].contains(&port.kind.as_str());
+        (is_guest, port.index)
+    });
+    ports.truncate(MAX_BRIDGE_PORTS);
+
+    for (port, bridge_index) in ports {
+        if let Some(bridge) = bridges.get_mut(&bridge_index) {
+            bridge.ports.push(port.index);
         }
     }
 }
 
-/// Lists the MAC addresses of DHCP VIPs on their uplinks, and moves all uplinks to TC if any Service asks for one.
+/// Records on each uplink its VIPs that have a MAC address of their own, as addresses leased by DHCP can.
 ///
-/// Only TC handles virtual MACs. All nodes use it from the first request, so no failover changes the hook.
+/// Only the TC hook handles those, so all uplinks move to TC as soon as any Service asks for one. That happens on all
+/// nodes, so that no failover changes the hook.
 fn add_virtual_macs(config: &Config, uplinks: &mut BTreeMap<String, Uplink>) {
     let mut clients =
         config.network.dhcp.values().filter(|client| client.macvlan.is_some()).peekable();
@@ -142,7 +148,7 @@ pub(super) fn is_uplink_index(view: &View, interface: u32) -> bool {
 }
 
 /// The interface with this name or alternative name.
-pub(super) fn find<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
+pub(super) fn find_link<'a>(view: &'a View, name: &String) -> Option<&'a Link> {
     view.links
         .get(name)
         .or_else(|| view.links.values().find(|link| link.other_names.contains(name)))

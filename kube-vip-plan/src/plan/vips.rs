@@ -9,7 +9,7 @@ use super::{Grant, Vip, nodes, routes};
 use crate::config::{Election, Owner, Protocol, TransportAddr, is_link_local};
 use crate::view::{Link, View, VipRole};
 
-/// Plans all VIPs, and the hosts' own addresses if a load balancer is bound to those.
+/// Plans the data plane's entry for each VIP, and for the hosts' own addresses if a load balancer listens on those.
 pub(super) fn plan(view: &View) -> Vips {
     let config = &view.config;
     let own_id = Symbol::from(&config.local_peer.id);
@@ -17,37 +17,48 @@ pub(super) fn plan(view: &View) -> Vips {
     // For duplicate addresses, the last entry wins.
     let mut entries = Vec::with_capacity(config.vips.len());
     if config.load_balancers.iter().any(|balancer| !balancer.bind_to_vip) {
-        for address in nodes::remote_addresses(config) {
-            entries.push((address, Vip { host_address: true, ..Vip::default() }));
-        }
-        for address in host_addresses(view) {
-            // A host always owns its own addresses.
-            let own = Vip { host_address: true, held: true, owner: Some(own_id), ..Vip::default() };
-            entries.push((address, own));
-        }
+        add_host_addresses(view, own_id, &mut entries);
     }
 
     // Sorting lets each of thousands of VIPs find its interfaces by binary search.
-    let mut assigned: Vec<_> = own_addresses(view).collect();
+    let mut assigned: Vec<_> = assigned_addresses(view).collect();
     assigned.sort_unstable();
     for address in config.vips.addresses() {
-        let start = assigned.partition_point(|(own, _)| own < address);
-        let matches = assigned[start..].iter().take_while(|(own, _)| own == address);
-        let interfaces = matches.map(|(_, index)| *index);
+        let interfaces = interfaces_with(&assigned, *address);
         entries.push((*address, plan_vip(view, own_id, address, interfaces)));
     }
 
     Vips::from_iter(entries)
 }
 
+/// Adds an entry for each address of the peers, and then for each of this host, whose id is `own_id`.
+fn add_host_addresses(view: &View, own_id: Symbol, entries: &mut Vec<(IpAddr, Vip)>) {
+    for address in nodes::remote_addresses(&view.config) {
+        entries.push((address, Vip { host_address: true, ..Vip::default() }));
+    }
+    for address in host_addresses(view) {
+        // A host always owns its own addresses.
+        let own = Vip { host_address: true, held: true, owner: Some(own_id), ..Vip::default() };
+        entries.push((address, own));
+    }
+}
+
+/// The indices of the interfaces that have `address`. `assigned` is a sorted list of addresses and interface indices.
+fn interfaces_with(assigned: &[(IpAddr, u32)], address: IpAddr) -> impl Iterator<Item = u32> {
+    let start = assigned.partition_point(|(own, _)| *own < address);
+    let matches = assigned[start..].iter().take_while(move |(own, _)| *own == address);
+    matches.map(|(_, index)| *index)
+}
+
 /// Plans one address; `None` if it is not a VIP.
-pub(super) fn of(view: &View, address: &IpAddr) -> Option<Vip> {
+pub(super) fn plan_one(view: &View, address: &IpAddr) -> Option<Vip> {
     if !view.config.vips.contains(address) {
         return None;
     }
 
     let own_id = Symbol::from(&view.config.local_peer.id);
-    let interfaces = own_addresses(view).filter(|(own, _)| own == address).map(|(_, index)| index);
+    let interfaces =
+        assigned_addresses(view).filter(|(own, _)| own == address).map(|(_, index)| index);
     Some(plan_vip(view, own_id, address, interfaces))
 }
 
@@ -57,7 +68,7 @@ fn plan_vip(
     view: &View,
     own_id: Symbol,
     address: &IpAddr,
-    mut assigned_to: impl Iterator<Item = u32>,
+    assigned_to: impl Iterator<Item = u32>,
 ) -> Vip {
     let config = &view.config;
     let record = config.vips.get(address);
@@ -68,6 +79,7 @@ fn plan_vip(
         ..Vip::default()
     };
 
+    // This host's role in the VIP's election decides the owner.
     let role = view.standings.get(address);
     match role {
         Some(VipRole::Owner { epoch }) if can_own(view, address) => {
@@ -77,32 +89,48 @@ fn plan_vip(
         Some(VipRole::Follower { owner }) => vip.owner = *owner,
         Some(VipRole::Owner { .. }) | None => {}
     }
+    let is_owner = vip.grant.is_some();
 
     if let Some(record) = record
         && record.is_routed()
     {
-        // A routed VIP counts as held only on the device that is planned for it.
-        let device_name = routes::device(view, address, record, vip.grant.is_some());
-        let device = device_name.and_then(|name| view.links.get(name));
-        vip.held = device.is_some_and(|link| assigned_to.any(|index| index == link.index));
         vip.routed = true;
-        // The rest concerns only VIPs that are announced on a link.
-        return vip;
+        // A routed VIP counts as held only on the device that is planned for it.
+        let device_name = routes::device_to_assign(view, address, record, is_owner);
+        vip.held = device_name.is_some_and(|name| includes_device(view, assigned_to, name));
+    } else {
+        vip.held = holds_link_vip(view, address, is_owner, role, assigned_to);
+        // A pool's rule can forbid all other interfaces to answer for the VIP.
+        vip.is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);
     }
-
-    // At the owner, the address counts on any interface. At a former owner that may keep it for now, it counts only on
-    // the VIP's own interface.
-    if vip.grant.is_some() {
-        vip.held = assigned_to.next().is_some();
-    } else if keeps_address(view, address, role)
-        && let Some(link) = link(view, address)
-    {
-        vip.held = assigned_to.any(|index| index == link.index);
-    }
-
-    // A pool's rule can forbid all other interfaces to answer for the VIP.
-    vip.is_confined = config.features.rules.get(address).is_some_and(|rule| rule.is_confined);
     vip
+}
+
+/// Whether the device `name` exists, and its index is among `interfaces`.
+fn includes_device(view: &View, mut interfaces: impl Iterator<Item = u32>, name: &str) -> bool {
+    let Some(device) = view.links.get(name) else { return false };
+    interfaces.any(|index| index == device.index)
+}
+
+/// Whether this host has, and may use, a VIP that is announced on a link rather than routed. `assigned_to` yields the
+/// indices of the interfaces that have the address.
+fn holds_link_vip(
+    view: &View,
+    address: &IpAddr,
+    is_owner: bool,
+    role: Option<&VipRole>,
+    mut assigned_to: impl Iterator<Item = u32>,
+) -> bool {
+    // At the owner, the address counts on any interface.
+    if is_owner {
+        return assigned_to.next().is_some();
+    }
+
+    // A former owner may keep the address for now, but it counts only on the VIP's own interface.
+    if !keeps_address(view, address, role) {
+        return false;
+    }
+    main_link(view, address).is_some_and(|link| assigned_to.any(|index| index == link.index))
 }
 
 /// Whether this host is eligible for a VIP, and has its interface.
@@ -153,7 +181,7 @@ pub(super) fn is_anycast(view: &View, vip: &IpAddr) -> bool {
 }
 
 /// The interface that a VIP is on.
-pub(super) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
+pub(super) fn main_link<'a>(view: &'a View, vip: &IpAddr) -> Option<&'a Link> {
     view.links.get(view.config.interface_of(vip)?)
 }
 
@@ -166,7 +194,7 @@ pub(super) fn other_links<'a>(
 }
 
 /// All local addresses with their interface indices.
-fn own_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
+fn assigned_addresses(view: &View) -> impl Iterator<Item = (IpAddr, u32)> {
     let links = view.links.values();
     links.flat_map(|link| link.addresses.iter().map(|net| (net.addr(), link.index)))
 }

@@ -186,8 +186,8 @@ impl Rule {
         self.position.stage == Stage::BeforeNat || self.selector.reads_original
     }
 
-    /// Whether this is a rule of a forward chain that may let some clients of a Service pass and stop others, when
-    /// kube-proxy forwards their packets.
+    /// Whether this firewall rule is in a forward chain, and may let some clients of a Service pass and stop others
+    /// when kube-proxy forwards their packets.
     pub(crate) fn filters_forwarded_clients(&self) -> bool {
         let selector = &self.selector;
         let tests_source = selector.sources != Sources::All;
@@ -200,9 +200,10 @@ impl Rule {
             _ => false,
         };
 
-        // A shortcut is an earlier rule that accepts translated connections, so that they never get here.
-        let is_reached = self.position.stage == Stage::Forward && self.position.shortcut.is_none();
-        selects_clients && is_reached
+        let is_in_forward_chain = self.position.stage == Stage::Forward;
+        // An earlier rule (a "shortcut") may accept all translated connections, which then never get here.
+        let is_skipped = self.position.shortcut.is_some();
+        selects_clients && is_in_forward_chain && !is_skipped
     }
 
     /// Whether this rule drops every forwarded packet that reaches it, and follows kube-proxy's rule that accepts

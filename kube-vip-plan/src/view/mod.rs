@@ -219,16 +219,18 @@ impl Check {
         self.how.options.as_ref().is_some_and(|options| options.is_http_1_0)
     }
 
-    /// Describes what is probed and which responses pass, as a URL with qualifiers.
+    /// Describes what is probed and which responses pass, such as `tcp://10.0.0.1:80` or
+    /// `http://10.0.0.1:80/healthz of example.com for 200-399`.
     fn target(&self) -> String {
         let address = self.address();
         match &self.how.probe {
             config::Probe::Tcp => format!("tcp://{address}"),
-            config::Probe::Http(HttpProbe { path, host, status: (first, last), tls }) => {
+            config::Probe::Http(HttpProbe { path, host, status, tls }) => {
                 let scheme = if tls.is_some() { "https" } else { "http" };
                 let host = host.as_ref().map(|host| format!(" of {host}")).unwrap_or_default();
                 let version = if self.is_http_1_0() { " by HTTP/1.0" } else { "" };
-                format!("{scheme}://{address}{path}{host}{version} for {first}-{last}")
+                let (min_status, max_status) = status;
+                format!("{scheme}://{address}{path}{host}{version} for {min_status}-{max_status}")
             }
         }
     }
@@ -236,7 +238,8 @@ impl Check {
 
 impl std::fmt::Display for Check {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.how.test().is_some() {
+        let has_custom_test = self.how.test().is_some();
+        if has_custom_test {
             return write!(f, "the check of {}", self.address());
         }
 

@@ -30,15 +30,15 @@ impl View {
         ids
     }
 
-    /// Updates the set of untested peers, to which nothing is forwarded yet. A peer whose agent has appeared since the
-    /// `previous` view stays in the set until the probes of the path to it have a result.
+    /// Updates this view's set of untested peers, to which nothing is forwarded yet. A peer joins the set if its agent
+    /// has appeared since the `previous` view, and leaves it when the probes of the path to it have a result.
     #[doc(hidden)]
     pub fn find_untested_peers(&mut self, previous: &Self) {
         let mut untested = BTreeSet::new();
         for peer in self.config.probed_peers() {
-            let was_avoided = !previous.config.may_have_agent(&peer.id)
-                || previous.untested_peers().contains(&peer.id);
-            if was_avoided && !self.has_probe_results(peer) {
+            let has_new_agent = !previous.config.may_have_agent(&peer.id);
+            let needs_test = has_new_agent || previous.untested_peers().contains(&peer.id);
+            if needs_test && !self.has_probe_results(peer) {
                 untested.insert(peer.id.clone());
             }
         }
@@ -48,6 +48,7 @@ impl View {
         }
     }
 
+    /// Whether the peer is probed at any address, and none of those probes is still pending.
     fn has_probe_results(&self, peer: &Peer) -> bool {
         let mut probes = peer.addresses.iter().filter_map(|address| self.probes.get(address));
         probes.clone().next().is_some() && probes.all(|probe| *probe != Probe::Pending)

@@ -204,6 +204,8 @@ impl View {
         }
     }
 
+    /// Stores a value in the configuration's feature data, where it replaces any other of its type. This copies the
+    /// configuration if that is shared.
     pub(super) fn set_observation(&mut self, value: impl FeatureValue + Default + Eq) {
         let config = Arc::make_mut(&mut self.config);
         Arc::make_mut(&mut config.features).data.set(value);

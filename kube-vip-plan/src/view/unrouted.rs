@@ -19,8 +19,8 @@ impl View {
         }
     }
 
-    /// Stores the networks to which this host has no route. They matter only where a service proxy runs, so none is
-    /// stored elsewhere. IPv6 networks are left out unless IPv6 is in use.
+    /// Stores the networks to which this host has no route. They matter only if a service proxy such as kube-proxy runs
+    /// here, so the stored list is empty otherwise. IPv6 networks are left out unless IPv6 is in use.
     #[doc(hidden)]
     pub fn set_unrouted_networks(&mut self, unrouted: &[IpNet]) {
         let mut networks = Vec::new();

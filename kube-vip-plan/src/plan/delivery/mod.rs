@@ -6,7 +6,7 @@
 mod rules;
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use kube_vip_config::settings::Datapath;
@@ -69,13 +69,8 @@ impl DeliveryPolicy {
     /// Collects the settings and firewall rules that decide whether the eBPF programs or netfilter translate a
     /// frontend's packets on this host.
     pub fn of(view: &View) -> Self {
-        // The eBPF programs hand a packet to netfilter by setting its `skb->priority`. They cannot do so on WireGuard
-        // and other devices without Ethernet, where that field has another meaning.
-        let mut uplinks = view.config.interfaces().filter_map(|name| view.links.get(name));
-        let can_hand_to_netfilter =
-            view.config.wireguard.is_none() && uplinks.all(|link| !link.lacks_ethernet);
         // Without the eBPF programs, or without a way to netfilter, there is nothing to choose.
-        if view.uses_nftables() || !can_hand_to_netfilter {
+        if view.uses_nftables() || !can_hand_to_netfilter(view) {
             return Self::default();
         }
 
@@ -85,12 +80,8 @@ impl DeliveryPolicy {
             ..Self::default()
         };
         if let Some(firewall) = view.firewall() {
-            let has_ebpf_plugin =
-                EBPF_PLUGIN_DEVICES.iter().any(|name| view.links.contains_key(*name));
             policy.firewall = Arc::clone(firewall);
-            // A firewall's reload may have flushed the rules of kube-proxy.
-            policy.has_kube_proxy =
-                (firewall.has_kube_proxy || view.has_service_proxy) && !has_ebpf_plugin;
+            policy.has_kube_proxy = has_kube_proxy(view, firewall);
             policy.own_addresses.clone_from(&view.config.local_peer.addresses);
         }
         policy
@@ -101,11 +92,14 @@ impl DeliveryPolicy {
     ///
     /// It ignores whether the frontend is currently left to the service proxy.
     pub fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
-        match self.request(frontend) {
-            (Datapath::Fast, setting) => Delivery::fast(format!("{setting} is fast")),
+        let (datapath, setting) = self.requested_datapath(frontend);
+        let is_service = service_name(frontend).is_some();
+
+        match datapath {
+            Datapath::Fast => Delivery::fast(format!("{setting} is fast")),
             // Only Services can be forced through netfilter. For the control plane, a firewall rule that accepts all
             // translated connections would open the API server to every client.
-            (Datapath::Netfilter, setting) if service_name(frontend).is_some() => Delivery {
+            Datapath::Netfilter if is_service => Delivery {
                 forwards_only_marked: self.forwards_only_marked(port),
                 ..Delivery::through_netfilter(format!("{setting} is netfilter"))
             },
@@ -120,13 +114,13 @@ impl DeliveryPolicy {
 
     /// Whether the frontend is a Service's, and the user has not chosen a path for it.
     pub fn is_automatic_for_service(&self, frontend: &Frontend) -> bool {
-        let (datapath, _) = self.request(frontend);
+        let (datapath, _) = self.requested_datapath(frontend);
         service_name(frontend).is_some() && datapath == Datapath::Auto
     }
 
     /// Whether the user has chosen the fast path for the frontend.
     pub fn is_fast_requested(&self, frontend: &Frontend) -> bool {
-        matches!(self.request(frontend), (Datapath::Fast, _))
+        matches!(self.requested_datapath(frontend), (Datapath::Fast, _))
     }
 
     /// Whether a rule of this host may drop some of the frontend's clients on purpose.
@@ -153,8 +147,9 @@ impl DeliveryPolicy {
 
     /// The datapath that the user has requested for a frontend, and the name of the setting that requests it: the
     /// Service's annotation if it has one, or else the global setting.
-    fn request(&self, frontend: &Frontend) -> (Datapath, &'static str) {
-        match service_name(frontend).and_then(|name| self.requested_datapaths.0.get(name)) {
+    fn requested_datapath(&self, frontend: &Frontend) -> (Datapath, &'static str) {
+        let RequestedDatapaths(by_service) = &self.requested_datapaths;
+        match service_name(frontend).and_then(|name| by_service.get(name)) {
             Some(datapath) => (*datapath, "kube-vip.io/datapath"),
             None => (self.setting, "vip_datapath"),
         }
@@ -164,7 +159,8 @@ impl DeliveryPolicy {
         self.firewall.rules.iter().any(|rule| rule.has_family_of(*vip) && rule.closes_forwarding())
     }
 
-    /// Chooses the delivery that keeps the host's firewall rules effective. The default is the fast path.
+    /// Chooses whether the eBPF programs or netfilter translate a frontend's packets, so that the host's firewall rules
+    /// keep their effect. `Delivery::default()` stands for the eBPF programs.
     fn choose_by_firewall(&self, port: &TransportAddr, frontend: &Frontend) -> Delivery {
         // Without kube-proxy, no rule can have been written for the VIP of a Service.
         let is_service = service_name(frontend).is_some();
@@ -184,15 +180,21 @@ impl DeliveryPolicy {
     /// The destination NATs that firewall rules are checked against: one from the frontend to each local backend. If no
     /// backend is local, the first remote one serves as an example.
     fn translations(&self, port: &TransportAddr, frontend: &Frontend) -> Vec<Translation> {
-        let (vip, number, protocol) = *port;
+        let (vip, port_number, protocol) = *port;
         let mut backends = frontend.served_by().into_owned();
         // A backend at the frontend's own address is only a placeholder for the service proxy, and involves no NAT.
-        backends.remove(&(vip, number).into());
+        backends.remove(&SocketAddr::new(vip, port_number));
 
-        let local = backends.iter().filter(|(_, backend)| backend.way == ForwardingPath::Here);
-        let mut addresses: Vec<_> = local.map(|(address, _)| address).collect();
-        if addresses.is_empty() {
-            addresses.extend(backends.keys().next());
+        let mut addresses = Vec::new();
+        for (address, backend) in &backends {
+            if backend.way == ForwardingPath::Here {
+                addresses.push(address);
+            }
+        }
+        if addresses.is_empty()
+            && let Some(first_remote) = backends.keys().next()
+        {
+            addresses.push(first_remote);
         }
 
         // The control plane's backends are API servers, which always run in their host's network namespace.
@@ -209,9 +211,23 @@ impl DeliveryPolicy {
     }
 }
 
+/// Whether the eBPF programs can hand packets to netfilter. They do so by setting `skb->priority`, which has another
+/// meaning on WireGuard and other devices without Ethernet.
+fn can_hand_to_netfilter(view: &View) -> bool {
+    view.config.wireguard.is_none() && view.uplinks().all(|link| !link.lacks_ethernet)
+}
+
+/// Whether kube-proxy runs on this node, and no eBPF network plugin takes the Pods' replies around netfilter.
+fn has_kube_proxy(view: &View, firewall: &Firewall) -> bool {
+    // The firewall alone cannot tell, because its reload may have flushed the rules of kube-proxy.
+    let runs_proxy = firewall.has_kube_proxy || view.has_service_proxy;
+    let has_ebpf_plugin = EBPF_PLUGIN_DEVICES.iter().any(|name| view.links.contains_key(*name));
+    runs_proxy && !has_ebpf_plugin
+}
+
 /// The datapath that the user has chosen for a Service port, which is named `namespace/name:port`. The Service's
 /// annotation overrides the global setting.
-pub(super) fn requested(view: &View, port_name: &str) -> Datapath {
+pub(super) fn requested_datapath(view: &View, port_name: &str) -> Datapath {
     let service = port_name.split(':').next().unwrap_or_default();
     let annotated = requested_datapaths(view).and_then(|RequestedDatapaths(all)| all.get(service));
     annotated.copied().unwrap_or(view.datapath())

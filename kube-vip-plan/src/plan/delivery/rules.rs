@@ -15,76 +15,101 @@ pub(super) struct Translation {
     pub(super) is_backend_on_host: bool,
 }
 
-type Test = fn(&Translation, &Rule) -> bool;
+/// A firewall's rules, and the translations of one frontend that they are checked against.
+struct RuleSearch<'a> {
+    rules: &'a [Rule],
+    translations: &'a [Translation],
+}
 
-/// Chooses who performs a frontend's `translations`, so that the firewall `rules` keep their effect. The result names
-/// the chain that decided.
+/// Chooses whether the eBPF programs (the fast path) or netfilter perform a frontend's destination NAT, so that the
+/// firewall `rules` keep their effect. The result names the chain that decided.
 ///
-/// On the fast path, the eBPF programs translate a packet before any rule sees it. With netfilter, the rules before NAT
-/// see the VIP.
+/// On the fast path, all rules see the backend's address. With netfilter, the rules before NAT see the VIP.
 pub(super) fn choose(rules: &[Rule], translations: &[Translation], is_service: bool) -> Delivery {
-    let find_reason =
-        |test: Test, effect: &str| describe_first_match(rules, translations, test, effect);
-
-    // Each of these is the description of a rule of that kind, if the firewall has one.
-    let frontend_reason = find_reason(
-        Translation::rule_targets_frontend,
-        "has a rule for the frontend's address or port",
-    );
-    let nat_reason =
-        find_reason(Translation::rule_tests_nat_status, "admits translated connections");
-    let backend_reason =
-        find_reason(Translation::rule_restricts_backend, "restricts the backend's own address");
-    let mark_reason =
-        find_reason(Translation::rule_drops_unmarked, "forwards only what kube-proxy has marked");
-    let forwards_only_marked = mark_reason.is_some() && backend_reason.is_none();
+    let search = RuleSearch { rules, translations };
+    let frontend_rule = search.describe_frontend_rule();
+    let nat_status_rule = search.describe_nat_status_rule();
+    let backend_rule = search.describe_backend_rule();
+    let proxy_mark_rule = search.describe_proxy_mark_rule();
+    let forwards_only_marked = proxy_mark_rule.is_some() && backend_rule.is_none();
 
     // netfilter cannot translate packets that conntrack ignores.
-    if let Some(reason) =
-        find_reason(Translation::rule_disables_conntrack, "exempts the port from conntrack")
-    {
+    if let Some(reason) = search.describe_notrack_rule() {
         return Delivery::fast(reason);
     }
 
-    // A rule that admits translated connections must not open the control plane to all clients. It never has under
+    // A rule that admits all translated connections must not open the control plane to all clients. It never has under
     // the Go version of kube-vip, which does not translate that VIP.
-    if !is_service && let Some(reason) = nat_reason {
+    if !is_service && let Some(reason) = nat_status_rule {
         return Delivery::fast(reason);
     }
 
     // A rule for the backend works only on the fast path, but one for the frontend takes precedence.
-    if frontend_reason.is_none()
-        && let Some(reason) = backend_reason
+    if frontend_rule.is_none()
+        && let Some(reason) = backend_rule
     {
         return Delivery::fast(reason);
     }
 
     // Any of the remaining kinds of rule works as intended only if netfilter translates.
-    let netfilter_reason = frontend_reason.or(nat_reason).or(mark_reason).or_else(|| {
-        find_reason(Translation::rule_may_tell_vip_from_backend, "tests the destination before NAT")
-    });
-    match netfilter_reason {
+    let rule_needing_netfilter = frontend_rule
+        .or(nat_status_rule)
+        .or(proxy_mark_rule)
+        .or_else(|| search.describe_destination_rule());
+    match rule_needing_netfilter {
         Some(reason) => Delivery { forwards_only_marked, ..Delivery::through_netfilter(reason) },
         None => Delivery::default(),
     }
 }
 
-/// Names the chain of the first rule that passes `test` for any translation, followed by its `effect`.
-fn describe_first_match(
-    rules: &[Rule],
-    translations: &[Translation],
-    test: Test,
-    effect: &str,
-) -> Option<String> {
-    for rule in rules {
-        for translation in translations {
-            let (vip, ..) = translation.frontend;
-            if rule.has_family_of(vip) && test(translation, rule) {
-                return Some(format!("chain `{}` {effect}", rule.chain));
+impl RuleSearch<'_> {
+    fn describe_frontend_rule(&self) -> Option<String> {
+        let effect = "has a rule for the frontend's address or port";
+        self.describe_first_match(Translation::rule_targets_frontend, effect)
+    }
+
+    fn describe_nat_status_rule(&self) -> Option<String> {
+        let effect = "admits translated connections";
+        self.describe_first_match(Translation::rule_tests_nat_status, effect)
+    }
+
+    fn describe_backend_rule(&self) -> Option<String> {
+        let effect = "restricts the backend's own address";
+        self.describe_first_match(Translation::rule_restricts_backend, effect)
+    }
+
+    fn describe_proxy_mark_rule(&self) -> Option<String> {
+        let effect = "forwards only what kube-proxy has marked";
+        self.describe_first_match(Translation::rule_drops_unmarked, effect)
+    }
+
+    fn describe_notrack_rule(&self) -> Option<String> {
+        let effect = "exempts the port from conntrack";
+        self.describe_first_match(Translation::rule_disables_conntrack, effect)
+    }
+
+    fn describe_destination_rule(&self) -> Option<String> {
+        let effect = "tests the destination before NAT";
+        self.describe_first_match(Translation::rule_may_tell_vip_from_backend, effect)
+    }
+
+    /// Finds the first firewall rule of the VIP's IP family for which `matches` holds with any translation. Returns a
+    /// message for the user that names the rule's chain, followed by `effect`.
+    fn describe_first_match(
+        &self,
+        matches: fn(&Translation, &Rule) -> bool,
+        effect: &str,
+    ) -> Option<String> {
+        for rule in self.rules {
+            for translation in self.translations {
+                let (vip, ..) = translation.frontend;
+                if rule.has_family_of(vip) && matches(translation, rule) {
+                    return Some(format!("chain `{}` {effect}", rule.chain));
+                }
             }
         }
+        None
     }
-    None
 }
 
 impl Translation {
@@ -102,15 +127,15 @@ impl Translation {
         rule.sees_vip() && rule.matches(&self.frontend) && !rule.matches(&self.backend)
     }
 
-    /// Whether the rule tests the destination before NAT, and may give another result for the VIP than for the
-    /// backend's address, which it would see on the fast path.
+    /// Whether the firewall rule may give another result for the VIP than for the backend's address. It sees the VIP if
+    /// netfilter translates the packet, and the backend's address if the eBPF programs do.
     fn rule_may_tell_vip_from_backend(&self, rule: &Rule) -> bool {
         if !rule.sees_vip() {
             return false;
         }
 
         // A test that could not be parsed is assumed to tell them apart. The exception is one that may mean "any
-        // address of this host", if the backend has such an address: the rule then applies on the fast path too.
+        // address of this host", if the backend has such an address: the rule then applies in both cases.
         let is_unparsed = rule.selector.is_opaque;
         let applies_to_backend = self.is_backend_on_host && rule.selector.may_mean_host;
         if is_unparsed && !applies_to_backend {

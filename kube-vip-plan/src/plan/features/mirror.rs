@@ -18,8 +18,8 @@ impl Feature for Planner {
 /// or either interface is missing.
 fn find_interfaces(view: &View) -> Option<device::Mirror> {
     let names = view.config.mirror.as_ref()?;
-    let source = uplinks::find(view, &names.source)?;
-    let target = uplinks::find(view, &names.target)?;
+    let source = uplinks::find_link(view, &names.source)?;
+    let target = uplinks::find_link(view, &names.target)?;
 
     Some(device::Mirror { source: source.index, target: target.index })
 }

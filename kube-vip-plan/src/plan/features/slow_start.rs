@@ -19,31 +19,33 @@ const FULL_WEIGHT: u32 = 256;
 ///
 /// Returns the time at which the next weight changes, if any.
 pub fn apply(view: &mut View, started: Instant, now: Instant) -> Option<Instant> {
-    let config = Arc::clone(&view.config);
-    let mut deadlines = Vec::new();
+    // The weights are changed in `view.config`, while this handle keeps the original configuration.
+    let original = Arc::clone(&view.config);
+    let mut step_ends = Vec::new();
 
-    for (index, balancer) in config.load_balancers.iter().enumerate() {
-        let Some(duration) = config.options_of(&balancer.name).slow_start else { continue };
+    for (index, balancer) in original.load_balancers.iter().enumerate() {
+        let Some(duration) = original.options_of(&balancer.name).slow_start else { continue };
 
         // Each backend's current step; `None` leaves it its full share.
         let mut steps = vec![None; balancer.backends.len()];
-        for (backend, step) in balancer.backends.iter().zip(&mut steps) {
-            let Some(check) = checks::l4_check(&config, balancer, backend) else { continue };
+        for (position, backend) in balancer.backends.iter().enumerate() {
+            let Some(check) = checks::l4_check(&original, balancer, backend) else { continue };
             let Some(health) = view.health.get(&check) else { continue };
 
             let has_recovered = health.up && health.since > started;
-            if has_recovered && let Some((current, end)) = current_step(health, duration, now) {
-                *step = Some(current);
-                deadlines.push(end);
+            if has_recovered && let Some((step, step_end)) = current_step(health, duration, now) {
+                steps[position] = Some(step);
+                step_ends.push(step_end);
             }
         }
 
         if steps.iter().any(Option::is_some) {
-            scale_weights(&mut Arc::make_mut(&mut view.config).load_balancers[index], &steps);
+            let config = Arc::make_mut(&mut view.config);
+            scale_weights(&mut config.load_balancers[index], &steps);
         }
     }
 
-    deadlines.into_iter().min()
+    step_ends.into_iter().min()
 }
 
 /// The step of slow start that a recovered backend is in, counted from 1, and the time at which that step ends. Returns

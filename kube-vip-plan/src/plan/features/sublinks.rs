@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 use super::Feature;
 use crate::config::{DhcpClient, LinkGroups, Macvlan, Vlan, is_network};
-use crate::plan::uplinks::find;
+use crate::plan::uplinks::find_link;
 use crate::plan::{Desired, NetworkPlan};
 use crate::view::{Hop, Link, Mac, View, VipRole};
 
@@ -48,29 +48,40 @@ impl Feature for Planner {
 
 /// Plans the VLAN links, the DHCP clients of this host with their macvlans, and the links to delete.
 fn plan(view: &View, plan: &mut NetworkPlan) {
-    let network = &view.config.network;
-    for (name, vlan) in &network.vlans {
+    for (name, vlan) in &view.config.network.vlans {
         if let Some(link) = vlan_link(view, name, vlan) {
             plan.links.insert(name.clone(), link);
         }
     }
 
-    for (key, client) in network.dhcp.iter().filter(|(_, client)| client.is_admitted) {
-        if let Some(link) = leftover(view, client) {
-            plan.stale_links.push(link.index);
-        } else if is_responsible(view, client) {
-            let attached = attach(view, client, &mut plan.links);
-            // A client whose links are not up yet gets no entry; one that cannot run gets its error.
-            if let Some(attachment) = attached.transpose() {
-                plan.dhcp.insert(key.clone(), attachment);
-            }
-        }
-    }
+    add_dhcp_clients(view, plan);
     if !plan.dhcp.is_empty() {
+        // Go kube-vip derives the identifiers of its DHCPv6 clients (IAIDs) from these.
         plan.node_macs = node_macs(view);
     }
 
     add_stale_links(view, plan);
+}
+
+/// Plans the DHCP clients that this host must run, and their macvlans. If the Go version of kube-vip has left a
+/// client's macvlan behind, that link is marked for deletion instead.
+fn add_dhcp_clients(view: &View, plan: &mut NetworkPlan) {
+    for (key, client) in &view.config.network.dhcp {
+        // A client is admitted once the recorded leases have been read, if no other client has its identity.
+        if !client.is_admitted {
+            continue;
+        }
+
+        if let Some(link) = macvlan_left_by_go(view, client) {
+            plan.stale_links.push(link.index);
+        } else if must_run_client(view, client) {
+            // A client whose links are not up yet gets no entry; one that cannot run gets its error.
+            let attachment = plan_attachment(view, client, &mut plan.links);
+            if let Some(attachment_or_error) = attachment.transpose() {
+                plan.dhcp.insert(key.clone(), attachment_or_error);
+            }
+        }
+    }
 }
 
 /// The MAC addresses of this host's uplinks and of its known neighbours.
@@ -104,16 +115,18 @@ fn add_stale_links(view: &View, plan: &mut NetworkPlan) {
 /// Plans the VLAN interface `name`. Returns `None` if its parent is missing, or if an interface of that name exists
 /// that this agent did not create.
 fn vlan_link(view: &View, name: &str, vlan: &Vlan) -> Option<Sublink> {
-    let parent = find(view, &vlan.parent)?.index;
-    let found = view.links.get(name);
-    if found.is_some_and(|link| link.group != LinkGroups::of(&view.config.instance).vlan) {
+    let parent = find_link(view, &vlan.parent)?.index;
+
+    // The agent marks its own VLAN interfaces with a link group.
+    let existing = view.links.get(name);
+    if existing.is_some_and(|link| link.group != LinkGroups::of(&view.config.instance).vlan) {
         return None;
     }
 
-    // A Service must not divert the traffic of the node's own networks.
+    // These subnets are routed to the VLAN. A Service must not divert the traffic of the node's own networks.
     let subnets = vlan.subnets.iter().filter(|subnet| !overlaps_node_network(view, subnet));
     let kind = SublinkKind::Vlan(vlan.id, subnets.copied().collect());
-    Some(Sublink { parent, kind, found: found.map(|link| (link.index, link.up)) })
+    Some(Sublink { parent, kind, found: existing.map(|link| (link.index, link.up)) })
 }
 
 /// Whether `subnet` overlaps a subnet of this host's interfaces, the address of any host, or a Pod network.
@@ -128,7 +141,7 @@ fn overlaps_node_network(view: &View, subnet: &IpNet) -> bool {
 
 /// Whether this host must run the DHCP client. The owner of the client's address runs it. While no other host owns that
 /// address, the holder of the client's Kubernetes Lease does.
-fn is_responsible(view: &View, client: &DhcpClient) -> bool {
+fn must_run_client(view: &View, client: &DhcpClient) -> bool {
     let role = client.address.and_then(|address| view.standings.get(&address));
     let local_id = &view.config.local_peer.id;
     match role {
@@ -144,22 +157,22 @@ fn is_responsible(view: &View, client: &DhcpClient) -> bool {
 /// is added to the planned `links`.
 ///
 /// Returns `Ok(None)` while the client must wait for an interface to be set up, and an error if it cannot run at all.
-fn attach(
+fn plan_attachment(
     view: &View,
     client: &DhcpClient,
     links: &mut BTreeMap<String, Sublink>,
 ) -> Result<Option<Attachment>, String> {
     let name = client.interface.as_ref().unwrap_or(&view.config.interface);
-    let parent = match find(view, name).filter(|link| link.mac != Mac::default()) {
-        Some(parent) => parent,
-        // The parent is a planned link that does not exist yet.
-        None if links.contains_key(name) => return Ok(None),
-        None => {
-            return Err(format!(
-                "node {} has no Ethernet interface {name}; name another",
-                view.config.local_peer.id
-            ));
+    // An interface without Ethernet has an all-zero MAC address.
+    let Some(parent) = find_link(view, name).filter(|link| link.mac != Mac::default()) else {
+        let is_yet_to_be_created = links.contains_key(name);
+        if is_yet_to_be_created {
+            return Ok(None);
         }
+        return Err(format!(
+            "node {} has no Ethernet interface {name}; name another",
+            view.config.local_peer.id
+        ));
     };
 
     match &client.macvlan {
@@ -190,8 +203,10 @@ fn attach_macvlan(
     };
     links.insert(macvlan.name.clone(), sublink);
 
-    Ok(is_up(view, macvlan)
-        .then_some(Attachment { interface: parent.index, mac: Mac(macvlan.mac) }))
+    if !is_up(view, macvlan) {
+        return Ok(None);
+    }
+    Ok(Some(Attachment { interface: parent.index, mac: Mac(macvlan.mac) }))
 }
 
 /// Fails if the macvlan's MAC address or name belongs to something else, such as a node or a VLAN.
@@ -203,9 +218,10 @@ fn reject_conflicts(view: &View, macvlan: &Macvlan) -> Result<(), String> {
         ));
     }
 
-    let groups = LinkGroups::of(&view.config.instance);
-    let found = view.links.get(&macvlan.name);
-    let is_name_taken = found.is_some_and(|link| !groups.all().contains(&link.group));
+    // The agent marks the interfaces that it creates with its own link groups.
+    let own_groups = LinkGroups::of(&view.config.instance);
+    let existing = view.links.get(&macvlan.name);
+    let is_name_taken = existing.is_some_and(|link| !own_groups.all().contains(&link.group));
     if is_name_taken || view.config.network.vlans.contains_key(&macvlan.name) {
         return Err(format!(
             "interface {} already exists; change kube-vip.io/macvlanName",
@@ -256,7 +272,7 @@ fn is_mac_taken(view: &View, mac: Mac) -> bool {
 
 /// Finds the macvlan that the Go version of kube-vip has left behind for this DHCP client, as it does when it is
 /// killed. The link must be deleted, or it would keep answering for the address.
-fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
+fn macvlan_left_by_go<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
     let Macvlan { name, mac, .. } = client.macvlan.as_deref()?;
     let link = view.links.get(name)?;
     // Go kube-vip's links are in the default group, 0.
@@ -265,6 +281,7 @@ fn leftover<'a>(view: &'a View, client: &DhcpClient) -> Option<&'a Link> {
         return None;
     }
 
+    // The link belongs to this client if it has the leased address, or a MAC address that kube-vip has generated.
     let has_address = link.addresses.iter().any(|net| Some(net.addr()) == client.address);
     let has_generated_mac = mac.starts_with(&Macvlan::PREFIX);
     (has_address || has_generated_mac).then_some(link)

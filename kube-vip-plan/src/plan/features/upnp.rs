@@ -52,6 +52,15 @@ impl PortForwards {
         };
         data.get().unwrap_or(&NONE)
     }
+
+    /// Records the ports that a Service's status lists for the UPnP gateway's address, unless the Service's ports are
+    /// known already. After a failover, those stand in until this host has asked the gateway which ports it forwards.
+    fn adopt_ports_from_status(&mut self, name: &Name, service: &Service, gateway_address: IpAddr) {
+        let mut entries = service.ingress.iter();
+        if let Some(entry) = entries.find(|entry| entry.address() == Some(gateway_address)) {
+            self.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
+        }
+    }
 }
 
 pub(super) struct Planner;
@@ -72,11 +81,13 @@ impl Feature for Planner {
     }
 
     /// Adds the UPnP request of each annotated Service to `config`, together with the port forwards that the UPnP
-    /// driver has last reported.
+    /// driver has last reported. If UPnP is unavailable, each of those Services gets a warning instead.
     fn configure(&self, requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &mut Config) {
+        let is_available = inputs.settings.upnp && inputs.settings.announce == Announce::Link;
         let mut forwards = PortForwards::stored_in(inputs.published).clone();
+
         for &(name, service) in requested {
-            if !inputs.settings.upnp || inputs.settings.announce != Announce::Link {
+            if !is_available {
                 let text =
                     "kube-vip.io/forwardUPNP has no effect; it needs enable_upnp=true and ARP mode";
                 warn(config, name, ServiceCondition::new("AnnotationUnclear", text.to_owned()));
@@ -92,13 +103,8 @@ impl Feature for Planner {
             let request = config::Upnp { lease, published: gateway_address };
             Arc::make_mut(&mut config.network).upnp.insert(name.clone(), request);
 
-            // After a failover, this host has not asked the gateway yet which ports it forwards. Until it has, the
-            // ports in the Service's status are taken to be right.
-            if gateway_address.is_some()
-                && let Some(entry) =
-                    service.ingress.iter().find(|entry| entry.address() == gateway_address)
-            {
-                forwards.ports.entry(name.clone()).or_insert_with(|| entry.ports.clone());
+            if let Some(gateway_address) = gateway_address {
+                forwards.adopt_ports_from_status(name, service, gateway_address);
             }
         }
 
@@ -124,7 +130,7 @@ impl Feature for Planner {
     }
 
     fn plan(&self, view: &View, desired: &mut Desired) {
-        desired.network.upnp = searches(view, &desired.dataplane.vips);
+        desired.network.upnp = plan_gateway_searches(view, &desired.dataplane.vips);
     }
 
     /// Adds to a Service's status the external address of its UPnP gateway, and the ports that the gateway forwards.
@@ -135,12 +141,13 @@ impl Feature for Planner {
             return;
         }
 
+        // All ports count as forwarded until it is known which ones are.
         let mut ports = service.ports.clone();
-        if let Some(mapped) = PortForwards::of(&view.config).ports.get(&service.name) {
-            ports.retain(|port| mapped.contains(port));
+        if let Some(forwarded) = PortForwards::of(&view.config).ports.get(&service.name) {
+            ports.retain(|port| forwarded.contains(port));
         }
 
-        // The address in the status stands until the gateway has been asked.
+        // Until the gateway has been asked, the address that the status already has is kept.
         let gateway_answer = view.external_addresses.get(&service.name).copied();
         let address = gateway_answer.unwrap_or(upnp.published);
         extras.external = match address {
@@ -177,20 +184,23 @@ impl Feature for Planner {
 /// forwards to it are deleted. Its single port is a dummy.
 fn placeholder(inputs: Inputs<'_>, address: &IpAddr, interface: Option<&str>) -> (String, Service) {
     let address = address.to_string();
-    let annotations =
-        [("loadbalancerIPs", &*address), ("allow-reconcile-without-endpoints", "true")];
-    let interface = interface.map(|name| ("serviceInterface", name));
+    let mut annotations =
+        vec![("loadbalancerIPs", address.as_str()), ("allow-reconcile-without-endpoints", "true")];
+    if let Some(interface) = interface {
+        annotations.push(("serviceInterface", interface));
+    }
 
     let service = Service {
-        annotations: annotations.into_iter().chain(interface).collect(),
+        annotations: annotations.into_iter().collect(),
         class: Some(inputs.settings.class.name.clone()),
         policy: "Cluster".into(),
         ports: vec![Port { protocol: "TCP".into(), port: 1, ..Port::default() }],
         ..Service::default()
     };
 
-    // No real Service has a dot in its name.
-    (format!("retained.{:08x}", tag(&address)), service)
+    // No real Service has a dot in its name, so this one cannot collide.
+    let address_hash = tag(&address);
+    (format!("retained.{address_hash:08x}"), service)
 }
 
 /// Reads how long a Service's UPnP port forwards are leased for. An invalid annotation gives the default, as in the Go
@@ -207,29 +217,35 @@ fn lease(service: &Service) -> (Duration, Option<ServiceCondition>) {
 
 /// For each VIP that this host serves, and that has or should have ports open on a UPnP gateway, the interface index
 /// and source address with which to search for that gateway.
-///
-/// Searches use the node's own address if it has one there, because `enable_service_security` drops replies to a VIP.
-fn searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
+fn plan_gateway_searches(view: &View, vips: &Vips) -> BTreeMap<IpAddr, (u32, IpAddr)> {
     let services =
         view.config.network.upnp.keys().filter_map(|name| view.config.services.get(name));
-    let requested = services.flat_map(|service| &service.vips);
-    let with_open_ports = &PortForwards::of(&view.config).recorded;
+    let requested_vips = services.flat_map(|service| &service.vips);
+    let vips_with_open_ports = &PortForwards::of(&view.config).recorded;
 
     let mut searches = BTreeMap::new();
-    for vip in requested.chain(with_open_ports) {
-        let Some(planned) = vips.get(vip) else { continue };
-        let is_owner = planned.grant.is_some();
-        let is_on_interface = planned.held;
-        // Among very many VIPs, the eBPF programs serve some that are never assigned to an interface.
-        let is_served = is_owner && (is_on_interface || is_unassigned(view, vip));
-
-        if is_served && let Some(link) = vips::link(view, vip) {
-            let own = link.addresses.iter().find(|net| is_network(net) && net.contains(vip));
-            let source = own.map_or(*vip, IpNet::addr);
+    for vip in requested_vips.chain(vips_with_open_ports) {
+        if is_served_here(view, vips, vip)
+            && let Some(link) = vips::main_link(view, vip)
+        {
+            // The node's own address in the VIP's subnet is preferred, because `enable_service_security` drops the
+            // replies to a VIP.
+            let node_net = link.addresses.iter().find(|net| is_network(net) && net.contains(vip));
+            let source = node_net.map_or(*vip, IpNet::addr);
             searches.insert(*vip, (link.index, source));
         }
     }
     searches
+}
+
+/// Whether this host owns a VIP, and is ready to receive its traffic.
+fn is_served_here(view: &View, vips: &Vips, vip: &IpAddr) -> bool {
+    let Some(planned) = vips.get(vip) else { return false };
+    let is_owner = planned.grant.is_some();
+    let is_on_interface = planned.held;
+
+    // Among very many VIPs, the eBPF programs serve some that are never assigned to an interface.
+    is_owner && (is_on_interface || is_unassigned(view, vip))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
     let mut errors = Vec::new();
 
     for route in &view.config.features.host.routes {
-        if !is_held(view, desired, route.vip) {
+        if !is_assigned_here(view, desired, route.vip) {
             continue;
         }
         match configured_route(view, route) {
@@ -45,38 +45,30 @@ pub fn plan(view: &View, desired: &Desired) -> (Vec<Route>, Vec<String>) {
     (routes, errors)
 }
 
-fn is_held(view: &View, desired: &Desired, address: IpAddr) -> bool {
+fn is_assigned_here(view: &View, desired: &Desired, address: IpAddr) -> bool {
     let Some(interface) = view.config.interface_of(&address) else { return false };
     desired.addresses.contains(&HeldAddress { interface: interface.into(), address })
 }
 
-/// Plans an on-link route to the configured subnet of each VIP that is assigned to this host, unless an address of the
-/// VIP's interface covers that subnet already.
+/// Plans an on-link route to the configured subnet of each VIP for which this host sends replies, unless an address of
+/// the VIP's interface covers that subnet already.
 fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
-    let configured = &view.config.features.host.subnets;
-    let (mut subnets, not_held): (Vec<&IpNet>, _) =
-        configured.iter().partition(|subnet| is_held(view, desired, subnet.addr()));
-    // A backend's host answers the clients directly, so it needs the route even without the VIP.
-    if !view.config.remote_peers.is_empty() && uplinks::is_balancing(view) {
-        subnets.extend(not_held);
-    }
-
     let mut routes = Vec::<Route>::new();
-    for subnet in subnets {
-        let vip = subnet.addr();
-        let Some(link) = vips::link(view, &vip).filter(|link| link.up) else { continue };
-        let destination = subnet.trunc();
+    for vip_with_prefix in vips_needing_subnet_route(view, desired) {
+        let vip = vip_with_prefix.addr();
+        let destination = vip_with_prefix.trunc();
+        let Some(link) = vips::main_link(view, &vip).filter(|link| link.up) else { continue };
         let interface = Some(link.index);
 
-        let is_on_link = link.addresses.iter().any(|own| own.contains(&destination));
+        let is_covered = link.addresses.iter().any(|own| own.contains(&destination));
         let is_duplicate = routes
             .iter()
             .any(|route| route.destination == destination && route.interface == interface);
-        if is_on_link || is_duplicate {
+        if is_covered || is_duplicate {
             continue;
         }
 
-        let source = is_held(view, desired, vip).then_some(vip);
+        let source = is_assigned_here(view, desired, vip).then_some(vip);
         routes.push(Route {
             destination,
             gateway: None,
@@ -89,19 +81,34 @@ fn subnet_routes(view: &View, desired: &Desired) -> Vec<Route> {
     routes
 }
 
-/// Resolves a configured route's interface. Without an interface or a gateway, it uses the VIP's link.
+/// The VIPs, each with its configured prefix length, to whose subnets this host needs a route. Those that are assigned
+/// to this host come first.
+fn vips_needing_subnet_route<'a>(view: &'a View, desired: &Desired) -> Vec<&'a IpNet> {
+    let configured = &view.config.features.host.subnets;
+    let (mut vips, assigned_elsewhere): (Vec<&IpNet>, _) =
+        configured.iter().partition(|vip| is_assigned_here(view, desired, vip.addr()));
+
+    // A backend's host answers the clients directly, so it needs the route even without the VIP.
+    if !view.config.remote_peers.is_empty() && uplinks::is_balancing(view) {
+        vips.extend(assigned_elsewhere);
+    }
+    vips
+}
+
+/// Converts a route from the configuration into a kernel route, and fails if it names an interface that does not exist.
+/// A route that names neither an interface nor a gateway uses the VIP's interface.
 fn configured_route(view: &View, route: &VipRoute) -> Result<Route, String> {
     let VipRoute { vip, destination, gateway, source, .. } = *route;
     let link = match &route.interface {
         Some(name) => {
-            let Some(link) = uplinks::find(view, name) else {
+            let Some(link) = uplinks::find_link(view, name) else {
                 return Err(format!(
                     "failed to add the route to {destination}: interface {name} does not exist"
                 ));
             };
             Some(link)
         }
-        None if gateway.is_none() => vips::link(view, &vip),
+        None if gateway.is_none() => vips::main_link(view, &vip),
         None => None,
     };
 

@@ -11,7 +11,7 @@ use kube_vip_types::services::Name;
 
 use super::Feature;
 use crate::config::{LinkGroups, LoadBalancer, Protocol, TransportAddr, Tunnel, is_link_local};
-use crate::plan::frontends::backends_for;
+use crate::plan::frontends::backends_of_same_family;
 use crate::plan::vips::{Vips, ports_at};
 use crate::plan::{Desired, ForwardingPath, nat, shared_address};
 use crate::view::{Link, View, VipRole};
@@ -83,7 +83,7 @@ impl Feature for Planner {
 /// those that this agent no longer needs, and those that the Go version of kube-vip has left behind.
 fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
     let mut plan = WireGuardPlan::default();
-    for (address, tunnel) in tunnels(view) {
+    for (address, tunnel) in tunnels_of_vips(view) {
         plan.ports.insert(*address, tunnel.listen_port);
 
         if let Some(link) = view.links.get(&tunnel.name)
@@ -93,21 +93,25 @@ fn plan(view: &View, vips: &Vips) -> WireGuardPlan {
         } else if let Some(vip) = vips.get(address)
             && let Some(grant) = vip.grant
         {
-            plan.owned.insert(tunnel.name.clone(), owned(view, tunnel, grant.epoch, vip.held));
+            // A grant means that this host has won the VIP's election.
+            let has_address = vip.held;
+            let owned = plan_owned_tunnel(view, tunnel, grant.epoch, has_address);
+            plan.owned.insert(tunnel.name.clone(), owned);
         }
     }
 
-    let group = LinkGroups::of(&view.config.instance).wireguard();
+    // The agent marks its own devices with a link group.
+    let own_group = LinkGroups::of(&view.config.instance).wireguard();
     for (name, link) in &view.links {
-        if link.group == group && !plan.owned.contains_key(name) {
+        if link.group == own_group && !plan.owned.contains_key(name) {
             plan.stale.insert(name.clone(), TunnelDevice::of(link));
         }
     }
     plan
 }
 
-/// The Secret's other tunnels may be another instance's.
-fn tunnels(view: &View) -> impl Iterator<Item = (&IpAddr, &Arc<Tunnel>)> {
+/// The configured tunnels whose address is a VIP of this agent. The others may belong to another instance of kube-vip.
+fn tunnels_of_vips(view: &View) -> impl Iterator<Item = (&IpAddr, &Arc<Tunnel>)> {
     let all = view.config.wireguard.iter().flat_map(|wireguard| &wireguard.tunnels);
     all.filter(|(vip, _)| view.config.vips.contains(vip))
 }
@@ -121,36 +125,58 @@ fn is_left_by_go(link: &Link, vip: &IpAddr) -> bool {
         && link.addresses.iter().all(|net| net.addr() == *vip || is_link_local(net.addr()))
 }
 
-/// Describes the tunnel of an owned VIP, with the ports and backends that its clients may reach.
-fn owned(view: &View, tunnel: &Arc<Tunnel>, epoch: u64, has_address: bool) -> OwnedTunnel {
+/// Describes the WireGuard tunnel of a VIP that this host owns, with the destinations that its clients may reach: the
+/// VIP's ports and their backends.
+///
+/// `epoch` identifies this term of ownership, and `has_address` tells whether the tunnel's device has the VIP yet.
+fn plan_owned_tunnel(
+    view: &View,
+    tunnel: &Arc<Tunnel>,
+    epoch: u64,
+    has_address: bool,
+) -> OwnedTunnel {
     let config = &view.config;
     let vip = tunnel.vip.addr();
-    let of_services = ports_at(&view.ports, vip).map(|(_, balancer)| balancer.as_ref());
-    let configured = config
-        .load_balancers
-        .iter()
-        .filter(|balancer| balancer.on(&config.vips).any(|address| *address == vip));
 
-    let mut backends = BTreeSet::new();
-    let mut local = BTreeSet::new();
-    for balancer in of_services.chain(configured) {
-        backends.insert((vip, balancer.port, balancer.protocol));
-        for backend in backends_for(balancer, vip) {
+    let mut destinations = BTreeSet::new();
+    let mut local_pods = BTreeSet::new();
+    for balancer in balancers_at(view, vip) {
+        destinations.insert((vip, balancer.port, balancer.protocol));
+        for backend in backends_of_same_family(balancer, vip) {
             let address = (backend.address, backend.port, balancer.protocol);
-            backends.insert(address);
-            if backend.node.as_deref() == Some(&config.local_peer.id) {
-                local.insert(address);
+            destinations.insert(address);
+            if view.is_local_pod(backend) {
+                local_pods.insert(address);
             }
         }
     }
 
+    // At the control plane's VIP, clients may also reach this node's API server.
     let is_control_plane = config.vips.get(&vip).is_some_and(|record| !record.of_service);
     if is_control_plane && let Some((server, _)) = &config.local_server {
-        backends.insert((vip, server.port(), Protocol::Tcp));
+        destinations.insert((vip, server.port(), Protocol::Tcp));
     }
 
-    let device = link(view, &vip).map(|(_, link)| TunnelDevice::of(link));
-    OwnedTunnel { config: Arc::clone(tunnel), epoch, device, has_address, backends, local }
+    OwnedTunnel {
+        config: Arc::clone(tunnel),
+        epoch,
+        device: owned_tunnel_link(view, &vip).map(|(_, link)| TunnelDevice::of(link)),
+        has_address,
+        backends: destinations,
+        local: local_pods,
+    }
+}
+
+/// The Service ports and configured load balancers that listen at `vip`.
+fn balancers_at(view: &View, vip: IpAddr) -> impl Iterator<Item = &LoadBalancer> {
+    let config = &view.config;
+    let of_services = ports_at(&view.ports, vip).map(|(_, balancer)| balancer.as_ref());
+    let configured = config
+        .load_balancers
+        .iter()
+        .filter(move |balancer| balancer.on(&config.vips).any(|address| *address == vip));
+
+    of_services.chain(configured)
 }
 
 /// Finds the Services that cannot be served through their WireGuard tunnel, and returns an error message for each.
@@ -188,7 +214,10 @@ fn service_name<'a>(view: &'a View, balancer: &LoadBalancer) -> Option<&'a Name>
 }
 
 /// The device of a VIP that this host owns, once this agent has set it up.
-pub(in crate::plan) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a String, &'a Link)> {
+pub(in crate::plan) fn owned_tunnel_link<'a>(
+    view: &'a View,
+    vip: &IpAddr,
+) -> Option<(&'a String, &'a Link)> {
     let tunnel = view.config.tunnel(vip)?;
     let (name, link) = view.links.get_key_value(&tunnel.name)?;
 
@@ -199,7 +228,7 @@ pub(in crate::plan) fn link<'a>(view: &'a View, vip: &IpAddr) -> Option<(&'a Str
 
 /// The devices that the balancer runs on.
 pub(in crate::plan) fn uplinks(view: &View) -> impl Iterator<Item = &String> {
-    tunnels(view).filter_map(|(vip, _)| link(view, vip)).map(|(name, _)| name)
+    tunnels_of_vips(view).filter_map(|(vip, _)| owned_tunnel_link(view, vip)).map(|(name, _)| name)
 }
 
 /// The path to a backend on another host in WireGuard mode: this host's kernel routes the packets, unless

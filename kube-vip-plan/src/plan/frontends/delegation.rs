@@ -11,16 +11,16 @@ use std::net::{IpAddr, SocketAddr};
 
 use kube_vip_config::settings::Datapath;
 
-use super::{backends_for, side_networks};
+use super::{backends_of_same_family, side_networks};
 use crate::config::{Affinity, Forwarding, LoadBalancer, Peer, TransportAddr};
 use crate::plan::backend_paths::Topology;
 use crate::plan::delivery::{self, CALICO_EBPF_DEVICE};
 use crate::plan::{AlternatePath, Backend, ForwardingPath, Frontend, nat, peers, silent_hosts};
 use crate::view::{Hop, Probe, Silence, View};
 
-/// Leaves a Service port to the node's service proxy (delegates it) if this host must not balance it, or if the proxy
-/// reaches Pods that this host does not.
-pub(super) fn apply(
+/// Leaves a Service port to the node's service proxy, such as kube-proxy, if this host must not balance it, or if the
+/// proxy reaches Pods that this host does not. This is called delegating the port.
+pub(super) fn delegate_if_needed(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
@@ -37,7 +37,8 @@ pub(super) fn apply(
     }
     let Some(reason) = missing_path_reason(topology, balancer, vip, frontend) else { return };
 
-    // In two cases the proxy would do worse than balancing over the reachable Pods alone.
+    // In two cases the proxy would do worse than balancing over the reachable Pods alone. Each of these functions
+    // returns true if its case applies, and it has adjusted the frontend instead.
     if try_balance_without_dead_nodes(topology, balancer, frontend) {
         return;
     }
@@ -47,7 +48,8 @@ pub(super) fn apply(
     delegate(view, balancer, vip, frontend, reason);
 }
 
-/// Makes the service proxy the only backend that gets new connections.
+/// Leaves a port to the node's service proxy, by making the proxy the only backend that gets new connections. The other
+/// backends keep their open ones.
 fn delegate(
     view: &View,
     balancer: &LoadBalancer,
@@ -60,35 +62,41 @@ fn delegate(
         backend.weight = 0;
     }
 
+    // A local backend at the frontend's own address needs no translation, so its packets reach the kernel unchanged.
     let local_id = &view.config.local_peer.id;
-    let proxy = Backend::new(Some(local_id.into()), 1, ForwardingPath::Here);
+    let weight = 1;
+    let proxy = Backend::new(Some(local_id.into()), weight, ForwardingPath::Here);
     frontend.backends.insert(SocketAddr::new(vip, balancer.port), proxy);
 }
 
-/// Why the port must be left to the service proxy in any case, even though the proxy would keep sending connections to
-/// Pods on a node that has died. `None` if there is no such reason.
+/// Explains why a Service port must be left to the node's service proxy, whatever the state of the nodes with its Pods.
+/// Returns `None` if there is no such reason.
 fn unconditional_reason(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
     frontend: &Frontend,
 ) -> Option<String> {
+    let view = topology.view;
     if balancer.forwarding == Forwarding::Bypass {
         return Some("kube-vip only announces the address".to_owned());
     }
-    if let Some(rule) = firewall_rule(topology.view, balancer, vip) {
+    if let Some(rule) = rule_needing_proxy(view, balancer, vip) {
         return Some(rule.to_owned());
     }
-    if is_broken_by_calico(topology.view, balancer) {
+    if is_broken_by_calico(view, balancer) {
         return Some(
             "Calico's eBPF programs would translate the packets for other nodes".to_owned(),
         );
     }
-    if topology.view.has_service_proxy && !nat::preserves_client_ip(balancer) {
-        return side_networks::peer_without_vip_network(topology, vip, frontend)
-            .or_else(|| unenforced_forward_rule(topology, balancer, vip));
+
+    // The remaining reasons concern Pods on other nodes, which a proxy uses only with `externalTrafficPolicy: Cluster`.
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    if !view.has_service_proxy || has_policy_local {
+        return None;
     }
-    None
+    side_networks::peer_without_vip_network(topology, vip, frontend)
+        .or_else(|| unenforced_forward_rule(topology, balancer, vip))
 }
 
 /// Describes a rule in this node's forward chains that filters the port's clients only if the service proxy forwards
@@ -103,22 +111,23 @@ fn unenforced_forward_rule(
 ) -> Option<String> {
     let view = topology.view;
     let firewall = view.firewall().filter(|firewall| !firewall.rules.is_empty())?;
-    if delivery::requested(view, &balancer.name) == Datapath::Fast {
+    // The user can insist on the eBPF programs, whatever the firewall's rules.
+    if delivery::requested_datapath(view, &balancer.name) == Datapath::Fast {
         return None;
     }
 
-    for pod in backends_for(balancer, vip) {
+    for pod in backends_of_same_family(balancer, vip) {
         let is_in_peer_host_network =
-            !view.is_local_pod(pod) && topology.hosts.contains(&pod.address);
+            !view.is_local_pod(pod) && topology.host_addresses.contains(&pod.address);
         if !is_in_peer_host_network {
             continue;
         }
 
-        let destination = (pod.address, pod.port, balancer.protocol);
-        let frontend = (vip, balancer.port, balancer.protocol);
+        let before_nat = (vip, balancer.port, balancer.protocol);
+        let after_nat = (pod.address, pod.port, balancer.protocol);
         for rule in firewall.rules.iter().filter(|rule| rule.filters_forwarded_clients()) {
-            let seen_by_rule = if rule.sees_vip() { &frontend } else { &destination };
-            if rule.matches(seen_by_rule) {
+            let destination = if rule.sees_vip() { &before_nat } else { &after_nat };
+            if rule.matches(destination) {
                 return Some(format!(
                     "chain `{}` would not see the clients of {}, which is in the host's network",
                     rule.chain, pod.address
@@ -141,7 +150,7 @@ fn is_broken_by_calico(view: &View, balancer: &LoadBalancer) -> bool {
 
 /// Describes the firewall rule of this node that works only if the service proxy translates the port's packets. Returns
 /// `None` if there is no such rule, or if the proxy could not serve the port here.
-fn firewall_rule<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Option<&'a str> {
+fn rule_needing_proxy<'a>(view: &'a View, balancer: &LoadBalancer, vip: IpAddr) -> Option<&'a str> {
     let rule = view.proxy_ports().get(&(vip, balancer.port, balancer.protocol))?;
 
     // With policy Local, the proxy drops the packets on a node without a Pod.
@@ -163,6 +172,7 @@ fn try_balance_without_dead_nodes(
     if is_cut_off || view.silent_hosts().is_empty() {
         return false;
     }
+
     // With `externalTrafficPolicy: Local` the proxy uses no other node. With session affinity, only the proxy knows
     // which Pod each client has.
     let has_policy_local = nat::preserves_client_ip(balancer);
@@ -171,27 +181,34 @@ fn try_balance_without_dead_nodes(
     }
 
     let mut backends = frontend.served_by().into_owned();
-    let ready_pods = || backends.values().filter(|backend| backend.weight > 0);
-    let has_dead_pod = ready_pods().any(|backend| is_on_dead_node(view, backend));
-    let has_reachable_pod = ready_pods().any(Backend::is_usable);
+    let has_dead_pod = ready_pods(&backends).any(|backend| is_on_dead_node(view, backend));
+    let has_reachable_pod = ready_pods(&backends).any(Backend::is_usable);
     if !has_dead_pod || !has_reachable_pod {
         return false;
     }
 
-    // NAT goes around the network plugin, so it is used only if no Pod has a direct path.
-    let has_direct_pod = ready_pods().any(has_direct_path);
-    if has_direct_pod {
-        for backend in backends.values_mut() {
-            if matches!(backend.way, ForwardingPath::Nat(_)) {
-                backend.weight = 0;
-            }
-        }
+    prefer_direct_paths(&mut backends);
+    frontend.replace_backends(backends);
+    true
+}
+
+/// The backends that get new connections, as far as their weight is concerned.
+fn ready_pods(backends: &BTreeMap<SocketAddr, Backend>) -> impl Iterator<Item = &Backend> {
+    backends.values().filter(|backend| backend.weight > 0)
+}
+
+/// Sets the weight of the backends that are reached by NAT to 0, if any ready backend can be reached without it. NAT is
+/// the last resort, because it goes around the network plugin.
+fn prefer_direct_paths(backends: &mut BTreeMap<SocketAddr, Backend>) {
+    if !ready_pods(backends).any(has_direct_path) {
+        return;
     }
 
-    // `backends` lists every Pod, so it replaces the compact list in `pods`.
-    frontend.backends = backends;
-    frontend.pods = None;
-    true
+    for backend in backends.values_mut() {
+        if matches!(backend.way, ForwardingPath::Nat(_)) {
+            backend.weight = 0;
+        }
+    }
 }
 
 /// Prepares a frontend with session affinity to be balanced by this host, if its only Pods without a direct path are on
@@ -211,7 +228,7 @@ fn try_balance_without_outdated_nodes(
 
     let port = (vip, balancer.port, balancer.protocol);
     let mut has_reachable_pod = false;
-    for backend in frontend.backends.values().filter(|backend| backend.weight > 0) {
+    for backend in ready_pods(&frontend.backends) {
         if has_direct_path(backend) {
             has_reachable_pod = true;
         } else if !is_on_outdated_node(view, &port, backend) {
@@ -249,7 +266,7 @@ fn has_direct_path(backend: &Backend) -> bool {
 /// the names of its alternate paths. Segments of unknown connections must not be offered to such a peer.
 ///
 /// A peer that has merely stopped answering is not included, because its connections may outlast a partition.
-pub(in crate::plan) fn stopped(
+pub(in crate::plan) fn paths_to_stopped_peers(
     view: &View,
     alternate_paths: &BTreeMap<String, AlternatePath>,
 ) -> BTreeSet<String> {
@@ -276,8 +293,8 @@ fn has_lost_programs(view: &View, peer: &Peer) -> bool {
     (has_left && view.has_service_proxy) || silence == Some(Silence::Rebooted)
 }
 
-/// Names a ready Pod to which this host has no direct path, as a reason to leave the port to the service proxy. `None`
-/// if the proxy would do no better.
+/// Names a ready Pod to which this host has no direct path, as a reason to leave the port to the service proxy. Returns
+/// `None` if there is no such Pod, or if the proxy would do no better.
 ///
 /// A path by NAT does not count as direct: it goes around the network plugin with the VIP as its source, which
 /// NetworkPolicies and port security reject, and no probe can tell whether they do.
@@ -289,45 +306,48 @@ fn missing_path_reason(
 ) -> Option<String> {
     let backends = frontend.served_by();
     // A backend whose address is itself a VIP is never used, since that could form a loop.
-    let ready = backends
-        .iter()
-        .filter(|(address, backend)| backend.weight > 0 && !topology.is_virtual(&address.ip()));
+    let ready_pods =
+        backends.iter().filter(|(address, pod)| pod.weight > 0 && !topology.is_vip(&address.ip()));
+    let has_direct_pod = ready_pods.clone().any(|(_, pod)| has_direct_path(pod));
 
-    let has_direct_pod = ready.clone().any(|(_, backend)| has_direct_path(backend));
-    // With policy Local the proxy would give outside clients only this node's Pods.
-    if has_direct_pod && nat::preserves_client_ip(balancer) {
+    // With `externalTrafficPolicy: Local`, the proxy would give outside clients only this node's Pods.
+    let has_policy_local = nat::preserves_client_ip(balancer);
+    if has_direct_pod && has_policy_local {
         return None;
     }
 
-    for (address, backend) in ready {
+    for (address, pod) in ready_pods.filter(|(_, pod)| !has_direct_path(pod)) {
         let address = address.ip();
-        if has_direct_path(backend) || is_on_silent_peer(topology, balancer, address, backend) {
+        // The proxy cannot reach a Pod on a node that has stopped answering probes either.
+        if is_on_silent_peer(topology, balancer, address, pod) {
             continue;
         }
-        // The proxy cannot reach a Pod on an offline node either, so the other Pods are better served from here.
-        if has_direct_pod && is_offline(topology.view, address, backend) {
+        // Nor can it reach one on an offline node, so the other Pods are better served from here.
+        if has_direct_pod && is_offline(topology.view, address, pod) {
             continue;
         }
 
-        let cause = missing_path_cause(topology, balancer, vip, backend);
+        let cause = missing_path_cause(topology, balancer, vip, pod);
         return Some(format!("no direct path to endpoint {address}: {cause}"));
     }
     None
 }
 
-/// Explains why a backend has no direct path, preferably by the state of its node.
+/// Explains to the user why packets cannot be forwarded to a backend without NAT. A problem with the backend's node is
+/// reported in preference to the reason that its planned path carries.
 fn missing_path_cause(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
     backend: &Backend,
 ) -> String {
-    if let Some(peer) = node_of(topology.view, backend)
-        && let Some(cause) = topology
-            .obstacle(balancer, peer, vip.is_ipv4())
-            .or_else(|| peers::missing_frontend_error(topology.view, balancer, peer, vip))
-    {
-        return cause;
+    if let Some(peer) = node_of(topology.view, backend) {
+        if let Some(cause) = topology.forwarding_obstacle(balancer, peer, vip.is_ipv4()) {
+            return cause;
+        }
+        if let Some(cause) = peers::missing_frontend_error(topology.view, balancer, peer, vip) {
+            return cause;
+        }
     }
 
     match &backend.way {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use kube_vip_base::{CowMap, reuse};
 
-pub(super) use self::delegation::stopped;
+pub(super) use self::delegation::paths_to_stopped_peers;
 pub(super) use self::offline_nodes::OfflineNodes;
 use super::backend_paths::Topology;
 use super::changes::Changes;
@@ -46,29 +46,27 @@ pub(super) fn plan(
     // one, as it does in Go kube-vip.
     let proxy_serves_services = view.uses_nftables() && view.config.wireguard.is_none();
 
-    // While the paths are unchanged, only the affected ports are planned again.
+    // While the paths to backends are unchanged, only the affected Service ports are planned again.
     if !proxy_serves_services
         && let Some(last) = last_with_valid_paths
         && let Some(changes) = changes
-        && let Some(changed) = changes.affected_ports(&last, view)
+        && let Some(affected_ports) = changes.affected_ports(&last, view)
     {
-        let mut replanned: FrontendsByPort =
-            changed.iter().filter_map(|port| planner.plan(port, view.ports.get(port)?)).collect();
+        let mut replanned = planner.plan_ports(&affected_ports);
         replanned.extend(configured_frontends(topology));
-        return replan(topology, &last, changed, &replanned);
+        return merge_into_last_plan(topology, &last, affected_ports, &replanned);
     }
 
     let mut frontends = if proxy_serves_services {
         // The only ports to take over are those for which the proxy would keep using Pods on an offline node.
         offline_nodes::plan(topology)
     } else {
-        // Building the map in bulk from sorted input is faster than inserting.
-        view.ports.iter().filter_map(|(port, balancer)| planner.plan(port, balancer)).collect()
+        planner.plan_all_ports()
     };
     frontends.extend(configured_frontends(topology));
 
-    let hops = nat::hops(&frontends, topology);
-    (frontends, hops)
+    let nat_hops = nat::plan_hops(&frontends, topology);
+    (frontends, nat_hops)
 }
 
 /// Whether the forwarding paths to backends that the `last` plan chose are still right, so that they can be reused.
@@ -87,8 +85,24 @@ struct PortPlanner<'a, 'view> {
 }
 
 impl PortPlanner<'_, '_> {
-    /// Plans a Service port's frontend, and returns it with its key. `None` if the port needs no frontend.
-    fn plan(
+    /// Plans the frontends of all Service ports.
+    fn plan_all_ports(&self) -> Frontends {
+        // Building the map in bulk from sorted input is faster than inserting.
+        let ports = self.topology.view.ports.iter();
+        ports.filter_map(|(port, balancer)| self.plan_port(port, balancer)).collect()
+    }
+
+    /// Plans the frontends of those of `ports` that are still Service ports.
+    fn plan_ports(&self, ports: &BTreeSet<TransportAddr>) -> FrontendsByPort {
+        let balancers = &self.topology.view.ports;
+        ports.iter().filter_map(|port| self.plan_port(port, balancers.get(port)?)).collect()
+    }
+
+    /// Plans a Service port's frontend, and returns it with its key. An unchanged frontend keeps the `Arc` that it had
+    /// in the last plan.
+    ///
+    /// Returns `None` if the port's address is not a VIP, or if the service proxy gets its packets without a frontend.
+    fn plan_port(
         &self,
         port: &TransportAddr,
         balancer: &Arc<LoadBalancer>,
@@ -98,15 +112,15 @@ impl PortPlanner<'_, '_> {
             return None;
         }
 
-        let previous = self.last.and_then(|last| last.frontend(port));
+        let last_frontend = self.last.and_then(|last| last.frontend(port));
         let has_same_inputs =
             self.last_with_valid_paths.is_some_and(|last| last.has_same_pods(port, balancer));
-        let frontend = match previous {
-            Some(previous) if has_same_inputs => Arc::clone(previous),
+        let frontend = match last_frontend {
+            Some(last_frontend) if has_same_inputs => Arc::clone(last_frontend),
             _ => {
-                // The result may still equal the previous frontend, whose `Arc` is then kept.
-                let replanned = of_service(self.topology, balancer, vip);
-                reuse(previous, replanned)
+                // The result may still equal the last frontend, whose `Arc` is then kept.
+                let replanned = plan_service_frontend(self.topology, balancer, vip);
+                reuse(last_frontend, replanned)
             }
         };
 
@@ -119,34 +133,43 @@ impl PortPlanner<'_, '_> {
     }
 }
 
-/// Updates the last plan's frontends and NAT next hops. Each `changed` port gets its frontend from `replanned`, or
-/// loses it if there is none.
-fn replan(
+/// Returns the last plan's frontends and NAT next hops, updated with the `replanned` frontends. A port in
+/// `ports_to_update` that has no entry in `replanned` loses its frontend.
+fn merge_into_last_plan(
     topology: &Topology<'_>,
     last: &PreviousPlan<'_>,
-    mut changed: BTreeSet<TransportAddr>,
+    mut ports_to_update: BTreeSet<TransportAddr>,
     replanned: &FrontendsByPort,
 ) -> (Frontends, Hops) {
     let DataPlane { frontends: old_frontends, hops: old_hops, .. } = &last.desired.dataplane;
-    let config = &topology.view.config;
 
-    changed.extend(replanned.keys());
-    add_ports_that_may_lose_frontend(config, old_frontends, &mut changed);
+    ports_to_update.extend(replanned.keys());
+    add_ports_that_may_lose_frontend(&topology.view.config, old_frontends, &mut ports_to_update);
 
-    // The NAT next hops to nodes without an agent are planned only while there is a Service port.
-    let mut must_replan_hops = last.view.ports.is_empty() != topology.view.ports.is_empty();
     let mut frontends = old_frontends.clone();
-    for port in &changed {
+    let mut has_nat_change = false;
+    for port in &ports_to_update {
         let old = old_frontends.get(port);
         let new = replanned.get(port);
-        if old != new && old.into_iter().chain(new).any(|frontend| frontend.has_nat_backend()) {
-            must_replan_hops = true;
+        if old != new && (uses_nat(old) || uses_nat(new)) {
+            has_nat_change = true;
         }
         frontends.set(port, new.cloned());
     }
 
-    let hops = if must_replan_hops { nat::hops(&frontends, topology) } else { old_hops.clone() };
+    // Some NAT next hops exist only while there is any Service port, so the first and the last port change them too.
+    let had_service_ports = !last.view.ports.is_empty();
+    let has_service_ports = !topology.view.ports.is_empty();
+    let hops = if has_nat_change || had_service_ports != has_service_ports {
+        nat::plan_hops(&frontends, topology)
+    } else {
+        old_hops.clone()
+    };
     (frontends, hops)
+}
+
+fn uses_nat(frontend: Option<&Arc<Frontend>>) -> bool {
+    frontend.is_some_and(|frontend| frontend.has_nat_backend())
 }
 
 /// Adds to `ports` those whose frontend can disappear although their configuration has not changed.
@@ -155,7 +178,8 @@ fn add_ports_that_may_lose_frontend(
     old_frontends: &Frontends,
     ports: &mut BTreeSet<TransportAddr>,
 ) {
-    // A load balancer with options may have a TCP proxy, which takes its port over when no backend has a path.
+    // A load balancer with options may have a TCP proxy, which takes its port over when no backend has a path. Any port
+    // could be such a load balancer's, so all are added.
     let has_balancer_options = !config.features.host.balancers.is_empty();
     if has_balancer_options {
         ports.extend(old_frontends.keys());
@@ -164,17 +188,17 @@ fn add_ports_that_may_lose_frontend(
     // With `AllDown::Local`, a port has no frontend while all its backends are unreachable.
     for balancer in &config.load_balancers {
         if balancer.all_down == AllDown::Local {
-            ports.extend(balancer.on(&config.vips).map(|vip| port_on(balancer, *vip)));
+            ports.extend(balancer.on(&config.vips).map(|vip| frontend_key(balancer, *vip)));
         }
     }
 }
 
-fn port_on(balancer: &LoadBalancer, address: IpAddr) -> TransportAddr {
+fn frontend_key(balancer: &LoadBalancer, address: IpAddr) -> TransportAddr {
     (address, balancer.port, balancer.protocol)
 }
 
 /// The backends of the same IP family as `vip`.
-pub(super) fn backends_for(
+pub(super) fn backends_of_same_family(
     balancer: &LoadBalancer,
     vip: IpAddr,
 ) -> impl Iterator<Item = &config::Backend> + Clone {
@@ -187,7 +211,7 @@ fn is_balanced(balancer: &LoadBalancer) -> bool {
 
 /// The ports of configured load balancers, on VIPs that this host owns, at which no local process listens: neither the
 /// TCP proxy, nor a local backend with the same port number.
-pub(super) fn without_listener(
+pub(super) fn ports_without_listener(
     config: &Config,
     frontends: &Frontends,
     vips: &Vips,
@@ -201,7 +225,7 @@ pub(super) fn without_listener(
         let options = config.options_of(&balancer.name);
         let balancer_vips = balancer.on(&config.vips);
         for vip in balancer_vips.filter(|vip| is_owned(vips, vip)) {
-            let port = port_on(balancer, *vip);
+            let port = frontend_key(balancer, *vip);
             let tcp_proxy_listens = options.covers(*vip);
             if !tcp_proxy_listens && !has_local_backend_on_same_port(frontends, &port) {
                 ports.insert(port);
@@ -221,7 +245,10 @@ fn has_local_backend_on_same_port(frontends: &Frontends, port: &TransportAddr) -
         .any(|(address, backend)| backend.way == ForwardingPath::Here && address.port() == number)
 }
 
-/// The frontends of configured load balancers, excluding Services.
+/// Plans the frontends of the load balancers in the configuration, as opposed to those of Services. A load balancer
+/// gets one on each of its VIPs or, with `bindToVip: false`, on each host's own addresses.
+///
+/// Ports that are left to the host's network stack or to the TCP proxy get none.
 fn configured_frontends(topology: &Topology<'_>) -> FrontendsByPort {
     let view = topology.view;
     let mut frontends = FrontendsByPort::new();
@@ -233,7 +260,7 @@ fn configured_frontends(topology: &Topology<'_>) -> FrontendsByPort {
         if balancer.bind_to_vip {
             for vip in balancer.on(&view.config.vips) {
                 let frontend = plan_frontend(topology, balancer, *vip);
-                frontends.insert(port_on(balancer, *vip), Arc::new(frontend));
+                frontends.insert(frontend_key(balancer, *vip), Arc::new(frontend));
             }
         } else {
             add_host_frontends(topology, balancer, &mut frontends);
@@ -244,7 +271,8 @@ fn configured_frontends(topology: &Topology<'_>) -> FrontendsByPort {
     frontends
 }
 
-/// Adds the frontends of a load balancer with `bindToVip: false`.
+/// Adds the frontends of a load balancer with `bindToVip: false`, which listens on the hosts' own addresses instead of
+/// a VIP.
 fn add_host_frontends(
     topology: &Topology<'_>,
     balancer: &LoadBalancer,
@@ -252,23 +280,28 @@ fn add_host_frontends(
 ) {
     let config = &topology.view.config;
 
-    // Include the peers' addresses, to deliver the packets that they forward.
+    // The peers' addresses need frontends too, so that this host delivers the packets that the peers forward.
     for address in config.peers().flat_map(|peer| &peer.addresses) {
         let frontend = plan_frontend(topology, balancer, *address);
-        frontends.insert(port_on(balancer, *address), Arc::new(frontend));
+        frontends.insert(frontend_key(balancer, *address), Arc::new(frontend));
     }
 
     for address in host_addresses(topology.view) {
-        if !topology.hosts.contains(&address) {
-            let frontend = local_frontend(topology, balancer, address);
-            frontends.insert(port_on(balancer, address), Arc::new(frontend));
+        let is_known_to_peers = topology.host_addresses.contains(&address);
+        if !is_known_to_peers {
+            let frontend = plan_local_only_frontend(topology, balancer, address);
+            frontends.insert(frontend_key(balancer, address), Arc::new(frontend));
         }
     }
 }
 
 /// Plans a frontend on one of this host's addresses that its peers do not know. They would not accept packets forwarded
 /// for it, so only local backends are used.
-fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+fn plan_local_only_frontend(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    address: IpAddr,
+) -> Frontend {
     let config = &topology.view.config;
     let mut frontend = plan_frontend(topology, balancer, address);
     if config.remote_peers.is_empty() {
@@ -281,6 +314,7 @@ fn local_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpA
         frontend.backends.clear();
     } else {
         frontend.backends.retain(|_, backend| backend.way == ForwardingPath::Here);
+        // Whether all backends are down must be judged again among the remaining ones.
         let owns_address = true;
         exclude_unhealthy(&mut frontend, balancer.all_down, owns_address);
     }
@@ -303,25 +337,39 @@ fn is_left_to_tcp_proxy(view: &View, address: IpAddr, frontend: &Frontend) -> bo
 
 /// The Service ports that the data plane must let through to the service proxy.
 ///
-/// With eBPF, these are the ports that kube-vip does not balance (`Forwarding::Bypass`). nftables leaves all Services
-/// to the proxy, and needs to know only the ports of guarded VIPs, on which it drops all other traffic.
+/// With eBPF, these are the ports that kube-vip does not balance (it bypasses them). nftables leaves all Services to
+/// the proxy, and needs to know only the ports of guarded VIPs, on which it drops all other traffic.
 pub(super) fn service_proxy_ports(
     view: &View,
     vips: &Vips,
     last: Option<PreviousPlan<'_>>,
 ) -> BTreeSet<TransportAddr> {
     if view.uses_nftables() {
-        let is_guarded = |address: &IpAddr| vips.get(address).is_some_and(|vip| vip.guarded);
-        return view.ports.keys().copied().filter(|(address, ..)| is_guarded(address)).collect();
+        return ports_of_guarded_vips(view, vips);
     }
 
     // The last plan's set can be updated only if it was also planned for eBPF.
-    let Some(last) = last.filter(|last| !last.view.uses_nftables()) else {
-        let bypassed = view.ports.iter().filter(|(_, balancer)| !is_balanced(balancer));
-        return bypassed.map(|(port, _)| *port).collect();
-    };
+    match last {
+        Some(last) if last.view.uses_ebpf() => updated_bypassed_ports(view, &last),
+        _ => bypassed_ports(view),
+    }
+}
 
-    // The last plan's set only needs the changes.
+/// The Service ports on the VIPs that drop all traffic to other ports.
+fn ports_of_guarded_vips(view: &View, vips: &Vips) -> BTreeSet<TransportAddr> {
+    let ports = view.ports.keys().copied();
+    ports.filter(|(address, ..)| vips.get(address).is_some_and(|vip| vip.guarded)).collect()
+}
+
+/// The Service ports that kube-vip does not balance.
+fn bypassed_ports(view: &View) -> BTreeSet<TransportAddr> {
+    let bypassed = view.ports.iter().filter(|(_, balancer)| !is_balanced(balancer));
+    bypassed.map(|(port, _)| *port).collect()
+}
+
+/// The Service ports that kube-vip does not balance, computed from the `last` plan's set and the ports that have
+/// changed since.
+fn updated_bypassed_ports(view: &View, last: &PreviousPlan<'_>) -> BTreeSet<TransportAddr> {
     let mut ports = last.desired.dataplane.service_proxy_ports.clone();
     for change in last.view.ports.changes(&view.ports) {
         if change.new.is_some_and(|balancer| !is_balanced(balancer)) {
@@ -333,43 +381,49 @@ pub(super) fn service_proxy_ports(
     ports
 }
 
-/// Plans the frontend of a Service port on one VIP.
-pub(super) fn of_service(
+/// Plans the frontend of a Service port on one VIP: the paths to its Pods, and whether the port is left to the node's
+/// service proxy instead.
+pub(super) fn plan_service_frontend(
     topology: &Topology<'_>,
     balancer: &Arc<LoadBalancer>,
     vip: IpAddr,
 ) -> Frontend {
-    let mut frontend = with_pods(topology, balancer, vip);
+    let mut frontend = frontend_with_pods(topology, balancer, vip);
     // A host that is cut off from its peers does not know their connections, which may exist even if the port has no
     // ready Pods. It must drop packets silently instead of refusing them.
     if topology.view.cut_off {
         frontend.silent = true;
     }
-    delegation::apply(topology, balancer, vip, &mut frontend);
+    delegation::delegate_if_needed(topology, balancer, vip, &mut frontend);
     frontend
 }
 
 /// Plans a Service port's frontend with the path from this host to each Pod. Whether the port is left to the service
 /// proxy is decided later.
-fn with_pods(topology: &Topology<'_>, balancer: &Arc<LoadBalancer>, vip: IpAddr) -> Frontend {
+fn frontend_with_pods(
+    topology: &Topology<'_>,
+    balancer: &Arc<LoadBalancer>,
+    vip: IpAddr,
+) -> Frontend {
     let paths = topology.node_paths(balancer, vip);
     // If a Pod's path depends only on its node, the frontend holds just the balancer's list of Pods and a path per
     // node. That saves planning a backend for each Pod.
     let has_one_path_per_node = uses_node_paths(topology.view, balancer, vip)
-        && backends_for(balancer, vip)
+        && backends_of_same_family(balancer, vip)
             .all(|backend| is_pod_on_known_node(topology, &paths, backend));
     if has_one_path_per_node {
         let pods = Pods { balancer: Arc::clone(balancer), v4: vip.is_ipv4(), ways: paths };
         let mut frontend =
-            Frontend { pods: Some(pods), ..without_backends(topology, balancer, vip) };
+            Frontend { pods: Some(pods), ..frontend_without_backends(topology, balancer, vip) };
+        // Pods on nodes that have just stopped answering may keep their paths for a while.
         silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
         return frontend;
     }
 
     let mut frontend = plan_frontend(topology, balancer, vip);
-    // VIPs as backends could form a forwarding loop.
+    // A backend whose address is itself a VIP could form a forwarding loop, so it gets no path.
     for (address, backend) in &mut frontend.backends {
-        if topology.is_virtual(&address.ip()) {
+        if topology.is_vip(&address.ip()) {
             backend.way = ForwardingPath::None(format!("{} is a virtual IP itself", address.ip()));
         }
     }
@@ -385,7 +439,7 @@ fn uses_node_paths(view: &View, balancer: &LoadBalancer, vip: IpAddr) -> bool {
         && !nat::uses_host_address_as_source(balancer);
 
     // A peer whose agent is down and has missed a change of this port must be avoided, but only by this port.
-    let port = port_on(balancer, vip);
+    let port = frontend_key(balancer, vip);
     let is_outdated_on_peer = view.outdated_ports().values().any(|ports| ports.contains(&port));
 
     has_default_settings && !is_outdated_on_peer
@@ -399,18 +453,25 @@ fn is_pod_on_known_node(
     backend: &config::Backend,
 ) -> bool {
     let is_known = backend.node.as_deref().is_some_and(|node| paths.contains_key(node));
-    is_known && !topology.hosts.contains(&backend.address) && !topology.is_virtual(&backend.address)
+    is_known
+        && !topology.host_addresses.contains(&backend.address)
+        && !topology.is_vip(&backend.address)
 }
 
-/// Plans a load balancer's frontend on one address.
+/// Plans a load balancer's frontend on one address: its settings, the path to each backend, and which backends get no
+/// new connections because they are unhealthy or only backups.
 fn plan_frontend(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
     let view = topology.view;
-    let backends = backends_for(balancer, address).map(|backend| {
+    let backends = backends_of_same_family(balancer, address).map(|backend| {
         let planned = plan_backend(topology, balancer, backend, address);
         (SocketAddr::new(backend.address, backend.port), planned)
     });
-    let mut frontend =
-        Frontend { backends: backends.collect(), ..without_backends(topology, balancer, address) };
+    let mut frontend = Frontend {
+        backends: backends.collect(),
+        ..frontend_without_backends(topology, balancer, address)
+    };
+
+    // Backends on hosts that have just stopped answering may keep their paths for a while.
     silent_hosts::restore_paths(topology, balancer, address, &mut frontend);
 
     let owns_address = if balancer.bind_to_vip {
@@ -432,7 +493,7 @@ fn plan_backend(
     vip: IpAddr,
 ) -> Backend {
     let view = topology.view;
-    let mut planned = topology.locate(balancer, backend, vip);
+    let mut planned = topology.locate_backend(balancer, backend, vip);
     let Some(check) = checks::l4_check(&view.config, balancer, backend) else { return planned };
 
     planned.health = view.health.get(&check).cloned().map(Box::new);
@@ -444,7 +505,7 @@ fn plan_backend(
     planned
 }
 
-/// Sets the weight of backups to 0 while a backend of an earlier tier is available.
+/// Sets the weight of backup backends to 0 while a regular backend, or a backup of a better rank, is available.
 fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut Frontend) {
     let options = view.config.options_of(&balancer.name);
     let available = frontend
@@ -461,11 +522,23 @@ fn disable_standby_backups(view: &View, balancer: &LoadBalancer, frontend: &mut 
 }
 
 /// Builds a load balancer's frontend on `address` with all its settings. The caller adds the backends.
-fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: IpAddr) -> Frontend {
+fn frontend_without_backends(
+    topology: &Topology<'_>,
+    balancer: &LoadBalancer,
+    address: IpAddr,
+) -> Frontend {
+    let config = &topology.view.config;
     let routed = topology.vips.get(&address).is_some_and(|vip| vip.routed)
-        || topology.view.config.is_also_anycast(&address);
-    // A reply to a routed VIP might come to any host, so NAT must use this host's address as the source.
-    let replies_may_stray = routed && topology.view.config.wireguard.is_none();
+        || config.is_also_anycast(&address);
+
+    // A reply to a routed VIP might come to any host, so NAT must then use this host's address as the source.
+    let replies_may_stray = routed && config.wireguard.is_none();
+    let uses_host_address_for_nat = replies_may_stray || nat::uses_host_address_as_source(balancer);
+
+    // Packets for which there is no backend are either refused or dropped. An isolated host must drop them: when the
+    // partition heals, the clients of the other side may reach this host before it has found their backends.
+    let drops_without_backend =
+        balancer.no_backend == NoBackend::Drop || topology.is_cut_off(address.is_ipv4());
 
     Frontend {
         name: Arc::clone(&balancer.name),
@@ -475,11 +548,8 @@ fn without_backends(topology: &Topology<'_>, balancer: &LoadBalancer, address: I
         seed: topology.seed,
         host_address: !balancer.bind_to_vip,
         routed,
-        from_node: replies_may_stray || nat::uses_host_address_as_source(balancer),
-        // A silent frontend drops the packets that it has no backend for, instead of refusing them. An isolated host
-        // must be silent: when the partition heals, clients of the other side's owner may reach it before it finds
-        // their backends.
-        silent: balancer.no_backend == NoBackend::Drop || topology.is_cut_off(address.is_ipv4()),
+        from_node: uses_host_address_for_nat,
+        silent: drops_without_backend,
         rate_limit: balancer.rate_limit,
         sources: source_ranges(balancer, address),
         ..Frontend::default()

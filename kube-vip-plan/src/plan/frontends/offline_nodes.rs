@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::{Frontends, backends_for, without_backends};
+use super::{Frontends, backends_of_same_family, frontend_without_backends};
 use crate::config::{self, Affinity, Forwarding, LoadBalancer, Peer};
 use crate::plan::backend_paths::Topology;
 use crate::plan::{Backend, ForwardingPath, Frontend, nat, silent_hosts};
@@ -47,7 +47,7 @@ impl<'a> OfflineNodes<'a> {
             return false;
         }
 
-        let mut ready = backends_for(balancer, vip).filter(|pod| pod.weight > 0);
+        let mut ready = backends_of_same_family(balancer, vip).filter(|pod| pod.weight > 0);
         let has_offline_pod = ready.clone().any(|pod| self.offline_node_of(pod).is_some());
         has_offline_pod && ready.any(|pod| self.offline_node_of(pod).is_none())
     }
@@ -84,7 +84,8 @@ pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
         let is_assigned_here = planned.held;
         let is_owner = planned.grant.is_some();
         if (is_assigned_here || is_owner) && offline.require_takeover(balancer, vip) {
-            frontends.push((*port, Arc::new(frontend(topology, &offline, balancer, vip))));
+            let frontend = plan_takeover_frontend(topology, &offline, balancer, vip);
+            frontends.push((*port, Arc::new(frontend)));
         }
         if frontends.len() == MAX_PORTS {
             break;
@@ -93,15 +94,16 @@ pub(super) fn plan(topology: &Topology<'_>) -> Frontends {
     Frontends::from_iter(frontends)
 }
 
-/// Plans a frontend that masquerades to all Pods but those on offline nodes.
-fn frontend(
+/// Plans the frontend with which nftables takes a Service port over from the service proxy. The kernel routes and
+/// masquerades its connections to all Pods but those on `offline` nodes.
+fn plan_takeover_frontend(
     topology: &Topology<'_>,
     offline: &OfflineNodes<'_>,
     balancer: &LoadBalancer,
     vip: IpAddr,
 ) -> Frontend {
     let view = topology.view;
-    let backends = backends_for(balancer, vip).map(|pod| {
+    let backends = backends_of_same_family(balancer, vip).map(|pod| {
         let path = match offline.offline_node_of(pod) {
             Some(node) => ForwardingPath::None(format!("its node {node} does not answer")),
             // Like the proxy, masquerade for local Pods too, so that NetworkPolicies see the same source.
@@ -110,8 +112,9 @@ fn frontend(
         (SocketAddr::new(pod.address, pod.port), Backend::new(pod.node, pod.weight, path))
     });
 
-    let mut frontend = without_backends(topology, balancer, vip);
+    let mut frontend = frontend_without_backends(topology, balancer, vip);
     frontend.backends = backends.collect();
+    // Pods on nodes that have just stopped answering may keep their paths for a while.
     silent_hosts::restore_paths(topology, balancer, vip, &mut frontend);
     frontend
 }

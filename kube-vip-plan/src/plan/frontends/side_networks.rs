@@ -13,7 +13,7 @@ use crate::plan::{ForwardingPath, Frontend, vips};
 use crate::view::View;
 
 /// The networks in which this node has an address that its Node object does not list, with their interfaces' indices.
-pub(in crate::plan) fn of(view: &View) -> Vec<(u32, IpNet)> {
+pub(in crate::plan) fn find(view: &View) -> Vec<(u32, IpNet)> {
     let listed = &view.config.local_peer.addresses;
     let mut networks = Vec::new();
     for link in view.links.values() {
@@ -39,7 +39,9 @@ pub(super) fn peer_without_vip_network(
     let view = topology.view;
     let (interface, network) =
         topology.side_networks.iter().find(|(_, network)| network.contains(&vip))?;
-    if frontend.routed || vips::link(view, &vip)?.index != *interface {
+
+    // The network matters only if the VIP is announced on its link.
+    if frontend.routed || vips::main_link(view, &vip)?.index != *interface {
         return None;
     }
 
@@ -47,25 +49,21 @@ pub(super) fn peer_without_vip_network(
         let Some(node) = pod.node.as_deref() else { continue };
 
         let is_ready_on_peer = pod.weight > 0 && pod.way == ForwardingPath::Peer;
-        if is_ready_on_peer && lacks_network(topology, node, *interface, network) == Some(true) {
+        if is_ready_on_peer && lacks_network(topology, node, *interface, network) {
             return Some(format!("{node} has Pods, but no address in {network} to reply from"));
         }
     }
     None
 }
 
-/// Whether a node has no address in `network`, and is not reached through `interface` either. `None` if it has not
-/// published its addresses, or has no next hop.
-fn lacks_network(
-    topology: &Topology<'_>,
-    name: &str,
-    interface: u32,
-    network: &IpNet,
-) -> Option<bool> {
-    let node = topology.nodes.get(name)?;
-    let published = topology.view.config.link_addresses.get(name)?;
+/// Whether the node `name` has no address in `network`, and is not reached through `interface` either. A node that has
+/// not published its addresses, or has no next hop, is given the benefit of the doubt.
+fn lacks_network(topology: &Topology<'_>, name: &str, interface: u32, network: &IpNet) -> bool {
+    let Some(node) = topology.nodes.get(name) else { return false };
+    let Some(published) = topology.view.config.link_addresses.get(name) else { return false };
+    let Some(next_hop) = node.hop(network.addr().is_ipv4()) else { return false };
 
-    let is_on_link = node.hop(network.addr().is_ipv4())?.interface == interface;
-    let has_address = node.addresses.iter().chain(published).any(|own| network.contains(own));
-    Some(!is_on_link && !has_address)
+    let mut addresses = node.addresses.iter().chain(published);
+    let has_address = addresses.any(|address| network.contains(address));
+    next_hop.interface != interface && !has_address
 }

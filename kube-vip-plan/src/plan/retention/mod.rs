@@ -89,8 +89,10 @@ impl Retention {
         self.departed_vips.set_claimed(addresses);
     }
 
-    /// Returns `desired` with the ports added back that have left the plan but are still kept at `now`, for the sake of
-    /// their open connections.
+    /// Returns `desired` with the ports and VIPs added back that have left the plan but are still kept at `now`, for
+    /// the sake of their open connections. The second value lists what is kept but cannot be expressed in the plan.
+    ///
+    /// Each call also remembers its result, to find out what the next plan lacks.
     pub fn extend<'a>(
         &mut self,
         desired: &'a DataPlane,
@@ -98,29 +100,13 @@ impl Retention {
         now: Instant,
     ) -> (Cow<'a, DataPlane>, Retained) {
         let mut plan = Cow::Borrowed(desired);
+        self.add_removed_service_ports(&mut plan, maps, now);
+        self.add_retired_file_ports(&mut plan, maps, now);
 
-        // Ports of deleted Services are given up as soon as the maps might lack room: if they are crowded, or if the
-        // last update failed.
-        let may_lack_room = maps.is_crowded || !maps.is_synced;
-        if may_lack_room {
-            self.removed_service_ports.clear();
-        }
-        self.removed_service_ports.add_to(&mut plan, now);
-
-        // Outside Kubernetes, ports that the configuration file has dropped are kept too. These are given up only if
-        // the maps probably do lack room: they are crowded, and the last update failed.
-        if self.is_plain_host {
-            self.retired_file_ports.track_changes(&plan, now);
-        }
-        let has_run_out_of_room = maps.is_crowded && !maps.is_synced;
-        if has_run_out_of_room {
-            self.retired_file_ports.clear();
-        }
-        self.retired_file_ports.add_to(&mut plan);
-
-        // This comes after the ports, which must not take such an address for a VIP that still serves.
+        // Removed VIPs are added after the ports, because a port would otherwise be kept for an address that is gone.
         self.departed_vips.add_to(&mut plan);
 
+        // A UDP port's local Pods are kept for a moment after Pods on another node have replaced them.
         let expired = self.replaced_pods.expire(now);
         self.replaced_pods.track_changes(&self.previous, &plan, &self.service_ports, now);
         self.previous = plan.frontends.clone();
@@ -131,6 +117,40 @@ impl Retention {
             expired,
         };
         (plan, retained)
+    }
+
+    /// Puts recently removed Service ports back into `plan`. They are given up as soon as the eBPF maps might lack
+    /// room: if the maps are crowded, or if their last update failed.
+    fn add_removed_service_ports(
+        &mut self,
+        plan: &mut Cow<'_, DataPlane>,
+        maps: MapState,
+        now: Instant,
+    ) {
+        let may_lack_room = maps.is_crowded || !maps.is_synced;
+        if may_lack_room {
+            self.removed_service_ports.clear();
+        }
+        self.removed_service_ports.add_to(plan, now);
+    }
+
+    /// Puts the ports that the configuration file of a host outside Kubernetes has dropped back into `plan`. They are
+    /// given up only if the eBPF maps probably do lack room: the maps are crowded, and their last update failed.
+    fn add_retired_file_ports(
+        &mut self,
+        plan: &mut Cow<'_, DataPlane>,
+        maps: MapState,
+        now: Instant,
+    ) {
+        if self.is_plain_host {
+            self.retired_file_ports.track_changes(plan, now);
+        }
+
+        let has_run_out_of_room = maps.is_crowded && !maps.is_synced;
+        if has_run_out_of_room {
+            self.retired_file_ports.clear();
+        }
+        self.retired_file_ports.add_to(plan);
     }
 
     /// The next time at which a retained port or Pod expires, so that [`extend`](Self::extend) must be called again

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::config::{Protocol, TransportAddr};
-use crate::plan::{DataPlane, Frontend};
+use crate::plan::{DataPlane, Frontend, Vip};
 
 /// The port works as before for this long, which is about the delay of kube-proxy.
 const SERVING_TIME: Duration = Duration::from_secs(2);
@@ -84,16 +84,20 @@ impl RemovedPort {
         let (address, _, Protocol::Tcp) = port else { return false };
         let Some(vip) = desired.vips.get(address) else { return false };
         if !self.is_draining {
-            let frontend = Arc::make_mut(&mut self.frontend);
-            frontend.backends.clear();
-            frontend.pods = None;
-            // A guarded VIP drops traffic to closed ports instead of refusing it.
-            frontend.silent = vip.guarded;
-
-            self.is_draining = true;
-            // Both times count from the port's removal.
-            self.deadline += DRAINING_TIME - SERVING_TIME;
+            self.start_draining(vip);
         }
         now < self.deadline
+    }
+
+    /// Removes the port's backends, so that it only keeps its open connections, and extends its deadline.
+    fn start_draining(&mut self, vip: &Vip) {
+        let frontend = Arc::make_mut(&mut self.frontend);
+        frontend.replace_backends(BTreeMap::new());
+        // A guarded VIP drops traffic to closed ports instead of refusing it.
+        frontend.silent = vip.guarded;
+
+        self.is_draining = true;
+        // Both times count from the port's removal.
+        self.deadline += DRAINING_TIME - SERVING_TIME;
     }
 }

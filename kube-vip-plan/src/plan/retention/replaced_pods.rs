@@ -25,7 +25,8 @@ struct Replaced {
 }
 
 impl ReplacedPods {
-    /// Records the replaced local Pods of each UDP Service port whose frontend has changed.
+    /// Compares the frontends of UDP Service ports in `plan` with the `previous` ones, and records the local Pods that
+    /// have just been replaced by Pods on other hosts.
     pub(super) fn track_changes(
         &mut self,
         previous: &Frontends,
@@ -59,18 +60,20 @@ impl ReplacedPods {
         local_id: &str,
         now: Instant,
     ) {
-        let new_hosts = hosts(new);
-        let is_elsewhere = !new_hosts.is_empty() && !new_hosts.contains(local_id);
+        let new_hosts = backend_hosts(new);
+        let has_only_remote_backends = !new_hosts.is_empty() && !new_hosts.contains(local_id);
 
         // A port that is already recorded never gets a later deadline. Its old Pods are no longer needed once it has a
         // local backend again, or no backend at all.
         if let Some(replaced) = self.ports.get_mut(&port) {
-            if !is_elsewhere {
+            if !has_only_remote_backends {
                 replaced.pods.clear();
             }
             return;
         }
-        let has_moved_to_new_host = is_elsewhere && !new_hosts.is_subset(&hosts(old));
+
+        let has_moved_to_new_host =
+            has_only_remote_backends && !new_hosts.is_subset(&backend_hosts(old));
         if !has_moved_to_new_host {
             return;
         }
@@ -97,7 +100,7 @@ impl ReplacedPods {
 }
 
 /// The hosts of the reachable backends, named by their paths.
-fn hosts(frontend: &Frontend) -> BTreeSet<String> {
+fn backend_hosts(frontend: &Frontend) -> BTreeSet<String> {
     let mut hosts = BTreeSet::new();
     for backend in frontend.served_by().values() {
         if let Some(name) = backend.path_name() {

@@ -47,7 +47,7 @@ impl RetiredPorts {
         self.last_plan = DataPlane { nat_ports, ..desired.clone() };
     }
 
-    /// Adds the TCP ports that the last plan had, and `desired` lacks.
+    /// Starts to keep each TCP port that the last plan had and `desired` lacks, so that its connections can finish.
     fn retire_missing(&mut self, desired: &DataPlane, now: Instant) {
         for change in self.last_plan.frontends.changes(&desired.frontends) {
             let (address, _, protocol) = change.key;
@@ -56,6 +56,7 @@ impl RetiredPorts {
             }
             let Some(frontend) = change.old else { continue };
 
+            // A host's own address leaves the plan with its last port, so its entry is saved too.
             let host_address = self.last_plan.vips.get(address).filter(|vip| vip.host_address);
             let retired = RetiredPort {
                 frontend: Arc::clone(frontend),
@@ -76,7 +77,7 @@ impl RetiredPorts {
         let extended = plan.to_mut();
         extended.nat_ports = self.last_plan.nat_ports;
         for (port, retired) in &self.ports {
-            let (address, number, _) = *port;
+            let (address, port_number, _) = *port;
             // `vips` also has entries for the hosts' own addresses, which leave the plan with their last port.
             if let Some(entry) = &retired.host_address
                 && !extended.vips.contains_key(&address)
@@ -84,14 +85,11 @@ impl RetiredPorts {
                 extended.vips.insert(address, entry.clone());
             }
 
-            // The host that clients send to ends the balancing of new connections. Other hosts serve what is still
-            // forwarded to them.
+            // The host that clients send to stops balancing new connections. Any other host still serves those that are
+            // forwarded to it.
             let frontend = if receives_clients(extended, address) {
-                passing_new_connections(
-                    &retired.frontend,
-                    SocketAddr::new(address, number),
-                    &local_id,
-                )
+                let socket_address = SocketAddr::new(address, port_number);
+                passing_to_tcp_stack(&retired.frontend, socket_address, &local_id)
             } else {
                 with_local_backends(&retired.frontend)
             };
@@ -120,12 +118,14 @@ fn receives_clients(plan: &DataPlane, address: IpAddr) -> bool {
 
 /// A copy of the frontend that no longer balances new connections, but passes them unchanged to the host's TCP stack.
 /// That refuses them unless a process listens on the port.
-fn passing_new_connections(old: &Frontend, address: SocketAddr, local_id: &str) -> Frontend {
+fn passing_to_tcp_stack(old: &Frontend, address: SocketAddr, local_id: &str) -> Frontend {
     // A local backend at the frontend's own address needs no translation, so its packets simply go up the stack.
-    let tcp_stack = Backend::new(Some(local_id.into()), 1, ForwardingPath::Here);
+    let weight = 1;
+    let tcp_stack = Backend::new(Some(local_id.into()), weight, ForwardingPath::Here);
+
     Frontend {
         backends: BTreeMap::from([(address, tcp_stack)]),
-        // For users, "the kernel" is the eBPF data plane, as opposed to the TCP proxy.
+        // In this message for users, "the kernel" means the eBPF programs, as opposed to the user-space TCP proxy.
         delegated: Some("the kernel no longer balances this port".into()),
         affinity: Affinity::None,
         rate_limit: None,

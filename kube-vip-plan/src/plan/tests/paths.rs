@@ -50,8 +50,8 @@ fn a_family_without_tunnel_endpoints_is_not_forwarded() {
     let view = with_paths(Paths { direct: Blocked, tunnel: Open, ..Paths::default() });
     let digest = plan(&view).dataplane.digest;
     let peer = &view.config.remote_peers[0];
-    assert_eq!(peers::unusable(&view, digest, peer, true), None);
-    assert!(peers::unusable(&view, digest, peer, false).is_some());
+    assert_eq!(peers::unusable_reason(&view, digest, peer, true), None);
+    assert!(peers::unusable_reason(&view, digest, peer, false).is_some());
 }
 
 #[test]

@@ -21,10 +21,11 @@ pub struct Demand {
     pub tunnels: bool,
 }
 
-/// Computes this node's next claim: which blocks of each VIP's source ports it uses for new connections, and which it
-/// only keeps until their connections end (draining). A block is 256 consecutive ports.
+/// Computes this node's next claim on the source ports of its egress VIPs, in blocks of 256 ports. Active blocks are
+/// used for new connections, and draining ones are only kept until their connections end.
 ///
-/// `own` and `others` are the current claims. `idle` lists the draining blocks that have no connections left.
+/// `own` and `others` are the current claims of this node and of the others. `idle` lists the draining blocks that have
+/// no connections left.
 pub fn allocate(
     demand: &Demand,
     own: &PortClaim,
@@ -38,30 +39,40 @@ pub fn allocate(
     for vip in vips {
         // If another node claims one of this node's blocks too, this node gives way.
         let taken: Blocks = others.iter().flat_map(|claim| claim.blocks(vip)).collect();
-        let held = &own.blocks(vip) - &taken;
+        let mut held = &own.blocks(vip) - &taken;
 
-        let mut to_drain = if let Some(usable) = demand.vips.get(vip) {
-            let users = 1 + others.iter().filter(|claim| claim.active.contains_key(vip)).count();
-            let active = choose_active_blocks(usable, &held, &taken, users);
-            let surplus = &held - &active;
+        // A VIP is in `demand` while this node has Pods that connect from it.
+        if let Some(usable) = demand.vips.get(vip) {
+            let other_users = others.iter().filter(|claim| claim.active.contains_key(vip)).count();
+            let active = choose_active_blocks(usable, &held, &taken, other_users + 1);
+            held.retain(|block| !active.contains(block));
             // The entry is written even without blocks: the other nodes then count this one as a user, and free some.
             next.active.insert(*vip, active);
-            surplus
-        } else {
-            held
-        };
-
-        // Blocks that have finished draining are released.
-        if let Some(idle) = idle.get(vip)
-            && let Some(draining) = own.draining.get(vip)
-        {
-            to_drain = &to_drain - &(idle & draining);
         }
-        if !to_drain.is_empty() {
-            next.draining.insert(*vip, to_drain);
+
+        // The remaining blocks drain, and are released when they have finished.
+        let draining = without_drained_blocks(held, own.draining.get(vip), idle.get(vip));
+        if !draining.is_empty() {
+            next.draining.insert(*vip, draining);
         }
     }
     next
+}
+
+/// Removes from `blocks` those that were `draining` already, and are `idle` because their last connection has ended.
+fn without_drained_blocks(
+    mut blocks: Blocks,
+    draining: Option<&Blocks>,
+    idle: Option<&Blocks>,
+) -> Blocks {
+    if let Some(draining) = draining
+        && let Some(idle) = idle
+    {
+        for drained in draining.intersection(idle) {
+            blocks.remove(drained);
+        }
+    }
+    blocks
 }
 
 /// Chooses the blocks of source ports that this node uses for new connections, as one of `users` nodes that divide the
@@ -77,7 +88,8 @@ fn choose_active_blocks(usable: &Blocks, held: &Blocks, taken: &Blocks, users: u
     let mut available_count = free.len().saturating_sub(reserve);
     let has_no_blocks = held.is_disjoint(usable);
     if has_no_blocks {
-        // Such a node may draw on the reserve, but takes only a fraction of what is free, to leave some for the next.
+        // A node without blocks may draw on the reserve. It takes only a fraction of what is free, to leave some
+        // for the next such node.
         available_count = available_count.max(free.len().div_ceil(RESERVE_DIVISOR));
     }
 

@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::Range;
 
 use kube_vip_common::egress::block;
 
 use super::relay;
-use crate::config::{Announce, Forwarding, Protocol};
+use crate::config::{Announce, Backend, Forwarding, LoadBalancer, Protocol};
 use crate::plan::{Desired, HopKind};
 use crate::view::{Blocks, PortClaim, View};
 
@@ -56,22 +57,19 @@ impl FixedPorts {
 /// Plans, for each egress VIP, the UDP source ports that source NAT preserves (its fixed ports). These are the port
 /// ranges whose replies arrive at this node, and the UDP ports of the VIP's Services that have a single backend.
 pub(super) fn plan(view: &View, desired: &Desired) -> BTreeMap<IpAddr, FixedPorts> {
-    let mut by_vip: BTreeMap<_, _> = desired
-        .egress
-        .relays
-        .keys()
-        .map(|vip| (*vip, preserved_ranges(view, desired, vip)))
-        .collect();
+    let egress_vips = desired.egress.relays.keys();
+    let mut by_vip: BTreeMap<IpAddr, FixedPorts> =
+        egress_vips.map(|vip| (*vip, preserved_ranges(view, desired, vip))).collect();
 
     for (name, egress) in &view.config.egress.services {
         let Some(service) = view.config.services.get(name) else { continue };
+        let udp_ports = service.ports.iter().filter(|port| &*port.protocol == "UDP");
 
-        for port in service.ports.iter().filter(|port| &*port.protocol == "UDP") {
+        for port in udp_ports.map(|service_port| service_port.port) {
             for vip in &egress.vips {
-                let fixed = by_vip.entry(*vip).or_default();
-                if let Some(reply_path) = reply_path_of_service_port(view, desired, *vip, port.port)
-                {
-                    fixed.listed.insert(port.port, reply_path);
+                let fixed_ports = by_vip.entry(*vip).or_default();
+                if let Some(reply_path) = reply_path_of_service_port(view, desired, *vip, port) {
+                    fixed_ports.listed.insert(port, reply_path);
                 }
             }
         }
@@ -98,10 +96,12 @@ fn preserved_ranges(view: &View, desired: &Desired, vip: &IpAddr) -> FixedPorts 
         blocks.extend(unclaimed);
     }
 
+    // The ports on which the VIP serves clients are cut out of the ranges.
+    let served_ports = &desired.egress.relays[vip].open_ports;
     let remote_holder = view.config.remote_peers.iter().find(|peer| Some(&peer.id) == holder_id);
     FixedPorts {
-        kept: ranges(&blocks, &desired.egress.relays[vip].open_ports),
-        holder: remote_holder.and_then(|peer| relay::neighbour(view, peer, vip)),
+        kept: port_ranges(&blocks, served_ports),
+        holder: remote_holder.and_then(|peer| relay::on_link_address(view, peer, vip)),
         listed: BTreeMap::new(),
     }
 }
@@ -112,6 +112,7 @@ fn has_tunnelled_node(desired: &Desired, vip: &IpAddr) -> bool {
     hops.any(|hop| hop.through == HopKind::Tunnel)
 }
 
+/// The name of the node that uses the lowest block of the VIP's source ports for new connections.
 fn node_with_lowest_block<'a>(
     claims: &'a BTreeMap<String, PortClaim>,
     vip: &IpAddr,
@@ -126,29 +127,37 @@ fn node_with_lowest_block<'a>(
 
 /// Converts blocks of 256 ports to inclusive port ranges, up to [`MAX_FIXED_PORT`]. Adjacent blocks are merged, and the
 /// `excluded` ports are cut out.
-fn ranges(blocks: &Blocks, excluded: &BTreeSet<u16>) -> Vec<(u16, u16)> {
-    let first_ports: Vec<u16> = blocks
+fn port_ranges(blocks: &Blocks, excluded: &BTreeSet<u16>) -> Vec<(u16, u16)> {
+    let block_starts: Vec<u16> = blocks
         .range(..=block(MAX_FIXED_PORT))
         .map(|number| u16::from(*number) * PORTS_PER_BLOCK)
         .collect();
 
     let mut ranges = Vec::new();
-    for adjacent in first_ports.chunk_by(|port, next| next - port == PORTS_PER_BLOCK) {
-        // The adjacent blocks cover the ports `start..end`. Port 0 is not a valid source port.
-        let mut start = adjacent[0].max(1);
-        let end = adjacent[adjacent.len() - 1] + PORTS_PER_BLOCK;
+    for adjacent_starts in block_starts.chunk_by(|start, next| next - start == PORTS_PER_BLOCK) {
+        let first_block_start = adjacent_starts[0];
+        let last_block_start = adjacent_starts[adjacent_starts.len() - 1];
 
-        for &gap in excluded.range(start..end) {
-            if start < gap {
-                ranges.push((start, gap - 1));
-            }
-            start = gap + 1;
-        }
-        if start < end {
-            ranges.push((start, end - 1));
-        }
+        // Port 0 is not a valid source port.
+        let ports = first_block_start.max(1)..last_block_start + PORTS_PER_BLOCK;
+        push_ranges_around(ports, excluded, &mut ranges);
     }
     ranges
+}
+
+/// Appends to `ranges` the inclusive ranges that remain of `ports` when the `excluded` ports are cut out.
+fn push_ranges_around(ports: Range<u16>, excluded: &BTreeSet<u16>, ranges: &mut Vec<(u16, u16)>) {
+    let Range { mut start, end } = ports;
+    for &gap in excluded.range(start..end) {
+        if start < gap {
+            ranges.push((start, gap - 1));
+        }
+        start = gap + 1;
+    }
+
+    if start < end {
+        ranges.push((start, end - 1));
+    }
 }
 
 /// Decides how replies reach a Pod that sends from its Service's own UDP port: through the eBPF load balancer
@@ -162,41 +171,66 @@ fn reply_path_of_service_port(
     vip: IpAddr,
     port: u16,
 ) -> Option<ListedPort> {
-    let address = (vip, port, Protocol::Udp);
-    let balancer = view.ports.get(&address)?;
-
-    let mut backends =
-        balancer.serving_endpoints().filter(|backend| backend.address.is_ipv4() == vip.is_ipv4());
-    let backend = backends.next()?;
-    if backend.port != port || backends.next().is_some() {
+    let balancer = view.ports.get(&(vip, port, Protocol::Udp))?;
+    let pod = only_backend(balancer, vip)?;
+    if pod.port != port {
         return None;
     }
 
-    let is_local = backend.node.as_deref() == Some(&view.config.local_peer.id);
+    let is_local = view.is_local_pod(pod);
     let is_balanced_by_ebpf = view.uses_ebpf() && balancer.forwarding != Forwarding::Bypass;
     if is_balanced_by_ebpf {
-        // The load balancer takes the replies for clients' packets, so `loadBalancerSourceRanges` would filter them.
-        // The source NAT of such a port also needs the conntrack mark, which WireGuard tunnels use for routing.
-        let can_balance_replies = balancer.source_ranges.is_none()
-            && view.config.vips.get(&vip)?.announce != Announce::WireGuard
-            && desired.dataplane.frontends.get(&address)?.delegated.is_none();
-        return (is_local && can_balance_replies).then_some(ListedPort::Balanced(backend.address));
+        let can_keep_port = is_local && can_balance_replies(view, desired, balancer, vip, port);
+        return can_keep_port.then_some(ListedPort::Balanced(pod.address));
     }
 
     if is_local {
-        return Some(ListedPort::Tracked(backend.address));
+        return Some(ListedPort::Tracked(pod.address));
     }
 
     let mut egress_peers = relay::peers_with_blocks(view, &vip).map(|(peer, _)| peer);
-    let backend_host = egress_peers.find(|peer| backend.node.as_deref() == Some(&peer.id))?;
-    relay::neighbour(view, backend_host, &vip).map(ListedPort::Relayed)
+    let pod_host = egress_peers.find(|peer| pod.node.as_deref() == Some(&peer.id))?;
+    relay::on_link_address(view, pod_host, &vip).map(ListedPort::Relayed)
+}
+
+/// The port's serving backend in the VIP's IP family, if there is exactly one.
+fn only_backend(balancer: &LoadBalancer, vip: IpAddr) -> Option<&Backend> {
+    let mut backends =
+        balancer.serving_endpoints().filter(|backend| backend.address.is_ipv4() == vip.is_ipv4());
+    let first = backends.next()?;
+    backends.next().is_none().then_some(first)
+}
+
+/// Whether the eBPF load balancer can deliver the replies to a Pod that sends from its Service's own UDP `port`. It
+/// treats those replies like the packets of clients.
+fn can_balance_replies(
+    view: &View,
+    desired: &Desired,
+    balancer: &LoadBalancer,
+    vip: IpAddr,
+    port: u16,
+) -> bool {
+    // `loadBalancerSourceRanges` would filter the replies.
+    if balancer.source_ranges.is_some() {
+        return false;
+    }
+
+    // The source NAT of such a port needs the conntrack mark, which WireGuard tunnels use for routing.
+    let Some(vip_config) = view.config.vips.get(&vip) else { return false };
+    if vip_config.announce == Announce::WireGuard {
+        return false;
+    }
+
+    // A frontend that is `delegated` leaves its packets to the service proxy.
+    let frontend = desired.dataplane.frontends.get(&(vip, port, Protocol::Udp));
+    frontend.is_some_and(|frontend| frontend.delegated.is_none())
 }
 
 #[cfg(test)]
 mod tests {
     #[test]
     fn ranges_omit_service_ports_and_high_blocks() {
-        let ranges = super::ranges(&[0, 1, 4, 200].into(), &[9, 10, 511, 1024, 65535].into());
+        let ranges = super::port_ranges(&[0, 1, 4, 200].into(), &[9, 10, 511, 1024, 65535].into());
         assert_eq!(ranges, [(1, 8), (11, 510), (1025, 1279)]);
     }
 }

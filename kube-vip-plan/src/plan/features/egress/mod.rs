@@ -118,12 +118,11 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
         return plan;
     }
 
+    // The plan is incomplete until the local Pods and all nodes' claims on source ports have been read.
     plan.is_partial = view.egress_pods.pods.is_none() || view.egress_ports.claims.is_none();
-    plan.relays = services
-        .values()
-        .flat_map(|service| &service.vips)
-        .map(|vip| (*vip, relay::plan(view, vip)))
-        .collect();
+
+    let egress_vips = services.values().flat_map(|service| &service.vips);
+    plan.relays = egress_vips.map(|vip| (*vip, relay::plan(view, vip))).collect();
     plan.demand.nodes = config.peers().map(|peer| peer.id.clone()).collect();
     plan.nat.cluster = cluster_networks(view);
 
@@ -131,6 +130,7 @@ fn plan(view: &View, vips: &Vips) -> EgressPlan {
         plan.add_pod(view, vips, pod);
     }
 
+    // A failure to list the Pods or to update the claim affects every Service.
     if let Some(error) = view.egress_pods.error.as_ref().or(view.egress_ports.error.as_ref()) {
         plan.errors.extend(services.keys().map(|name| (name.clone(), error.clone())));
     }
@@ -158,8 +158,8 @@ impl EgressPlan {
         }
     }
 
-    /// Adds a source NAT rule to a Pod, unless replies to the rule's VIP could not reach this node. In either case, it
-    /// records that this node needs source ports of that VIP.
+    /// Adds a source NAT rule to a Pod, unless the Pod has no address of the VIP's IP family, or replies to the VIP
+    /// could not reach this node. In any case, it records that this node needs source ports of that VIP.
     ///
     /// An error is a problem to report for the Service. It does not mean that nothing was added.
     fn add_rule(
@@ -171,34 +171,46 @@ impl EgressPlan {
     ) -> Result<(), String> {
         let vip = rule.vip;
         // The ports are requested first, so that they are claimed while the Pod still waits for its address.
-        self.demand.vips.entry(vip).or_insert_with(|| {
-            let service_ports = &self.relays[&vip].open_ports;
-            claimable_blocks(service_ports)
-        });
+        self.request_source_ports(vip);
 
         let same_family = pod.addresses.iter().find(|(ip, _)| ip.is_ipv4() == vip.is_ipv4());
-        let Some((address, link)) = same_family else { return Ok(()) };
+        let Some((pod_address, neighbour_entry)) = same_family else { return Ok(()) };
 
         if let Some(cause) = relay::unreachable_reason(view, vips, &vip) {
             return Err(format!("Pods do not connect from {vip}, because {cause}"));
         }
 
-        let (uid, _) = &pod.sandbox;
-        let pod_nat = self.nat.pods.entry(*address).or_insert_with(|| PodNat {
+        let (uid, _restart_count) = &pod.sandbox;
+        let pod_nat = self.nat.pods.entry(*pod_address).or_insert_with(|| PodNat {
             uid: uid.clone(),
-            mac: link.and_then(|link| source_mac(view, link)),
+            mac: neighbour_entry.and_then(|entry| source_mac(view, entry)),
             rules: Vec::new(),
         });
         pod_nat.rules.push(rule);
+        self.nat.blocks.entry(vip).or_insert_with(|| claimed_port_blocks(view, &vip));
 
-        // The rule stays in spite of the following problems, which are only reported.
-        let blocks = self.nat.blocks.entry(vip).or_insert_with(|| claimed_port_blocks(view, &vip));
-        if blocks.is_empty() {
+        self.check_rule(vip, pod_address)
+    }
+
+    /// Records that this node needs source ports of an egress VIP, and which blocks of 256 ports it may claim.
+    fn request_source_ports(&mut self, vip: IpAddr) {
+        self.demand.vips.entry(vip).or_insert_with(|| {
+            let served_ports = &self.relays[&vip].open_ports;
+            claimable_blocks(served_ports)
+        });
+    }
+
+    /// Reports a problem with the source NAT rule that was added for a Pod: this node has no source ports of `vip` yet,
+    /// or the Pod's address is outside the cluster's known networks.
+    fn check_rule(&self, vip: IpAddr, pod_address: &IpAddr) -> Result<(), String> {
+        let source_port_blocks = &self.nat.blocks[&vip];
+        if source_port_blocks.is_empty() {
             return Err(format!(
                 "waiting for source ports of {vip}; if this lasts, run the Pods on fewer nodes"
             ));
         }
-        let is_in_cluster = self.nat.cluster.iter().any(|network| network.contains(address));
+
+        let is_in_cluster = self.nat.cluster.iter().any(|network| network.contains(pod_address));
         if !is_in_cluster {
             return Err("Pods are outside the known Pod networks, so traffic between Pods is translated too; set egress_podcidr".to_owned());
         }
@@ -208,7 +220,9 @@ impl EgressPlan {
 
 /// The blocks of 256 source ports that this node has claimed for new connections from a VIP.
 fn claimed_port_blocks(view: &View, vip: &IpAddr) -> Blocks {
-    let Some(claim) = relay::claim(view, &view.config.local_peer) else { return Blocks::new() };
+    let Some(claim) = relay::port_claim(view, &view.config.local_peer) else {
+        return Blocks::new();
+    };
     claim.active.get(vip).cloned().unwrap_or_default()
 }
 
@@ -257,8 +271,9 @@ fn cluster_networks(view: &View) -> Vec<IpNet> {
     let vips = config.vips.addresses().take(MAX_VIPS).chain(egress_vips);
     networks.extend(vips.copied().map(IpNet::from));
 
-    let configured = config.egress.settings.service_networks.as_ref();
-    networks.extend(configured.unwrap_or(&view.egress_pods.networks.services));
+    let configured_service_networks = config.egress.settings.service_networks.as_ref();
+    let discovered_service_networks = &view.egress_pods.networks.services;
+    networks.extend(configured_service_networks.unwrap_or(discovered_service_networks));
 
     let peer_addresses = config.peers().flat_map(|peer| &peer.addresses);
     let link_addresses = config.link_addresses.values().flatten();

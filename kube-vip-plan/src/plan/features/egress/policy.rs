@@ -62,24 +62,24 @@ impl Policy {
         policy
     }
 
-    /// Records the interface to each node that egress replies are relayed to. Also records in `devices` the names of
-    /// the interfaces on which such replies can arrive: those same interfaces, and the VIPs' own.
+    /// Records in `neighbours` the interface that leads to each node to which egress replies are relayed. Also records
+    /// in `devices` the names of the interfaces on which such replies can arrive: those same interfaces, and the VIPs'.
     fn add_neighbours(&mut self, view: &View, desired: &Desired) {
-        let mut indexes = BTreeSet::new();
+        let mut arrival_interfaces = BTreeSet::new();
         for (vip, relay) in &desired.egress.relays {
-            for node in relay.nodes.keys() {
-                let Some(interface) = view.neighbour_interface(node) else { continue };
+            for node_address in relay.nodes.keys() {
+                let Some(interface) = view.neighbour_interface(node_address) else { continue };
+                self.neighbours.insert(*node_address, interface);
 
-                self.neighbours.insert(*node, interface);
-                indexes.insert(interface);
-                if let Some(link) = vips::link(view, vip) {
-                    indexes.insert(link.index);
+                arrival_interfaces.insert(interface);
+                if let Some(vip_link) = vips::main_link(view, vip) {
+                    arrival_interfaces.insert(vip_link.index);
                 }
             }
         }
 
         for (name, link) in &view.links {
-            if indexes.contains(&link.index) && name != "lo" {
+            if arrival_interfaces.contains(&link.index) && name != "lo" {
                 self.devices.insert(name.clone());
             }
         }
@@ -107,10 +107,11 @@ impl Strict {
             return Some(strict);
         }
 
-        for pod in view.egress_pods.pods.as_ref()? {
+        let local_pods = view.egress_pods.pods.as_ref()?;
+        for pod in local_pods {
             let services = strict_services(view, pod);
-            for (address, link) in &pod.addresses {
-                let mac = link.and_then(|link| super::source_mac(view, link));
+            for (address, neighbour_entry) in &pod.addresses {
+                let mac = neighbour_entry.and_then(|entry| super::source_mac(view, entry));
                 strict.pods.insert(*address, StrictPod { mac, services: services.clone() });
             }
         }

@@ -38,7 +38,7 @@ pub(super) fn plan(view: &View, vip: &IpAddr) -> Relay {
 
     let mut nodes = BTreeMap::new();
     for (peer, blocks) in peers_with_blocks(view, vip) {
-        if let Some(address) = neighbour(view, peer, vip) {
+        if let Some(address) = on_link_address(view, peer, vip) {
             nodes.insert(address, blocks);
         }
     }
@@ -55,7 +55,7 @@ pub(super) fn tunnelled_peers(
     let mut by_vip = BTreeMap::<_, Vec<_>>::new();
     for vip in view.config.egress.services.values().flat_map(|service| &service.vips) {
         for (peer, blocks) in peers_with_blocks(view, vip) {
-            let accepts_tunnels = claim(view, peer).is_some_and(|claim| claim.tunnels);
+            let accepts_tunnels = port_claim(view, peer).is_some_and(|claim| claim.tunnels);
             let hop = nodes.get(&peer.id).and_then(|node| node.hop(vip.is_ipv4()));
             if accepts_tunnels && hop.is_some_and(|hop| hop.through == HopKind::Tunnel) {
                 by_vip.entry(*vip).or_default().push((peer.id.clone(), blocks));
@@ -69,26 +69,29 @@ pub(super) fn tunnelled_peers(
     by_vip
 }
 
-/// Sends a VIP's replies in protocols without ports, such as ESP, to the first of the `tunnelled` nodes that has Pods.
-/// The pseudo-block [`PORTLESS`] stands for those replies.
+/// Chooses the node that gets an egress VIP's replies in protocols without ports, such as ESP: the first of the
+/// `tunnelled` nodes that has Pods of the VIP. The marker [`PORTLESS`] is added to that node's port blocks.
 ///
-/// They are normally copied to all nodes on the link, but a tunnel gets the only copy. So nothing changes unless every
-/// node with Pods of the VIP is tunnelled.
+/// Such replies are normally copied to all nodes on the link, but a tunnel would get the only copy. So no node is
+/// chosen unless every node with Pods of the VIP is tunnelled.
 fn assign_portless_replies(view: &View, vip: &IpAddr, tunnelled: &mut [(String, Blocks)]) {
     let Some(claims) = &view.egress_ports.claims else { return };
 
-    let mut positions = Vec::new();
+    let mut indices_with_pods = Vec::new();
     for (node, claim) in claims {
         let has_pods = claim.active.contains_key(vip);
         if !has_pods {
             continue;
         }
-        // A single node with Pods that needs no tunnel rules out tunnelling these replies.
-        let Some(position) = tunnelled.iter().position(|(name, _)| name == node) else { return };
-        positions.push(position);
+
+        let Some(index) = tunnelled.iter().position(|(name, _)| name == node) else {
+            // This node has Pods, but is not tunnelled.
+            return;
+        };
+        indices_with_pods.push(index);
     }
 
-    if let Some(first) = positions.into_iter().min() {
+    if let Some(first) = indices_with_pods.into_iter().min() {
         let (_, blocks) = &mut tunnelled[first];
         blocks.insert(PORTLESS);
     }
@@ -111,11 +114,13 @@ pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Opti
         );
     }
 
+    // Replies arrive at the VIP's owner or, with anycast, at any node that takes part in egress. Each of those must be
+    // able to pass them on to this node.
     let owner = vips.get(vip)?.owner;
     let is_anycast = vips::is_anycast(view, vip);
     for peer in &view.config.remote_peers {
         let is_owner = owner.as_deref() == Some(&peer.id);
-        let receives_replies = is_owner || (is_anycast && claim(view, peer).is_some());
+        let receives_replies = is_owner || (is_anycast && port_claim(view, peer).is_some());
         if receives_replies && let Some(reason) = unreachable_reason_via(view, peer, vip) {
             return Some(reason);
         }
@@ -123,37 +128,41 @@ pub(super) fn unreachable_reason(view: &View, vips: &Vips, vip: &IpAddr) -> Opti
     None
 }
 
-/// Why `peer` cannot relay a VIP's replies to this node; `None` if it can.
+/// Explains why `peer`, which receives the replies to an egress VIP, cannot pass them on to this node. Returns `None`
+/// if it can.
 fn unreachable_reason_via(view: &View, peer: &Peer, vip: &IpAddr) -> Option<String> {
     let id = &peer.id;
     let v4 = vip.is_ipv4();
-    let Some(claim) = claim(view, peer) else {
+    // Every agent that relays replies publishes a claim on source ports, even an empty one.
+    let Some(claim) = port_claim(view, peer) else {
         return Some(format!("the agent on {id} does not relay replies; upgrade it"));
     };
 
-    let paths = paths::of(&view.probes, peer, v4);
-    if [paths.from_vip, paths.tunnel].contains(&PathState::Blocked) {
+    let paths = paths::probe_results(&view.probes, peer, v4);
+    if paths.from_vip == PathState::Blocked || paths.tunnel == PathState::Blocked {
         return Some(format!(
             "the network filters packets to {id}; allow the VIP as source address, and IP-in-IP"
         ));
     }
 
-    if neighbour(view, peer, vip).is_some() {
+    let shares_link = on_link_address(view, peer, vip).is_some();
+    if shares_link {
         return None;
     }
+
+    // A peer behind a router needs an IP tunnel, which the agents at both ends must support.
     let Some(address) = nodes::primary_address(peer, v4) else {
         return Some(format!("node {id} has no address of that IP version; add an InternalIP"));
     };
-
-    let is_routed = matches!(view.hops.get(&address), Some(Hop::Routed { .. }));
+    let is_behind_router = matches!(view.hops.get(&address), Some(Hop::Routed { .. }));
     let can_tunnel = claim.tunnels && supports_tunnels(view);
-    if is_routed && !can_tunnel {
+    if is_behind_router && !can_tunnel {
         return Some(format!("replies arrive at {id}, behind a router; run both agents with eBPF"));
     }
     None
 }
 
-pub(super) fn claim<'a>(view: &'a View, peer: &Peer) -> Option<&'a PortClaim> {
+pub(super) fn port_claim<'a>(view: &'a View, peer: &Peer) -> Option<&'a PortClaim> {
     view.egress_ports.claims.as_ref()?.get(&peer.id)
 }
 
@@ -163,14 +172,14 @@ pub(super) fn peers_with_blocks<'a>(
     vip: &IpAddr,
 ) -> impl Iterator<Item = (&'a Peer, Blocks)> {
     view.config.remote_peers.iter().filter_map(|peer| {
-        let blocks = claim(view, peer)?.blocks(vip);
+        let blocks = port_claim(view, peer)?.blocks(vip);
         if blocks.is_empty() { None } else { Some((peer, blocks)) }
     })
 }
 
 /// An address of `peer`, in the VIP's IP family, that is on a link of this host. One on the VIP's link is preferred.
-pub(super) fn neighbour(view: &View, peer: &Peer, vip: &IpAddr) -> Option<IpAddr> {
-    let preferred = vips::link(view, vip).map(|link| link.index);
+pub(super) fn on_link_address(view: &View, peer: &Peer, vip: &IpAddr) -> Option<IpAddr> {
+    let preferred = vips::main_link(view, vip).map(|link| link.index);
     let addresses = peer.addresses.iter().chain(nodes::link_addresses(&view.config, peer));
 
     let mut fallback = None;

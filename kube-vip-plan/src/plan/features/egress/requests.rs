@@ -20,7 +20,8 @@ const MAX_PER_NAMESPACE: usize = 256;
 /// Each entry of a list becomes a rule.
 const MAX_ENTRIES: usize = 256;
 
-/// Adds the egress settings of the `requested` Services to `config`, and records any problem with each Service.
+/// Adds the egress settings of the `requested` Services to `config`, and records any problem with each Service. The
+/// number of such Services is limited, in all and per namespace, and the oldest ones take precedence.
 ///
 /// A Service without an address is skipped, unless it has `kube-vip.io/egress-strict`: its Pods' outside connections
 /// must then be dropped.
@@ -29,52 +30,65 @@ pub(super) fn add(requested: &[(&Name, &Service)], inputs: Inputs<'_>, config: &
         return;
     }
 
-    let settings = inputs.settings;
     let mut egress_services = BTreeMap::new();
     let mut namespace_counts = BTreeMap::<_, usize>::new();
     for (name, service) in oldest_first(requested) {
-        let is_strict = service.annotations.is_on("egress-strict");
-        let Some(current) = config.services.get(name) else { continue };
-        if current.vips.is_empty() && !is_strict {
+        // `service` is the Kubernetes object, and `entry` is its entry in the configuration.
+        let Some(entry) = config.services.get(name) else { continue };
+        if entry.vips.is_empty() && !is_strict(service) {
             continue;
         }
+        let mut entry = config::Service::clone(entry);
+        ignore_placeholder_port_conflict(service, &mut entry);
 
-        // `service` is the Kubernetes object. `updated` will replace its entry in the configuration.
-        let mut updated = config::Service::clone(current);
-        ignore_placeholder_port_conflict(service, &mut updated);
-
-        let count = namespace_counts.entry(&name.namespace).or_default();
-        let egress = if *count >= MAX_PER_NAMESPACE || egress_services.len() >= MAX_SERVICES {
-            updated.troubles.push(limit_exceeded());
-            None
-        } else {
-            parse_or_report(config, service, &mut updated, is_strict, inputs.api_server)
-        };
-
-        if let Some(mut egress) = egress {
-            // The administrator can forbid source NAT towards destinations inside the cluster.
-            if settings.egress.forbids_internal {
-                egress.internal = false;
-            }
-            for vip in &egress.vips {
-                config.vips.update(vip, |record| record.egress = true);
-            }
+        let count_in_namespace = namespace_counts.entry(&name.namespace).or_default();
+        if *count_in_namespace >= MAX_PER_NAMESPACE || egress_services.len() >= MAX_SERVICES {
+            entry.troubles.push(limit_exceeded());
+        } else if let Some(egress) = enable_egress(config, inputs, name, service, &mut entry) {
             egress_services.insert(name.clone(), Arc::new(egress));
-            *count += 1;
-
-            if is_strict {
-                updated.troubles.extend(make_strict(config, name, settings));
-            }
+            *count_in_namespace += 1;
         }
-        config.services.insert(name.clone(), Arc::new(updated));
+        config.services.insert(name.clone(), Arc::new(entry));
     }
 
-    let control_planes = inputs.control_planes.to_vec();
     config.egress = Arc::new(Egress {
         services: egress_services,
-        settings: settings.egress.clone(),
-        control_planes,
+        settings: inputs.settings.egress.clone(),
+        control_planes: inputs.control_planes.to_vec(),
     });
+}
+
+/// Reads a Service's egress settings from its annotations, and marks its VIPs in `config` as egress addresses. Problems
+/// are added to `entry`, the Service's entry in the configuration.
+///
+/// Returns `None` if an error leaves egress off.
+fn enable_egress(
+    config: &mut Config,
+    inputs: Inputs<'_>,
+    name: &Name,
+    service: &Service,
+    entry: &mut config::Service,
+) -> Option<EgressService> {
+    let mut egress = parse_or_report(config, service, entry, inputs.api_server)?;
+    // The administrator can forbid source NAT towards destinations inside the cluster.
+    if inputs.settings.egress.forbids_internal {
+        egress.internal = false;
+    }
+
+    for vip in &egress.vips {
+        config.vips.update(vip, |record| record.egress = true);
+    }
+    if is_strict(service)
+        && let Some(warning) = make_strict(config, name, inputs.settings)
+    {
+        entry.troubles.push(warning);
+    }
+    Some(egress)
+}
+
+/// Whether the outside connections of the Service's Pods must be dropped unless they come from its VIP.
+fn is_strict(service: &Service) -> bool {
+    service.annotations.is_on("egress-strict")
 }
 
 /// Sorts Services by creation time, so that the limits refuse new ones.
@@ -85,9 +99,9 @@ fn oldest_first<'a>(requested: &[(&'a Name, &'a Service)]) -> Vec<(&'a Name, &'a
 }
 
 /// Withdraws the port conflict of a Service that exists only for egress, in which the discard port is a placeholder.
-fn ignore_placeholder_port_conflict(service: &Service, served: &mut config::Service) {
+fn ignore_placeholder_port_conflict(service: &Service, entry: &mut config::Service) {
     if service.ports.iter().all(|port| port.port == DISCARD_PORT) {
-        served.troubles.retain(|condition| condition.reason != "PortTaken");
+        entry.troubles.retain(|condition| condition.reason != "PortTaken");
     }
 }
 
@@ -98,30 +112,29 @@ fn limit_exceeded() -> ServiceCondition {
     ServiceCondition::new("TooMany", text)
 }
 
-/// Parses the egress annotations of the Kubernetes object `service`. An error is added to the conditions of `served`,
-/// its entry in the configuration.
+/// Parses the egress annotations of the Kubernetes object `service`. An error is added to the conditions of `entry`,
+/// which represents the Service in the configuration.
 ///
 /// After an error, egress is off (`None`), unless the Service has `kube-vip.io/egress-strict`. It then gets settings
 /// without a VIP, so that its Pods' outside connections are dropped.
 fn parse_or_report(
     config: &Config,
     service: &Service,
-    served: &mut config::Service,
-    is_strict: bool,
+    entry: &mut config::Service,
     api_server: Option<IpAddr>,
 ) -> Option<EgressService> {
-    let result = parse(service, &served.vips, api_server)
-        .and_then(|egress| limit_to_tunnels(config, egress));
+    let result =
+        parse(service, &entry.vips, api_server).and_then(|egress| limit_to_tunnels(config, egress));
 
     match result {
         Ok(egress) => Some(egress),
-        Err(mut error) if is_strict => {
+        Err(mut error) if is_strict(service) => {
             error.text += "; egress-strict drops the Pods' outside connections meanwhile";
-            served.troubles.push(error);
+            entry.troubles.push(error);
             Some(EgressService { selector: service.selector.clone(), ..EgressService::default() })
         }
         Err(error) => {
-            served.troubles.push(error);
+            entry.troubles.push(error);
             None
         }
     }
@@ -149,7 +162,7 @@ fn make_strict(
 }
 
 /// Limits the destinations of a Service's egress to the `allowedIPs` of its VIPs' WireGuard tunnels, which carry
-/// nothing else. Fails if no destination remains.
+/// nothing else. Fails if no destination remains. A Service without tunnels is returned unchanged.
 fn limit_to_tunnels(
     config: &Config,
     mut egress: EgressService,
@@ -159,19 +172,19 @@ fn limit_to_tunnels(
         return Ok(egress);
     }
 
-    let carried: Vec<IpNet> =
+    let tunnel_networks: Vec<IpNet> =
         tunnels.iter().flat_map(|tunnel| &tunnel.allowed_ips).copied().collect();
     if egress.allowed.is_empty() {
-        // The Service names no destinations, so it gets the tunnels' networks. A default route (a /0, or a pair of /1s)
-        // is left out, because it often only serves to admit any client.
-        egress.allowed.extend(carried.iter().filter(|network| network.prefix_len() > 1));
+        // The Service names no destinations, so it gets the tunnels' networks. A default route is left out, because it
+        // often only serves to admit any client.
+        egress.allowed.extend(tunnel_networks.iter().filter(|network| !is_default_route(network)));
 
         // It also gets each VIP's subnet, unless the VIP has a host prefix.
         let vip_subnets = tunnels.iter().map(|tunnel| tunnel.vip.trunc());
         egress.allowed.extend(vip_subnets.filter(is_network));
     }
 
-    egress.allowed = intersection(&egress.allowed, &carried);
+    egress.allowed = intersection(&egress.allowed, &tunnel_networks);
     if egress.allowed.is_empty() {
         let text = "egress is off: set kube-vip.io/egress-allowed-networks to networks in the tunnel's allowedIPs";
         return Err(ServiceCondition::new("InvalidAnnotation", text.to_owned()));
@@ -179,20 +192,26 @@ fn limit_to_tunnels(
     Ok(egress)
 }
 
+/// Whether a network is a /0, or one of the two /1s that together stand for it.
+fn is_default_route(network: &IpNet) -> bool {
+    network.prefix_len() <= 1
+}
+
 /// The address ranges that both lists cover.
 fn intersection(left: &[IpNet], right: &[IpNet]) -> Vec<IpNet> {
-    let mut common = Vec::new();
-    for (inner, outer) in [(left, right), (right, left)] {
-        for subnet in inner {
-            if outer.iter().any(|network| network.contains(subnet)) {
-                common.push(*subnet);
-            }
-        }
-    }
+    // Two networks overlap only if one contains the other. The smaller one is then their common part.
+    let mut common = Vec::<IpNet>::new();
+    common.extend(left.iter().filter(|network| is_within_any(network, right)));
+    common.extend(right.iter().filter(|network| is_within_any(network, left)));
     IpNet::aggregate(&common)
 }
 
-/// Reads the egress annotations, and chooses at most one of `addresses` per IP family as the source.
+fn is_within_any(subnet: &IpNet, networks: &[IpNet]) -> bool {
+    networks.iter().any(|network| network.contains(subnet))
+}
+
+/// Reads a Service's egress annotations. `addresses` are its VIPs, and `api_server` is the address at which Pods reach
+/// the API server. Fails if a list of ports or networks is invalid.
 fn parse(
     service: &Service,
     addresses: &[IpAddr],
@@ -201,25 +220,34 @@ fn parse(
     const NETWORKS: &str = "networks like 192.0.2.0/24";
     const PORTS: &str = "ports like tcp:443,udp:53,sctp:3868";
 
-    let v4 = addresses.iter().find(|address| address.is_ipv4());
-    let uses_ipv6 = v4.is_none() || service.annotations.is_on("egress-ipv6");
-    let v6 = if uses_ipv6 { addresses.iter().find(|address| address.is_ipv6()) } else { None };
-
+    let exempts_api_server = is_flag_set(service, "egress-detect-api-server");
     Ok(EgressService {
         created: service.created.clone(),
         selector: service.selector.clone(),
-        vips: v4.into_iter().chain(v6).copied().collect(),
+        vips: choose_source_vips(service, addresses),
         ports: parse_list(service, "egress-destination-ports", PORTS, parse_port)?,
         flushed_ports: parse_list(service, "egress-source-ports", PORTS, parse_port)?,
         allowed: parse_list(service, "egress-allowed-networks", NETWORKS, words::network)?,
         denied: parse_list(service, "egress-denied-networks", NETWORKS, words::network)?,
-        api_server: if is_set(service, "egress-detect-api-server") { api_server } else { None },
-        internal: is_set(service, "egress-no-internal-traffic"),
+        api_server: if exempts_api_server { api_server } else { None },
+        // Despite its name, this annotation asks for source NAT towards Pods and nodes too.
+        internal: is_flag_set(service, "egress-no-internal-traffic"),
     })
 }
 
+/// Chooses the VIPs from which a Service's Pods connect: the first IPv4 address, and the first IPv6 address if there is
+/// no IPv4 address or the Service asks for both.
+fn choose_source_vips(service: &Service, addresses: &[IpAddr]) -> Vec<IpAddr> {
+    let mut vips = Vec::<IpAddr>::new();
+    vips.extend(addresses.iter().copied().find(IpAddr::is_ipv4));
+    if vips.is_empty() || service.annotations.is_on("egress-ipv6") {
+        vips.extend(addresses.iter().copied().find(IpAddr::is_ipv6));
+    }
+    vips
+}
+
 /// Reads a flag for which Go kube-vip treats any non-empty value as true.
-fn is_set(service: &Service, key: &str) -> bool {
+fn is_flag_set(service: &Service, key: &str) -> bool {
     let Some(text) = service.annotations.get(key) else { return false };
     boolean(text).unwrap_or(!text.trim().is_empty())
 }
