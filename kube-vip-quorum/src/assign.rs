@@ -42,21 +42,23 @@ pub fn place(
     // A VIP goes to the requested host, or else stays with its holder, if that host can hold it.
     let mut placed = BTreeMap::new();
     for vip in vips.keys() {
-        let mut hosts = [requested.get(vip), holders.get(vip)].into_iter().flatten();
-        if let Some(node) = hosts.find(|node| can_hold(candidates, **node, vip)) {
-            placed.insert(*vip, *node);
+        for node in [requested.get(vip), holders.get(vip)].into_iter().flatten() {
+            if can_hold(candidates, *node, vip) {
+                placed.insert(*vip, *node);
+                break;
+            }
         }
     }
 
-    // The other VIPs go to a preferred host, or else by rank.
+    // The other VIPs go to one of their preferred hosts, or else to the host that rendezvous hashing chooses.
     for (vip, spec) in vips {
         if placed.contains_key(vip) {
             continue;
         }
 
-        let hosts = without_needless_reserves(candidates, vip);
+        let hosts = candidates_for(candidates, vip);
         let host = first_preferred(vip, spec, &hosts)
-            .or_else(|| ranked_first(*vip, vips.len(), &placed, &hosts));
+            .or_else(|| choose_by_hash(*vip, vips.len(), &placed, &hosts));
         if let Some(host) = host {
             placed.insert(*vip, host.node);
         }
@@ -70,7 +72,7 @@ fn can_hold(candidates: &[Candidate<'_>], node: NodeId, vip: &IpAddr) -> bool {
 
 /// The candidates to consider for a VIP. Reserve hosts, which are degraded and only a last resort, are left out if a
 /// regular host can take it.
-fn without_needless_reserves<'a>(candidates: &[Candidate<'a>], vip: &IpAddr) -> Vec<Candidate<'a>> {
+fn candidates_for<'a>(candidates: &[Candidate<'a>], vip: &IpAddr) -> Vec<Candidate<'a>> {
     let mut hosts = candidates.to_vec();
     if hosts.iter().any(|host| !host.reserve && host.weight > 0 && host.can_hold(vip)) {
         hosts.retain(|host| !host.reserve);
@@ -91,24 +93,24 @@ fn first_preferred<'c, 'a>(
 
 /// Chooses a host for `vip` by weighted rendezvous hashing. Hosts that hold fewer VIPs in `placed` than their weighted
 /// share of all `vip_count` VIPs come first.
-fn ranked_first<'c, 'a>(
+fn choose_by_hash<'c, 'a>(
     vip: IpAddr,
     vip_count: usize,
     placed: &BTreeMap<IpAddr, NodeId>,
     candidates: &'c [Candidate<'a>],
 ) -> Option<&'c Candidate<'a>> {
     let total_weight: u64 = candidates.iter().map(|host| u64::from(host.weight)).sum();
-    let able = candidates.iter().filter(|host| host.weight > 0 && host.can_hold(&vip));
+    let eligible = candidates.iter().filter(|host| host.weight > 0 && host.can_hold(&vip));
 
-    let below_share = able.clone().filter(|host| {
+    let below_share = eligible.clone().filter(|host| {
         let held = placed.values().filter(|node| **node == host.node).count() as u64;
         let share = (vip_count as u64 * u64::from(host.weight)).div_ceil(total_weight);
         held < share
     });
     let best = below_share.max_by(|a, b| compare_rank(vip, a, b));
 
-    // Preferences may have filled every share.
-    best.or_else(|| able.max_by(|a, b| compare_rank(vip, a, b)))
+    // Every eligible host may already have its share, for example from VIPs that prefer it.
+    best.or_else(|| eligible.max_by(|a, b| compare_rank(vip, a, b)))
 }
 
 /// Of two hosts with equal scores, the one whose name sorts first ranks higher.
@@ -116,30 +118,35 @@ fn compare_rank(vip: IpAddr, a: &Candidate<'_>, b: &Candidate<'_>) -> Ordering {
     score(vip, a).total_cmp(&score(vip, b)).then_with(|| b.name.cmp(a.name))
 }
 
-/// Rendezvous hashing with weights: the host with the highest score wins a share of the addresses
-/// in proportion to its weight.
+/// A host's score for `vip` in weighted rendezvous hashing, where the highest score wins. With the formula
+/// `-weight / ln(hash)`, each host wins a share of all addresses in proportion to its weight.
 fn score(vip: IpAddr, host: &Candidate<'_>) -> f64 {
+    // The top 53 bits, which an `f64` holds exactly, give a number that is uniform in (0, 1).
+    let top_bits = hash_pair(vip, host.name) >> 11;
+    let uniform = (top_bits as f64 + 0.5) / (1u64 << 53) as f64;
+    -f64::from(host.weight) / uniform.ln()
+}
+
+/// Hashes a VIP and a host name with FNV-1a, followed by the finalizer of `MurmurHash3`.
+fn hash_pair(vip: IpAddr, host_name: &str) -> u64 {
     const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
     const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
+    const MURMUR3_FACTORS: [u64; 2] = [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53];
 
-    let mut hash = FNV_OFFSET_BASIS;
     let address = match vip {
         IpAddr::V4(v4) => v4.to_ipv6_mapped(),
         IpAddr::V6(v6) => v6,
     };
-    for byte in address.octets().iter().chain(host.name.as_bytes()) {
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in address.octets().iter().chain(host_name.as_bytes()) {
         hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
     }
 
-    // Mix the hash with MurmurHash3's finalizer: in FNV-1a, the last bytes barely affect the high bits.
-    for factor in [0xff51_afd7_ed55_8ccd, 0xc4ce_b9fe_1a85_ec53] {
+    // The finalizer is needed because in FNV-1a, the last bytes barely affect the high bits.
+    for factor in MURMUR3_FACTORS {
         hash = (hash ^ (hash >> 33)).wrapping_mul(factor);
     }
-    hash ^= hash >> 33;
-
-    // Uniform in (0, 1), from 53 bits, which an `f64` holds exactly.
-    let uniform = ((hash >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
-    -f64::from(host.weight) / uniform.ln()
+    hash ^ (hash >> 33)
 }
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ struct Inner {
     name: String,
     keys: Keys,
     protection: Protection,
-    others: Mutex<BTreeMap<NodeId, (Remote, Arc<Client>)>>,
+    peers: Mutex<BTreeMap<NodeId, (Remote, Arc<Client>)>>,
     receiver: Arc<dyn Receiver>,
 }
 
@@ -59,7 +59,8 @@ impl Mesh {
         Self::listen_with(Protection::Keys(keys), name, address, receiver).await
     }
 
-    /// Like [`Self::listen`], with any protection.
+    /// Listens as the host `name`, with no peers yet. `protection` selects how peers authenticate, and `receiver`
+    /// handles their messages.
     pub async fn listen_with(
         protection: Protection,
         name: &str,
@@ -68,6 +69,7 @@ impl Mesh {
     ) -> io::Result<Self> {
         let keys = match &protection {
             Protection::Keys(keys) => keys.clone(),
+            // Peers do not check keys in these modes, but a mesh always has a key pair.
             Protection::Secret(_) | Protection::Insecure => {
                 Keys::random().map_err(io::Error::other)?
             }
@@ -76,7 +78,7 @@ impl Mesh {
             name: name.to_owned(),
             keys,
             protection: protection.clone(),
-            others: Mutex::default(),
+            peers: Mutex::default(),
             receiver,
         };
 
@@ -101,17 +103,18 @@ impl Mesh {
         self.server.refused()
     }
 
-    /// Replaces the peer list. Messages from unlisted hosts are ignored.
+    /// Replaces the peer list with `hosts`, and trusts only their public keys. Messages from other hosts are ignored.
     pub fn know(&self, hosts: Vec<Host>) {
-        let hosts: BTreeMap<NodeId, Host> =
-            hosts.into_iter().map(|host| (host.key.number(&host.name), host)).collect();
-        let listed = hosts.iter().map(|(node, host)| (*node, (host.name.clone(), host.key)));
-        self.inner.keys.list(listed.collect());
+        let mut trusted_keys = BTreeMap::new();
+        let mut remotes = BTreeMap::new();
+        for Host { name, key, addresses } in hosts {
+            let node: NodeId = key.number(&name);
+            trusted_keys.insert(node, (name.clone(), key));
+            remotes.insert(node, Remote { name, addresses });
+        }
 
-        let remotes = hosts
-            .into_iter()
-            .map(|(node, Host { name, addresses, .. })| (node, Remote { name, addresses }));
-        self.connect(remotes.collect());
+        self.inner.keys.list(trusted_keys);
+        self.update_clients(remotes);
     }
 
     /// Replaces the peer list with `hosts`, each given by its name and addresses.
@@ -119,18 +122,21 @@ impl Mesh {
     /// Use this instead of [`Self::know`] if the hosts do not authenticate by public key. Their node IDs are then
     /// derived from their names alone.
     pub fn know_by_name(&self, hosts: impl Iterator<Item = (String, Vec<SocketAddr>)>) {
-        let remotes = hosts.map(|(name, addresses)| (id_of(&name), Remote { name, addresses }));
-        self.connect(remotes.collect());
+        let remotes =
+            hosts.map(|(name, addresses)| (node_id_from_name(&name), Remote { name, addresses }));
+        self.update_clients(remotes.collect());
     }
 
-    /// Keeps one client for each of `hosts`. The client of a host that has changed is replaced.
-    fn connect(&self, hosts: BTreeMap<NodeId, Remote>) {
-        let mut others = self.inner.others();
-        others.retain(|node, (known, _)| hosts.get(node) == Some(known));
-        for (node, host) in hosts {
-            others.entry(node).or_insert_with(|| {
-                let client = self.inner.client(node, &host.addresses);
-                (host, Arc::new(client))
+    /// Keeps one RPC client for each of `remotes`, and drops all others. A peer whose name or addresses have changed
+    /// gets a new client.
+    fn update_clients(&self, remotes: BTreeMap<NodeId, Remote>) {
+        let mut peers = self.inner.peers();
+        peers.retain(|node, (remote, _)| remotes.get(node) == Some(remote));
+
+        for (node, remote) in remotes {
+            peers.entry(node).or_insert_with(|| {
+                let client = self.inner.new_client(node, &remote.addresses);
+                (remote, Arc::new(client))
             });
         }
     }
@@ -141,18 +147,19 @@ impl Mesh {
     }
 }
 
-fn id_of(name: &str) -> NodeId {
+/// The first eight bytes of the name's hash, as a big-endian number.
+fn node_id_from_name(name: &str) -> NodeId {
     Blake2s256::digest(name).iter().take(8).fold(0, |id, byte| id << 8 | u64::from(*byte))
 }
 
 impl Inner {
-    fn client(&self, node: NodeId, addresses: &[SocketAddr]) -> Client {
+    fn new_client(&self, node: NodeId, addresses: &[SocketAddr]) -> Client {
         let own = self.hello();
         Client::new(addresses, Some(node), &self.protection, move || own.clone())
     }
 
-    fn others(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Remote, Arc<Client>)>> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner)
+    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, (Remote, Arc<Client>)>> {
+        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -161,33 +168,31 @@ struct MeshDirectory(Arc<Inner>);
 
 impl Directory for MeshDirectory {
     fn hosts(&self) -> BTreeMap<NodeId, String> {
-        let others = self.0.others();
-        others.iter().map(|(node, (host, _))| (*node, host.name.clone())).collect()
+        let peers = self.0.peers();
+        peers.iter().map(|(node, (host, _))| (*node, host.name.clone())).collect()
     }
 
     fn client(&self, host: NodeId) -> Option<Arc<Client>> {
-        self.0.others().get(&host).map(|(_, client)| Arc::clone(client))
+        self.0.peers().get(&host).map(|(_, client)| Arc::clone(client))
     }
 }
 
 impl Handler for Inner {
+    /// This host's handshake message. Its node ID is derived from its name, and from its public key if peers check
+    /// that.
     fn hello(&self) -> Hello {
-        Hello {
-            versions: VERSIONS,
-            cluster: None,
-            node: match self.protection {
-                Protection::Keys(_) => self.keys.public().number(&self.name),
-                Protection::Secret(_) | Protection::Insecure => id_of(&self.name),
-            },
-            name: self.name.clone(),
-            // Unused: a mesh holds no elections.
-            lease: 0,
-        }
+        let node = match self.protection {
+            Protection::Keys(_) => self.keys.public().number(&self.name),
+            Protection::Secret(_) | Protection::Insecure => node_id_from_name(&self.name),
+        };
+
+        // A mesh holds no elections, so it has no cluster ID or lease duration.
+        Hello { versions: VERSIONS, cluster: None, node, name: self.name.clone(), lease: 0 }
     }
 
     fn knows(&self, address: IpAddr) -> bool {
-        let others = self.others();
-        let mut known = others.values().flat_map(|(host, _)| &host.addresses);
+        let peers = self.peers();
+        let mut known = peers.values().flat_map(|(host, _)| &host.addresses);
         known.any(|known| known.ip() == address)
     }
 
@@ -198,7 +203,7 @@ impl Handler for Inner {
 
     fn aside(self: Arc<Self>, peer: Arc<Hello>, body: Vec<u8>) -> ResponseFuture {
         // A host may have been taken off the list since it connected.
-        if !self.others().contains_key(&peer.node) {
+        if !self.peers().contains_key(&peer.node) {
             return Box::pin(async { None });
         }
         self.receiver.receive(&peer.name, body)

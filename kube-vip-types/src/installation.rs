@@ -112,15 +112,16 @@ impl Installation {
     /// keep its objects and ports apart from those of other installations in the cluster.
     pub fn defaults(&self) -> Vec<(&'static str, String)> {
         let Some(name) = self.name() else { return Vec::new() };
-        let offset = (adler32(name) % PORT_CHOICES) as u16;
+        // The ports are derived from a checksum of the name, so that installations rarely share one.
+        let port_offset = (adler32(name) % PORT_CHOICES) as u16;
 
         vec![
             ("instance_name", name.to_owned()),
             ("svc_leasename", self.services_lease()),
             ("lb_class_name", format!("kube-vip.io/{name}")),
             ("KUBEVIP_CONFIG_MAP", self.object_name()),
-            ("vip_peerport", (FIRST_PEER_PORT + offset).to_string()),
-            ("prometheus_server", format!(":{}", FIRST_METRICS_PORT + offset)),
+            ("vip_peerport", (FIRST_PEER_PORT + port_offset).to_string()),
+            ("prometheus_server", format!(":{}", FIRST_METRICS_PORT + port_offset)),
         ]
     }
 }

@@ -18,11 +18,14 @@ pub(crate) struct Service {
 }
 
 /// Parses a gateway's UPnP device description, which was fetched from `location`. Returns its services for opening
-/// ports in that IP version, each with its control URL.
+/// ports in the IP version of `location`, each with its control URL.
 pub(crate) fn services(text: &str, location: &Url) -> Result<Vec<Service>, Error> {
     let text = xml::declare_prefixes(text);
     let document = xml::parse(&text)?;
-    let base = location.join(xml::text(document.root(), "URLBase").unwrap_or_default())?;
+
+    // Control URLs are relative to the description's `URLBase`, or else to its own location.
+    let url_base = xml::text(document.root(), "URLBase").unwrap_or_default();
+    let base = location.join(url_base)?;
     let kinds = if location.server.is_ipv4() { &IPV4_SERVICES[..] } else { &IPV6_SERVICES };
 
     let mut services = Vec::new();

@@ -19,7 +19,7 @@ pub fn upnp(bytes: &[u8]) {
         assert!(location.server.ip() == base.server.ip());
     }
 
-    if let Ok(Some((_, body))) = http::reply(bytes, true) {
+    if let Ok(Some((_, body))) = http::parse_reply(bytes, /* is_closed */ true) {
         assert!(body.chars().count() <= bytes.len());
     }
     if let Err(error) = soap::outputs(StatusCode::OK, &text, "AddPinhole") {

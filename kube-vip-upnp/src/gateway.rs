@@ -14,8 +14,11 @@ use crate::{Error, Interface};
 const MAX_REPLIES: usize = 32;
 
 /// The longest leases in seconds that IGD 2 allows.
-const MAX_MAPPING: u64 = 604_800;
-const MAX_PINHOLE: u64 = 86_400;
+const MAX_MAPPING_SECONDS: u64 = 604_800;
+const MAX_PINHOLE_SECONDS: u64 = 86_400;
+
+/// The lease duration that asks for a permanent mapping.
+const PERMANENT_LEASE: u64 = 0;
 
 const ONLY_PERMANENT_LEASES: u16 = 725;
 
@@ -69,19 +72,13 @@ impl Gateway {
         preferred: &[IpAddr],
     ) -> Result<Self, Error> {
         let search = Search::start(interface).await?;
-        let mut seen = BTreeSet::new();
+        let mut seen_hosts = BTreeSet::new();
         let mut fallbacks = Vec::new();
         let mut last_error = Error::NoGateway;
 
         for _ in 0..MAX_REPLIES {
-            let lookup = match search.next().await {
-                Some(Ok(url)) if seen.insert(url.server.ip()) => services(client, &url).await,
-                // Skip a host's further replies, and devices that are not gateways.
-                Some(Ok(_) | Err(Error::NoGateway)) => continue,
-                Some(Err(error)) => Err(error),
-                None => break,
-            };
-            let services = match lookup {
+            let Some(reply) = search.next().await else { break };
+            let services = match services_of_new_host(client, reply, &mut seen_hosts).await {
                 Ok(services) => services,
                 Err(error) => {
                     last_error = error;
@@ -91,23 +88,26 @@ impl Gateway {
 
             for service in services {
                 let gateway = Self { client, service };
-                let is_preferred = preferred.is_empty() || preferred.contains(&gateway.address());
-                let is_online =
-                    client.is_ipv6() || matches!(gateway.external_address().await, Ok(Some(_)));
-                if is_preferred && is_online {
+                let rank = gateway.rank(preferred).await;
+                if rank.is_preferred_and_online() {
                     return Ok(gateway);
                 }
-                let rank = Rank {
-                    is_unpreferred: !is_preferred,
-                    is_offline: !is_online,
-                    address: gateway.address(),
-                };
                 fallbacks.push((rank, gateway));
             }
         }
 
         let (_, best) = fallbacks.into_iter().min_by_key(|(rank, _)| *rank).ok_or(last_error)?;
         Ok(best)
+    }
+
+    /// Ranks this gateway by whether it has one of the `preferred` addresses, and whether it is online. An IPv4 gateway
+    /// is online if it reports an external address; an IPv6 gateway is not asked.
+    async fn rank(&self, preferred: &[IpAddr]) -> Rank {
+        let address = self.address();
+        let is_preferred = preferred.is_empty() || preferred.contains(&address);
+        let is_online =
+            self.client.is_ipv6() || matches!(self.external_address().await, Ok(Some(_)));
+        Rank { is_unpreferred: !is_preferred, is_offline: !is_online, address }
     }
 
     /// The gateway's LAN address.
@@ -130,7 +130,8 @@ impl Gateway {
         Ok(address.filter(|address| !is_special(*address)).map(IpAddr::V4))
     }
 
-    /// Forwards a port, or renews that. A zero `lease` lasts as long as the gateway allows.
+    /// Asks the gateway to forward a port to the client, or to renew that: with a port mapping for IPv4, and a firewall
+    /// pinhole for IPv6. A zero `lease` lasts as long as the gateway allows.
     ///
     /// # Errors
     /// The gateway refused, or did not reply properly.
@@ -142,11 +143,12 @@ impl Gateway {
     ) -> Result<Forward, Error> {
         let seconds = lease.as_secs();
         if self.client.is_ipv6() {
-            return self.add_pinhole(port, limit(seconds, MAX_PINHOLE)).await;
+            return self.add_pinhole(port, effective_lease(seconds, MAX_PINHOLE_SECONDS)).await;
         }
-        match self.add_mapping(port, description, seconds.min(MAX_MAPPING)).await {
+
+        match self.add_mapping(port, description, seconds.min(MAX_MAPPING_SECONDS)).await {
             Err(Error::Fault(ONLY_PERMANENT_LEASES)) => {
-                self.add_mapping(port, description, 0).await
+                self.add_mapping(port, description, PERMANENT_LEASE).await
             }
             result => result,
         }
@@ -169,7 +171,7 @@ impl Gateway {
         let key = mapping_key(port);
         self.call("AddPortMapping", &[&key[..], &arguments].concat()).await?;
 
-        let lease = Duration::from_secs(limit(seconds, MAX_MAPPING));
+        let lease = Duration::from_secs(effective_lease(seconds, MAX_MAPPING_SECONDS));
         Ok(Forward { lease, key: key.into() })
     }
 
@@ -207,6 +209,7 @@ impl Gateway {
     /// The gateway did not reply properly.
     pub async fn has(&self, forward: &Forward) -> Result<bool, Error> {
         if self.client.is_ipv6() {
+            // Asking for the packet count of a pinhole fails if it does not exist.
             return Ok(self.query("GetPinholePackets", &forward.key).await?.is_some());
         }
 
@@ -245,14 +248,10 @@ impl Gateway {
     /// the port is closed afterwards, even if it was not open.
     #[doc(hidden)]
     pub async fn close(&self, port: Port) -> Result<(), Error> {
-        let result = match self.is_closed(port, self.client).await {
-            Ok(true) => Ok(()),
-            _ if self.client.is_ipv6() => self.close_pinhole(port).await,
-            // A gateway that refuses the query may still allow the deletion.
-            Ok(false) | Err(Error::Fault(_)) => {
-                self.call("DeletePortMapping", &mapping_key(port)).await.map(drop)
-            }
-            Err(error) => Err(error),
+        let result = if self.client.is_ipv6() {
+            self.close_pinhole(port).await
+        } else {
+            self.close_mapping(port).await
         };
 
         match result {
@@ -263,6 +262,22 @@ impl Gateway {
             }
             result => result,
         }
+    }
+
+    /// Deletes the IPv4 mapping of a port, unless the gateway confirms that it does not forward the port to this
+    /// client.
+    async fn close_mapping(&self, port: Port) -> Result<(), Error> {
+        let is_closed = match self.is_closed(port, self.client).await {
+            Ok(is_closed) => is_closed,
+            // A gateway that refuses the query may still allow the deletion.
+            Err(Error::Fault(_)) => false,
+            Err(error) => return Err(error),
+        };
+
+        if !is_closed {
+            self.call("DeletePortMapping", &mapping_key(port)).await?;
+        }
+        Ok(())
     }
 
     /// Closes the IPv6 firewall pinhole of a port, which another agent may have opened.
@@ -280,7 +295,7 @@ impl Gateway {
         soap::call(self.client, &self.service, action, arguments).await
     }
 
-    /// Like [`call`](Self::call), but a fault is `None`.
+    /// Invokes a SOAP action on the gateway, and returns its output arguments; `None` if it replies with a UPnP error.
     async fn query(
         &self,
         action: &str,
@@ -301,16 +316,40 @@ struct Rank {
     address: IpAddr,
 }
 
+impl Rank {
+    fn is_preferred_and_online(self) -> bool {
+        !self.is_unpreferred && !self.is_offline
+    }
+}
+
+/// Fetches the port forwarding services of the device that has sent a search `reply`, and adds it to `seen_hosts`.
+/// Returns no services if it was seen before, or is not a gateway.
+async fn services_of_new_host(
+    client: IpAddr,
+    reply: Result<Url, Error>,
+    seen_hosts: &mut BTreeSet<IpAddr>,
+) -> Result<Vec<Service>, Error> {
+    let location = match reply {
+        Ok(location) => location,
+        Err(Error::NoGateway) => return Ok(Vec::new()),
+        Err(error) => return Err(error),
+    };
+
+    let is_new_host = seen_hosts.insert(location.server.ip());
+    if is_new_host { fetch_services(client, &location).await } else { Ok(Vec::new()) }
+}
+
 /// Fetches the device description at `location` from the address `client`, and returns the services in it that can open
 /// ports.
-async fn services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {
-    let (status, text) = http::send(client, location, None).await?;
+async fn fetch_services(client: IpAddr, location: &Url) -> Result<Vec<Service>, Error> {
+    let (status, text) = http::send(client, location, /* soap */ None).await?;
     if !status.is_success() {
         return Err(Error::invalid(format!("HTTP status {status}")));
     }
     description::services(&text, location)
 }
 
+/// Whether an address cannot be a gateway's external one: loopback, link-local, 0.0.0.0/8, multicast or reserved.
 fn is_special(address: Ipv4Addr) -> bool {
     let [first_octet, ..] = address.octets();
     address.is_loopback() || address.is_link_local() || !(1..224).contains(&first_octet)
@@ -325,6 +364,7 @@ fn mapping_key(port: Port) -> [(&'static str, String); 3] {
     ]
 }
 
-fn limit(seconds: u64, max: u64) -> u64 {
+/// Limits a lease to `max` seconds. A lease of 0 asks for the longest possible one.
+fn effective_lease(seconds: u64, max: u64) -> u64 {
     if seconds == 0 { max } else { seconds.min(max) }
 }

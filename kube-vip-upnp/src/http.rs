@@ -42,7 +42,7 @@ impl Url {
         Ok(Self { server: responder, path })
     }
 
-    /// Resolves a reference (RFC 3986 §5.2).
+    /// Resolves a URL reference against this URL (RFC 3986 §5.2). An absolute one must stay on the same host.
     pub(crate) fn join(&self, reference: &str) -> Result<Self, Error> {
         if reference.contains("://") {
             return Self::parse(reference, self.server);
@@ -58,13 +58,14 @@ impl Url {
     }
 }
 
-/// Posts a SOAP action with its body, or else gets the URL.
+/// Sends an HTTP request from the address `source`, and returns the status and body of the reply. It is a POST if
+/// `soap` has an action and its body, and otherwise a GET.
 pub(crate) async fn send(
     source: IpAddr,
     url: &Url,
     soap: Option<(&str, &str)>,
 ) -> Result<(StatusCode, String), Error> {
-    let request = request(url, soap)?;
+    let request = format_request(url, soap)?;
     let reply = timeout(TIMEOUT, exchange(source, url.server, &request)).await;
     reply.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
@@ -75,7 +76,7 @@ async fn exchange(
     server: SocketAddr,
     request: &str,
 ) -> Result<(StatusCode, String), Error> {
-    let socket = if source.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.bind((source, 0).into())?;
     let mut stream = socket.connect(server).await?;
     stream.write_all(request.as_bytes()).await?;
@@ -83,7 +84,7 @@ async fn exchange(
     let mut bytes = Vec::with_capacity(4096);
     loop {
         let is_closed = stream.read_buf(&mut bytes).await? == 0;
-        let reply = reply(&bytes, is_closed)?;
+        let reply = parse_reply(&bytes, is_closed)?;
 
         if bytes.len() > MAX_REPLY {
             return Err(Error::invalid("length limit exceeded"));
@@ -98,7 +99,7 @@ async fn exchange(
 }
 
 /// Formats an HTTP request for `url`: a POST if `soap` has an action and its body, and otherwise a GET.
-fn request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
+fn format_request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
     let path: Uri = url.path.parse().map_err(Error::invalid)?;
     // Rebuilding the address drops an IPv6 scope ID.
     let host = SocketAddr::new(url.server.ip(), url.server.port());
@@ -113,8 +114,12 @@ fn request(url: &Url, soap: Option<(&str, &str)>) -> Result<String, Error> {
     })
 }
 
-/// Parses the bytes received so far into a status and a body. `None` until the reply is complete (RFC 9112 §6.3).
-pub(crate) fn reply(bytes: &[u8], is_closed: bool) -> Result<Option<(StatusCode, String)>, Error> {
+/// Parses the bytes received so far into an HTTP status and body. Returns `None` until the reply is complete (RFC 9112
+/// §6.3). `is_closed` tells that the server has closed the connection, which ends a body of unspecified length.
+pub(crate) fn parse_reply(
+    bytes: &[u8],
+    is_closed: bool,
+) -> Result<Option<(StatusCode, String)>, Error> {
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut head = httparse::Response::new(&mut headers);
     let rest = match head.parse(bytes).map_err(Error::invalid)? {
@@ -139,17 +144,22 @@ fn header<'a>(head: &httparse::Response<'_, 'a>, name: &str) -> Option<&'a [u8]>
     Some(header.value)
 }
 
-/// Decodes a chunked body; `None` if it is incomplete or malformed.
+/// Decodes an HTTP body with chunked transfer encoding; `None` if it is incomplete or malformed.
 fn join_chunks(mut rest: &[u8]) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
-        let Complete((start, size)) = httparse::parse_chunk_size(rest).ok()? else { return None };
+        // Each chunk is a line with its size, its data, and a line break. The last one has the size 0.
+        let Ok(Complete((data_start, size))) = httparse::parse_chunk_size(rest) else {
+            return None;
+        };
         if size == 0 {
             return Some(body);
         }
-        let (chunk, after) = rest[start..].split_at_checked(size.try_into().ok()?)?;
-        body.extend(chunk);
-        rest = after.strip_prefix(b"\r\n")?;
+
+        let size = usize::try_from(size).ok()?;
+        let (data, after_data) = rest[data_start..].split_at_checked(size)?;
+        body.extend(data);
+        rest = after_data.strip_prefix(b"\r\n")?;
     }
 }
 
@@ -181,9 +191,11 @@ mod tests {
     fn requests_spell_the_action_header_as_routers_expect() {
         let url = |path: &str| Url { server: ([192, 0, 2, 1], 80).into(), path: path.to_owned() };
         assert!(
-            request(&url("/a"), Some(("b#c", ""))).unwrap().contains("\r\nSOAPAction: \"b#c\"\r\n")
+            format_request(&url("/a"), Some(("b#c", "")))
+                .unwrap()
+                .contains("\r\nSOAPAction: \"b#c\"\r\n")
         );
-        assert!(request(&url("/a\r\nInjected: 1"), None).is_err());
+        assert!(format_request(&url("/a\r\nInjected: 1"), None).is_err());
     }
 
     #[test]
@@ -193,8 +205,13 @@ mod tests {
             "transfer-encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n",
         ] {
             let bytes = format!("HTTP/1.1 200 OK\r\n{rest}").into_bytes();
-            assert!((0..bytes.len()).all(|end| reply(&bytes[..end], false).unwrap().is_none()));
-            assert_eq!(reply(&bytes, false).unwrap(), Some((StatusCode::OK, "abc".to_owned())));
+            assert!(
+                (0..bytes.len()).all(|end| parse_reply(&bytes[..end], false).unwrap().is_none())
+            );
+            assert_eq!(
+                parse_reply(&bytes, false).unwrap(),
+                Some((StatusCode::OK, "abc".to_owned()))
+            );
         }
     }
 

@@ -44,7 +44,8 @@ impl Search {
             (SSDP_GROUP_V6, SSDP_PORT).into()
         };
 
-        // `SO_BINDTOIFINDEX`, for either IP version. It also keeps Pods from replying.
+        // Despite its name, this call sets `SO_BINDTOIFINDEX` for either IP version. Binding to the interface also
+        // keeps out replies from local Pods.
         SockRef::from(&socket).bind_device_by_index_v4(index.try_into().ok())?;
 
         for version in [2, 1] {

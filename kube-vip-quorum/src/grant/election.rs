@@ -15,12 +15,13 @@ pub struct Election {
     max_delay: Duration,
     next_round: Option<Boot>,
     round: u64,
-    willing: BTreeSet<NodeId>,
+    /// The hosts that have granted their pre-vote in the current round. Empty if no round is open.
+    pre_votes: BTreeSet<NodeId>,
 }
 
 impl Election {
     pub fn new(timing: &Timing) -> Self {
-        Self { max_delay: timing.election, next_round: None, round: 0, willing: BTreeSet::new() }
+        Self { max_delay: timing.election, next_round: None, round: 0, pre_votes: BTreeSet::new() }
     }
 
     /// Starts a Raft pre-vote round if one is due, and returns its number. Call every few milliseconds.
@@ -44,26 +45,29 @@ impl Election {
             return None;
         }
 
-        // Retry soon: pre-votes are cheap, a response may be lost, and peers may withhold their votes a little
-        // longer.
-        self.next_round = Some(now.plus(self.max_delay / 4 + jitter(self.max_delay, random) / 2));
+        // Schedule the next round soon: pre-votes are cheap, a response may be lost, and peers may be allowed to vote
+        // only a little later than this host.
+        let retry_delay = self.max_delay / 4 + jitter(self.max_delay, random) / 2;
+        self.next_round = Some(now.plus(retry_delay));
+
         self.round += 1;
-        self.willing = BTreeSet::from([own_id]);
+        self.pre_votes = BTreeSet::from([own_id]);
         Some(self.round)
     }
 
-    /// Records a granted pre-vote. Returns true once per round, when a majority is reached.
+    /// Records that `node` has granted its pre-vote in `round`, that is, it would elect this host. Returns true if that
+    /// completes a majority of `voters`, which closes the round.
     pub fn willing(&mut self, node: NodeId, round: u64, voters: &Voters) -> bool {
         // The set is emptied when a round is won or cancelled.
-        let is_round_open = round == self.round && !self.willing.is_empty();
+        let is_round_open = round == self.round && !self.pre_votes.is_empty();
         if !is_round_open {
             return false;
         }
 
-        self.willing.insert(node);
-        let has_majority = voters.agree(|node| self.willing.contains(&node));
+        self.pre_votes.insert(node);
+        let has_majority = voters.agree(|voter| self.pre_votes.contains(&voter));
         if has_majority {
-            self.willing.clear();
+            self.pre_votes.clear();
         }
         has_majority
     }
@@ -82,11 +86,12 @@ impl Election {
     /// Delays this host's campaign after it voted for a peer, and cancels its pre-vote round, which could depose that
     /// peer.
     pub fn voted(&mut self, random: u64, now: Boot) {
-        self.willing.clear();
+        self.pre_votes.clear();
         self.next_round = Some(now.plus(self.max_delay * 2 + jitter(self.max_delay, random)));
     }
 }
 
+/// A duration below `length`, chosen by `random`.
 fn jitter(length: Duration, random: u64) -> Duration {
     let nanoseconds = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);
     Duration::from_nanos(random % nanoseconds.max(1))

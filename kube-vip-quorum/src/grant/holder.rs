@@ -126,36 +126,39 @@ impl Holder {
         now: Boot,
     ) -> Option<Lease> {
         let held = &granted.held;
-        let has_ended = self.ended_epochs.get(&held.vip).is_some_and(|epoch| *epoch >= held.epoch);
-        if !self.is_assigned(cluster, held) || has_ended {
+        let has_begun_release =
+            self.ended_epochs.get(&held.vip).is_some_and(|ended| *ended >= held.epoch);
+        if !self.is_assigned(cluster, held) || has_begun_release {
             return None;
         }
 
-        // Count from the request's send time, so that network delay cannot extend the lease.
+        // Count from the request's send time, so that network delay cannot extend the lease. `shortened` subtracts a
+        // margin for clock drift.
         let until = sent_at.plus(shortened(Duration::from_nanos(granted.remaining)));
-        let last = self.last_written.get(&held.vip).filter(|last| last.epoch == held.epoch);
-        if until <= now || last.is_some_and(|last| until <= last.until) {
+        let previous = self.last_written.get(&held.vip).filter(|lease| lease.epoch == held.epoch);
+        if until <= now || previous.is_some_and(|previous| until <= previous.until) {
             return None;
         }
 
-        // An unbroken lease keeps its start time.
-        let since = match last {
-            Some(last) if last.holds_at(now) => last.since,
+        // If the previous lease is still valid, the new one keeps its start time.
+        let since = match previous {
+            Some(previous) if previous.holds_at(now) => previous.since,
             _ => now,
         };
         Some(Lease { vip: held.vip, since, until, epoch: held.epoch })
     }
 
-    /// Releases the VIPs that the newly applied `cluster` no longer assigns to this host. Returns an empty lease for each,
-    /// to be written to the kernel.
+    /// Begins to release the VIPs that the newly applied `cluster` no longer assigns to this host. Returns an empty
+    /// lease for each, which the caller must write to the kernel.
     pub fn applied(&mut self, cluster: &Cluster) -> Vec<Lease> {
-        let unassigned: Vec<_> = self
-            .last_written
-            .values()
-            .filter(|lease| !lease.is_release())
-            .map(|lease| Held { vip: lease.vip, epoch: lease.epoch })
-            .filter(|held| !self.is_assigned(cluster, held))
-            .collect();
+        let mut unassigned = Vec::new();
+        for lease in self.last_written.values() {
+            let held = Held { vip: lease.vip, epoch: lease.epoch };
+            if !lease.is_release() && !self.is_assigned(cluster, &held) {
+                unassigned.push(held);
+            }
+        }
+
         unassigned.into_iter().map(|held| self.begin_release(held.vip, held.epoch)).collect()
     }
 

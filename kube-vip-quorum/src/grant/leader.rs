@@ -51,7 +51,7 @@ pub struct LeaderState {
     term_start: Boot,
     last_tick: Boot,
     /// Until this time the previous leader's grants may be valid, so only released VIPs are reassigned.
-    predecessor_grants_end: Boot,
+    previous_leader_grants_end: Boot,
     has_stopped_granting: bool,
     last_request: BTreeMap<NodeId, LastRequest>,
     grants: BTreeMap<IpAddr, IssuedGrant>,
@@ -91,7 +91,8 @@ struct PendingMove {
     is_released: bool,
     /// The new assignment is proposed to the Raft log.
     is_proposed: bool,
-    nudge_at: Boot,
+    /// When the holder may next be prompted to send a grant request.
+    next_prompt_at: Boot,
 }
 
 impl PendingMove {
@@ -102,7 +103,7 @@ impl PendingMove {
             is_requested: false,
             is_released: false,
             is_proposed: false,
-            nudge_at: Boot(0),
+            next_prompt_at: Boot(0),
         }
     }
 }
@@ -119,7 +120,7 @@ impl LeaderState {
     ) -> Self {
         // An election waits until the previous leader's grants have expired. After a leadership transfer (`Named`),
         // they may last for another lease duration.
-        let predecessor_grants_end = match origin {
+        let previous_leader_grants_end = match origin {
             LeadershipOrigin::Elected { .. } => now,
             LeadershipOrigin::Named => now.plus(timing.withheld()),
         };
@@ -127,11 +128,11 @@ impl LeaderState {
         // A leader that was replaced by an election counts as dead until it sends a grant request. Hosts without an
         // entry here count as alive at first.
         let mut last_request = BTreeMap::new();
-        if let LeadershipOrigin::Elected { after: Some(predecessor) } = origin
-            && predecessor != id.leader
+        if let LeadershipOrigin::Elected { after: Some(previous_leader) } = origin
+            && previous_leader != id.leader
         {
-            let never = LastRequest { at: None, is_eligible: true, is_degraded: false };
-            last_request.insert(predecessor, never);
+            let no_request = LastRequest { at: None, is_eligible: true, is_degraded: false };
+            last_request.insert(previous_leader, no_request);
         }
 
         Self {
@@ -140,7 +141,7 @@ impl LeaderState {
             acknowledgements: Acknowledgements::new(voters),
             term_start: now,
             last_tick: now,
-            predecessor_grants_end,
+            previous_leader_grants_end,
             has_stopped_granting: false,
             last_request,
             grants: BTreeMap::new(),
@@ -170,10 +171,10 @@ impl LeaderState {
         (!self.has_stopped_granting && expiry > now).then_some(expiry)
     }
 
-    /// Handles a grant request: grants the host its assigned VIPs, and tells it to release those that are moving away.
+    /// Handles a host's request for grants, the time-limited permissions to hold its VIPs. Tells the host to release
+    /// the VIPs that are moving away, and grants it the others while a majority acknowledges this leader.
     ///
-    /// `cluster` must include an entry of this term; until then the leader does not know what is committed, and must not
-    /// respond.
+    /// `cluster` must include a log entry of this term, because until then the leader does not know what is committed.
     pub fn answer(
         &mut self,
         request: &GrantRequest,
@@ -188,10 +189,9 @@ impl LeaderState {
         let assigned_vips = cluster.of(request.node);
         for (vip, epoch) in assigned_vips {
             let held = Held { vip, epoch };
-            if let Some(pending) = self.moves.get(&vip)
-                && pending.epoch == epoch
-            {
-                if !pending.is_released {
+            let pending_move = self.moves.get(&vip).filter(|pending| pending.epoch == epoch);
+            if let Some(pending_move) = pending_move {
+                if !pending_move.is_released {
                     release.push(held);
                 }
             } else if let Some(expiry) = grant_expiry {
@@ -200,6 +200,7 @@ impl LeaderState {
                 granted.push(Granted { held, remaining });
             }
         }
+
         GrantResponse { tenure: self.id, granted, release }
     }
 
@@ -245,7 +246,8 @@ impl LeaderState {
         }
     }
 
-    /// Requests that a VIP move to the host `name`.
+    /// Requests that a VIP move to the host `name`. This only records the move; [`LeaderState::plan`] proposes it once
+    /// that is safe.
     ///
     /// # Errors
     ///
@@ -260,14 +262,15 @@ impl LeaderState {
         if !cluster.vips.contains_key(&vip) {
             return Err(MoveError::NoSuchVip(vip));
         }
-        let to = self.destination(vip, name, cluster, now)?;
+        let to = self.checked_destination(vip, name, cluster, now)?;
 
         let assignment = cluster.assignments.get(&vip);
         let is_there_already = assignment.is_some_and(|assignment| assignment.node == to);
         if is_there_already && !self.moves.contains_key(&vip) {
             return Ok(());
         }
-        let epoch = assignment.map_or(0, |assignment| assignment.epoch);
+
+        let epoch = epoch_of(cluster, &vip);
         let pending = self.moves.entry(vip).or_insert(PendingMove::new(epoch, to));
         // A move that is already proposed to the log cannot be redirected.
         if !pending.is_proposed {
@@ -278,7 +281,7 @@ impl LeaderState {
     }
 
     /// Finds the host `name`, and checks that it can hold `vip` now.
-    fn destination(
+    fn checked_destination(
         &self,
         vip: IpAddr,
         name: &str,
@@ -292,9 +295,11 @@ impl LeaderState {
         if host.drained {
             return Err(MoveError::Drained(name.to_owned()));
         }
-        if !self.asks(to, now) {
+        let has_recent_request = self.asks(to, now);
+        if !has_recent_request {
             return Err(MoveError::Silent(name.to_owned()));
         }
+
         let candidates = self.candidates(cluster, now);
         if !candidates.iter().any(|candidate| candidate.node == to && candidate.can_hold(&vip)) {
             return Err(MoveError::Unfit { host: name.to_owned(), vip });
@@ -302,30 +307,32 @@ impl LeaderState {
         Ok(to)
     }
 
-    /// Makes up for a stall of this host, by moving the times of the other hosts' last requests forward by its length.
+    /// Compensates for a stall of this host, so that it does not count as silence of the other hosts. Otherwise they
+    /// would all seem dead, and the first one heard afterwards would get every VIP.
     ///
-    /// Call at least once per heartbeat interval. A longer gap means that this host stalled, which must not count as
-    /// silence of the others: the first one heard afterwards would get every VIP. Grants expire regardless.
+    /// Call at least once per heartbeat interval: any longer gap counts as a stall. Grants expire regardless.
     pub fn tick(&mut self, now: Boot) {
         let stall = now.since(self.last_tick).saturating_sub(self.timing.heartbeat);
         self.last_tick = self.last_tick.max(now);
-        let request_times =
-            self.last_request.values_mut().filter_map(|request| request.at.as_mut());
-        for time in request_times.chain([&mut self.term_start]) {
-            if *time < now {
-                *time = time.plus(stall).min(now);
+
+        // A host's silence is counted from its last request, or else from the start of the term.
+        for request in self.last_request.values_mut() {
+            if let Some(received_at) = request.at {
+                request.at = Some(postpone(received_at, stall, now));
             }
         }
+        self.term_start = postpone(self.term_start, stall, now);
     }
 
     /// Decides where each VIP belongs, and returns the reassignments that are safe now, because no host can still hold
-    /// the VIP. Each is returned once and must be proposed. `cluster` must include an entry of this term.
+    /// the VIP. Each is returned once, and the caller must propose it to the Raft log. `cluster` must include a log
+    /// entry of this term.
     pub fn plan(&mut self, cluster: &Cluster, now: Boot) -> Vec<Command> {
         if self.has_stopped_granting {
             return Vec::new();
         }
 
-        // Forget the moves that are complete or obsolete, and the grants that have expired.
+        // Forget the moves of VIPs that have been removed or reassigned since, and the grants that have expired.
         self.moves.retain(|vip, pending| {
             cluster.vips.contains_key(vip) && pending.epoch == epoch_of(cluster, vip)
         });
@@ -336,34 +343,47 @@ impl LeaderState {
         for vip in cluster.vips.keys() {
             let target = targets.get(vip).copied();
             self.update_move(vip, target, cluster);
-
-            let Some(pending) = self.moves.get_mut(vip) else { continue };
-            if target.is_none() || pending.is_proposed {
-                continue;
-            }
-
-            let has_own_grant = self.grants.contains_key(vip);
-            let may_have_predecessor_grant =
-                !pending.is_released && now < self.predecessor_grants_end;
-            if !has_own_grant && !may_have_predecessor_grant {
-                pending.is_proposed = true;
-                commands.push(Command::Assign { vip: *vip, after: pending.epoch, to: pending.to });
+            if target.is_some()
+                && let Some(command) = self.propose_move_if_safe(*vip, now)
+            {
+                commands.push(command);
             }
         }
         commands
     }
 
+    /// Marks the pending move of `vip` as proposed, and returns the Raft command for it. Returns `None` if there is no
+    /// such move, it is proposed already, or the old holder may still have a valid grant for the VIP.
+    fn propose_move_if_safe(&mut self, vip: IpAddr, now: Boot) -> Option<Command> {
+        let pending = self.moves.get_mut(&vip)?;
+        if pending.is_proposed {
+            return None;
+        }
+
+        let is_granted_by_this_leader = self.grants.contains_key(&vip);
+        let may_be_granted_by_previous_leader =
+            !pending.is_released && now < self.previous_leader_grants_end;
+        if is_granted_by_this_leader || may_be_granted_by_previous_leader {
+            return None;
+        }
+
+        pending.is_proposed = true;
+        Some(Command::Assign { vip, after: pending.epoch, to: pending.to })
+    }
+
     /// The host that each VIP should be assigned to. Omits the VIPs that no host can hold.
     fn target_hosts(&self, cluster: &Cluster, now: Boot) -> BTreeMap<IpAddr, NodeId> {
         let candidates = self.candidates(cluster, now);
-        let requested: BTreeMap<_, _> = self
-            .moves
-            .iter()
-            .filter(|(_, pending)| pending.is_requested)
-            .map(|(vip, pending)| (*vip, pending.to))
-            .collect();
         let holders =
             cluster.assignments.iter().map(|(vip, assignment)| (*vip, assignment.node)).collect();
+
+        let mut requested = BTreeMap::new();
+        for (vip, pending) in &self.moves {
+            if pending.is_requested {
+                requested.insert(*vip, pending.to);
+            }
+        }
+
         assign::place(&cluster.vips, &holders, &requested, &candidates)
     }
 
@@ -403,15 +423,16 @@ impl LeaderState {
         }
     }
 
-    /// The hosts that must release a VIP which is moving away. A host learns that only from the response to its next
-    /// grant request, so the caller should prompt it to send one. Each is returned once per heartbeat interval.
+    /// Returns the hosts that must release a VIP which is moving away, and schedules their next reminder for one
+    /// heartbeat interval later. A host learns of the move only from the response to its next grant request, so the
+    /// caller should prompt it to send one.
     pub fn to_nudge(&mut self, cluster: &Cluster, now: Boot) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (vip, pending) in &mut self.moves {
-            let is_nudge_due =
-                !pending.is_released && !pending.is_proposed && now >= pending.nudge_at;
-            if is_nudge_due && let Some(assignment) = cluster.assignments.get(vip) {
-                pending.nudge_at = now.plus(self.timing.heartbeat);
+            let is_prompt_due =
+                !pending.is_released && !pending.is_proposed && now >= pending.next_prompt_at;
+            if is_prompt_due && let Some(assignment) = cluster.assignments.get(vip) {
+                pending.next_prompt_at = now.plus(self.timing.heartbeat);
                 nodes.insert(assignment.node);
             }
         }
@@ -425,7 +446,7 @@ impl LeaderState {
             .grants
             .values()
             .map(|grant| grant.expires_at(&self.timing))
-            .chain([self.predecessor_grants_end]);
+            .chain([self.previous_leader_grants_end]);
 
         // The silence of a host that has sent no request yet is counted from the start of the term.
         let request_times = self.last_request.values().filter_map(|request| request.at);
@@ -443,7 +464,7 @@ impl LeaderState {
 
     /// Whether a host has sent this leader a grant request recently, and so is running, even if it cannot hold VIPs.
     pub fn asks(&self, node: NodeId, now: Boot) -> bool {
-        let is_recent = |at| now < Boot::plus(at, self.timing.dead_after);
+        let is_recent = |at: Boot| now < at.plus(self.timing.dead_after);
         match self.last_request.get(&node) {
             Some(last_request) => last_request.at.is_some_and(is_recent),
             // No request yet: count the timeout from the start of the term.
@@ -459,28 +480,36 @@ impl LeaderState {
         voters.agree(has_recent_request)
     }
 
-    /// The hosts to which VIPs may be assigned: those that are alive and not drained. Degraded ones are marked as
-    /// reserves.
+    /// The hosts to which VIPs may be assigned: those that are alive and not drained. A host that has reported itself
+    /// as degraded is marked as a reserve, which gets a VIP only if no other host can take it.
     fn candidates<'a>(&self, cluster: &'a Cluster, now: Boot) -> Vec<Candidate<'a>> {
-        let able =
-            cluster.hosts.iter().filter(|(node, host)| !host.drained && self.alive(**node, now));
-        let candidates = able.map(|(node, host)| Candidate {
-            node: *node,
-            name: &host.name,
-            weight: host.weight,
-            vips: host.vips.as_ref(),
-            reserve: self
-                .last_request
-                .get(node)
-                .is_some_and(|last_request| last_request.is_degraded),
-        });
-        candidates.collect()
+        let mut candidates = Vec::new();
+        for (&node, host) in &cluster.hosts {
+            if host.drained || !self.alive(node, now) {
+                continue;
+            }
+
+            let last_request = self.last_request.get(&node);
+            candidates.push(Candidate {
+                node,
+                name: &host.name,
+                weight: host.weight,
+                vips: host.vips.as_ref(),
+                reserve: last_request.is_some_and(|request| request.is_degraded),
+            });
+        }
+        candidates
     }
 
     /// Age of the newest heartbeat acknowledged by a majority.
     pub fn majority_age(&self, now: Boot) -> Option<Duration> {
         Some(now.since(self.acknowledgements.majority()?))
     }
+}
+
+/// Moves a past `time` forward by `delay`, but not beyond `now`.
+fn postpone(time: Boot, delay: Duration, now: Boot) -> Boot {
+    if time < now { time.plus(delay).min(now) } else { time }
 }
 
 /// The epoch of a VIP's assignment; 0 if it is unassigned.

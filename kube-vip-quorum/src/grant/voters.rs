@@ -41,16 +41,24 @@ impl Voters {
         self.agreed(|node| yes(node).then_some(())).is_some()
     }
 
-    /// The greatest value that a majority of every set has reached. `reached` returns a voter's value.
+    /// The greatest value that a majority of every voter set has reached or exceeded, like Raft's commit index.
+    /// `reached` returns a voter's value, if it has one.
     pub fn agreed<T: Ord>(&self, reached: impl Fn(NodeId) -> Option<T>) -> Option<T> {
-        let per_set = self.0.iter().map(|set| {
-            let mut values: Vec<_> = set.iter().map(|node| reached(*node)).collect();
-            values.sort_unstable();
-            // The values are ascending, so a majority has reached the one at this index.
-            let majority = set.len() / 2 + 1;
-            values.swap_remove(set.len() - majority)
-        });
+        let per_set = self.sets().iter().map(|set| majority_value(set, &reached));
         // `None` sorts first, so one set without a majority makes the result `None`.
         per_set.min().flatten()
     }
+}
+
+/// The greatest value that a majority of the non-empty `set` has reached or exceeded.
+fn majority_value<T: Ord>(
+    set: &BTreeSet<NodeId>,
+    reached: impl Fn(NodeId) -> Option<T>,
+) -> Option<T> {
+    let mut values: Vec<_> = set.iter().map(|node| reached(*node)).collect();
+    values.sort_unstable();
+
+    // The values are ascending, so the last `majority` voters have all reached the one at this index.
+    let majority = set.len() / 2 + 1;
+    values.swap_remove(set.len() - majority)
 }

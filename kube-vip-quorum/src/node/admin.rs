@@ -60,26 +60,28 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// Runs a command on the leader, retrying until one is reachable.
+    /// Runs an administrator's command on the leader, which may be this host. While no leader can be reached, retries
+    /// for up to `COMMAND_TIMEOUT`.
     pub(super) async fn submit(&self, command: AdminCommand) -> Result<(), AdminError> {
         let deadline = Instant::now() + COMMAND_TIMEOUT;
-        let mut why = "no leader is elected".to_owned();
+        let mut last_reason = "no leader is elected".to_owned();
 
         while Instant::now() < deadline {
-            if let Some(LeaderTerm { leader, .. }) = self.store.follows() {
+            let current_leader = self.store.follows();
+            if let Some(LeaderTerm { leader, .. }) = current_leader {
                 let result = if leader == self.store.node() {
                     self.execute(&command).await
                 } else {
                     self.forward_to_leader(leader, &command).await
                 };
                 match result {
-                    Err(AdminError::NoLeader(reason)) => why = reason,
+                    Err(AdminError::NoLeader(reason)) => last_reason = reason,
                     result => return result,
                 }
             }
             sleep(self.settings.timing.heartbeat).await;
         }
-        Err(AdminError::NoLeader(why))
+        Err(AdminError::NoLeader(last_reason))
     }
 
     /// Sends an administrator's command to the leader, and returns its result. The error is `NoLeader` if the command
@@ -104,7 +106,7 @@ impl Inner {
         }
     }
 
-    /// Executes a command as the leader.
+    /// Executes an administrator's command, mostly by writing to the Raft log. Fails if this host is not the leader.
     pub(super) async fn execute(&self, command: &AdminCommand) -> Result<(), AdminError> {
         // `Describe` reads the host's `drained` flag and writes it back with the new record. Without this lock, it
         // could undo a concurrent `Drain`.
@@ -118,7 +120,7 @@ impl Inner {
         let applied = self.applied_as_leader()?;
         let cluster = &applied.cluster;
         match command {
-            AdminCommand::Move { vip, host } => self.move_to(*vip, host).await,
+            AdminCommand::Move { vip, host } => self.request_move(*vip, host).await,
             AdminCommand::Drain { host, drained } => {
                 let node = member_id(cluster, host)?;
                 self.write(Command::Drain { node, drained: *drained }).await
@@ -128,15 +130,14 @@ impl Inner {
             }
             AdminCommand::Remove { host } => {
                 let node = member_id(cluster, host)?;
+                // Forbid the host to rejoin.
                 self.write(Command::Admit { name: host.clone(), admitted: false }).await?;
-                self.remove(node).await?;
-                self.write(Command::Forget { node }).await
+                self.remove_member(node).await
             }
             AdminCommand::Retire { host } => {
                 let node = member_id(cluster, host)?;
                 self.ensure_unresponsive(node, host).await?;
-                self.remove(node).await?;
-                self.write(Command::Forget { node }).await
+                self.remove_member(node).await
             }
             AdminCommand::Vips(vips) => self.write(Command::Vips(vips.clone())).await,
             AdminCommand::Describe { node, host } => {
@@ -146,12 +147,19 @@ impl Inner {
         }
     }
 
+    /// Removes a host from the Raft membership, and then deletes its record from the cluster state.
+    async fn remove_member(&self, node: NodeId) -> Result<(), AdminError> {
+        self.remove_from_raft(node).await?;
+        self.write(Command::Forget { node }).await
+    }
+
     /// The applied state, if this host leads and has applied all committed entries.
     fn applied_as_leader(&self) -> Result<Applied, AdminError> {
         // Until a leader has applied an entry of its own term, its state may lack committed entries.
         let applied = self.applied.borrow().clone();
         let own_term = self.leader_state().as_ref().map(LeaderState::id);
-        if own_term.is_none() || applied.tenure != own_term {
+        let term_of_last_entry = applied.tenure;
+        if own_term.is_none() || term_of_last_entry != own_term {
             return Err(not_leading());
         }
         Ok(applied)
@@ -174,32 +182,33 @@ impl Inner {
         Ok(Host { drained, ..description.clone() })
     }
 
-    /// Moves a VIP, retrying while the target is unresponsive, since it may only be busy.
-    async fn move_to(&self, vip: IpAddr, host: &str) -> Result<(), AdminError> {
-        let began = Instant::now();
+    /// On the leader, requests that `vip` move to `host`, and wakes the event loop to carry that out. While the host
+    /// has not been heard from recently, retries for up to `UNRESPONSIVE_TIMEOUT`, since it may only be busy.
+    async fn request_move(&self, vip: IpAddr, host: &str) -> Result<(), AdminError> {
+        let started_at = Instant::now();
         loop {
             let applied = self.applied.borrow().clone();
-            let moved = {
+            let result = {
                 let mut guard = self.leader_state();
                 let leader_state =
                     caught_up_leader_state(&mut guard, &applied).ok_or_else(not_leading)?;
                 leader_state.move_to(vip, host, &applied.cluster, self.clock.now())
             };
 
-            match moved {
-                Err(MoveError::Silent(_)) if began.elapsed() < UNRESPONSIVE_TIMEOUT => {
-                    sleep(self.settings.timing.heartbeat).await;
-                }
-                moved => {
-                    self.wake.notify_one();
-                    return moved.map_err(|error| AdminError::Refused(error.to_string()));
-                }
+            let is_host_silent = matches!(result, Err(MoveError::Silent(_)));
+            if is_host_silent && started_at.elapsed() < UNRESPONSIVE_TIMEOUT {
+                sleep(self.settings.timing.heartbeat).await;
+                continue;
             }
+
+            self.wake.notify_one();
+            return result.map_err(|error| AdminError::Refused(error.to_string()));
         }
     }
 
-    /// Waits until the host has sent no grant request for `UNRESPONSIVE_TIMEOUT`. Fails if it is still sending them
-    /// after an equally long grace period, which allows for late requests of a host that has stopped.
+    /// Confirms that a host is down, by waiting until it has sent the leader no request for `UNRESPONSIVE_TIMEOUT`.
+    /// Requests during an initial grace period only restart that wait, since they may have been delayed. A later one
+    /// makes this fail.
     async fn ensure_unresponsive(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let started_at = Instant::now();
         let grace_period_end = started_at + UNRESPONSIVE_TIMEOUT;

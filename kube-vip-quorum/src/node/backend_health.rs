@@ -77,28 +77,28 @@ impl Inner {
         applied: &Applied,
         now: Boot,
     ) {
-        let can_grant = leader_state.grants_until(now).is_some();
+        let has_majority_support = leader_state.grants_until(now).is_some();
         let is_majority_alive = leader_state.is_asked(now);
-        if !can_grant || !is_majority_alive {
+        if !has_majority_support || !is_majority_alive {
             return;
         }
 
         // A host counts as alive if it has sent a grant request recently.
         let hosts = applied.cluster.hosts.keys().copied();
         let alive: BTreeSet<_> = hosts.filter(|node| leader_state.asks(*node, now)).collect();
-        let id = leader_state.id();
-        let verdicts = self.aggregator(id).judge(alive, &applied.cluster.unready);
-        if verdicts.is_empty() {
+        let term = leader_state.id();
+        let changes = self.aggregator(term).judge(alive, &applied.cluster.unready);
+        if changes.is_empty() {
             return;
         }
 
-        for (backend, ready) in &verdicts {
+        for (backend, ready) in &changes {
             let state = if *ready { "ready" } else { "unready" };
             tracing::info!(%backend, "marking backend {state} on all hosts");
         }
 
         let inner = Arc::clone(self);
-        self.spawn(async move { inner.commit_readiness(id, Command::Ready(verdicts)).await });
+        self.spawn(async move { inner.commit_readiness(term, Command::Ready(changes)).await });
     }
 
     /// Writes changes of backend readiness to the Raft log. Whether or not that succeeds, it then lets the aggregator
@@ -110,7 +110,8 @@ impl Inner {
         }
 
         let mut aggregator = self.aggregator.lock().unwrap_or_else(PoisonError::into_inner);
-        if aggregator.tenure() == term {
+        let is_same_term = aggregator.tenure() == term;
+        if is_same_term {
             aggregator.settled();
         }
         drop(aggregator);

@@ -12,8 +12,8 @@ use tokio::time::sleep;
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
 use super::{Inner, caught_up_leader_state, random};
 use crate::cluster::{Command, Host, LeaderTerm, NodeId};
-use crate::grant::{Holder, LeaderState, LeadershipOrigin, Lease, Voters};
-use crate::raft::{Applied, elected};
+use crate::grant::{GrantResponse, Holder, LeaderState, LeadershipOrigin, Lease, Voters};
+use crate::raft::{Applied, LogId, Vote, elected};
 use crate::time::Boot;
 
 /// Every Nth heartbeat also triggers an openraft heartbeat, which updates hosts that missed the last entry.
@@ -26,11 +26,11 @@ const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Deadlines and state carried between iterations of the event loop.
 struct LoopState {
     next_heartbeat: Boot,
-    next_request: Boot,
+    next_grant_request: Boot,
     heartbeats: u32,
     leader: Option<LeaderTerm>,
     assigned: Vec<(IpAddr, u64)>,
-    /// The latest leader other than this host. If this host is elected, that is its predecessor.
+    /// The latest leader other than this host. If this host is elected, that is the leader it replaces.
     last_other_leader: Option<NodeId>,
 }
 
@@ -39,7 +39,7 @@ impl LoopState {
     fn new(now: Boot) -> Self {
         Self {
             next_heartbeat: now,
-            next_request: now,
+            next_grant_request: now,
             heartbeats: 0,
             leader: None,
             assigned: Vec::new(),
@@ -58,12 +58,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
     loop {
         inner.run_iteration(&mut state).await;
         if let Some(failure) = inner.failure() {
-            // Stop participating. Held leases expire at their deadlines.
-            inner.failed.store(true, Ordering::Relaxed);
-            inner.leader_state().take();
-            inner.discard_state_if_merging().await;
-            inner.set_error(Some(failure));
-            inner.publish_status();
+            inner.stop_participating(failure).await;
             return;
         }
 
@@ -74,7 +69,7 @@ pub(super) async fn run(inner: Arc<Inner>) {
             () = inner.wake.notified() => false,
             () = inner.renew_now.notified() => {
                 // A time in the past makes the next grant request due at once.
-                state.next_request = Boot(0);
+                state.next_grant_request = Boot(0);
                 false
             }
             changed = applied.changed() => changed.is_err(),
@@ -87,6 +82,17 @@ pub(super) async fn run(inner: Arc<Inner>) {
 }
 
 impl Inner {
+    /// Stops this host's part in the quorum after a fatal error, and publishes that error in the status. Its VIP leases
+    /// are left to expire at their deadlines.
+    async fn stop_participating(&self, failure: String) {
+        self.failed.store(true, Ordering::Relaxed);
+        self.leader_state().take();
+        self.discard_state_if_merging().await;
+
+        self.set_error(Some(failure));
+        self.publish_status();
+    }
+
     /// One iteration of the event loop. Reacts to changes of the leader and of the VIP assignments, sends the messages
     /// that are due, and publishes the status.
     ///
@@ -97,7 +103,7 @@ impl Inner {
         let interval = self.settings.timing.heartbeat;
         self.sync_peer_clients();
 
-        self.note_leader(state, now);
+        self.track_leader(state, now);
         let has_term_begun = self.sync_leadership(state.last_other_leader, now);
         if has_term_begun {
             state.next_heartbeat = now;
@@ -112,9 +118,10 @@ impl Inner {
             self.send_heartbeats(state.heartbeats).await;
         }
 
-        if now >= state.next_request {
+        if now >= state.next_grant_request {
+            // Ask more often while an assigned VIP still waits for its grant.
             let delay = if self.awaits_grant(&applied, now) { interval / 4 } else { interval };
-            state.next_request = now.plus(delay);
+            state.next_grant_request = now.plus(delay);
             self.request_grants(state.leader);
         }
 
@@ -123,8 +130,8 @@ impl Inner {
         self.publish_status();
     }
 
-    /// Records a change of the leader that this host follows, and makes it ask the new one for its VIPs at once.
-    fn note_leader(&self, state: &mut LoopState, now: Boot) {
+    /// Records a change of the leader that this host follows, and makes the next request for VIP grants due at once.
+    fn track_leader(&self, state: &mut LoopState, now: Boot) {
         let current_leader = self.store.follows();
         if current_leader == state.leader {
             return;
@@ -137,7 +144,7 @@ impl Inner {
             state.last_other_leader = Some(leader);
         }
         state.leader = current_leader;
-        state.next_request = now;
+        state.next_grant_request = now;
     }
 
     /// Releases the VIPs that are no longer assigned to this host. After any change of its assignments, this host sends
@@ -147,26 +154,14 @@ impl Inner {
         let has_released = self.release_unassigned(applied);
         if has_released || assigned != state.assigned {
             state.assigned = assigned;
-            state.next_request = now;
+            state.next_grant_request = now;
         }
     }
 
-    /// How long the event loop may sleep before a request, a heartbeat, an expiry or an election is due.
+    /// How long the event loop may sleep: until its next timer is due, or until this host may start an election.
     async fn time_to_deadline(&self, state: &LoopState) -> Duration {
         let now = self.clock.now();
-        let mut due = state.next_request;
-        if let Some(leader_state) = &*self.leader_state() {
-            due = due.min(state.next_heartbeat);
-            if let Some(wake) = leader_state.wake(now) {
-                due = due.min(wake);
-            }
-        }
-
-        // A lease may expire before the next grant request.
-        let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
-        if let Some(expiry) = first_expiry {
-            due = due.min(expiry);
-        }
+        let mut due = self.next_timer(state, now);
 
         let may_vote_at = self.voter.lock().await.until();
         let is_possible_candidate = self.leader_state().is_none() && self.is_voter();
@@ -176,13 +171,32 @@ impl Inner {
 
         let pause = due.since(now).max(MIN_PAUSE);
         if is_possible_candidate && may_vote_at <= now {
+            // The election timer is running, and must be polled.
             pause.min(ELECTION_POLL_INTERVAL)
         } else {
             pause
         }
     }
 
-    /// The fatal error that stopped this node, if any.
+    /// When the next request for VIP grants is due, or a lease of this host expires. On the leader, the next heartbeat
+    /// and the next timeout that can change the placement of VIPs count too.
+    fn next_timer(&self, state: &LoopState, now: Boot) -> Boot {
+        let mut due = state.next_grant_request;
+        if let Some(leader_state) = &*self.leader_state() {
+            due = due.min(state.next_heartbeat);
+            if let Some(placement_timeout) = leader_state.wake(now) {
+                due = due.min(placement_timeout);
+            }
+        }
+
+        let first_expiry = self.holder().holding(now).map(|lease| lease.until).min();
+        if let Some(expiry) = first_expiry {
+            due = due.min(expiry);
+        }
+        due
+    }
+
+    /// Why this node must stop, if it must: it is leaving its cluster, writing the log has failed, or Raft has stopped.
     fn failure(&self) -> Option<String> {
         let leave_reason = self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if leave_reason.is_some() {
@@ -202,88 +216,107 @@ impl Inner {
         }
     }
 
-    /// Creates or drops the leader state to match openraft's role. Returns true if a term has just begun.
-    fn sync_leadership(&self, predecessor: Option<NodeId>, now: Boot) -> bool {
+    /// Creates the leader state when this host becomes the Raft leader, and drops it when that term ends. Returns true
+    /// if a term has just begun.
+    fn sync_leadership(&self, previous_leader: Option<NodeId>, now: Boot) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
-        let leads = metrics.state == ServerState::Leader;
-        let own_term = elected(&metrics.vote).filter(|id| leads && id.leader == self.store.node());
-        // Only the vote on disk counts, as for every other voter.
-        let own_term = own_term.filter(|id| self.store.follows() == Some(*id));
+        let own_term = self.own_term(metrics.state, &metrics.vote);
 
-        let mut guard = self.leader_state();
-        if guard.as_ref().map(LeaderState::id) == own_term {
+        let mut leader_state = self.leader_state();
+        let known_term = leader_state.as_ref().map(LeaderState::id);
+        if known_term == own_term {
             return false;
         }
-        let Some(id) = own_term else {
-            *guard = None;
+        let Some(term) = own_term else {
+            *leader_state = None;
             return false;
         };
 
-        let origin = self.leadership_origin(predecessor, now);
-        let voters = metrics.membership_config.membership().get_joint_config().clone();
+        let origin = self.leadership_origin(previous_leader, now);
+        let voters = Voters::new(metrics.membership_config.membership().get_joint_config().clone());
         tracing::info!(
-            term = id.term,
+            term = term.term,
             handover = origin == LeadershipOrigin::Named,
             "elected quorum leader"
         );
-        *guard = Some(LeaderState::new(id, self.settings.timing, Voters::new(voters), origin, now));
+        *leader_state = Some(LeaderState::new(term, self.settings.timing, voters, origin, now));
         true
+    }
+
+    /// The term in which this host leads, according to openraft's `role` and `vote`; `None` if it does not lead.
+    fn own_term(&self, role: ServerState, vote: &Vote) -> Option<LeaderTerm> {
+        let term = elected(vote)?;
+        if role != ServerState::Leader || term.leader != self.store.node() {
+            return None;
+        }
+
+        // The vote counts only once it is on disk, as for every other voter.
+        let persisted_term = self.store.follows();
+        (persisted_term == Some(term)).then_some(term)
     }
 
     /// Whether a term that begins `now` comes from a leadership transfer (`Named`) or from an election.
     ///
-    /// The difference is that the previous leader's grants may still be valid after a transfer. A transfer that is older
-    /// than any grant can be therefore counts as an election.
-    fn leadership_origin(&self, predecessor: Option<NodeId>, now: Boot) -> LeadershipOrigin {
+    /// The difference matters because the previous leader's VIP grants may still be valid after a transfer. Once enough
+    /// time has passed for them to expire, a transfer counts as an election.
+    fn leadership_origin(&self, previous_leader: Option<NodeId>, now: Boot) -> LeadershipOrigin {
         let transferred_at = *self.transferred_at.lock().unwrap_or_else(PoisonError::into_inner);
         let max_grant_duration = self.settings.timing.withheld();
         let is_recent_transfer = transferred_at.is_some_and(|at| now < at.plus(max_grant_duration));
         if is_recent_transfer {
             LeadershipOrigin::Named
         } else {
-            LeadershipOrigin::Elected { after: predecessor }
+            LeadershipOrigin::Elected { after: previous_leader }
         }
     }
 
-    /// On the leader, sends a heartbeat to every voter, and records each acknowledgement with the send time. `count` is
-    /// the number of this round; some rounds trigger openraft's own heartbeat too.
-    async fn send_heartbeats(self: &Arc<Self>, count: u32) {
-        let (id, sent, voters) = {
+    /// On the leader, sends a heartbeat to every voter. `round` counts these calls; every few rounds, openraft's own
+    /// heartbeat is triggered too.
+    async fn send_heartbeats(self: &Arc<Self>, round: u32) {
+        let (term, sent_at, voters) = {
             let mut guard = self.leader_state();
             let Some(leader_state) = guard.as_mut() else { return };
-            let sent = self.clock.now();
-            leader_state.ledger().sending(sent);
-            (leader_state.id(), sent, leader_state.ledger().voters().all())
+            let term = leader_state.id();
+            let acknowledgements = leader_state.ledger();
+            let sent_at = self.clock.now();
+            acknowledgements.sending(sent_at);
+            (term, sent_at, acknowledgements.voters().all())
         };
 
         // The leader is a voter too, and acknowledges its own heartbeat.
-        if self.acknowledge(id).await {
-            self.record_acknowledgement(id, id.leader, sent);
+        if self.acknowledge(term).await {
+            self.record_acknowledgement(term, term.leader, sent_at);
+        }
+        for voter in voters {
+            if voter != term.leader {
+                self.spawn_heartbeat(term, voter, sent_at);
+            }
         }
 
-        for node in voters.into_iter().filter(|node| *node != id.leader) {
-            let Some(client) = self.links.peer(node) else { continue };
-            let inner = Arc::clone(self);
-            self.spawn(async move {
-                let request = Request::Heartbeat { leader: id };
-                let answer = inner.links.call_urgent(&client, &request).await;
-                if let Ok(Response::Acknowledged(true)) = answer {
-                    inner.record_acknowledgement(id, node, sent);
-                }
-            });
-        }
-
-        if count.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
+        if round.is_multiple_of(RAFT_HEARTBEAT_EVERY) {
             self.trigger_raft_heartbeat();
         }
     }
 
-    /// Records that `node` has acknowledged the heartbeat sent at `sent`, unless the leadership term `id` has ended.
-    fn record_acknowledgement(&self, id: LeaderTerm, node: NodeId, sent: Boot) {
-        if let Some(leader_state) =
-            self.leader_state().as_mut().filter(|leader_state| leader_state.id() == id)
+    /// Sends the leader's heartbeat to `voter` in the background, and records its acknowledgement with `sent_at`.
+    fn spawn_heartbeat(self: &Arc<Self>, term: LeaderTerm, voter: NodeId, sent_at: Boot) {
+        let Some(client) = self.links.peer(voter) else { return };
+        let inner = Arc::clone(self);
+        self.spawn(async move {
+            let request = Request::Heartbeat { leader: term };
+            let response = inner.links.call_urgent(&client, &request).await;
+            if let Ok(Response::Acknowledged(true)) = response {
+                inner.record_acknowledgement(term, voter, sent_at);
+            }
+        });
+    }
+
+    /// Records that `voter` has acknowledged the heartbeat sent at `sent_at`, unless this host's `term` has ended.
+    fn record_acknowledgement(&self, term: LeaderTerm, voter: NodeId, sent_at: Boot) {
+        if let Some(leader_state) = self.leader_state().as_mut()
+            && leader_state.id() == term
         {
-            leader_state.ledger().acknowledged(node, sent);
+            leader_state.ledger().acknowledged(voter, sent_at);
         }
     }
 
@@ -317,10 +350,11 @@ impl Inner {
         let request = RenewRequest { grants: grant_request, health: health_report.clone() };
         let Some(response) = self.ask_leader(leader.leader, request).await else { return };
 
-        // Adopt the leader's hash seed before reporting this host as in sync, which startup waits for.
+        // Adopt the leader's seed for the load balancer's hash tables before `mark_synced`, which startup waits for.
         if let (Some(keyring), Some(seed)) = (self.settings.protection.keyring(), response.seed) {
             keyring.adopt_seed(seed);
         }
+
         let applied = self.applied.borrow().clone();
         self.reporter().heard(&health_report, response.health_acknowledged);
         let has_caught_up = response.leader_index.is_some_and(|index| applied.index >= index);
@@ -328,12 +362,18 @@ impl Inner {
             self.mark_synced(sent_at);
         }
 
+        self.apply_grants(&response.grants, sent_at, &applied);
+    }
+
+    /// Turns the leader's response to a request for VIP grants into leases, writes them to the kernel, and wakes the
+    /// event loop. `sent_at` is when this host sent the request.
+    fn apply_grants(&self, response: &GrantResponse, sent_at: Boot, applied: &Applied) {
         let mut holder = self.holder();
-        let leases = holder.answered(sent_at, &response.grants, &applied.cluster, self.clock.now());
+        let leases = holder.answered(sent_at, response, &applied.cluster, self.clock.now());
         let has_released = self.write_leases(&mut holder, leases);
         drop(holder);
 
-        // The leader waits to hear of a release, so the next request goes out at once.
+        // The leader waits to hear of a released VIP before it reassigns it, so send the next request at once.
         if has_released {
             self.renew_now.notify_one();
         } else {
@@ -374,7 +414,8 @@ impl Inner {
         self.write_leases(&mut holder, empty_leases)
     }
 
-    /// Writes leases to the kernel in order, under the holder's lock. Returns true if one was released.
+    /// Writes VIP leases to the kernel in order, and confirms each successful write to `holder`. A failure is only
+    /// logged. Returns true if one of the written leases has released its VIP.
     fn write_leases(&self, holder: &mut Holder, leases: impl IntoIterator<Item = Lease>) -> bool {
         let mut has_released = false;
         for lease in leases {
@@ -402,33 +443,48 @@ impl Inner {
         }
 
         let may_vote_at = self.voter.lock().await.until();
-        let Some(round) = self.election().canvass(node, may_vote_at, random(), now) else {
-            return;
-        };
+        let due_round = self.election().canvass(node, may_vote_at, random(), now);
+        let Some(round) = due_round else { return };
         let voters = Voters::new(membership.get_joint_config().clone());
-        let transferred_by = None;
 
         // This host's own pre-vote is a majority if it is the only voter.
         let has_majority = self.count_pre_vote(node, round, &voters);
         if has_majority {
-            self.campaign(transferred_by).await;
+            self.campaign(/* transferred_by */ None).await;
             return;
         }
 
-        let last = self.last_log_id().await;
-        for peer in voters.all().into_iter().filter(|peer| *peer != node) {
-            let Some(client) = self.links.peer(peer) else { continue };
-            let inner = Arc::clone(self);
-            let voters = voters.clone();
-            self.spawn(async move {
-                let response = inner.links.call_urgent(&client, &Request::PreVote { last }).await;
-                let Ok(Response::PreVote(true)) = response else { return };
-                let has_majority = inner.count_pre_vote(peer, round, &voters);
-                if has_majority {
-                    inner.campaign(transferred_by).await;
-                }
-            });
+        let last_log_id = self.last_log_id().await;
+        for peer in voters.all() {
+            if peer != node {
+                self.spawn_pre_vote_request(peer, last_log_id, round, &voters);
+            }
         }
+    }
+
+    /// Asks `peer` in the background whether it would elect this host (a Raft pre-vote). Starts the real election if
+    /// its consent completes a majority of `voters` in this `round`.
+    fn spawn_pre_vote_request(
+        self: &Arc<Self>,
+        peer: NodeId,
+        last_log_id: Option<LogId>,
+        round: u64,
+        voters: &Voters,
+    ) {
+        let Some(client) = self.links.peer(peer) else { return };
+        let inner = Arc::clone(self);
+        let voters = voters.clone();
+
+        self.spawn(async move {
+            let request = Request::PreVote { last: last_log_id };
+            let response = inner.links.call_urgent(&client, &request).await;
+            let Ok(Response::PreVote(true)) = response else { return };
+
+            let has_majority = inner.count_pre_vote(peer, round, &voters);
+            if has_majority {
+                inner.campaign(/* transferred_by */ None).await;
+            }
+        });
     }
 
     /// Records that `voter` has granted this host its pre-vote. Returns true if that completes a majority.
@@ -440,7 +496,7 @@ impl Inner {
     pub(super) fn propose_changes(self: &Arc<Self>) {
         let applied = self.applied.borrow().clone();
         let now = self.clock.now();
-        let (id, commands, nudge) = {
+        let (term, commands, hosts_to_prompt) = {
             let mut guard = self.leader_state();
             let Some(leader_state) = caught_up_leader_state(&mut guard, &applied) else { return };
             leader_state.tick(now);
@@ -456,44 +512,52 @@ impl Inner {
                 tracing::info!(%vip, host = %host.name, "assigning VIP");
             }
             let inner = Arc::clone(self);
-            self.spawn(async move { inner.propose(id, command).await });
+            self.spawn(async move { inner.propose(term, command).await });
         }
 
-        for node in nudge {
-            if node == self.store.node() {
-                self.renew_now.notify_one();
-                continue;
-            }
-            let Some(client) = self.links.peer(node) else { continue };
-            let inner = Arc::clone(self);
-            self.spawn(async move {
-                let _ = inner.links.call_urgent(&client, &Request::RenewNow).await;
-            });
+        for node in hosts_to_prompt {
+            self.prompt_grant_request(node);
         }
     }
 
-    /// Writes a VIP assignment to the Raft log, in the leadership term `id`. If the state machine rejects it, the
-    /// leader will plan it again. Wakes the event loop in any case.
-    async fn propose(self: &Arc<Self>, id: LeaderTerm, command: Command) {
-        let written = self.raft.client_write(command.clone()).await;
-        // An unconfirmed proposal may still be committed, so only a rejected one is retried in this term.
-        if let Ok(written) = written
-            && written.data.is_err()
-            && let Some(leader_state) =
-                self.leader_state().as_mut().filter(|leader_state| leader_state.id() == id)
+    /// Prompts `node`, which may be this host, to send its next request for VIP grants at once.
+    fn prompt_grant_request(self: &Arc<Self>, node: NodeId) {
+        if node == self.store.node() {
+            self.renew_now.notify_one();
+            return;
+        }
+
+        let Some(client) = self.links.peer(node) else { return };
+        let inner = Arc::clone(self);
+        self.spawn(async move {
+            let _ = inner.links.call_urgent(&client, &Request::RenewNow).await;
+        });
+    }
+
+    /// Writes a VIP assignment to the Raft log. If the state machine rejects it while this host still leads in `term`,
+    /// the leader will plan it again. Wakes the event loop in any case.
+    async fn propose(self: &Arc<Self>, term: LeaderTerm, command: Command) {
+        let result = self.raft.client_write(command.clone()).await;
+
+        // If the write itself has failed, the entry may still be committed, so it is not retried in this term.
+        let is_rejected = result.is_ok_and(|response| response.data.is_err());
+        if is_rejected
+            && let Some(leader_state) = self.leader_state().as_mut()
+            && leader_state.id() == term
         {
             leader_state.refused(&command);
         }
         self.wake.notify_one();
     }
 
-    /// Updates the peer clients from the current membership.
+    /// Keeps one RPC client, with current addresses, for each member of the Raft cluster, and drops all others.
     fn sync_peer_clients(&self) {
         let metrics = self.raft.server_metrics().borrow().clone();
         let membership = metrics.membership_config.membership();
         let cluster = Arc::clone(&self.applied.borrow().cluster);
+
         for (node, member) in membership.nodes() {
-            // A host's record is newer than the addresses that it had when it joined.
+            // The membership has the addresses with which a host joined. Those in its record in `cluster` are newer.
             let recorded = cluster.hosts.get(node).map(|host| &host.addresses);
             self.links.set_addresses(*node, recorded.unwrap_or(&member.addresses));
         }

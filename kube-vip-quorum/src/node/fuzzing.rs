@@ -41,23 +41,7 @@ pub fn question(bytes: &[u8]) {
         let Ok(request) = serde_json::from_slice::<Request>(line) else { continue };
         check_round_trip(&request);
 
-        let command = match request {
-            Request::Renew(request) => {
-                check_renewal(&mut leader, &mut aggregator, &cluster, &request, now);
-                None
-            }
-            Request::Join { node, host }
-            | Request::Admin(AdminCommand::Describe { node, host }) => {
-                Some(Command::Host { node, host })
-            }
-            Request::Admin(AdminCommand::Vips(vips)) => Some(Command::Vips(vips)),
-            Request::Admin(AdminCommand::Move { vip, host }) => {
-                let _ = leader.move_to(vip, &host, &cluster, now);
-                None
-            }
-            _ => None,
-        };
-
+        let command = handle_request(request, &mut leader, &mut aggregator, &cluster, now);
         let readiness = readiness_changes(&leader, &mut aggregator, &cluster, now);
         for command in command.into_iter().chain([readiness]) {
             cluster.apply(&command).expect("the command has no precondition");
@@ -65,6 +49,31 @@ pub fn question(bytes: &[u8]) {
         for command in leader.plan(&cluster, now) {
             cluster.apply(&command).expect("the command was planned for this state");
         }
+    }
+}
+
+/// Handles a peer's request as the fuzzed leader, and returns the command that it would append to the Raft log.
+fn handle_request(
+    request: Request,
+    leader: &mut LeaderState,
+    aggregator: &mut HealthAggregator,
+    cluster: &Cluster,
+    now: Boot,
+) -> Option<Command> {
+    match request {
+        Request::Renew(request) => {
+            check_renewal(leader, aggregator, cluster, &request, now);
+            None
+        }
+        Request::Join { node, host } | Request::Admin(AdminCommand::Describe { node, host }) => {
+            Some(Command::Host { node, host })
+        }
+        Request::Admin(AdminCommand::Vips(vips)) => Some(Command::Vips(vips)),
+        Request::Admin(AdminCommand::Move { vip, host }) => {
+            let _ = leader.move_to(vip, &host, cluster, now);
+            None
+        }
+        _ => None,
     }
 }
 

@@ -7,7 +7,7 @@ use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::storage::RaftLogStorage as _;
 
 use super::wire::{RenewRequest, RenewResponse, Request, Response};
-use super::{AdminError, Inner, caught_up_leader_state, random};
+use super::{AdminCommand, AdminError, Inner, caught_up_leader_state, random};
 use crate::cluster::{LeaderTerm, NodeId};
 use crate::raft::LogId;
 use crate::transport::{Handler, Hello, Keyring, ResponseFuture};
@@ -21,10 +21,11 @@ impl Handler for Inner {
     fn knows(&self, address: IpAddr) -> bool {
         let configured = self.settings.peers.iter().flat_map(|peer| &peer.addresses);
         let applied = self.applied.borrow();
-        let of_members = applied.cluster.hosts.values().flat_map(|host| &host.addresses);
-        configured.chain(of_members).any(|known| known.ip() == address)
+        let member_addresses = applied.cluster.hosts.values().flat_map(|host| &host.addresses);
+        configured.chain(member_addresses).any(|known| known.ip() == address)
     }
 
+    /// Parses a peer's JSON request, handles it, and serializes the response. A malformed request gets no response.
     fn handle(self: Arc<Self>, peer: Arc<Hello>, request: Vec<u8>) -> ResponseFuture {
         Box::pin(async move {
             let request = match serde_json::from_slice(&request) {
@@ -53,7 +54,8 @@ impl Handler for Inner {
 }
 
 impl Inner {
-    /// Dispatches a peer's request. `None` sends no response, as for a request in another node's name.
+    /// Dispatches a peer's RPC to its handler. Returns `None` to send no response, for example to a request that names
+    /// another node than its sender.
     async fn respond(self: &Arc<Self>, peer: &Hello, request: Request) -> Option<Response> {
         // Until it has joined a cluster, a host serves only join and pre-vote requests.
         let has_joined = self.store.cluster().is_some();
@@ -88,15 +90,24 @@ impl Inner {
                 }
                 Response::Done
             }
-            // Reject commands from non-members, or a removed host could readmit itself.
-            Request::Admin(_) if !self.has_member(peer.node) => {
-                let name = &peer.name;
-                Response::Admin(Err(AdminError::Refused(format!(
-                    "{name} is not a cluster member; run the command on a member"
-                ))))
-            }
-            Request::Admin(command) => Response::Admin(self.execute(&command).await),
+            Request::Admin(command) => Response::Admin(self.execute_for_peer(peer, &command).await),
         })
+    }
+
+    /// Executes an administrator's command that `peer` has forwarded. Refuses it unless the peer is a member, because
+    /// a removed host could otherwise readmit itself.
+    async fn execute_for_peer(
+        &self,
+        peer: &Hello,
+        command: &AdminCommand,
+    ) -> Result<(), AdminError> {
+        if !self.has_member(peer.node) {
+            let name = &peer.name;
+            return Err(AdminError::Refused(format!(
+                "{name} is not a cluster member; run the command on a member"
+            )));
+        }
+        self.execute(command).await
     }
 
     /// Whether `node` is a member, according to the local state.
@@ -112,39 +123,45 @@ impl Inner {
         voter.heartbeat(leader, self.store.follows(), self.clock.now())
     }
 
-    /// Handles a vote request. The voter stays locked until the vote is persisted, so that no heartbeat is
-    /// acknowledged meanwhile.
+    /// Handles a Raft vote request. Denies it while the current leader's VIP grants may be valid, and otherwise lets
+    /// openraft decide. `transferred_by` is the leader that has handed its leadership to the candidate, if any.
     #[expect(clippy::result_large_err, reason = "the error is openraft's")]
     async fn vote(
         &self,
         request: VoteRequest<NodeId>,
         transferred_by: Option<LeaderTerm>,
     ) -> Result<VoteResponse<NodeId>, openraft::error::RaftError<NodeId>> {
+        // Hold this lock until the vote is persisted, so that no heartbeat is acknowledged meanwhile.
         let voter = self.voter.lock().await;
-        if let Err(withheld) =
-            voter.may_vote(transferred_by, self.store.follows(), self.clock.now())
-        {
+        let current_leader = self.store.follows();
+        if let Err(withheld) = voter.may_vote(transferred_by, current_leader, self.clock.now()) {
             tracing::debug!(candidate = %request.vote, "{withheld}");
             let vote = self.store.log().vote().unwrap_or_default();
-            return Ok(VoteResponse::new(vote, None, false));
+            return Ok(VoteResponse { vote, vote_granted: false, last_log_id: None });
         }
 
         let response = self.raft.vote(request).await?;
         drop(voter);
         if response.vote_granted {
+            // Postpone this host's own campaign, which could depose the candidate.
             self.election().voted(random(), self.clock.now());
         }
         Ok(response)
     }
 
-    /// Answers a Raft pre-vote: whether this host would vote for a candidate whose log ends at `last`. It would if it
-    /// may vote now, is not the leader, and has no newer log.
-    async fn grant_pre_vote(&self, last: Option<LogId>) -> bool {
+    /// Answers a Raft pre-vote: whether this host would vote for a candidate whose log ends at `candidate_log_id`. It
+    /// would if it may vote now, is not the leader, and has no newer log.
+    async fn grant_pre_vote(&self, candidate_log_id: Option<LogId>) -> bool {
         let now = self.clock.now();
-        let may_vote = self.voter.lock().await.may_vote(None, self.store.follows(), now).is_ok();
-        let is_granted =
-            may_vote && self.leader_state().is_none() && last >= self.last_log_id().await;
+        let transferred_by = None;
+        let may_vote =
+            self.voter.lock().await.may_vote(transferred_by, self.store.follows(), now).is_ok();
+
+        let is_granted = may_vote
+            && self.leader_state().is_none()
+            && candidate_log_id >= self.last_log_id().await;
         if is_granted {
+            // Postpone this host's own pre-vote, so that the two hosts do not split the vote.
             self.election().encouraged(random(), now);
         }
         is_granted

@@ -55,23 +55,23 @@ impl Links {
     }
 
     pub(super) fn hello(&self) -> Hello {
-        self.greeter()()
+        self.hello_builder()()
     }
 
     /// A client for a peer whose node ID is unknown.
     pub(super) fn unidentified_client(&self, addresses: &[SocketAddr]) -> Client {
-        Client::new(addresses, None, &self.protection, self.greeter())
+        Client::new(addresses, None, &self.protection, self.hello_builder())
     }
 
     /// A client that omits this host's cluster ID, so that members of other clusters accept it.
     pub(super) fn clusterless_client(&self, addresses: &[SocketAddr]) -> Client {
-        let greet = self.greeter();
-        let greet = move || Hello { cluster: None, ..greet() };
-        Client::new(addresses, None, &self.protection, greet)
+        let build_hello = self.hello_builder();
+        let clusterless_hello = move || Hello { cluster: None, ..build_hello() };
+        Client::new(addresses, None, &self.protection, clusterless_hello)
     }
 
     /// Returns a closure that builds the handshake `Hello` from the current state.
-    fn greeter(&self) -> impl Fn() -> Hello + Clone + Send + Sync + 'static {
+    fn hello_builder(&self) -> impl Fn() -> Hello + Clone + Send + Sync + 'static {
         let store = self.store.clone();
         let name = self.name.clone();
         let lease = u64::try_from(self.lease.as_nanos()).unwrap_or(u64::MAX);
@@ -89,14 +89,16 @@ impl Links {
         self.clients().get(&node).map(|(_, client)| Arc::clone(client))
     }
 
-    /// Sets a peer's addresses, replacing its client if they changed.
+    /// Sets a peer's addresses, replacing its client if they changed. An empty list is ignored.
     pub(super) fn set_addresses(&self, node: NodeId, addresses: &[SocketAddr]) {
         let mut clients = self.clients();
-        if clients.get(&node).is_some_and(|(known, _)| known == addresses) || addresses.is_empty() {
+        let is_unchanged = clients.get(&node).is_some_and(|(known, _)| known == addresses);
+        if is_unchanged || addresses.is_empty() {
             return;
         }
+
         let addresses = addresses.to_vec();
-        let client = Client::new(&addresses, Some(node), &self.protection, self.greeter());
+        let client = Client::new(&addresses, Some(node), &self.protection, self.hello_builder());
         clients.insert(node, (addresses, Arc::new(client)));
     }
 
@@ -123,8 +125,8 @@ impl Links {
         within: Duration,
     ) -> Result<Response, CallError> {
         let body = serde_json::to_vec(request).map_err(|_| CallError::Broken)?;
-        let answer = client.call(lane, body, within).await?;
-        serde_json::from_slice(&answer).map_err(|error| {
+        let response = client.call(lane, body, within).await?;
+        serde_json::from_slice(&response).map_err(|error| {
             tracing::warn!(%error, "failed to parse a peer response");
             CallError::Broken
         })
@@ -192,12 +194,15 @@ impl RaftClient {
     }
 
     #[expect(clippy::result_large_err, reason = "openraft's own error")]
-    fn result<T, E: std::error::Error>(&self, result: Result<T, E>) -> Result<T, Failure<E>> {
+    fn wrap_remote_error<T, E: std::error::Error>(
+        &self,
+        result: Result<T, E>,
+    ) -> Result<T, Failure<E>> {
         result.map_err(|error| RPCError::RemoteError(RemoteError::new(self.node, error)))
     }
 }
 
-fn unexpected<E: std::error::Error>() -> Failure<E> {
+fn unexpected_response<E: std::error::Error>() -> Failure<E> {
     RPCError::Network(NetworkError::from(AnyError::error("unexpected response")))
 }
 
@@ -208,8 +213,8 @@ impl RaftNetwork<Types> for RaftClient {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, Failure<RaftError<NodeId>>> {
         match self.call(Lane::Bulk, &Request::Append(request), &option).await? {
-            Response::Append(result) => self.result(result),
-            _ => Err(unexpected()),
+            Response::Append(result) => self.wrap_remote_error(result),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -220,11 +225,13 @@ impl RaftNetwork<Types> for RaftClient {
     ) -> Result<InstallSnapshotResponse<NodeId>, Failure<RaftError<NodeId, InstallSnapshotError>>>
     {
         match self.call(Lane::Bulk, &Request::Snapshot(request), &option).await? {
-            Response::Snapshot(result) => self.result(result),
-            _ => Err(unexpected()),
+            Response::Snapshot(result) => self.wrap_remote_error(result),
+            _ => Err(unexpected_response()),
         }
     }
 
+    /// Sends a Raft vote request. After a leadership transfer it names the old leader, so that the peer may vote
+    /// without waiting for that leader's VIP grants to expire.
     async fn vote(
         &mut self,
         request: VoteRequest<NodeId>,
@@ -235,10 +242,11 @@ impl RaftNetwork<Types> for RaftClient {
         // A leadership transfer applies only to the term directly after the old leader's.
         let transferred_by = transferred_by
             .filter(|old_leader| request.vote.leader_id().term == old_leader.term + 1);
+
         let request = Request::Vote { request, transferred_by };
         match self.call(self.links.urgent(), &request, &option).await? {
-            Response::Vote(result) => self.result(result),
-            _ => Err(unexpected()),
+            Response::Vote(result) => self.wrap_remote_error(result),
+            _ => Err(unexpected_response()),
         }
     }
 

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::admin::{AdminCommand, AdminError, not_leading};
 use super::wire::{JoinResponse, Request, Response};
 use super::{Bootstrap, Inner, Peer, REPLICATION_TIMEOUT, caught_up_leader_state};
-use crate::cluster::{Cluster, Command, Host, NodeId};
+use crate::cluster::{Cluster, Command, Host, LeaderTerm, NodeId};
 use crate::grant::{LeaderState, Voters};
 use crate::raft::Member;
 use crate::time::lengthened;
@@ -33,41 +33,39 @@ const STARTUP_GRACE: Duration = Duration::from_secs(20);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a planned stop waits for others to take over.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A learner has caught up when it lacks at most this many log entries.
 const MAX_LEARNER_LAG: u64 = 10;
 /// openraft's `retain` argument: a removed voter leaves the cluster instead of becoming a learner.
 const RETAIN_AS_LEARNER: bool = false;
 
-/// Joins or bootstraps a cluster, then keeps this host's member record up to date.
+/// The node's membership task, which runs until a fatal error. While this host is an active voter, it keeps the
+/// cluster's records up to date. Otherwise it tries to join a cluster, or to bootstrap one.
 pub(super) async fn run(inner: Arc<Inner>) {
     let mut peers = Vec::new();
     let mut clients = Vec::new();
     let started = Instant::now();
     let mut last_merge_check = started;
-    let mut is_starting = true;
+    let mut is_in_startup_grace = true;
 
     while !inner.failed.load(Ordering::Relaxed) {
-        let configured = inner.configured_peers();
-        if peers != configured {
-            peers = configured;
+        let configured_peers = inner.configured_peers();
+        if peers != configured_peers {
+            peers = configured_peers;
             clients = inner.named_clients(&peers);
         }
 
         if inner.is_active_voter().await {
-            inner.join_refused.store(false, Ordering::Relaxed);
-            inner.set_error(None);
+            inner.clear_join_error();
             inner.reconcile().await;
             if last_merge_check.elapsed() >= MERGE_CHECK_INTERVAL {
                 inner.merge_if_split().await;
                 last_merge_check = Instant::now();
             }
         } else {
-            // An error that was only logged as information during startup now becomes a warning.
-            if is_starting && started.elapsed() >= STARTUP_GRACE {
-                is_starting = false;
-                if let Some(reason) = &inner.status.borrow().trouble {
-                    tracing::warn!("{reason}");
-                }
+            if is_in_startup_grace && started.elapsed() >= STARTUP_GRACE {
+                is_in_startup_grace = false;
+                inner.warn_about_startup_error();
             }
             inner.join_or_bootstrap(&clients, started).await;
         }
@@ -85,7 +83,30 @@ struct JoinRound {
     problems: Vec<String>,
 }
 
+impl JoinRound {
+    /// Records why the peer behind `client` has refused the request or is unreachable. Even an incompatible peer may
+    /// have named its cluster in the handshake, so that is recorded too.
+    fn record_problem(&mut self, client: &Client, problem: String) {
+        let peer_hello = client.met();
+        self.cluster = self.cluster.or(peer_hello.and_then(|hello| hello.cluster));
+        self.problems.push(problem);
+    }
+}
+
 impl Inner {
+    /// Forgets that a join request was refused, and clears the error in the status.
+    fn clear_join_error(&self) {
+        self.join_refused.store(false, Ordering::Relaxed);
+        self.set_error(None);
+    }
+
+    /// Logs the error in the status, if any, as a warning. During startup it was only logged as information.
+    fn warn_about_startup_error(&self) {
+        if let Some(reason) = &self.status.borrow().trouble {
+            tracing::warn!("{reason}");
+        }
+    }
+
     /// Creates a client for each configured peer, paired with the peer's name. Their node IDs are not known yet.
     fn named_clients(&self, peers: &[Peer]) -> Vec<(String, Client)> {
         peers
@@ -113,7 +134,9 @@ impl Inner {
         self.store.follows().is_some()
     }
 
-    /// Sends join requests to all peers. Bootstraps a cluster if that is allowed and no peer belongs to one.
+    /// Sends join requests to all peers, and bootstraps a cluster if that is allowed and neither this host nor a peer
+    /// belongs to one. Otherwise, once `bootstrap_wait` has passed since `started`, reports why this host has not
+    /// joined.
     async fn join_or_bootstrap(self: &Arc<Self>, clients: &[(String, Client)], started: Instant) {
         let round = self.request_to_join(clients).await;
 
@@ -126,7 +149,8 @@ impl Inner {
         };
 
         if self.store.cluster().is_none() && round.cluster.is_none() && may_bootstrap {
-            // One probe for a VIP owner is enough if all peers have confirmed that they have no cluster.
+            // An unreachable cluster would answer for the VIPs, so probe for that first. One probe is enough if all
+            // peers have confirmed that they have no cluster.
             let is_confirmed_by_peers = has_reached_all && round.reached > 0;
             let probes = if is_confirmed_by_peers { 1 } else { BOOTSTRAP_PROBES };
             self.bootstrap_unless_owned(probes).await;
@@ -150,41 +174,43 @@ impl Inner {
         }
     }
 
-    /// Sends a join request to each peer in turn, and enters the cluster of a leader that accepts it.
+    /// Sends a join request to each peer in turn, and collects their responses. If a leader accepts the request, this
+    /// host adopts that cluster's ID.
     async fn request_to_join(&self, clients: &[(String, Client)]) -> JoinRound {
         let request = Request::Join { node: self.store.node(), host: self.description() };
 
         let mut round = JoinRound::default();
         for (name, client) in clients {
-            match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
-                Ok(Response::Joined(JoinResponse::Welcome { cluster })) => {
-                    round.reached += 1;
+            let response = match self.links.call(client, Lane::Bulk, &request, RPC_TIMEOUT).await {
+                Ok(Response::Joined(response)) => response,
+                Err(error @ CallError::Unreachable { .. }) => {
+                    round.record_problem(client, format!("{name}: {error}"));
+                    continue;
+                }
+                Ok(_) | Err(CallError::Broken | CallError::Timeout(_) | CallError::TooLong(_)) => {
+                    continue;
+                }
+            };
+
+            round.reached += 1;
+            match response {
+                JoinResponse::Welcome { cluster } => {
                     self.join_refused.store(false, Ordering::Relaxed);
                     round.cluster = Some(cluster);
-                    self.enter(cluster);
+                    self.persist_cluster_id(cluster);
                 }
-                Ok(Response::Joined(JoinResponse::NotLeader { cluster })) => {
-                    round.reached += 1;
-                    round.cluster = round.cluster.or(cluster);
-                }
-                Ok(Response::Joined(JoinResponse::Refused(why))) => {
-                    round.reached += 1;
+                JoinResponse::NotLeader { cluster } => round.cluster = round.cluster.or(cluster),
+                JoinResponse::Refused(why) => {
                     self.join_refused.store(true, Ordering::Relaxed);
-                    round.cluster = round.cluster.or(client.met().and_then(|hello| hello.cluster));
-                    round.problems.push(format!("{name}: {why}"));
-                }
-                Ok(_) | Err(CallError::Broken | CallError::Timeout(_) | CallError::TooLong(_)) => {}
-                Err(error @ CallError::Unreachable { .. }) => {
-                    // An incompatible peer may still belong to a cluster.
-                    round.cluster = round.cluster.or(client.met().and_then(|hello| hello.cluster));
-                    round.problems.push(format!("{name}: {error}"));
+                    round.record_problem(client, format!("{name}: {why}"));
                 }
             }
         }
         round
     }
 
-    /// Bootstraps a cluster if none of the probes finds an owner of a VIP.
+    /// Probes the network up to `probes` times for another host that answers for a VIP. Bootstraps a cluster if there
+    /// is none, and otherwise reports that host in the status.
     async fn bootstrap_unless_owned(&self, probes: usize) {
         for _ in 0..probes {
             if let Some(owner) = self.settings.lookout.find_vip_owner().await {
@@ -198,9 +224,11 @@ impl Inner {
         self.create_cluster().await;
     }
 
-    /// Explains why this host is in no working cluster. `known` is a cluster that some peer belongs to.
-    fn join_error(&self, known: Option<ClusterId>, problems: &[String]) -> String {
-        let state = match (self.store.cluster(), known) {
+    /// Explains why this host is in no working cluster. `peer_cluster` is a cluster that some peer belongs to, and
+    /// `problems` are the failures of individual peers, which are appended.
+    fn join_error(&self, peer_cluster: Option<ClusterId>, problems: &[String]) -> String {
+        let own_cluster = self.store.cluster();
+        let state = match (own_cluster, peer_cluster) {
             (Some(_), _) if self.is_voter() => "no leader: a majority of the voters is unreachable",
             (Some(_), _) => "this host is not a voting member of its cluster",
             (None, Some(_)) => "waiting to be admitted to the cluster",
@@ -220,8 +248,9 @@ impl Inner {
         }
     }
 
-    /// Persists the cluster ID, which must happen before any log entry is accepted.
-    fn enter(&self, cluster: ClusterId) {
+    /// Persists the cluster ID, unless this host has one already. That must happen before any log entry is accepted. A
+    /// failure is reported in the status.
+    fn persist_cluster_id(&self, cluster: ClusterId) {
         if self.store.cluster().is_none()
             && let Err(error) = self.store.set_cluster(cluster)
         {
@@ -233,8 +262,8 @@ impl Inner {
     async fn create_cluster(&self) {
         let host = self.description();
         let member = Member { name: host.name, addresses: host.addresses };
-        self.enter(ClusterId(super::random()));
-        // If the ID could not be persisted, `enter` has reported the error.
+        self.persist_cluster_id(ClusterId(super::random()));
+        // If the ID could not be persisted, the error is in the status already.
         if self.store.cluster().is_none() {
             return;
         }
@@ -266,7 +295,7 @@ impl Inner {
         let inner = Arc::clone(self);
         self.spawn(async move {
             let name = host.name.clone();
-            if let Err(error) = inner.admit(node, host).await {
+            if let Err(error) = inner.add_voter(node, host).await {
                 tracing::warn!(host = %name, %error, "failed to add a cluster member");
             }
         });
@@ -305,25 +334,43 @@ impl Inner {
         None
     }
 
-    /// Adds a host as a learner, then promotes it to voter, replacing any older member with the same name.
-    async fn admit(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), AdminError> {
-        // Only one membership change runs at a time; the host will retry.
+    /// On the leader, adds a host as a learner, and promotes it to voter once it has caught up with the log. It
+    /// replaces any older member with the same name.
+    async fn add_voter(self: &Arc<Self>, node: NodeId, host: Host) -> Result<(), AdminError> {
+        // Only one membership change runs at a time. If another is running, the host will repeat its join request.
         let Ok(_changing) = self.membership_change.try_lock() else { return Ok(()) };
         if self.voters().contains(node) {
             return Ok(());
         }
 
+        self.add_learner(node, &host).await?;
+
+        let name = host.name.clone();
+        let cluster = Arc::clone(&self.applied.borrow().cluster);
+        let replaced_member = cluster.named(&name).map(|(other, _)| other);
+        self.write(Command::Host { node, host }).await?;
+        self.wait_until_caught_up(node, &name).await?;
+
+        let mut new_voters = self.voters().all();
+        if let Some(replaced_member) = replaced_member {
+            new_voters.remove(&replaced_member);
+        }
+        new_voters.insert(node);
+        self.change_voters(new_voters).await
+    }
+
+    /// Starts replicating the Raft log to a host that does not vote yet, without waiting for it to catch up.
+    async fn add_learner(&self, node: NodeId, host: &Host) -> Result<(), AdminError> {
         let member = Member { name: host.name.clone(), addresses: host.addresses.clone() };
         self.links.set_addresses(node, &host.addresses);
-        let name = host.name.clone();
-        let is_blocking = false;
-        let added = self.raft.add_learner(node, member, is_blocking).await;
-        added.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
 
-        let cluster = Arc::clone(&self.applied.borrow().cluster);
-        let replaced = cluster.named(&name).map(|(other, _)| other);
-        self.write(Command::Host { node, host }).await?;
+        let result = self.raft.add_learner(node, member, /* blocking */ false).await;
+        result.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
+    }
 
+    /// Waits until the learner `node` has nearly the whole Raft log. Fails after `CATCH_UP_TIMEOUT`, or if this host
+    /// stops being the leader.
+    async fn wait_until_caught_up(&self, node: NodeId, name: &str) -> Result<(), AdminError> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.has_caught_up(node) {
             if Instant::now() > deadline || self.leader_state().is_none() {
@@ -332,17 +379,20 @@ impl Inner {
             }
             sleep(Duration::from_millis(10)).await;
         }
-
-        let kept = self.voters().all().into_iter().filter(|voter| Some(*voter) != replaced);
-        self.change_voters(kept.chain([node]).collect()).await
+        Ok(())
     }
 
     /// Whether the leader has replicated its log to `node`, except for at most [`MAX_LEARNER_LAG`] entries.
     fn has_caught_up(&self, node: NodeId) -> bool {
         let metrics = self.raft.metrics().borrow().clone();
-        let matched = metrics.replication.and_then(|all| all.get(&node).copied().flatten());
-        let matched = matched.map_or(0, |log_id| log_id.index);
-        matched > 0 && matched + MAX_LEARNER_LAG >= metrics.last_log_index.unwrap_or(0)
+        let replication = metrics.replication.unwrap_or_default();
+        let replicated_index = match replication.get(&node) {
+            Some(Some(log_id)) => log_id.index,
+            _ => 0,
+        };
+
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        replicated_index > 0 && replicated_index + MAX_LEARNER_LAG >= last_index
     }
 
     pub(super) fn voters(&self) -> Voters {
@@ -352,16 +402,16 @@ impl Inner {
 
     /// Changes the set of voters by Raft's joint consensus. Throughout the change, the leader grants VIPs only with the
     /// support of a majority of both the old and the new set.
-    async fn change_voters(&self, next: BTreeSet<NodeId>) -> Result<(), AdminError> {
-        let new = Voters::new([next.clone()]);
-        let both = self.voters().and(&new);
-        self.set_grant_voters(both)?;
-        let changed = self
-            .raft
-            .change_membership(ChangeMembers::ReplaceAllVoters(next), RETAIN_AS_LEARNER)
-            .await;
-        changed.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
-        self.set_grant_voters(new)
+    async fn change_voters(&self, voter_ids: BTreeSet<NodeId>) -> Result<(), AdminError> {
+        let new_voters = Voters::new([voter_ids.clone()]);
+        let joint_voters = self.voters().and(&new_voters);
+        self.set_grant_voters(joint_voters)?;
+
+        let change = ChangeMembers::ReplaceAllVoters(voter_ids);
+        let result = self.raft.change_membership(change, RETAIN_AS_LEARNER).await;
+        result.map_err(|error| AdminError::Unconfirmed(error.to_string()))?;
+
+        self.set_grant_voters(new_voters)
     }
 
     /// Sets the voters of which a majority must acknowledge heartbeats for this leader to grant VIPs. Fails if this
@@ -373,17 +423,17 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes a host, voter or not.
-    pub(super) async fn remove(&self, node: NodeId) -> Result<(), AdminError> {
+    /// Removes a voter or learner from the Raft membership. Refuses to remove the only voter.
+    pub(super) async fn remove_from_raft(&self, node: NodeId) -> Result<(), AdminError> {
         let _changing = self.membership_change.lock().await;
-        let mut rest = self.voters().all();
-        let was_voter = rest.remove(&node);
+        let mut remaining_voters = self.voters().all();
+        let was_voter = remaining_voters.remove(&node);
         if was_voter {
-            if rest.is_empty() {
+            if remaining_voters.is_empty() {
                 let why = "cannot remove the cluster's only voter".to_owned();
                 return Err(AdminError::Refused(why));
             }
-            return self.change_voters(rest).await;
+            return self.change_voters(remaining_voters).await;
         }
 
         let removal = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
@@ -391,7 +441,8 @@ impl Inner {
         removed.map(drop).map_err(|error| AdminError::Unconfirmed(error.to_string()))
     }
 
-    /// Periodically reconciles this host's member record and, on the leader, the VIP list and the voters.
+    /// Brings stored state in line with this host's configuration: its lease duration, its member record and, on the
+    /// leader, the cluster's VIP list. The leader also completes an interrupted membership change.
     async fn reconcile(self: &Arc<Self>) {
         self.persist_shorter_lease();
 
@@ -412,18 +463,18 @@ impl Inner {
     /// Updates this host's member record in `cluster` if it is missing or outdated.
     async fn update_own_record(&self, cluster: &Cluster, is_leader: bool) {
         let node = self.store.node();
-        let own = self.description();
+        let host = self.description();
         match cluster.hosts.get(&node) {
             // The host that has bootstrapped the cluster appends its first record to the log itself.
             None if is_leader => {
-                let _ = self.write(Command::Host { node, host: own }).await;
+                let _ = self.write(Command::Host { node, host }).await;
             }
-            // The record is current. Its `drained` field is not part of this host's description.
-            Some(known) if (Host { drained: false, ..known.clone() }) == own => {}
+            // The record is current. Its `drained` flag is ignored, because only an administrator sets that.
+            Some(record) if (Host { drained: false, ..record.clone() }) == host => {}
             // The record is outdated, or missing because this host lost leadership right after the bootstrap. Ask the
             // leader to replace it.
             _ => {
-                let _ = self.submit(AdminCommand::Describe { node, host: own }).await;
+                let _ = self.submit(AdminCommand::Describe { node, host }).await;
             }
         }
     }
@@ -455,7 +506,9 @@ impl Inner {
         }
     }
 
-    /// Releases this host's VIPs, then transfers leadership.
+    /// Prepares a graceful shutdown: declares this host ineligible for VIPs, waits until the leader has moved them
+    /// away, and transfers the leadership if this host has it. The only voter has no host to hand over to, and does not
+    /// wait.
     pub(super) async fn leave(self: &Arc<Self>) {
         self.leaving.store(true, Ordering::Relaxed);
         self.holder().set_eligible(false);
@@ -474,12 +527,16 @@ impl Inner {
     /// Waits until this host neither holds nor is assigned any VIP.
     async fn wait_until_released(&self) {
         loop {
-            let holds = self.holder().holding(self.clock.now()).next().is_some();
-            if !holds && self.applied.borrow().cluster.of(self.store.node()).next().is_none() {
+            let holds_vip = self.holder().holding(self.clock.now()).next().is_some();
+            if !holds_vip && !self.has_assigned_vip() {
                 return;
             }
-            sleep(Duration::from_millis(2)).await;
+            sleep(HANDOVER_POLL_INTERVAL).await;
         }
+    }
+
+    fn has_assigned_vip(&self) -> bool {
+        self.applied.borrow().cluster.of(self.store.node()).next().is_some()
     }
 
     /// Hands the Raft leadership to another host: stops granting VIPs, asks the best successor to start an election,
@@ -490,34 +547,43 @@ impl Inner {
         self.raft_heartbeats_paused.store(true, Ordering::Relaxed);
         sleep(REPLICATION_TIMEOUT + Duration::from_millis(10)).await;
 
-        let id = self.leader_state().as_mut().map(|leader_state| {
-            leader_state.close();
-            leader_state.id()
-        });
-        let (Some(id), Some(successor)) = (id, self.successor()) else { return };
+        let Some(term) = self.stop_granting() else { return };
+        let Some(successor) = self.successor() else { return };
         if let Some(client) = self.links.peer(successor) {
-            let request = Request::TransferLeadership { leader: id };
+            let request = Request::TransferLeadership { leader: term };
             let _ = self.links.call(&client, self.links.urgent(), &request, RPC_TIMEOUT).await;
         }
 
-        let term_ended = async {
-            while self.store.follows() == Some(id) {
-                sleep(Duration::from_millis(2)).await;
-            }
-        };
-        let _ = timeout(HANDOVER_TIMEOUT, term_ended).await;
+        let _ = timeout(HANDOVER_TIMEOUT, self.wait_until_term_ends(term)).await;
     }
 
-    /// The live voter with the most complete log.
+    /// Stops granting VIPs for the rest of this host's leadership term, and returns that term; `None` if it does not
+    /// lead.
+    fn stop_granting(&self) -> Option<LeaderTerm> {
+        let mut guard = self.leader_state();
+        let leader_state = guard.as_mut()?;
+        leader_state.close();
+        Some(leader_state.id())
+    }
+
+    /// Waits until this host's persisted vote no longer names the leader of `term`.
+    async fn wait_until_term_ends(&self, term: LeaderTerm) {
+        while self.store.follows() == Some(term) {
+            sleep(HANDOVER_POLL_INTERVAL).await;
+        }
+    }
+
+    /// On the leader, chooses the host to hand the leadership to: of the other voters that are alive, the one with the
+    /// most complete log.
     fn successor(&self) -> Option<NodeId> {
         let now = self.clock.now();
         let metrics = self.raft.metrics().borrow().clone();
-        let matched = metrics.replication.unwrap_or_default();
+        let replicated_log_ids = metrics.replication.unwrap_or_default();
+
         let guard = self.leader_state();
         let leader_state = guard.as_ref()?;
-        let voters = self.voters().all().into_iter();
-        let others =
-            voters.filter(|node| *node != self.store.node() && leader_state.alive(*node, now));
-        others.max_by_key(|node| matched.get(node).copied().flatten())
+        let mut candidates = self.voters().all();
+        candidates.retain(|node| *node != self.store.node() && leader_state.alive(*node, now));
+        candidates.into_iter().max_by_key(|node| replicated_log_ids.get(node).copied().flatten())
     }
 }

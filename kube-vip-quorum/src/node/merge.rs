@@ -15,8 +15,11 @@ use crate::transport::Lane;
 const RPC_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Inner {
-    /// Leaves this cluster if this host is its only voter, a peer belongs to another cluster, and another host
-    /// answers for a VIP. The last condition rules out a peer that merely has stale state.
+    /// Detects that this host has bootstrapped a second cluster by mistake, and if so makes the event loop stop and
+    /// discard its state.
+    ///
+    /// That is the case if this host is the only voter, a peer belongs to another cluster, and another host answers for
+    /// a VIP. The last condition rules out a peer that merely has stale state.
     pub(super) async fn merge_if_split(&self) {
         let is_only_voter = self.voters().all() == BTreeSet::from([self.store.node()]);
         if !is_only_voter {
@@ -25,11 +28,11 @@ impl Inner {
 
         for peer in self.configured_peers() {
             if self.belongs_to_other_cluster(&peer).await
-                && let Some(who_answers) = self.settings.lookout.find_vip_owner().await
+                && let Some(vip_owner) = self.settings.lookout.find_vip_owner().await
             {
                 let name = peer.name;
                 let why = format!(
-                    "{who_answers}, and {name} belongs to another cluster: leaving this \
+                    "{vip_owner}, and {name} belongs to another cluster: leaving this \
                      single-member cluster to join it"
                 );
                 *self.leave_reason.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
@@ -59,7 +62,8 @@ impl Inner {
         // The request serves only to run the handshake, in which the peer names its cluster.
         let request = Request::PreVote { last: None };
         let _ = self.links.call(&client, Lane::Bulk, &request, RPC_TIMEOUT).await;
-        let cluster = client.met().and_then(|hello| hello.cluster);
-        cluster.is_some() && cluster != self.store.cluster()
+
+        let peer_cluster = client.met().and_then(|hello| hello.cluster);
+        peer_cluster.is_some() && peer_cluster != self.store.cluster()
     }
 }

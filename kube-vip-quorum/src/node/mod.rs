@@ -87,7 +87,7 @@ pub struct Node {
     inner: Arc<Inner>,
     server: Server,
     tasks: JoinSet<()>,
-    ended: bool,
+    is_shut_down: bool,
 }
 
 /// Handle for submitting admin commands through a node. It stops working when the node stops.
@@ -156,7 +156,7 @@ struct Inner {
 }
 
 impl Node {
-    /// Opens the state directory, listens for peers and starts Raft.
+    /// Opens the state directory, starts Raft, listens for peers, and spawns the node's background tasks.
     ///
     /// # Errors
     ///
@@ -169,14 +169,16 @@ impl Node {
         settings.check()?;
         let store = Store::open(&settings.directory, &settings.name)?;
 
+        // After a restart, a host must not vote until the VIP grants that it has supported have expired. So the longest
+        // lease duration in use is kept on disk.
         let timing = settings.timing;
-        let earlier_lease = store.lease();
-        if timing.lease > earlier_lease {
+        let previous_lease = store.lease();
+        if timing.lease > previous_lease {
             store.set_lease(timing.lease)?;
         }
 
         let started = clock.now();
-        let voter = Voter::new(&timing, earlier_lease, started);
+        let voter = Voter::new(&timing, previous_lease, started);
         let links = Arc::new(Links::new(&settings, store.clone()));
         let raft = start_raft(&store, Network(Arc::clone(&links))).await?;
 
@@ -220,7 +222,7 @@ impl Node {
         let mut tasks = JoinSet::new();
         tasks.spawn(event_loop::run(Arc::clone(&inner)));
         tasks.spawn(membership::run(Arc::clone(&inner)));
-        Ok(Self { inner, server, tasks, ended: false })
+        Ok(Self { inner, server, tasks, is_shut_down: false })
     }
 
     pub fn id(&self) -> NodeId {
@@ -248,9 +250,9 @@ impl Node {
     }
 
     /// Sets whether this host can serve VIPs. If not, they move to other hosts.
-    pub fn set_eligible(&self, fit: bool) {
+    pub fn set_eligible(&self, is_eligible: bool) {
         let leaving = self.inner.leaving.load(Ordering::Relaxed);
-        self.inner.holder().set_eligible(fit && !leaving);
+        self.inner.holder().set_eligible(is_eligible && !leaving);
         self.inner.renew_now.notify_one();
     }
 
@@ -265,7 +267,8 @@ impl Node {
         self.inner.wake.notify_one();
     }
 
-    /// Updates the configured peers. Membership is changed separately, by [`AdminCommand::Admit`] and [`AdminCommand::Remove`].
+    /// Updates the configured peers. Membership is changed separately, by [`AdminCommand::Admit`] and
+    /// [`AdminCommand::Remove`].
     pub fn set_peers(&self, peers: Vec<Peer>) {
         *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = peers;
     }
@@ -293,17 +296,17 @@ impl Node {
     /// hundred.
     pub async fn stop(mut self) {
         self.inner.leave().await;
-        self.end().await;
+        self.shut_down().await;
     }
 
     /// Stops without a handover, and unlocks the state directory before returning.
     pub async fn abort(mut self) {
-        self.end().await;
+        self.shut_down().await;
     }
 
     /// Stops the node: its tasks, its listener and Raft, and then closes the store.
-    async fn end(&mut self) {
-        self.ended = true;
+    async fn shut_down(&mut self) {
+        self.is_shut_down = true;
         self.tasks.abort_all();
         while self.tasks.join_next().await.is_some() {}
 
@@ -322,7 +325,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         // openraft's tasks keep running unless they are shut down explicitly.
-        if !self.ended
+        if !self.is_shut_down
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             self.inner.tasks().abort_all();
@@ -348,17 +351,17 @@ async fn listen(inner: &Arc<Inner>) -> Result<Server, StartError> {
 
 /// Starts openraft on `store`, with its own timers turned off.
 async fn start_raft(store: &Store, network: Network) -> Result<Raft<Types>, StartError> {
-    let timeout = REPLICATION_TIMEOUT.as_millis() as u64;
+    let timeout_ms = REPLICATION_TIMEOUT.as_millis() as u64;
     let config = openraft::Config {
         cluster_name: String::from("kube-vip"),
-        // The event loop triggers heartbeats and elections. These durations only set RPC timeouts and openraft's
-        // lease.
+        // The node's event loop triggers heartbeats and elections.
         enable_tick: false,
         enable_heartbeat: false,
         enable_elect: false,
-        heartbeat_interval: timeout,
-        election_timeout_min: timeout + 1,
-        election_timeout_max: timeout + 2,
+        // So these durations only set RPC timeouts and openraft's leader lease. openraft requires them to ascend.
+        heartbeat_interval: timeout_ms,
+        election_timeout_min: timeout_ms + 1,
+        election_timeout_max: timeout_ms + 2,
         install_snapshot_timeout: 5000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(1000),
         max_in_snapshot_log_to_keep: 200,

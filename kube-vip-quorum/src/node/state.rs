@@ -77,7 +77,8 @@ impl NodeStatus {
 }
 
 impl Inner {
-    /// Recomputes the status and notifies watchers if it changed.
+    /// Recomputes the node's status, and notifies its watchers if it has changed. Warns when this host's VIPs differ
+    /// from the cluster's, once for each difference.
     pub(super) fn publish_status(&self) {
         let now = self.clock.now();
         let metrics = self.raft.server_metrics().borrow().clone();
@@ -87,13 +88,7 @@ impl Inner {
 
         let is_leader = self.leader_state().is_some();
         let failed = self.failed.load(Ordering::Relaxed);
-        let role = if is_leader {
-            Role::Leader
-        } else if failed || self.join_refused.load(Ordering::Relaxed) {
-            Role::Outside
-        } else {
-            membership_role(membership, self.store.node())
-        };
+        let role = if is_leader { Role::Leader } else { self.follower_role(membership, failed) };
 
         let hosts = self.member_statuses(&applied.cluster, membership, current_leader, role);
         let mismatched_hosts = self.mismatched_hosts(&applied.cluster, &hosts, role);
@@ -103,14 +98,15 @@ impl Inner {
         self.status.send_if_modified(|status| {
             let is_backend_health_current = !failed && self.is_synced(now);
             let is_membership_changing = membership.get_joint_config().len() > 1;
+            let leader_name = current_leader
+                .and_then(|term| member_name(&applied.cluster, membership, term.leader));
             let next = NodeStatus {
                 role,
                 agreeing: is_backend_health_current,
                 seed: self.settings.protection.keyring().map(Keyring::seed),
                 cluster: self.store.cluster(),
                 term: current_leader.map_or(0, |leader| leader.term),
-                leader: current_leader
-                    .and_then(|leader| member_name(&applied.cluster, membership, leader.leader)),
+                leader: leader_name,
                 holding,
                 hosts,
                 changing: is_membership_changing,
@@ -119,6 +115,7 @@ impl Inner {
                 trouble: status.trouble.clone(),
                 failed,
             };
+
             if status.differing != next.differing && !next.differing.is_empty() {
                 warn_about_mismatched_vips(&next.differing);
             }
@@ -127,6 +124,15 @@ impl Inner {
             *status = next;
             changed
         });
+    }
+
+    /// This host's role while it is not the leader. After a fatal error or a refused join request it is outside the
+    /// cluster, even if its copy of the `membership` still lists it.
+    fn follower_role(&self, membership: &Membership<NodeId, Member>, has_failed: bool) -> Role {
+        if has_failed || self.join_refused.load(Ordering::Relaxed) {
+            return Role::Outside;
+        }
+        membership_role(membership, self.store.node())
     }
 
     /// The status of each member, sorted by name. `own_role` is this host's role, which the caller has determined.
@@ -161,40 +167,49 @@ impl Inner {
         statuses
     }
 
-    /// The hosts that are either configured or members, but not both. A non-member has no reliable list, and reports
-    /// no mismatch.
+    /// The names of the hosts that are either in this host's configuration or among the cluster's `members`, but not
+    /// both. Empty while this host is outside the cluster, because its member list is then unreliable.
     fn mismatched_hosts(
         &self,
         cluster: &Cluster,
         members: &[MemberStatus],
-        role: Role,
+        own_role: Role,
     ) -> Vec<String> {
-        if role == Role::Outside {
+        if own_role == Role::Outside {
             return Vec::new();
         }
 
         let peers = self.configured_peers();
-        let is_configured =
-            |name: &str| name == self.settings.name || peers.iter().any(|peer| peer.name == name);
-        let only_configured =
-            peers.iter().map(|peer| &peer.name).filter(|name| cluster.named(name).is_none());
-        let only_members =
-            members.iter().map(|member| &member.name).filter(|name| !is_configured(name));
-        only_configured.chain(only_members).cloned().collect()
+        let mut mismatched = Vec::new();
+        for peer in &peers {
+            let is_member = cluster.named(&peer.name).is_some();
+            if !is_member {
+                mismatched.push(peer.name.clone());
+            }
+        }
+
+        for member in members {
+            let is_configured = member.name == self.settings.name
+                || peers.iter().any(|peer| peer.name == member.name);
+            if !is_configured {
+                mismatched.push(member.name.clone());
+            }
+        }
+        mismatched
     }
 
     /// The VIPs that are in either this host's list or the cluster's, but not both.
     fn mismatched_vips(&self, cluster: &Cluster) -> Vec<IpAddr> {
-        let agreed = &cluster.vips;
+        let cluster_vips = &cluster.vips;
         // There is no mismatch before a leader has written its VIP list.
-        if agreed.is_empty() {
+        if cluster_vips.is_empty() {
             return Vec::new();
         }
 
         let own = self.wanted_vips(cluster);
-        let only_own = own.keys().filter(|vip| !agreed.contains_key(vip));
-        let only_agreed = agreed.keys().filter(|vip| !own.contains_key(vip));
-        only_own.chain(only_agreed).copied().collect()
+        let only_own = own.keys().filter(|vip| !cluster_vips.contains_key(vip));
+        let only_in_cluster = cluster_vips.keys().filter(|vip| !own.contains_key(vip));
+        only_own.chain(only_in_cluster).copied().collect()
     }
 
     /// The VIPs that this host would assign as the leader: normally those that it is configured with. A witness, which
@@ -204,12 +219,19 @@ impl Inner {
             return self.configured_vips();
         }
 
-        let vips = cluster.hosts.values().flat_map(|host| match &host.vips {
-            Some(vips) => vips.clone(),
-            // A host without a list of its own can hold all of the cluster's VIPs.
-            None => cluster.vips.keys().copied().collect(),
-        });
-        vips.map(|vip| (vip, cluster.vips.get(&vip).cloned().unwrap_or_default())).collect()
+        let mut wanted = BTreeMap::new();
+        for host in cluster.hosts.values() {
+            let Some(host_vips) = &host.vips else {
+                // A host without a list of its own can hold all of the cluster's VIPs.
+                wanted.extend(cluster.vips.clone());
+                continue;
+            };
+            for vip in host_vips {
+                let placement = cluster.vips.get(vip).cloned().unwrap_or_default();
+                wanted.insert(*vip, placement);
+            }
+        }
+        wanted
     }
 
     /// The VIPs of this host's configuration.
@@ -250,6 +272,7 @@ fn membership_role(membership: &Membership<NodeId, Member>, node: NodeId) -> Rol
     }
 }
 
+/// A member's name from its record in `cluster`, or from the Raft `membership` until that record is applied.
 fn member_name(
     cluster: &Cluster,
     membership: &Membership<NodeId, Member>,

@@ -60,7 +60,7 @@ impl Machine {
         };
         let (applied, _) = watch::channel(Applied::default());
         let machine = Self { state: Arc::new(Mutex::new(state)), snapshots, applied };
-        machine.notify();
+        machine.publish_applied();
         Ok(machine)
     }
 
@@ -70,7 +70,7 @@ impl Machine {
     }
 
     /// Publishes the applied state to its watchers, with the index and the leadership term of the last log entry.
-    fn notify(&self) {
+    fn publish_applied(&self) {
         let state = self.state();
         let applied = Applied {
             cluster: Arc::new(state.cluster.clone()),
@@ -111,7 +111,7 @@ fn decode(bytes: &[u8]) -> Result<State, String> {
     serde_json::from_slice(bytes).map_err(|error| error.to_string())
 }
 
-fn failed(error: impl Display) -> StorageError {
+fn storage_error(error: impl Display) -> StorageError {
     StorageIOError::write_state_machine(AnyError::error(error)).into()
 }
 
@@ -125,6 +125,7 @@ impl RaftStateMachine<Types> for Machine {
         Ok((state.last, state.membership.clone()))
     }
 
+    /// Applies committed log entries, publishes the new state, and returns for each entry whether it was accepted.
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Result<(), Refused>>, StorageError>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
@@ -135,18 +136,19 @@ impl RaftStateMachine<Types> for Machine {
             let mut state = self.state();
             for entry in entries {
                 state.last = Some(entry.log_id);
-                results.push(match entry.payload {
+                let result = match entry.payload {
                     EntryPayload::Blank => Ok(()),
                     EntryPayload::Normal(command) => state.cluster.apply(&command),
                     EntryPayload::Membership(membership) => {
                         state.membership = StoredMembership::new(Some(entry.log_id), membership);
                         Ok(())
                     }
-                });
+                };
+                results.push(result);
             }
         }
 
-        self.notify();
+        self.publish_applied();
         Ok(results)
     }
 
@@ -158,26 +160,27 @@ impl RaftStateMachine<Types> for Machine {
         Ok(Box::default())
     }
 
+    /// Replaces the state with a snapshot from the leader, after writing it to disk with the position from `meta`.
     async fn install_snapshot(
         &mut self,
         meta: &SnapshotMeta<NodeId, Member>,
         snapshot: Box<Cursor<Vec<u8>>>,
     ) -> Result<(), StorageError> {
         let bytes = snapshot.into_inner();
-        let mut state = decode(&bytes).map_err(failed)?;
+        let mut state = decode(&bytes).map_err(storage_error)?;
         state.last = meta.last_log_id;
         state.membership = meta.last_membership.clone();
 
-        let bytes = serde_json::to_vec(&state).map_err(failed)?;
-        self.snapshots.save(bytes).await.map_err(failed)?;
+        let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
+        self.snapshots.save(bytes).await.map_err(storage_error)?;
         *self.state() = state;
-        self.notify();
+        self.publish_applied();
         Ok(())
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
         let Some(bytes) = self.snapshots.last() else { return Ok(None) };
-        let state = decode(&bytes).map_err(failed)?;
+        let state = decode(&bytes).map_err(storage_error)?;
         let meta = Self::meta(&state);
         Ok(Some(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) }))
     }
@@ -186,8 +189,8 @@ impl RaftStateMachine<Types> for Machine {
 impl RaftSnapshotBuilder<Types> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<Types>, StorageError> {
         let state = self.state().clone();
-        let bytes = serde_json::to_vec(&state).map_err(failed)?;
-        self.snapshots.save(bytes.clone()).await.map_err(failed)?;
+        let bytes = serde_json::to_vec(&state).map_err(storage_error)?;
+        self.snapshots.save(bytes.clone()).await.map_err(storage_error)?;
         let meta = Self::meta(&state);
         Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
     }

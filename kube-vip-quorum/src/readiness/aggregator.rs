@@ -27,6 +27,48 @@ struct HostReports {
     results: BTreeMap<String, CheckResult>,
 }
 
+impl HostReports {
+    /// Records the report's session ID and the highest sequence number that it announces. Returns true if either is
+    /// new.
+    fn update_session(&mut self, report: &HealthReport) -> bool {
+        // A new session ID means that the host has restarted, or resends all its results.
+        let session_id = report.life;
+        let is_new_session = self.session_id != session_id;
+        if is_new_session {
+            *self = Self { session_id, ..Self::default() };
+        }
+
+        // The host may have more changes than fit into one report.
+        let announces_more = report.newest > self.announced_until;
+        if announces_more {
+            self.announced_until = report.newest;
+        }
+        is_new_session || announces_more
+    }
+
+    /// Applies the changes of check results that have not been received before. The host numbers its changes, and a
+    /// report has those in the range `after + 1..=until`.
+    fn apply_changes(&mut self, report: &HealthReport) {
+        // Reports may be reordered. Ignore one that arrives early; the host sends its changes again.
+        let has_gap = report.after > self.received_until;
+        if has_gap {
+            return;
+        }
+
+        let new_changes = report.changes.range((Excluded(self.received_until), Unbounded));
+        for (number, (backend, result)) in new_changes {
+            match result {
+                Some(result) => self.results.insert(backend.clone(), *result),
+                None => self.results.remove(backend),
+            };
+            self.received_until = *number;
+        }
+
+        // The range may end with numbers that have no change, because the host omits those that are obsolete.
+        self.received_until = self.received_until.max(report.until);
+    }
+}
+
 impl HealthAggregator {
     pub fn new(tenure: LeaderTerm) -> Self {
         Self { tenure, ..Self::default() }
@@ -36,43 +78,17 @@ impl HealthAggregator {
         self.tenure
     }
 
-    /// Merges a host's health report, and returns the sequence number to acknowledge.
-    ///
-    /// A host numbers the changes of its check results. A report has those in the range `after + 1..=until`.
+    /// Merges a host's incremental report of health check results. Returns the sequence number up to which all of that
+    /// host's changes have been received, for the leader to acknowledge.
     pub fn take(&mut self, node: NodeId, report: &HealthReport) -> u64 {
         let host = self.hosts.entry(node).or_default();
-        // A new session ID means that the host has restarted, or resends all its results.
-        let session_id = report.life;
-        if host.session_id != session_id {
-            *host = HostReports { session_id, ..HostReports::default() };
-            self.last_stable_input = None;
-        }
+        let has_session_changed = host.update_session(report);
 
-        // The host may have more changes than fit into one report.
-        if host.announced_until < report.newest {
-            host.announced_until = report.newest;
-            self.last_stable_input = None;
-        }
+        let previously_received = host.received_until;
+        host.apply_changes(report);
 
-        // Reports may be reordered. Ignore one that arrives early; the host sends its changes again.
-        let has_gap = report.after > host.received_until;
-        if has_gap {
-            return host.received_until;
-        }
-
-        let new_changes = report.changes.range((Excluded(host.received_until), Unbounded));
-        for (number, (backend, result)) in new_changes {
-            match result {
-                Some(result) => host.results.insert(backend.clone(), *result),
-                None => host.results.remove(backend),
-            };
-            host.received_until = *number;
-            self.last_stable_input = None;
-        }
-
-        // The range may end with numbers that have no change, because the host omits those that are obsolete.
-        if host.received_until < report.until {
-            host.received_until = report.until;
+        // Anything new invalidates the cached evaluation of the backends' readiness.
+        if has_session_changed || host.received_until != previously_received {
             self.last_stable_input = None;
         }
         host.received_until
@@ -81,8 +97,8 @@ impl HealthAggregator {
     /// Returns the backends whose readiness must change, by the reports of the `alive` hosts. `unready_backends` has
     /// the health check keys of those that are excluded now.
     ///
-    /// The caller must propose the changes, and call [`HealthAggregator::settled`] once the proposal is committed or has
-    /// failed. Until then, the result is empty.
+    /// The caller must propose the changes, and call [`HealthAggregator::settled`] once the proposal is committed or
+    /// has failed. Until then, the result is empty.
     pub fn judge(
         &mut self,
         alive: BTreeSet<NodeId>,
@@ -112,21 +128,29 @@ impl HealthAggregator {
     /// Counts the `alive` hosts' health check results, and returns each backend whose readiness must change, with its
     /// new state. `unready` has the backends that are not ready now.
     fn changes(&self, alive: &BTreeSet<NodeId>, unready: &BTreeSet<String>) -> Verdicts {
-        let known = alive.iter().filter_map(|node| self.hosts.get(node));
-        let up_to_date: Vec<_> =
-            known.filter(|host| host.received_until == host.announced_until).collect();
-        // A host whose reports are incomplete counts as undecided about every backend.
-        let incomplete_hosts = alive.len() - up_to_date.len();
+        // A host counts as undecided about every backend until all the changes that it has announced have arrived.
+        let mut complete_reports = Vec::new();
+        for node in alive {
+            if let Some(host) = self.hosts.get(node)
+                && host.received_until == host.announced_until
+            {
+                complete_reports.push(&host.results);
+            }
+        }
+        let undecided_hosts = alive.len() - complete_reports.len();
 
         // Only backends that are unready or reported down can change state.
-        let results = up_to_date.iter().flat_map(|host| &host.results);
-        let down = results.filter(|(_, result)| **result == CheckResult::Down);
-        let candidates: BTreeSet<_> = down.map(|(backend, _)| backend).chain(unready).collect();
+        let mut candidates: BTreeSet<&String> = unready.iter().collect();
+        for (backend, result) in complete_reports.iter().copied().flatten() {
+            if *result == CheckResult::Down {
+                candidates.insert(backend);
+            }
+        }
 
         let mut changes = Verdicts::new();
         for backend in candidates {
-            let mut count = Count { unsure: incomplete_hosts, ..Count::default() };
-            for result in up_to_date.iter().filter_map(|host| host.results.get(backend)) {
+            let mut count = Count { unsure: undecided_hosts, ..Count::default() };
+            for result in complete_reports.iter().filter_map(|results| results.get(backend)) {
                 count.add(*result);
             }
 

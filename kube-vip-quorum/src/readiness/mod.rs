@@ -1,7 +1,8 @@
 //! Cluster-wide backend readiness by majority vote. No I/O.
 //!
-//! Each host runs health checks and reports the results ([`HealthReporter`]). The leader aggregates them ([`HealthAggregator`]) and
-//! commits changes to the Raft log, from which all hosts build their tables. Grants do not depend on this.
+//! Each host runs health checks and reports the results ([`HealthReporter`]). The leader aggregates them
+//! ([`HealthAggregator`]) and commits changes to the Raft log, from which all hosts build their tables. Grants do not
+//! depend on this.
 //!
 //! A backend is identified by its health check key, such as `tcp://10.1.0.1:80`, so identical checks on different
 //! hosts are counted together.

@@ -14,12 +14,20 @@ const MAX_CHANGES: usize = 256;
 pub struct HealthReporter {
     /// The sequence number of the newest change.
     last_number: u64,
-    /// The newest change of each backend; `None` if its check was removed.
-    latest_changes: BTreeMap<String, (u64, Option<CheckResult>)>,
+    /// The newest change of each backend.
+    latest_changes: BTreeMap<String, Change>,
     /// ID of the reporting session with `leader`.
     session_id: u64,
     leader: LeaderTerm,
     acknowledged: u64,
+}
+
+/// A change of one backend's check result.
+#[derive(Clone, Copy, Debug)]
+struct Change {
+    number: u64,
+    /// `None` if the check was removed.
+    result: Option<CheckResult>,
 }
 
 /// Increment between session IDs. Odd, so that IDs do not repeat, and large, to avoid those of other processes on
@@ -41,23 +49,25 @@ impl HealthReporter {
     /// Replaces this host's health check results, and records each difference as a numbered change for the next report
     /// to the leader. Returns true if anything has changed.
     pub fn see(&mut self, results: &BTreeMap<String, CheckResult>) -> bool {
-        let before = self.last_number;
-        // Each removed check, and then each new result, gets the next sequence number.
-        for (backend, (number, result)) in &mut self.latest_changes {
-            if result.is_some() && !results.contains_key(backend) {
+        let previous_number = self.last_number;
+
+        for (backend, change) in &mut self.latest_changes {
+            let is_newly_removed = change.result.is_some() && !results.contains_key(backend);
+            if is_newly_removed {
                 self.last_number += 1;
-                *number = self.last_number;
-                *result = None;
+                *change = Change { number: self.last_number, result: None };
             }
         }
 
-        for (backend, result) in results {
-            if self.latest_changes.get(backend).is_none_or(|(_, last)| *last != Some(*result)) {
+        for (backend, &result) in results {
+            let previous_result = self.latest_changes.get(backend).and_then(|change| change.result);
+            if previous_result != Some(result) {
                 self.last_number += 1;
-                self.latest_changes.insert(backend.clone(), (self.last_number, Some(*result)));
+                let change = Change { number: self.last_number, result: Some(result) };
+                self.latest_changes.insert(backend.clone(), change);
             }
         }
-        self.last_number != before
+        self.last_number != previous_number
     }
 
     /// Builds the next report for `leader`: the oldest `MAX_CHANGES` changes of check results that it has not
@@ -67,14 +77,7 @@ impl HealthReporter {
             self.start_session(leader);
         }
 
-        let mut unacknowledged = BTreeMap::new();
-        if self.acknowledged < self.last_number {
-            for (backend, (number, result)) in &self.latest_changes {
-                if *number > self.acknowledged {
-                    unacknowledged.insert(*number, (backend, *result));
-                }
-            }
-        }
+        let unacknowledged = self.unacknowledged_changes();
 
         // The report covers every sequence number before the first change that does not fit. Some of these numbers
         // have no change, because obsolete ones are not kept.
@@ -96,6 +99,21 @@ impl HealthReporter {
         }
     }
 
+    /// The backend and result of each change that the leader has not acknowledged, by sequence number.
+    fn unacknowledged_changes(&self) -> BTreeMap<u64, (&String, Option<CheckResult>)> {
+        let mut changes = BTreeMap::new();
+        if self.acknowledged >= self.last_number {
+            return changes;
+        }
+
+        for (backend, change) in &self.latest_changes {
+            if change.number > self.acknowledged {
+                changes.insert(change.number, (backend, change.result));
+            }
+        }
+        changes
+    }
+
     /// Handles the leader's response to `report`, which acknowledges the changes up to sequence number `acknowledged`.
     pub fn heard(&mut self, report: &HealthReport, acknowledged: u64) {
         let is_current_session = report.life == self.session_id;
@@ -103,8 +121,8 @@ impl HealthReporter {
             return;
         }
 
-        // If the leader acknowledges less than before, a delayed report from an earlier process has replaced its state
-        // for this host. That state may have backends that this process will never report as removed, so start over.
+        // The leader acknowledges less than before if it has received a delayed report from before this host restarted.
+        // It may then know backends that this process will never report as removed, so resend everything.
         let previously_acknowledged = report.after;
         if acknowledged < previously_acknowledged {
             self.start_session(self.leader);
@@ -115,9 +133,9 @@ impl HealthReporter {
         self.acknowledged = self.acknowledged.max(acknowledged);
 
         // The removal of a check can be forgotten once the leader has acknowledged it.
-        self.latest_changes.retain(|_, (number, result)| {
-            let is_removal = result.is_none();
-            !is_removal || *number > self.acknowledged
+        self.latest_changes.retain(|_, change| {
+            let is_removal = change.result.is_none();
+            !is_removal || change.number > self.acknowledged
         });
     }
 
@@ -126,6 +144,6 @@ impl HealthReporter {
         self.session_id = self.session_id.wrapping_add(SESSION_ID_STEP);
         self.leader = leader;
         self.acknowledged = 0;
-        self.latest_changes.retain(|_, (_, result)| result.is_some());
+        self.latest_changes.retain(|_, change| change.result.is_some());
     }
 }

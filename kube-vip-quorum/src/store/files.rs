@@ -74,20 +74,21 @@ pub(super) struct Files {
 
 impl Files {
     /// Locks the directory, creating it if needed.
-    pub(super) fn take(directory: &Path) -> Result<Self, StoreError> {
-        fs::create_dir_all(directory).map_err(io("create the directory", directory))?;
+    pub(super) fn lock(directory: &Path) -> Result<Self, StoreError> {
+        fs::create_dir_all(directory).map_err(io_error("create the directory", directory))?;
+
         let path = directory.join("lock");
         let lock = File::options().create(true).append(true).open(&path);
-        let lock = lock.map_err(io("open", &path))?;
+        let lock = lock.map_err(io_error("open", &path))?;
         match lock.try_lock() {
             Ok(()) => Ok(Self { directory: directory.to_owned(), lock }),
             Err(TryLockError::WouldBlock) => Err(StoreError::InUse(directory.to_owned())),
-            Err(TryLockError::Error(error)) => Err(io("lock", &path)(error)),
+            Err(TryLockError::Error(error)) => Err(io_error("lock", &path)(error)),
         }
     }
 
     /// Unlocks the directory.
-    pub(super) fn release(&self) {
+    pub(super) fn unlock(&self) {
         if let Err(error) = self.lock.unlock() {
             tracing::warn!(directory = %self.directory.display(), %error, "failed to unlock the state directory");
         }
@@ -98,8 +99,8 @@ impl Files {
         let old = self.directory.with_extension("old");
         // Remove leftovers of an earlier attempt.
         let _ = fs::remove_dir_all(&old);
-        fs::rename(&self.directory, &old).map_err(io("rename", &self.directory))?;
-        fs::remove_dir_all(&old).map_err(io("remove", &old))
+        fs::rename(&self.directory, &old).map_err(io_error("rename", &self.directory))?;
+        fs::remove_dir_all(&old).map_err(io_error("remove", &old))
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
@@ -112,12 +113,12 @@ impl Files {
         match fs::read(&path) {
             Ok(bytes) => Ok(Some(bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(io("read", &path)(error)),
+            Err(error) => Err(io_error("read", &path)(error)),
         }
     }
 
-    /// Reads a file that holds exactly one record.
-    pub(super) fn read_one(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
+    /// Reads a file that holds exactly one checksummed record, and returns its payload; `None` if there is no file.
+    pub(super) fn read_single_record(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let Some(bytes) = self.read(name)? else { return Ok(None) };
         let damaged = |damage| StoreError::Damaged { path: self.path(name), damage };
         let (records, valid_length) = record::decode(&bytes).map_err(damaged)?;
@@ -132,23 +133,23 @@ impl Files {
         }
     }
 
-    /// Replaces a file atomically and durably.
+    /// Replaces a file atomically and durably, and returns the new one, which is open for writing at its end.
     pub(super) fn replace(&self, name: &str, bytes: &[u8]) -> Result<File, StoreError> {
         let path = self.path(name);
-        let fresh = self.path(&format!("{name}.new"));
-        let mut file = File::create(&fresh).map_err(io("create", &fresh))?;
-        file.write_all(bytes).map_err(io("write", &fresh))?;
-        file.sync_all().map_err(io("sync", &fresh))?;
+        let temporary = self.path(&format!("{name}.new"));
+        let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
+        file.write_all(bytes).map_err(io_error("write", &temporary))?;
+        file.sync_all().map_err(io_error("sync", &temporary))?;
 
-        fs::rename(&fresh, &path).map_err(io("replace", &path))?;
+        fs::rename(&temporary, &path).map_err(io_error("replace", &path))?;
         let directory = File::open(&self.directory).and_then(|directory| directory.sync_all());
-        directory.map_err(io("sync", &self.directory))?;
+        directory.map_err(io_error("sync", &self.directory))?;
         Ok(file)
     }
 }
 
-/// Adds the path and operation to an I/O error.
-pub(super) fn io(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
+/// Returns a function for `map_err` that adds the path and operation to an I/O error.
+pub(super) fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |cause| StoreError::Io { path, action, cause }
 }

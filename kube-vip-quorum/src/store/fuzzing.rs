@@ -20,23 +20,31 @@ pub fn state(bytes: &[u8]) {
     let lines = bytes.split(|byte| *byte == b'\n');
     let lines: Vec<&[u8]> =
         lines.filter(|line| line.last().is_some_and(|byte| *byte != 0)).collect();
-    let file: Vec<u8> =
-        (0..).zip(&lines).flat_map(|(number, line)| record::encode(number, line)).collect();
+    let mut file = Vec::new();
+    for (number, line) in (0..).zip(&lines) {
+        file.extend(record::encode(number, line));
+    }
+
     let (payloads, valid_length) = record::decode(&file).expect("encoded records decode");
     assert_eq!((&payloads, valid_length), (&lines, file.len()));
 
-    if let Ok(state) = State::replay(&payloads, NODE) {
-        let compacted = state.payloads(NODE);
-        let compacted: Vec<&[u8]> = compacted.iter().map(Vec::as_slice).collect();
-        let again = State::replay(&compacted, NODE).expect("a compacted log replays");
-        assert_eq!(format!("{again:?}"), format!("{state:?}"));
-        apply(&state);
+    if let Ok(log) = State::replay(&payloads, NODE) {
+        check_compaction(&log);
+        check_commands(&log);
     }
+}
+
+/// Asserts that compacting the log and replaying the result gives the same log.
+fn check_compaction(log: &State) {
+    let compacted = log.payloads(NODE);
+    let compacted: Vec<&[u8]> = compacted.iter().map(Vec::as_slice).collect();
+    let replayed = State::replay(&compacted, NODE).expect("a compacted log replays");
+    assert_eq!(format!("{replayed:?}"), format!("{log:?}"));
 }
 
 /// Applies the log's commands to an empty cluster. Asserts that a refused command changes nothing, and that each
 /// assignment is for a known VIP and has an epoch that has been issued.
-fn apply(log: &State) {
+fn check_commands(log: &State) {
     let mut cluster = Cluster::default();
     for entry in log.entries() {
         let EntryPayload::Normal(command) = &entry.payload else { continue };

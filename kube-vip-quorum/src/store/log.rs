@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 
 use super::FORMAT;
 use super::record;
-use super::writer::{Done, Writer};
+use super::writer::{Callback, Writer};
 use crate::cluster::NodeId;
 use crate::raft::{Entry, LogId, Types, Vote};
 
@@ -54,16 +54,16 @@ fn decode(bytes: &[u8]) -> Result<Record, String> {
 
 /// Checks that the log's first record is a header of a supported format, and that it names `node` as the log's owner.
 fn check_header(record: &Record, node: NodeId) -> Result<(), String> {
-    let &Record::Begin { format, node: theirs } = record else {
+    let &Record::Begin { format, node: owner } = record else {
         return Err("missing header record".to_owned());
     };
 
     if format > FORMAT {
         return Err(format!("unsupported format {format}, expected at most {FORMAT}"));
     }
-    if theirs != node {
+    if owner != node {
         return Err(format!(
-            "the log belongs to node {theirs:x}, but the identity file to node {node:x}"
+            "the log belongs to node {owner:x}, but the identity file to node {node:x}"
         ));
     }
     Ok(())
@@ -172,23 +172,23 @@ impl LogStore {
     }
 
     async fn append_record(&self, record: &Record) -> io::Result<()> {
-        let (done, written) = completion();
-        self.writer.append(vec![encode(record)], done);
+        let (callback, written) = completion();
+        self.writer.append(vec![encode(record)], callback);
         written.await
     }
 }
 
 /// A callback for the writer, and a future of the result that it receives.
-fn completion() -> (Done, impl Future<Output = io::Result<()>>) {
+fn completion() -> (Callback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = oneshot::channel();
-    let done: Done = Box::new(|result| drop(sender.send(result)));
+    let callback: Callback = Box::new(|result| drop(sender.send(result)));
     let written = async {
         receiver.await.unwrap_or_else(|_| Err(io::Error::other("the Raft log writer has stopped")))
     };
-    (done, written)
+    (callback, written)
 }
 
-fn failed(error: &io::Error) -> StorageError {
+fn storage_error(error: &io::Error) -> StorageError {
     StorageIOError::write_logs(AnyError::new(error)).into()
 }
 
@@ -225,6 +225,8 @@ impl RaftLogStorage<Types> for LogStore {
         Ok(self.vote())
     }
 
+    /// Adds entries to the log in memory, and queues them for the writer thread. `callback` learns when they are on
+    /// disk.
     async fn append<I>(
         &mut self,
         entries: I,
@@ -249,21 +251,21 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate(&mut self, since: LogId) -> Result<(), StorageError> {
         let record = Record::Truncate { since: since.index };
-        self.append_record(&record).await.map_err(|error| failed(&error))?;
+        self.append_record(&record).await.map_err(|error| storage_error(&error))?;
         self.state().truncate(since.index);
         Ok(())
     }
 
+    /// Removes the entries up to and including `upto`, which a snapshot covers, and rewrites the log file without them.
     async fn purge(&mut self, upto: LogId) -> Result<(), StorageError> {
-        // Compact the file by rewriting it without the entries that the snapshot covers.
         let payloads = {
             let mut state = self.state();
             state.purge(upto);
             state.payloads(self.node)
         };
 
-        let (done, written) = completion();
-        self.writer.replace(payloads, done);
-        written.await.map_err(|error| failed(&error))
+        let (callback, written) = completion();
+        self.writer.replace(payloads, callback);
+        written.await.map_err(|error| storage_error(&error))
     }
 }

@@ -83,26 +83,19 @@ impl Store {
     ///
     /// The directory is inaccessible, locked, corrupt, or belongs to another host.
     pub fn open(directory: &Path, name: &str) -> Result<Self, StoreError> {
-        let files = Arc::new(Files::take(directory)?);
-        let identity = match files.read_one(IDENTITY)? {
+        let files = Arc::new(Files::lock(directory)?);
+        let identity = match files.read_single_record(IDENTITY)? {
             Some(bytes) => load_identity(&files, &bytes, name)?,
             None => create_identity(&files, name)?,
         };
+        let log = open_log(&files, identity.node)?;
 
-        let bytes = files.read(LOG)?.ok_or_else(|| StoreError::Missing(files.path(LOG)))?;
-        let (records, valid_length) = record::decode(&bytes)
-            .map_err(|damage| StoreError::Damaged { path: files.path(LOG), damage })?;
-        let state = State::replay(&records, identity.node)
-            .map_err(|why| StoreError::Unreadable { path: files.path(LOG), why })?;
-        let writer = Writer::open(&files, valid_length as u64, records.len() as u32)?;
-
-        let current = Current { bytes: files.read_one(SNAPSHOT)?, closed: false };
+        let current = Current { bytes: files.read_single_record(SNAPSHOT)?, closed: false };
         let current = Arc::new(Mutex::new(current));
         let snapshots = Snapshots { files: Arc::clone(&files), current };
         let machine = Machine::new(snapshots.clone())
             .map_err(|why| StoreError::Unreadable { path: files.path(SNAPSHOT), why })?;
 
-        let log = LogStore::new(identity.node, state, writer);
         Ok(Self { files, identity: Arc::new(Mutex::new(identity)), log, machine, snapshots })
     }
 
@@ -165,7 +158,7 @@ impl Store {
     pub fn close(&self) {
         self.log.close();
         self.snapshots.current().closed = true;
-        self.files.release();
+        self.files.unlock();
     }
 
     /// Closes the store and removes the directory atomically. The next start generates a new node ID.
@@ -191,7 +184,7 @@ impl Snapshots {
         let saved = saving.await.unwrap_or_else(|error| Err(error.to_string()));
         saved.map_err(|why| {
             let path = self.files.path(SNAPSHOT);
-            files::io("write", &path)(std::io::Error::other(why))
+            files::io_error("write", &path)(std::io::Error::other(why))
         })
     }
 
@@ -213,6 +206,18 @@ impl Snapshots {
     }
 }
 
+/// Replays the Raft log file of `node` into memory, and starts the thread that appends to it.
+fn open_log(files: &Arc<Files>, node: NodeId) -> Result<LogStore, StoreError> {
+    let bytes = files.read(LOG)?.ok_or_else(|| StoreError::Missing(files.path(LOG)))?;
+    let (records, valid_length) = record::decode(&bytes)
+        .map_err(|damage| StoreError::Damaged { path: files.path(LOG), damage })?;
+    let state = State::replay(&records, node)
+        .map_err(|why| StoreError::Unreadable { path: files.path(LOG), why })?;
+
+    let writer = Writer::open(files, valid_length as u64, records.len() as u32)?;
+    Ok(LogStore::new(node, state, writer))
+}
+
 /// Parses the identity file, and checks that its format is supported and that it belongs to the host `name`.
 fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, StoreError> {
     let path = files.path(IDENTITY);
@@ -228,34 +233,40 @@ fn load_identity(files: &Files, bytes: &[u8], name: &str) -> Result<Identity, St
     Ok(identity)
 }
 
-/// Initializes a directory that is empty or left over from an interrupted first start.
+/// Initializes a state directory that has no identity file: draws a node ID, and writes an empty log and the identity.
+/// Fails if the directory has been used before, because it has then lost its identity.
 fn create_identity(files: &Files, name: &str) -> Result<Identity, StoreError> {
-    // A snapshot shows that this directory was in use, and has lost its identity.
-    if files.read(SNAPSHOT)?.is_some() {
+    if has_been_used(files)? {
         return Err(StoreError::Missing(files.path(IDENTITY)));
     }
 
-    // The log is created before the identity, so an interrupted first start may have left one, but only its header.
-    if let Some(log) = files.read(LOG)? {
-        let is_unused = record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1);
-        if !is_unused {
-            return Err(StoreError::Missing(files.path(IDENTITY)));
-        }
-    }
-
-    let mut number = [0; 8];
-    getrandom::fill(&mut number).map_err(|error| {
-        let error = std::io::Error::other(error.to_string());
-        files::io("generate a node ID", &files.path(IDENTITY))(error)
-    })?;
-    // Node ID 0 is reserved.
-    let node = u64::from_le_bytes(number).max(1);
-
+    let node =
+        random_node_id().map_err(files::io_error("generate a node ID", &files.path(IDENTITY)))?;
     let identity =
         Identity { format: FORMAT, node, name: name.to_owned(), cluster: None, lease: 0 };
+
     files.replace(LOG, &log::empty_file(node))?;
     write_identity(files, &identity)?;
     Ok(identity)
+}
+
+/// Whether a state directory has a snapshot, or a log that is corrupt or has more than its header record.
+fn has_been_used(files: &Files) -> Result<bool, StoreError> {
+    if files.read(SNAPSHOT)?.is_some() {
+        return Ok(true);
+    }
+
+    // The log is created before the identity file, so an interrupted first start may have left its header.
+    let Some(log) = files.read(LOG)? else { return Ok(false) };
+    let has_only_header = record::decode(&log).is_ok_and(|(records, _)| records.len() <= 1);
+    Ok(!has_only_header)
+}
+
+fn random_node_id() -> std::io::Result<NodeId> {
+    let mut bytes = [0; 8];
+    getrandom::fill(&mut bytes).map_err(|error| std::io::Error::other(error.to_string()))?;
+    // Node ID 0 is reserved.
+    Ok(u64::from_le_bytes(bytes).max(1))
 }
 
 fn write_identity(files: &Files, identity: &Identity) -> Result<(), StoreError> {

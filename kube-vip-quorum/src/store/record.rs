@@ -7,7 +7,7 @@
 //! Integers are little-endian. The header has its own checksum, so that a corrupt length is not mistaken for a torn
 //! write.
 
-const HEADER: usize = 16;
+const HEADER_LENGTH: usize = 16;
 
 pub(super) const MAX_PAYLOAD: usize = 16 << 20;
 
@@ -20,11 +20,40 @@ pub struct Corruption {
     pub what: &'static str,
 }
 
+struct Header {
+    payload_length: usize,
+    /// The position of the record in its file.
+    number: usize,
+    payload_checksum: u32,
+}
+
+impl Header {
+    /// Parses a record's header of four little-endian words. Returns `None` unless the last is the CRC-32 of the other
+    /// three.
+    fn decode(bytes: &[u8; HEADER_LENGTH]) -> Option<Self> {
+        let (words, _) = bytes.as_chunks::<4>();
+        let &[payload_length, number, payload_checksum, header_checksum] = words else {
+            return None;
+        };
+
+        let checksummed = &bytes[..HEADER_LENGTH - header_checksum.len()];
+        if crc32fast::hash(checksummed) != u32::from_le_bytes(header_checksum) {
+            return None;
+        }
+
+        Some(Self {
+            payload_length: u32::from_le_bytes(payload_length) as usize,
+            number: u32::from_le_bytes(number) as usize,
+            payload_checksum: u32::from_le_bytes(payload_checksum),
+        })
+    }
+}
+
 /// Frames `payload` as the record at position `number` in its file. The header has four little-endian words: the
 /// payload's length, the number, the payload's CRC-32, and the CRC-32 of those three.
 pub(super) fn encode(number: u32, payload: &[u8]) -> Vec<u8> {
     debug_assert!(payload.len() <= MAX_PAYLOAD && payload.last() != Some(&0));
-    let mut bytes = Vec::with_capacity(HEADER + payload.len());
+    let mut bytes = Vec::with_capacity(HEADER_LENGTH + payload.len());
     bytes.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     bytes.extend_from_slice(&number.to_le_bytes());
     bytes.extend_from_slice(&crc32fast::hash(payload).to_le_bytes());
@@ -45,7 +74,7 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
             decode_one(&file[at..], payloads.len()).map_err(|what| Corruption { at, what })?;
         let Some(payload) = record else { break };
         payloads.push(payload);
-        at += HEADER + payload.len();
+        at += HEADER_LENGTH + payload.len();
     }
     Ok((payloads, at.min(file.len())))
 }
@@ -53,33 +82,28 @@ pub(super) fn decode(file: &[u8]) -> Result<(Vec<&[u8]>, usize), Corruption> {
 /// Verifies the record at the start of `bytes`, which reach to the end of the file, and returns its payload. Returns
 /// `None` if the record is torn, that is, a crash has interrupted its writing.
 fn decode_one(bytes: &[u8], expected_number: usize) -> Result<Option<&[u8]>, &'static str> {
-    let Some((header, after_header)) = bytes.split_at_checked(HEADER) else { return Ok(None) };
-    let word_at = |offset: usize| {
-        u32::from_le_bytes(header[offset..offset + 4].try_into().unwrap_or_default())
+    let Some((header, after_header)) = bytes.split_first_chunk::<HEADER_LENGTH>() else {
+        return Ok(None);
     };
-    let length = word_at(0);
-    let number = word_at(4);
-    let payload_checksum = word_at(8);
-    let header_checksum = word_at(12);
-
-    // The header's checksum covers the three words before it.
-    if crc32fast::hash(&header[..12]) != header_checksum {
+    let Some(header) = Header::decode(header) else {
         if is_torn(bytes, after_header) {
             return Ok(None);
         }
         return Err("header checksum mismatch");
-    }
-    if number as usize != expected_number {
+    };
+
+    if header.number != expected_number {
         return Err("missing or duplicate record");
     }
-    if length as usize > MAX_PAYLOAD {
+    if header.payload_length > MAX_PAYLOAD {
         return Err("a record is too long");
     }
 
-    let Some((payload, after_payload)) = after_header.split_at_checked(length as usize) else {
+    let Some((payload, after_payload)) = after_header.split_at_checked(header.payload_length)
+    else {
         return Ok(None);
     };
-    if crc32fast::hash(payload) != payload_checksum {
+    if crc32fast::hash(payload) != header.payload_checksum {
         if is_torn(bytes, after_payload) {
             return Ok(None);
         }
@@ -140,7 +164,7 @@ mod tests {
             let ends: Vec<_> = payloads
                 .iter()
                 .scan(0, |end, payload| {
-                    *end += HEADER + payload.len();
+                    *end += HEADER_LENGTH + payload.len();
                     Some(*end)
                 })
                 .collect();

@@ -245,7 +245,8 @@ fn errors_name_the_path_and_remedy() {
         (std::io::ErrorKind::PermissionDenied, "it must belong to the user"),
     ];
     for (kind, advice) in kinds {
-        let error = files::io("sync", Path::new("/var/lib/kube-vip/log"))(kind.into()).to_string();
+        let error =
+            files::io_error("sync", Path::new("/var/lib/kube-vip/log"))(kind.into()).to_string();
         assert!(error.starts_with("/var/lib/kube-vip/log: failed to sync: "), "{error}");
         assert!(error.contains(advice), "{error}");
     }

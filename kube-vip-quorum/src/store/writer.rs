@@ -5,17 +5,17 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 
-use super::files::{Files, StoreError, io};
+use super::files::{Files, StoreError, io_error};
 use super::{LOG, record};
 
 /// Callback that runs once a write is synced or has failed.
-pub(super) type Done = Box<dyn FnOnce(io::Result<()>) + Send>;
+pub(super) type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 enum Job {
     /// Payloads to append.
-    Append(Vec<Vec<u8>>, Done),
+    Append(Vec<Vec<u8>>, Callback),
     /// Payloads that replace the whole file.
-    Replace(Vec<Vec<u8>>, Done),
+    Replace(Vec<Vec<u8>>, Callback),
 }
 
 /// Handle to the writer thread.
@@ -43,38 +43,48 @@ impl Drop for Thread {
 }
 
 impl Writer {
-    /// Opens the log for appending, truncated to its valid prefix of `length` bytes and `records` records.
-    pub(super) fn open(files: &Arc<Files>, length: u64, records: u32) -> Result<Self, StoreError> {
+    /// Opens the log file and starts the thread that writes to it. The file is first truncated to `length` bytes, which
+    /// hold its `record_count` valid records.
+    pub(super) fn open(
+        files: &Arc<Files>,
+        length: u64,
+        record_count: u32,
+    ) -> Result<Self, StoreError> {
         let path = files.path(LOG);
-        let mut file = File::options().write(true).open(&path).map_err(io("open", &path))?;
-        file.set_len(length).map_err(io("truncate", &path))?;
-        file.seek(SeekFrom::Start(length)).map_err(io("write", &path))?;
-        file.sync_all().map_err(io("sync", &path))?;
+        let mut file = File::options().write(true).open(&path).map_err(io_error("open", &path))?;
+        file.set_len(length).map_err(io_error("truncate", &path))?;
+        file.seek(SeekFrom::Start(length)).map_err(io_error("write", &path))?;
+        file.sync_all().map_err(io_error("sync", &path))?;
 
         let (jobs, queue) = mpsc::channel();
         let failure = Arc::new(Mutex::new(None));
         let worker =
-            Worker { files: Arc::clone(files), file, records, failure: Arc::clone(&failure) };
-        let thread = thread::Builder::new().name("kube-vip-log".to_owned());
-        let handle = thread.spawn(move || worker.work(&queue));
-        let handle = Some(handle.map_err(io("start the writer thread", &path))?);
-        Ok(Self { thread: Arc::new(Thread { jobs: Some(jobs), handle }), failure })
+            Worker { files: Arc::clone(files), file, record_count, failure: Arc::clone(&failure) };
+        let handle = thread::Builder::new()
+            .name("kube-vip-log".to_owned())
+            .spawn(move || worker.run(&queue))
+            .map_err(io_error("start the writer thread", &path))?;
+
+        let thread = Thread { jobs: Some(jobs), handle: Some(handle) };
+        Ok(Self { thread: Arc::new(thread), failure })
     }
 
-    pub(super) fn append(&self, payloads: Vec<Vec<u8>>, done: Done) {
-        self.send(Job::Append(payloads, done));
+    pub(super) fn append(&self, payloads: Vec<Vec<u8>>, callback: Callback) {
+        self.send(Job::Append(payloads, callback));
     }
 
-    pub(super) fn replace(&self, payloads: Vec<Vec<u8>>, done: Done) {
-        self.send(Job::Replace(payloads, done));
+    pub(super) fn replace(&self, payloads: Vec<Vec<u8>>, callback: Callback) {
+        self.send(Job::Replace(payloads, callback));
     }
 
     /// Waits for pending writes and rejects further ones.
     pub(super) fn close(&self) {
         // Jobs run in order, so an empty one completes only after all pending writes.
-        let (done, closed) = mpsc::channel();
-        self.append(Vec::new(), Box::new(move |_| done.send(()).unwrap_or_default()));
-        let _ = closed.recv();
+        let (sender, flushed) = mpsc::channel();
+        self.append(Vec::new(), Box::new(move |_| sender.send(()).unwrap_or_default()));
+        let _ = flushed.recv();
+
+        // The writer thread refuses all jobs once a failure is set.
         let mut failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
         failure.get_or_insert_with(|| "the state directory has been closed".to_owned());
     }
@@ -90,8 +100,8 @@ impl Writer {
             Some(jobs) => jobs.send(job).err().map(|mpsc::SendError(job)| job),
             None => Some(job),
         };
-        if let Some(Job::Append(_, done) | Job::Replace(_, done)) = unsent {
-            done(Err(io::Error::other("the Raft log writer has stopped")));
+        if let Some(Job::Append(_, callback) | Job::Replace(_, callback)) = unsent {
+            callback(Err(io::Error::other("the Raft log writer has stopped")));
         }
     }
 }
@@ -99,19 +109,19 @@ impl Writer {
 struct Worker {
     files: Arc<Files>,
     file: File,
-    records: u32,
+    record_count: u32,
     failure: Arc<Mutex<Option<String>>>,
 }
 
 impl Worker {
     /// The writer thread's loop: runs each job in order, and passes the result to its callback.
-    fn work(mut self, jobs: &mpsc::Receiver<Job>) {
+    fn run(mut self, jobs: &mpsc::Receiver<Job>) {
         while let Ok(job) = jobs.recv() {
-            let (result, done) = match job {
-                Job::Append(payloads, done) => (self.append(&payloads), done),
-                Job::Replace(payloads, done) => (self.replace(&payloads), done),
+            let (result, callback) = match job {
+                Job::Append(payloads, callback) => (self.append(&payloads), callback),
+                Job::Replace(payloads, callback) => (self.replace(&payloads), callback),
             };
-            done(result.map_err(|error| io::Error::other(error.to_string())));
+            callback(result.map_err(|error| io::Error::other(error.to_string())));
         }
     }
 
@@ -125,7 +135,7 @@ impl Worker {
     }
 
     /// Records a write error, so that all later writes fail too, and returns it as an I/O error.
-    fn fail(&self, error: &StoreError) -> io::Error {
+    fn record_failure(&self, error: &StoreError) -> io::Error {
         let text = error.to_string();
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
         io::Error::other(text)
@@ -135,12 +145,12 @@ impl Worker {
     fn append(&mut self, payloads: &[Vec<u8>]) -> io::Result<()> {
         self.check_not_failed()?;
 
-        let bytes = encode_all(self.records, payloads);
+        let bytes = encode_all(self.record_count, payloads);
         let path = self.files.path(LOG);
-        let written = self.file.write_all(&bytes).map_err(io("write", &path));
-        let synced = written.and_then(|()| self.file.sync_data().map_err(io("sync", &path)));
-        synced.map_err(|error| self.fail(&error))?;
-        self.records += payloads.len() as u32;
+        let written = self.file.write_all(&bytes).map_err(io_error("write", &path));
+        let synced = written.and_then(|()| self.file.sync_data().map_err(io_error("sync", &path)));
+        synced.map_err(|error| self.record_failure(&error))?;
+        self.record_count += payloads.len() as u32;
         Ok(())
     }
 
@@ -150,8 +160,8 @@ impl Worker {
 
         let bytes = encode_all(0, payloads);
         let replaced = self.files.replace(LOG, &bytes);
-        self.file = replaced.map_err(|error| self.fail(&error))?;
-        self.records = payloads.len() as u32;
+        self.file = replaced.map_err(|error| self.record_failure(&error))?;
+        self.record_count = payloads.len() as u32;
         Ok(())
     }
 }

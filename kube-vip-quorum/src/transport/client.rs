@@ -20,6 +20,8 @@ use crate::cluster::NodeId;
 
 /// Timeout for connecting and the handshake. Reconnecting is faster than the kernel's SYN retransmission after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Requests that can wait for one connection.
+const QUEUE_CAPACITY: usize = 64;
 /// Delay between connection attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -51,7 +53,7 @@ impl Lane {
     }
 
     fn kind(self) -> Kind {
-        if self == Self::Aside { Kind::Aside } else { Kind::Request }
+        if self == Self::Aside { Kind::AppMessage } else { Kind::Request }
     }
 
     /// How long a connection may go without a response before it is closed.
@@ -96,7 +98,7 @@ impl fmt::Debug for Client {
 struct Job {
     kind: Kind,
     body: Vec<u8>,
-    answer: oneshot::Sender<Result<Vec<u8>, CallError>>,
+    caller: oneshot::Sender<Result<Vec<u8>, CallError>>,
 }
 
 struct Target {
@@ -104,13 +106,21 @@ struct Target {
     node: Option<NodeId>,
     protection: Protection,
     hello: Box<dyn Fn() -> Hello + Send + Sync>,
-    met: Mutex<Option<Hello>>,
+    /// The peer's `Hello` from the last successful handshake.
+    peer_hello: Mutex<Option<Hello>>,
 }
 
-/// The step at which a connection attempt has failed.
+/// Why an attempt to connect to one address has failed.
+#[derive(Debug, thiserror::Error)]
 enum ConnectFailure {
+    #[error(transparent)]
     Connect(io::Error),
+    #[error("connection timed out after {0:?}")]
+    Timeout(Duration),
+    #[error(transparent)]
     Handshake(ConnectionError),
+    #[error("{name} has a different node ID: its state directory was replaced")]
+    WrongNode { name: String },
 }
 
 /// The callers that wait for a response, by request number.
@@ -129,12 +139,13 @@ impl Client {
             node,
             protection: protection.clone(),
             hello: Box::new(hello),
-            met: Mutex::default(),
+            peer_hello: Mutex::default(),
         };
         Self { lanes: Default::default(), target: Arc::new(target), runtime: Handle::current() }
     }
 
-    /// Sends a request and waits for its answer.
+    /// Sends a request over the connection that `lane` selects, and waits up to `within` for the response. Application
+    /// messages, which use [`Lane::Aside`], are limited to [`MAX_APP_MESSAGE`] bytes.
     ///
     /// # Errors
     ///
@@ -149,25 +160,25 @@ impl Client {
             return Err(CallError::TooLong(body.len()));
         }
 
-        let (answer, answered) = oneshot::channel();
-        let job = Job { kind: lane.kind(), body, answer };
+        let (caller, response) = oneshot::channel();
+        let job = Job { kind: lane.kind(), body, caller };
         let call = async {
             self.queue(lane).send(job).await.map_err(|_| CallError::Broken)?;
-            answered.await.map_err(|_| CallError::Broken)?
+            response.await.map_err(|_| CallError::Broken)?
         };
         timeout(within, call).await.unwrap_or(Err(CallError::Timeout(within)))
     }
 
     /// The peer's `Hello` from the last successful handshake.
     pub fn met(&self) -> Option<Hello> {
-        lock(&self.target.met).clone()
+        lock(&self.target.peer_hello).clone()
     }
 
     /// The request queue of a lane, which is one of this client's connections to the peer. The lane's task is started
     /// on first use.
     fn queue(&self, lane: Lane) -> &mpsc::Sender<Job> {
         let (jobs, _) = self.lanes[lane.index()].get_or_init(|| {
-            let (jobs, queue) = mpsc::channel(64);
+            let (jobs, queue) = mpsc::channel(QUEUE_CAPACITY);
             let mut task = JoinSet::new();
             task.spawn_on(run_lane(Arc::clone(&self.target), lane, queue), &self.runtime);
             (jobs, task)
@@ -180,7 +191,7 @@ impl Client {
 /// waiting, and reconnects after a failure.
 async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>) {
     while let Some(first) = jobs.recv().await {
-        if first.answer.is_closed() {
+        if first.caller.is_closed() {
             continue;
         }
 
@@ -191,9 +202,9 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
             }
             Err(error) => {
                 // All queued requests fail with this attempt, instead of each waiting for one of its own.
-                let _ = first.answer.send(Err(error.clone()));
+                let _ = first.caller.send(Err(error.clone()));
                 while let Ok(job) = jobs.try_recv() {
-                    let _ = job.answer.send(Err(error.clone()));
+                    let _ = job.caller.send(Err(error.clone()));
                 }
                 tokio::time::sleep(RETRY_DELAY).await;
             }
@@ -202,36 +213,43 @@ async fn run_lane(target: Arc<Target>, lane: Lane, mut jobs: mpsc::Receiver<Job>
 }
 
 impl Target {
-    /// Tries the peer's addresses in order, and returns the first connection to the expected node.
+    /// Tries the peer's addresses in order, and returns the first connection to the expected node. If all fail, returns
+    /// the last error from the handshake, or else the last failure to connect, which is less informative.
     async fn connect(&self) -> Result<(Reader, Writer), CallError> {
         let mut error = CallError::Broken;
-        // Prefer a handshake error, which is more informative than a failure to connect to another address.
         let mut has_handshake_error = false;
 
         for &address in &self.addresses {
-            let why = match timeout(CONNECT_TIMEOUT, self.connect_to(address)).await {
-                Ok(Ok((reader, writer, peer))) => {
-                    let is_expected = self.node.is_none_or(|node| node == peer.node);
-                    let name = peer.name.clone();
-                    *lock(&self.met) = Some(peer);
-                    if is_expected {
-                        return Ok((reader, writer));
-                    }
-
-                    has_handshake_error = true;
-                    format!("{name} has a different node ID: its state directory was replaced")
-                }
-                Ok(Err(ConnectFailure::Handshake(cause))) => {
-                    has_handshake_error = true;
-                    cause.to_string()
-                }
-                _ if has_handshake_error => continue,
-                Ok(Err(ConnectFailure::Connect(cause))) => cause.to_string(),
-                Err(_) => format!("connection timed out after {CONNECT_TIMEOUT:?}"),
+            let failure = match self.connect_to_expected_node(address).await {
+                Ok(connection) => return Ok(connection),
+                Err(failure) => failure,
             };
-            error = CallError::Unreachable { address, why };
+
+            let is_handshake_error =
+                matches!(failure, ConnectFailure::Handshake(_) | ConnectFailure::WrongNode { .. });
+            if is_handshake_error || !has_handshake_error {
+                error = CallError::Unreachable { address, why: failure.to_string() };
+            }
+            has_handshake_error |= is_handshake_error;
         }
         Err(error)
+    }
+
+    /// Connects to `address` within `CONNECT_TIMEOUT`, and records the `Hello` with which the peer identifies itself.
+    /// Fails if another node ID is expected.
+    async fn connect_to_expected_node(
+        &self,
+        address: SocketAddr,
+    ) -> Result<(Reader, Writer), ConnectFailure> {
+        let Ok(result) = timeout(CONNECT_TIMEOUT, self.connect_to(address)).await else {
+            return Err(ConnectFailure::Timeout(CONNECT_TIMEOUT));
+        };
+        let (reader, writer, peer) = result?;
+
+        let is_expected = self.node.is_none_or(|node| node == peer.node);
+        let name = peer.name.clone();
+        *lock(&self.peer_hello) = Some(peer);
+        if is_expected { Ok((reader, writer)) } else { Err(ConnectFailure::WrongNode { name }) }
     }
 
     /// Connects and runs the handshake, once for each secret until the peer accepts one.
@@ -242,13 +260,14 @@ impl Target {
         let mut secret_index = 0;
         loop {
             let stream = connection::connect(address).await.map_err(ConnectFailure::Connect)?;
-            let own = (self.hello)();
+            let own_hello = (self.hello)();
             let result =
-                connection::initiate(stream, &self.protection, self.node, secret_index, own).await;
+                connection::initiate(stream, &self.protection, self.node, secret_index, own_hello)
+                    .await;
 
             secret_index += 1;
             match result {
-                // During a rotation, the peer may know only the old secret.
+                // While the shared secret is being rotated, the peer may know only the old one. Try that next.
                 Err(ConnectionError::Handshake(HandshakeError::Secret))
                     if secret_index < self.protection.handshake_attempts() => {}
                 result => return result.map_err(ConnectFailure::Handshake),
@@ -257,7 +276,8 @@ impl Target {
     }
 }
 
-/// Sends requests and dispatches responses until the connection fails or times out.
+/// Sends `first` and the later requests from `jobs` over one connection, and passes each response to its caller.
+/// Returns when the connection fails or times out.
 async fn run_connection(
     lane: Lane,
     first: Job,
@@ -266,27 +286,28 @@ async fn run_connection(
     mut writer: Writer,
 ) {
     let pending = Pending::default();
-    let last_heard = Mutex::new(Instant::now());
+    let last_message_at = Mutex::new(Instant::now());
     tokio::select! {
-        () = read_responses(&mut reader, &pending, &last_heard) => {}
-        () = write_requests(lane, first, jobs, &mut writer, &pending, &last_heard) => {}
+        () = read_responses(&mut reader, &pending, &last_message_at) => {}
+        () = write_requests(lane, first, jobs, &mut writer, &pending, &last_message_at) => {}
     }
 
-    for (_, answer) in std::mem::take(&mut *lock(&pending)) {
-        let _ = answer.send(Err(CallError::Broken));
+    // The requests that are still open will get no response.
+    for caller in std::mem::take(&mut *lock(&pending)).into_values() {
+        let _ = caller.send(Err(CallError::Broken));
     }
 }
 
 /// Passes each response to the `pending` request with the same number, and records when the peer was last heard.
 /// Returns when reading fails.
-async fn read_responses(reader: &mut Reader, pending: &Pending, last_heard: &Mutex<Instant>) {
+async fn read_responses(reader: &mut Reader, pending: &Pending, last_message_at: &Mutex<Instant>) {
     while let Ok(message) = reader.next().await {
-        *lock(last_heard) = Instant::now();
+        *lock(last_message_at) = Instant::now();
         let mut pending = lock(pending);
-        if let Some(answer) = pending.remove(&message.number)
-            && message.kind == Kind::Answer
+        if let Some(caller) = pending.remove(&message.number)
+            && message.kind == Kind::Response
         {
-            let _ = answer.send(Ok(message.body));
+            let _ = caller.send(Ok(message.body));
         }
     }
 }
@@ -299,30 +320,36 @@ async fn write_requests(
     jobs: &mut mpsc::Receiver<Job>,
     writer: &mut Writer,
     pending: &Pending,
-    last_heard: &Mutex<Instant>,
+    last_message_at: &Mutex<Instant>,
 ) {
-    let mut next = Some(first);
-    let mut number = 0;
+    let mut next_job = Some(first);
+    let mut request_number = 0;
+    // When the response timeout started; `None` while no request is open.
     let mut waiting_since: Option<Instant> = None;
 
     loop {
-        if let Some(job) = next.take() {
-            number += 1;
-            let message = Message { kind: job.kind, number, body: job.body };
-            lock(pending).insert(number, job.answer);
+        if let Some(job) = next_job.take() {
+            request_number += 1;
+            let message = Message { kind: job.kind, number: request_number, body: job.body };
+            lock(pending).insert(request_number, job.caller);
             if writer.send(&message).await.is_err() {
                 return;
             }
         }
 
-        let heard = *lock(last_heard);
-        let is_waiting = !lock(pending).is_empty();
-        waiting_since = is_waiting.then(|| response_timeout_start(waiting_since, heard));
-        let Some(deadline) = next_deadline(lane, waiting_since, heard) else { return };
+        let last_message_at = *lock(last_message_at);
+        let has_open_requests = !lock(pending).is_empty();
+        waiting_since = if has_open_requests {
+            Some(response_timeout_start(waiting_since, last_message_at))
+        } else {
+            None
+        };
+        let Some(deadline) = next_deadline(lane, waiting_since, last_message_at) else { return };
 
+        // Wait for the next request. At the deadline, loop to check the timeouts again.
         tokio::select! {
             job = jobs.recv() => match job {
-                Some(job) => next = Some(job),
+                Some(job) => next_job = Some(job),
                 None => return,
             },
             () = sleep_until(deadline) => {}
@@ -343,13 +370,17 @@ fn response_timeout_start(previous_start: Option<Instant>, last_message_at: Inst
 /// When a connection should be checked next; `None` if it has timed out.
 ///
 /// With an open request, the response timeout counts from `waiting_since`. Otherwise the idle timeout counts from
-/// `heard`, the time of the peer's last message.
-fn next_deadline(lane: Lane, waiting_since: Option<Instant>, heard: Instant) -> Option<Instant> {
+/// the peer's last message.
+fn next_deadline(
+    lane: Lane,
+    waiting_since: Option<Instant>,
+    last_message_at: Instant,
+) -> Option<Instant> {
     let now = Instant::now();
     let deadline = match waiting_since {
         Some(since) => since + lane.response_timeout(),
-        None if lane == Lane::Aside => heard + IDLE_TIMEOUT,
-        // Only the lane for application messages closes when it is idle.
+        None if lane == Lane::Aside => last_message_at + IDLE_TIMEOUT,
+        // Only the connection for application messages (`Aside`) closes when it is idle.
         None => now + IDLE_TIMEOUT,
     };
     (now < deadline).then_some(deadline)

@@ -88,12 +88,13 @@ impl Reader {
 }
 
 impl Writer {
-    /// Encrypts a message in chunks and sends it. A large message changes the socket's `TCP_USER_TIMEOUT` first.
+    /// Encrypts a message in chunks and sends it. A large message first raises the socket's `TCP_USER_TIMEOUT`, because
+    /// it can fill the peer's receive window for a while.
     pub(super) async fn send(&mut self, message: &Message) -> Result<(), ConnectionError> {
         let mut bytes = Vec::new();
         for chunk in message.chunks()? {
             let sealed = lock(&self.session).seal(&chunk)?;
-            bytes.extend_from_slice(&block(&sealed));
+            bytes.extend_from_slice(&with_length_prefix(&sealed));
         }
 
         if bytes.len() > LARGE_MESSAGE {
@@ -104,39 +105,42 @@ impl Writer {
     }
 }
 
-/// Runs the handshake as the initiator. `node` is the expected peer, and `secret_index` the index of the secret to try.
+/// Runs the handshake as the connecting side, and returns the halves of the connection with the peer's `Hello`. `node`
+/// is the expected peer, and `secret_index` selects which of the shared secrets to try.
 pub(super) async fn initiate(
     mut stream: TcpStream,
     protection: &Protection,
     node: Option<NodeId>,
     secret_index: usize,
-    own: Hello,
+    own_hello: Hello,
 ) -> Result<(Reader, Writer, Hello), ConnectionError> {
-    let mut handshake = Handshake::new(protection, Side::Initiator { node, secret_index }, own)?;
-    stream.write_all(&block(&handshake.write()?)).await?;
+    let mut handshake =
+        Handshake::new(protection, Side::Initiator { node, secret_index }, own_hello)?;
+    stream.write_all(&with_length_prefix(&handshake.write()?)).await?;
 
-    let answer = match read_block(&mut stream, MAX_HELLO).await {
+    let response = match read_block(&mut stream, MAX_HELLO).await {
         // A peer that rejects the secret or key closes the connection without a response.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
             return Err(handshake.refusal().into());
         }
-        answer => answer?,
+        result => result?,
     };
-    let peer = handshake.read(&answer)?;
+    let peer = handshake.read(&response)?;
     Ok(split(stream, protection, handshake.finish(peer)?))
 }
 
-/// Runs the handshake as the responder.
+/// Runs the handshake as the accepting side, and returns the halves of the connection with the peer's `Hello`.
 pub(super) async fn respond(
     mut stream: TcpStream,
     protection: &Protection,
-    own: Hello,
+    own_hello: Hello,
 ) -> Result<(Reader, Writer, Hello), ConnectionError> {
-    let mut handshake = Handshake::new(protection, Side::Responder, own)?;
-    let first = read_block(&mut stream, MAX_HELLO).await?;
-    let peer = handshake.read(&first)?;
+    let mut handshake = Handshake::new(protection, Side::Responder, own_hello)?;
+    let request = read_block(&mut stream, MAX_HELLO).await?;
+    let peer = handshake.read(&request)?;
+
     // Respond even to an incompatible peer, so that it can report the mismatch too.
-    stream.write_all(&block(&handshake.write()?)).await?;
+    stream.write_all(&with_length_prefix(&handshake.write()?)).await?;
     Ok(split(stream, protection, handshake.finish(peer)?))
 }
 
@@ -180,7 +184,8 @@ fn lock(session: &Mutex<Session>) -> std::sync::MutexGuard<'_, Session> {
     session.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn block(bytes: &[u8]) -> Vec<u8> {
+/// Prepends the length of `bytes` as a big-endian `u16`.
+fn with_length_prefix(bytes: &[u8]) -> Vec<u8> {
     let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
     [&length.to_be_bytes(), bytes].concat()
 }

@@ -20,6 +20,10 @@ const OVERHEAD: usize = 16;
 const MAX_PART: usize = MAX_CHUNK - OVERHEAD - 1;
 const HEADER: usize = 9;
 
+/// Values of the flag byte with which a chunk starts.
+const MORE_CHUNKS: u8 = 0;
+const LAST_CHUNK: u8 = 1;
+
 /// Invalid message framing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
@@ -35,9 +39,9 @@ pub enum FrameError {
 pub(super) enum Kind {
     /// A quorum request. Its response carries the same number.
     Request = 0,
-    Answer = 1,
+    Response = 1,
     /// An application request, whose body is opaque to this crate.
-    Aside = 2,
+    AppMessage = 2,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +53,7 @@ pub(super) struct Message {
 
 impl Message {
     /// Serializes the message, and splits it into chunks that are small enough to encrypt. Each starts with a flag
-    /// byte, which is 1 in the last chunk.
+    /// byte that tells whether it is the last.
     pub(super) fn chunks(&self) -> Result<Vec<Vec<u8>>, FrameError> {
         let mut bytes = Vec::with_capacity(HEADER + self.body.len());
         bytes.push(self.kind as u8);
@@ -60,12 +64,13 @@ impl Message {
         }
 
         let parts = bytes.chunks(MAX_PART);
-        let last = parts.len() - 1;
-        let chunks = parts.enumerate().map(|(index, part)| {
-            let flag = u8::from(index == last);
-            [&[flag], part].concat()
-        });
-        Ok(chunks.collect())
+        let last_index = parts.len() - 1;
+        let mut chunks = Vec::with_capacity(parts.len());
+        for (index, part) in parts.enumerate() {
+            let flag = if index == last_index { LAST_CHUNK } else { MORE_CHUNKS };
+            chunks.push([&[flag], part].concat());
+        }
+        Ok(chunks)
     }
 
     /// Parses a reassembled message: one byte for its kind, its number as a little-endian `u64`, and the body.
@@ -73,8 +78,8 @@ impl Message {
         let (header, body) = bytes.split_at_checked(HEADER).ok_or(FrameError::Header)?;
         let (kind, number) = match header {
             [0, number @ ..] => (Kind::Request, number),
-            [1, number @ ..] => (Kind::Answer, number),
-            [2, number @ ..] => (Kind::Aside, number),
+            [1, number @ ..] => (Kind::Response, number),
+            [2, number @ ..] => (Kind::AppMessage, number),
             _ => return Err(FrameError::Header),
         };
         let number = number.try_into().map_err(|_| FrameError::Header)?;
@@ -84,20 +89,23 @@ impl Message {
 
 /// Reassembles messages from decrypted chunks.
 #[derive(Debug, Default)]
-pub(super) struct Assembler(Vec<u8>);
+pub(super) struct Assembler {
+    buffer: Vec<u8>,
+}
 
 impl Assembler {
-    /// Adds a chunk, and returns the message if it is now complete.
+    /// Adds a chunk, which is a flag byte followed by a part of a message. Returns the message if this was its last
+    /// chunk.
     pub(super) fn push(&mut self, chunk: &[u8]) -> Result<Option<Message>, FrameError> {
-        let (flag, part) = chunk.split_first().ok_or(FrameError::Flag)?;
-        if self.0.len() + part.len() > MAX_MESSAGE {
+        let (&flag, part) = chunk.split_first().ok_or(FrameError::Flag)?;
+        if self.buffer.len() + part.len() > MAX_MESSAGE {
             return Err(FrameError::TooLong);
         }
-        self.0.extend_from_slice(part);
-        // The flag is 1 in a message's last chunk.
+        self.buffer.extend_from_slice(part);
+
         match flag {
-            0 => Ok(None),
-            1 => Message::decode(&std::mem::take(&mut self.0)).map(Some),
+            MORE_CHUNKS => Ok(None),
+            LAST_CHUNK => Message::decode(&std::mem::take(&mut self.buffer)).map(Some),
             _ => Err(FrameError::Flag),
         }
     }
@@ -113,9 +121,9 @@ mod tests {
     fn messages_have_the_expected_encoding() {
         let cases: [(&[u8], Kind, u64, &[u8]); 4] = [
             (b"\x01\x00\x01\x00\x00\x00\x00\x00\x00\x00", Kind::Request, 1, b""),
-            (b"\x01\x01\x00\x01\x00\x00\x00\x00\x00\x00ab", Kind::Answer, 256, b"ab"),
+            (b"\x01\x01\x00\x01\x00\x00\x00\x00\x00\x00ab", Kind::Response, 256, b"ab"),
             (b"\x01\x00\xff\xff\xff\xff\xff\xff\xff\xff\x00", Kind::Request, u64::MAX, b"\x00"),
-            (b"\x01\x02\x03\x00\x00\x00\x00\x00\x00\x00ab", Kind::Aside, 3, b"ab"),
+            (b"\x01\x02\x03\x00\x00\x00\x00\x00\x00\x00ab", Kind::AppMessage, 3, b"ab"),
         ];
         for (bytes, kind, number, body) in cases {
             let message = Message { kind, number, body: body.to_vec() };
@@ -159,7 +167,7 @@ mod tests {
             length in prop_oneof![0usize..100, MAX_PART - 12..MAX_PART + 12, 0usize..300_000],
             fill in any::<u8>(),
         ) {
-            let kind = if answer { Kind::Answer } else { Kind::Request };
+            let kind = if answer { Kind::Response } else { Kind::Request };
             let message = Message { kind, number, body: vec![fill; length] };
             let chunks = message.chunks().unwrap();
             let mut assembler = Assembler::default();

@@ -17,15 +17,17 @@ pub fn stream(mut bytes: &[u8]) {
     let handshake = Handshake::new(&Protection::Insecure, Side::Responder, own.clone());
     let mut handshake = handshake.expect("insecure mode needs no keys");
 
-    let Some(Ok(peer)) = block(&mut bytes).map(|first| handshake.read(first)) else { return };
+    let Some(first_block) = take_block(&mut bytes) else { return };
+    let Ok(peer) = handshake.read(first_block) else { return };
+    // `meet` is the compatibility check.
     assert_eq!(own.meet(&peer).ok(), peer.meet(&own).ok(), "{peer:?}");
     let Ok(mut session) = handshake.finish(peer) else { return };
 
     let mut assembler = Assembler::default();
-    while let Some(sealed) = block(&mut bytes) {
+    while let Some(sealed) = take_block(&mut bytes) {
         let chunk = session.open(sealed).expect("insecure mode does not decrypt");
         match assembler.push(&chunk) {
-            Ok(Some(message)) => assert_eq!(sent(&message).as_ref(), Some(&message)),
+            Ok(Some(message)) => assert_eq!(round_trip(&message).as_ref(), Some(&message)),
             Ok(None) => {}
             Err(_) => return,
         }
@@ -33,7 +35,7 @@ pub fn stream(mut bytes: &[u8]) {
 }
 
 /// Takes one block, which is preceded by its length as a big-endian `u16`, from the front of `bytes`.
-fn block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+fn take_block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (length, rest) = bytes.split_first_chunk()?;
     let (block, rest) = rest.split_at_checked(u16::from_be_bytes(*length).into())?;
     *bytes = rest;
@@ -41,7 +43,7 @@ fn block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Encodes a message and decodes it again.
-fn sent(message: &Message) -> Option<Message> {
+fn round_trip(message: &Message) -> Option<Message> {
     let mut assembler = Assembler::default();
     let chunks = message.chunks().expect("a decoded message fits the size limit");
     chunks.iter().find_map(|chunk| assembler.push(chunk).expect("a chunk"))

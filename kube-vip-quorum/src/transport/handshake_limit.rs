@@ -75,13 +75,14 @@ impl HandshakeLimiter {
     pub(super) fn enter(self: &Arc<Self>, address: IpAddr, known: bool) -> Permit {
         let mut waiting = self.waiting();
         let Waiting { permits, count } = &mut *waiting;
-        evict_oldest(permits, self.limits.half_open_each, |held| held.address == address);
+        evict_oldest(permits, self.limits.half_open_each, |entry| entry.address == address);
         if !known {
-            evict_oldest(permits, self.limits.half_open_strangers, |held| !held.known);
+            evict_oldest(permits, self.limits.half_open_strangers, |entry| !entry.known);
         }
 
         *count += 1;
         let number = *count;
+        // Evicting the entry drops its sender, which tells the permit's owner to abort the handshake.
         let (keep_alive, revoked) = oneshot::channel();
         permits.push(PermitEntry { number, address, known, _keep_alive: keep_alive });
         Permit { limiter: Arc::clone(self), number, revoked }
@@ -92,14 +93,15 @@ impl HandshakeLimiter {
     }
 }
 
-/// Evicts the oldest permit that matches `alike`, if such permits have reached the limit.
+/// Evicts the oldest handshake permit of a group, if that group has reached `limit`. `permits` is ordered oldest first.
 fn evict_oldest(
     permits: &mut Vec<PermitEntry>,
     limit: usize,
-    alike: impl Fn(&PermitEntry) -> bool,
+    is_in_group: impl Fn(&PermitEntry) -> bool,
 ) {
-    if permits.iter().filter(|held| alike(held)).count() >= limit
-        && let Some(oldest) = permits.iter().position(alike)
+    let group_size = permits.iter().filter(|entry| is_in_group(entry)).count();
+    if group_size >= limit
+        && let Some(oldest) = permits.iter().position(is_in_group)
     {
         permits.remove(oldest);
     }
@@ -114,7 +116,7 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.limiter.waiting().permits.retain(|held| held.number != self.number);
+        self.limiter.waiting().permits.retain(|entry| entry.number != self.number);
     }
 }
 

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -104,7 +104,9 @@ impl Server {
 async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, handler: Arc<impl Handler>) {
     let mut connections = JoinSet::new();
     loop {
+        // Remove finished tasks, so that the set does not grow without bound.
         while connections.try_join_next().is_some() {}
+
         let (stream, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
@@ -117,96 +119,101 @@ async fn accept(listener: TcpListener, acceptor: Arc<Acceptor>, handler: Arc<imp
 
         // A dual-stack socket reports IPv4 peers as IPv4-mapped IPv6 addresses.
         let from = SocketAddr::new(from.ip().to_canonical(), from.port());
-        let permit = acceptor.limiter.enter(from.ip(), handler.knows(from.ip()));
+        let is_known_peer = handler.knows(from.ip());
+        let handshake_permit = acceptor.limiter.enter(from.ip(), is_known_peer);
 
         let acceptor = Arc::clone(&acceptor);
         let handler = Arc::clone(&handler);
         connections.spawn(async move {
-            match acceptor.admit(stream, permit, handler.hello()).await {
+            match acceptor.authenticate(stream, handshake_permit, handler.hello()).await {
                 Ok((reader, writer, peer)) => {
                     serve(reader, writer, peer, handler, acceptor.limits.requests).await;
                 }
-                Err(rejection) => acceptor.refuse(from, &rejection.to_string()),
+                Err(rejection) => acceptor.record_rejection(from, &rejection.to_string()),
             }
         });
     }
 }
 
-/// Serves one connection until it fails. Up to `requests` requests run at once, and each is answered when it is done.
+/// Serves one connection until it fails. Up to `max_requests` requests are handled at once, and each response is sent
+/// as soon as it is ready.
 async fn serve(
     mut reader: Reader,
-    mut writer: Writer,
+    writer: Writer,
     peer: Hello,
     handler: Arc<impl Handler>,
-    requests: usize,
+    max_requests: usize,
 ) {
     let peer = Arc::new(peer);
-    let (answers, mut to_send) = mpsc::channel::<Message>(requests);
-    let mut running = JoinSet::new();
+    let (responses, response_queue) = mpsc::channel(max_requests);
+    let mut tasks = JoinSet::new();
 
-    let sending = async move {
-        while let Some(message) = to_send.recv().await {
-            writer.send(&message).await?;
-        }
-        Ok::<(), ConnectionError>(())
+    let sending = send_responses(writer, response_queue);
+    let reading =
+        dispatch_requests(&mut reader, &peer, &handler, &responses, &mut tasks, max_requests);
+    let result = tokio::select! {
+        result = sending => result,
+        result = reading => result,
     };
 
-    let reading = async {
-        let permits = Arc::new(Semaphore::new(requests));
-        loop {
-            let message = reader.next().await?;
-            let is_app_message = match message.kind {
-                Kind::Request => false,
-                Kind::Aside if message.body.len() <= MAX_APP_MESSAGE => true,
-                // Oversized application messages and unsolicited answers are ignored.
-                Kind::Aside | Kind::Answer => continue,
-            };
-
-            // Remove finished tasks, and wait until fewer than `requests` are running.
-            while running.try_join_next().is_some() {}
-            let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
-            let handler = Arc::clone(&handler);
-            let peer = Arc::clone(&peer);
-            let answer = if is_app_message {
-                handler.aside(peer, message.body)
-            } else {
-                handler.handle(peer, message.body)
-            };
-
-            spawn_answer(&mut running, answer, message.number, answers.clone(), permit);
-        }
-    };
-
-    let ended: Result<(), ConnectionError> = tokio::select! {
-        ended = sending => ended,
-        ended = reading => ended,
-    };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(peer = peer.name, %error, "peer connection closed");
     }
 }
 
-/// Awaits the `answer` to request `number` in a task, which queues it in `answers` and then frees the request's `permit`.
-fn spawn_answer(
-    running: &mut JoinSet<()>,
-    answer: ResponseFuture,
-    number: u64,
-    answers: mpsc::Sender<Message>,
-    permit: OwnedSemaphorePermit,
-) {
-    running.spawn(async move {
-        if let Some(body) = answer.await {
-            let answer = Message { kind: Kind::Answer, number, body };
-            let _ = answers.send(answer).await;
+/// Sends the queued responses to the peer, until that fails.
+async fn send_responses(
+    mut writer: Writer,
+    mut queue: mpsc::Receiver<Message>,
+) -> Result<(), ConnectionError> {
+    while let Some(message) = queue.recv().await {
+        writer.send(&message).await?;
+    }
+    Ok(())
+}
+
+/// Reads a peer's requests until that fails. Each is handled in one of up to `max_requests` tasks, which queues the
+/// response in `responses`.
+async fn dispatch_requests(
+    reader: &mut Reader,
+    peer: &Arc<Hello>,
+    handler: &Arc<impl Handler>,
+    responses: &mpsc::Sender<Message>,
+    tasks: &mut JoinSet<()>,
+    max_requests: usize,
+) -> Result<(), ConnectionError> {
+    let permits = Arc::new(Semaphore::new(max_requests));
+    loop {
+        let Message { kind, number, body } = reader.next().await?;
+        // Oversized application messages and unsolicited responses are ignored.
+        let is_oversized = kind == Kind::AppMessage && body.len() > MAX_APP_MESSAGE;
+        if is_oversized || kind == Kind::Response {
+            continue;
         }
-        drop(permit);
-    });
+
+        // Remove finished tasks, and wait until fewer than `max_requests` are running.
+        while tasks.try_join_next().is_some() {}
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return Ok(()) };
+
+        let response = if kind == Kind::AppMessage {
+            Arc::clone(handler).aside(Arc::clone(peer), body)
+        } else {
+            Arc::clone(handler).handle(Arc::clone(peer), body)
+        };
+        let responses = responses.clone();
+        tasks.spawn(async move {
+            if let Some(body) = response.await {
+                let _ = responses.send(Message { kind: Kind::Response, number, body }).await;
+            }
+            drop(permit);
+        });
+    }
 }
 
 impl Acceptor {
     /// Runs the handshake with a new connection. Gives up if it takes too long, or if the limit on unfinished
     /// handshakes revokes the `permit` in favour of a newer connection.
-    async fn admit(
+    async fn authenticate(
         &self,
         stream: TcpStream,
         mut permit: Permit,
@@ -224,6 +231,8 @@ impl Acceptor {
         }
     }
 
+    /// Runs the handshake as the accepting side, and waits for the peer's first encrypted chunk, which proves that the
+    /// handshake was no replay.
     async fn handshake(
         &self,
         stream: TcpStream,
@@ -236,7 +245,7 @@ impl Acceptor {
 
     /// Counts a rejected connection, and logs some of them: as information at first, and as warnings once there are
     /// many.
-    fn refuse(&self, from: SocketAddr, why: &str) {
+    fn record_rejection(&self, from: SocketAddr, why: &str) {
         // Log only at powers of two, so that a connection flood cannot flood the log.
         let count = self.refused.fetch_add(1, Ordering::Relaxed) + 1;
         if count.is_power_of_two() {

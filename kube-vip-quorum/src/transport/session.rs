@@ -96,7 +96,7 @@ impl Candidate {
     fn for_secrets(secrets: &Secrets, side: Side) -> Vec<Self> {
         match side {
             Side::Initiator { secret_index, .. } => {
-                // A secret may have been removed since the last attempt.
+                // Fall back to the last secret, because one may have been removed since the previous attempt.
                 let secret = secrets.iter().take(secret_index + 1).last();
                 Vec::from_iter(secret.map(|secret| Self::for_secret(secret, side)))
             }
@@ -128,7 +128,8 @@ impl Candidate {
 }
 
 impl Handshake {
-    /// Starts a handshake.
+    /// Starts a handshake. It prepares one candidate Noise state for each way in which the peer may authenticate: one
+    /// per shared secret, one for public keys, or none in insecure mode.
     ///
     /// # Errors
     ///
@@ -163,30 +164,40 @@ impl Handshake {
         Ok(message)
     }
 
-    /// Decrypts the peer's handshake message, and returns the `Hello` in it. There is one candidate Noise state for
-    /// each secret that the peer may use, and only the one that succeeds is kept.
+    /// Decrypts the peer's handshake message, and returns the `Hello` in it. With public keys, the peer's key must also
+    /// be the trusted one for the identity that it claims there.
     pub(super) fn read(&mut self, message: &[u8]) -> Result<Hello, HandshakeError> {
-        // In insecure mode, the message is the plain `Hello`.
-        if self.candidates.is_empty() {
+        let is_insecure = self.candidates.is_empty();
+        if is_insecure {
             return Ok(Hello::decode(message)?);
         }
 
-        let mut hello = vec![0; message.len()];
-        let found = self.candidates.iter_mut().enumerate().find_map(|(index, candidate)| {
-            let length = candidate.state.read_message(message, &mut hello).ok()?;
-            Some((index, length))
-        });
-        let (index, length) = found.ok_or_else(|| self.refusal())?;
-        self.candidates.swap(0, index);
-        self.candidates.truncate(1);
+        let plaintext = self.decrypt_and_select_candidate(message)?;
+        let hello = Hello::decode(&plaintext)?;
 
-        let hello = Hello::decode(&hello[..length])?;
-        // With public keys, the peer's key must be the trusted one for the identity that it claims.
-        match (&self.keys, self.candidates[0].state.get_remote_static()) {
-            (Some(keys), Some(key)) if keys.is_trusted(key, &hello) => Ok(hello),
-            (Some(_), _) => Err(self.refusal()),
-            (None, _) => Ok(hello),
+        if let Some(keys) = &self.keys {
+            let selected = &self.candidates[0];
+            let peer_key = selected.state.get_remote_static();
+            if !peer_key.is_some_and(|key| keys.is_trusted(key, &hello)) {
+                return Err(self.refusal());
+            }
         }
+        Ok(hello)
+    }
+
+    /// Decrypts the peer's handshake message. There is one candidate Noise state for each secret that the peer may use;
+    /// the first that succeeds is kept, and the others are dropped.
+    fn decrypt_and_select_candidate(&mut self, message: &[u8]) -> Result<Vec<u8>, HandshakeError> {
+        let mut plaintext = vec![0; message.len()];
+        for (index, candidate) in self.candidates.iter_mut().enumerate() {
+            if let Ok(length) = candidate.state.read_message(message, &mut plaintext) {
+                self.candidates.swap(0, index);
+                self.candidates.truncate(1);
+                plaintext.truncate(length);
+                return Ok(plaintext);
+            }
+        }
+        Err(self.refusal())
     }
 
     /// Completes the handshake and checks that the peer is compatible.

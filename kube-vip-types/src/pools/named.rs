@@ -104,32 +104,34 @@ impl From<Communities> for Vec<String> {
     }
 }
 
-/// Finds the first `changed` address pool whose name or addresses collide with an earlier changed pool, or with a pool
-/// in `last`, the previous set, that is not being replaced. Returns its index and the reason.
+/// Finds the first of the `changed` address pools whose name or addresses collide with another pool, and returns its
+/// index and the reason. The other pools are the earlier ones in `changed`, and the `existing` ones that it does not
+/// replace.
 pub fn conflict(
-    last: &BTreeMap<String, NamedPool>,
+    existing: &BTreeMap<String, NamedPool>,
     changed: &[(&str, NamedPool)],
 ) -> Option<(usize, String)> {
-    let mut others = Vec::new();
-    for (name, old) in last {
+    // A changed pool replaces an existing one of the same name if both are MetalLB's, or both are kube-vip's own.
+    let mut accepted = Vec::new();
+    for (name, old) in existing {
         let is_replaced = changed
             .iter()
             .any(|(new_name, new)| new_name == name && new.is_metallb == old.is_metallb);
         if !is_replaced {
-            others.push((name.as_str(), old));
+            accepted.push((name.as_str(), old));
         }
     }
 
     for (index, (name, pool)) in changed.iter().enumerate() {
-        let collision =
-            others.iter().find(|(other_name, other)| other_name == name || other.overlaps(pool));
-        match collision {
-            Some((other, _)) if other == name => {
+        for (other_name, other) in &accepted {
+            if other_name == name {
                 return Some((index, "another pool has this name".into()));
             }
-            Some((other, _)) => return Some((index, format!("it overlaps pool {other}"))),
-            None => others.push((name, pool)),
+            if other.overlaps(pool) {
+                return Some((index, format!("it overlaps pool {other_name}")));
+            }
         }
+        accepted.push((name, pool));
     }
     None
 }

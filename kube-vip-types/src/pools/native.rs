@@ -11,53 +11,45 @@ pub const PREFIX: &str = "pool-";
 
 const MAX_BYTES: usize = 32 << 10;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// The weight of the only selector in `preferredNodes`.
+const PREFERRED_NODES_WEIGHT: u32 = 1;
+
 const FIELDS: &str = "addresses, autoAssign, priority, namespaces, namespaceSelector, serviceSelector, announce, \
                       interfaces, routers, communities, localPref, nodes, preferredNodes, failbackSeconds or \
                       nodeAddressPorts";
 
-/// Parses the value of the ConfigMap key `pool-NAME`, with one advertisement for each method of
-/// announcing.
+/// Parses the address pool `name` from the YAML `text` of its ConfigMap key, `pool-NAME`.
 pub fn parse(name: &str, text: &str) -> Result<NamedPool, String> {
-    // The pool's name becomes part of a Lease's name.
-    let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
-    if !(1..=63).contains(&name.len()) || !name.chars().all(is_plain) || name.ends_with('-') {
+    if !is_valid_name(name) {
         return Err("invalid name: expected up to 63 lowercase letters, digits and dashes".into());
     }
 
     let mut draft = Draft {
         pool: NamedPool { auto_assign: true, ..NamedPool::default() },
-        common: Advertisement::default(),
+        advertisement: Advertisement::default(),
         methods: None,
     };
-    for (field, value) in &mapping(text)? {
+    for (field, value) in &parse_fields(text)? {
         if let Err(error) = draft.set(field, value) {
             return Err(format!("{}: {error}", quote(field).trim_matches('"')));
         }
     }
+    draft.finish()
+}
 
-    let Draft { mut pool, common, methods } = draft;
-    if pool.ranges.is_empty() {
-        return Err("addresses: missing: expected e.g. 10.0.0.10-10.0.0.20".into());
-    }
-    if pool.has_node_addresses() {
-        let has_method = methods.as_ref().is_some_and(|methods| !methods.is_empty());
-        if common != Advertisement::default() || has_method {
-            return Err("nodeAddressPorts excludes the fields for announcing".into());
-        }
-        return Ok(pool);
-    }
-
-    let methods = methods.unwrap_or_else(|| implied_methods(&common));
-    pool.advertisements =
-        methods.into_iter().map(|method| Advertisement { method, ..common.clone() }).collect();
-    Ok(pool)
+/// Whether a pool's name can become part of a Lease's name.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
+    (1..=63).contains(&name.len()) && name.chars().all(is_allowed) && !name.ends_with('-')
 }
 
 /// A pool whose fields are being read.
 struct Draft {
     pool: NamedPool,
     /// What the advertisements of all methods share.
-    common: Advertisement,
+    advertisement: Advertisement,
     /// The value of `announce`, if that is set.
     methods: Option<Vec<Option<Method>>>,
 }
@@ -65,7 +57,7 @@ struct Draft {
 impl Draft {
     /// Parses one field of a pool's YAML into this draft. Fails for an unknown field or an invalid value.
     fn set(&mut self, field: &str, value: &Value) -> Result<(), String> {
-        let Self { pool, common, methods } = self;
+        let Self { pool, advertisement, methods } = self;
         match field {
             "addresses" => pool.ranges = Pool::read_each(&list(value)?)?,
             "autoAssign" => pool.auto_assign = boolean(value)?,
@@ -74,17 +66,44 @@ impl Draft {
             "namespaceSelector" => pool.namespace_selector = selector(value)?,
             "serviceSelector" => pool.services = selector(value)?,
             "announce" => *methods = Some(announce(&list(value)?)?),
-            "interfaces" => common.interfaces = list(value)?,
-            "routers" => common.routers = list(value)?.into_iter().map(canonical_router).collect(),
-            "communities" => common.communities = list(value)?.try_into()?,
-            "localPref" => common.local_pref = Some(number(value)?),
-            "nodes" => common.nodes = selector(value)?,
-            "preferredNodes" => common.preferred = vec![(1, selector(value)?)],
-            "failbackSeconds" => common.failback_seconds = Some(number(value)?),
+            "interfaces" => advertisement.interfaces = list(value)?,
+            "routers" => {
+                advertisement.routers = list(value)?.into_iter().map(canonical_router).collect();
+            }
+            "communities" => advertisement.communities = list(value)?.try_into()?,
+            "localPref" => advertisement.local_pref = Some(number(value)?),
+            "nodes" => advertisement.nodes = selector(value)?,
+            "preferredNodes" => {
+                advertisement.preferred = vec![(PREFERRED_NODES_WEIGHT, selector(value)?)];
+            }
+            "failbackSeconds" => advertisement.failback_seconds = Some(number(value)?),
             "nodeAddressPorts" => pool.node_ports = ports(value)?,
             _ => return Err(format!("unknown field: expected {FIELDS}")),
         }
         Ok(())
+    }
+
+    /// Checks the fields against each other, and returns the pool with one advertisement for each method of announcing
+    /// its addresses, such as ARP or BGP.
+    fn finish(self) -> Result<NamedPool, String> {
+        let Self { mut pool, advertisement, methods } = self;
+        if pool.ranges.is_empty() {
+            return Err("addresses: missing: expected e.g. 10.0.0.10-10.0.0.20".into());
+        }
+
+        // A pool of the nodes' own addresses is not announced.
+        if pool.has_node_addresses() {
+            let has_method = methods.as_ref().is_some_and(|methods| !methods.is_empty());
+            if advertisement != Advertisement::default() || has_method {
+                return Err("nodeAddressPorts excludes the fields for announcing".into());
+            }
+            return Ok(pool);
+        }
+
+        for method in methods.unwrap_or_else(|| implied_methods(&advertisement)) {
+            pool.advertisements.push(Advertisement { method, ..advertisement.clone() });
+        }
+        Ok(pool)
     }
 }
 
@@ -106,12 +125,12 @@ fn implied_methods(fields: &Advertisement) -> Vec<Option<Method>> {
 
 /// Parses a pool's YAML into its fields, without the null ones. Anything but a mapping is taken as
 /// `addresses`.
-fn mapping(text: &str) -> Result<Map<String, Value>, String> {
+fn parse_fields(text: &str) -> Result<Map<String, Value>, String> {
     if text.len() > MAX_BYTES {
         return Err(format!("longer than {MAX_BYTES} bytes"));
     }
 
-    let text = text.trim_start_matches('\u{feff}');
+    let text = text.trim_start_matches(BYTE_ORDER_MARK);
     let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false, };
     match serde_saphyr::from_str_with_options(text, options) {
         Ok(Value::Object(fields)) => {
@@ -133,7 +152,10 @@ fn scalar(value: &Value) -> Result<String, String> {
 
 /// Parses a field into words. It may be a YAML sequence, or text separated by commas or blanks.
 fn list(value: &Value) -> Result<Vec<String>, String> {
-    let items = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
+    let items = match value {
+        Value::Array(items) => items.as_slice(),
+        single => std::slice::from_ref(single),
+    };
     let items: Vec<String> = items.iter().map(scalar).collect::<Result<_, _>>()?;
     let text = items.join(",");
 

@@ -63,48 +63,42 @@ impl Pool {
     /// Parses comma-separated CIDRs, ranges and addresses. `skips_ends` excludes the first and last address of IPv4
     /// CIDRs.
     pub fn read(text: &str, skips_ends: bool) -> Result<Self, String> {
-        let words = text.split(',').map(str::trim).filter(|word| !word.is_empty());
-        let mut ranges =
-            words.map(|word| range(word, skips_ends)).collect::<Result<Vec<_>, _>>()?;
-        ranges.sort_unstable();
-
-        let mut merged: Vec<Range> = Vec::new();
-        for (first, last) in ranges {
-            match merged.last_mut() {
-                Some((_, previous_last)) if first <= *previous_last => {
-                    *previous_last = last.max(*previous_last);
-                }
-                _ => merged.push((first, last)),
+        let mut ranges = Vec::new();
+        for word in text.split(',').map(str::trim) {
+            if !word.is_empty() {
+                ranges.push(parse_range(word, skips_ends)?);
             }
         }
-        Ok(Self { ranges: merged, allocates_reserved: false })
+        Ok(Self { ranges: merge_overlapping(ranges), allocates_reserved: false })
     }
 
-    /// Parses the entries of a named pool, which keep their order.
+    /// Parses each entry, a CIDR, range or address, into a pool of its own, in the same order. Entries must not
+    /// overlap, nor be `0.0.0.0` or `::`, which stand for DHCP.
     pub fn read_each(entries: &[String]) -> Result<Vec<Self>, String> {
         if entries.len() > MAX_ENTRIES {
             return Err(format!("more than {MAX_ENTRIES} entries"));
         }
 
-        let mut all: Vec<Self> = Vec::new();
+        let mut pools: Vec<Self> = Vec::new();
         for entry in entries {
-            let (first, last) = range(entry.trim(), /* skips_ends */ false)?;
-            let new = Self { ranges: vec![(first, last)], allocates_reserved: false };
+            let (first, last) = parse_range(entry.trim(), /* skips_ends */ false)?;
+            let pool = Self { ranges: vec![(first, last)], allocates_reserved: false };
             if first.is_unspecified() {
                 return Err(format!("{first} asks for DHCP, which needs a cidr- key"));
             }
-            if all.iter().any(|earlier| earlier.overlaps(&new)) {
+            if pools.iter().any(|earlier| earlier.overlaps(&pool)) {
                 return Err(format!("{first}-{last} overlaps an earlier entry"));
             }
-            all.push(new);
+            pools.push(pool);
         }
-        Ok(all)
+        Ok(pools)
     }
 
     /// Makes the pool allocate the addresses at the ends of networks too, which are otherwise reserved: .0 and .255 in
     /// IPv4, and the first of each /64 in IPv6.
     ///
-    /// A pool with IPv4 ranges does so only with `also_for_ipv4`, because MetalLB has an option to avoid those addresses.
+    /// A pool with IPv4 ranges does so only with `also_for_ipv4`, because MetalLB has an option to avoid those
+    /// addresses.
     pub fn include_ends(&mut self, also_for_ipv4: bool) {
         let has_ipv4 = self.ranges_of(Family::V4).next().is_some();
         self.allocates_reserved = also_for_ipv4 || !has_ipv4;
@@ -129,6 +123,7 @@ impl Pool {
     pub fn size(&self, family: Family) -> u64 {
         let mut total: u128 = 0;
         for (first, last) in self.ranges_of(family) {
+            // The difference of the two counts covers the range without its first address.
             let after_first =
                 self.allocatable_up_to(last).saturating_sub(self.allocatable_up_to(first));
             let in_range = if self.contains(first) { after_first + 1 } else { after_first };
@@ -164,16 +159,8 @@ impl Pool {
 
     /// The prefix length of the largest network that the pool includes.
     pub fn shortest_prefix(&self) -> Option<u8> {
-        let networks = self.ranges.iter().filter_map(|range| match *range {
-            (IpAddr::V4(first), IpAddr::V4(last)) => {
-                Some(IpSubnets::V4(Ipv4Subnets::new(first, last, 0)))
-            }
-            (IpAddr::V6(first), IpAddr::V6(last)) => {
-                Some(IpSubnets::V6(Ipv6Subnets::new(first, last, 0)))
-            }
-            _ => None,
-        });
-        networks.flatten().map(|network| network.prefix_len()).min()
+        let networks = self.ranges.iter().copied().filter_map(split_into_networks).flatten();
+        networks.map(|network| network.prefix_len()).min()
     }
 
     pub fn spans(&self, address: IpAddr) -> bool {
@@ -208,9 +195,40 @@ impl Pool {
     }
 }
 
-/// Parses and validates one CIDR, range or address. `0.0.0.0` and `::` alone are allowed, and stand
-/// for DHCP.
-fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
+/// Splits an inclusive address range into the fewest CIDR networks; `None` if it mixes IP versions.
+fn split_into_networks(range: Range) -> Option<IpSubnets> {
+    const MIN_PREFIX_LENGTH: u8 = 0;
+
+    match range {
+        (IpAddr::V4(first), IpAddr::V4(last)) => {
+            Some(IpSubnets::V4(Ipv4Subnets::new(first, last, MIN_PREFIX_LENGTH)))
+        }
+        (IpAddr::V6(first), IpAddr::V6(last)) => {
+            Some(IpSubnets::V6(Ipv6Subnets::new(first, last, MIN_PREFIX_LENGTH)))
+        }
+        _ => None,
+    }
+}
+
+/// Sorts inclusive address ranges, and joins those that overlap.
+fn merge_overlapping(mut ranges: Vec<Range>) -> Vec<Range> {
+    ranges.sort_unstable();
+
+    let mut merged: Vec<Range> = Vec::new();
+    for (first, last) in ranges {
+        match merged.last_mut() {
+            Some((_, previous_last)) if first <= *previous_last => {
+                *previous_last = last.max(*previous_last);
+            }
+            _ => merged.push((first, last)),
+        }
+    }
+    merged
+}
+
+/// Parses and validates one CIDR, range or address. `0.0.0.0` and `::` alone are allowed, and stand for DHCP.
+/// `skips_ends` excludes the network and broadcast addresses of an IPv4 CIDR.
+fn parse_range(word: &str, skips_ends: bool) -> Result<Range, String> {
     let shown: String = word.chars().take(MAX_QUOTED_CHARS).collect();
     let Some((first, last)) = parse_ends(word, skips_ends) else {
         return Err(format!(
@@ -219,7 +237,8 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
         ));
     };
 
-    if first == last && first.is_unspecified() {
+    let is_dhcp = first == last && first.is_unspecified();
+    if is_dhcp {
         return Ok((first, last));
     }
     if Family::of(first) != Family::of(last) {
@@ -228,10 +247,13 @@ fn range(word: &str, skips_ends: bool) -> Result<Range, String> {
     if first > last {
         return Err(format!("{shown:?} ends before it begins"));
     }
-    match [first, last].into_iter().find(|end| is_special(*end)) {
-        Some(end) => Err(format!("{shown:?} contains {end}, which is not a valid Service address")),
-        None => Ok((first, last)),
+
+    for end in [first, last] {
+        if is_special(end) {
+            return Err(format!("{shown:?} contains {end}, which is not a valid Service address"));
+        }
     }
+    Ok((first, last))
 }
 
 /// The first and last address of a CIDR, range or address. With `skips_ends`, an IPv4 network

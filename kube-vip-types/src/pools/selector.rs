@@ -35,10 +35,11 @@ impl Selector {
         self.is_empty() || self.0.iter().any(|terms| terms.iter().all(|term| term.matches(labels)))
     }
 
-    /// Matches what any of `all` matches.
+    /// A selector that matches whatever any of `all` matches.
     pub fn union<'a>(all: impl IntoIterator<Item = &'a Self>) -> Self {
         let mut alternatives = Vec::new();
         for selector in all {
+            // An empty selector matches everything, and so does the union.
             if selector.is_empty() {
                 return Self::default();
             }
@@ -92,24 +93,15 @@ impl Selector {
 impl FromStr for Selector {
     type Err = String;
 
+    /// Parses the syntax of `kubectl --selector`: comma-separated terms that must all match. Empty text gives the
+    /// selector that matches everything.
     fn from_str(text: &str) -> Result<Self, String> {
         if text.len() > MAX_BYTES {
             return Err(format!("the label selector is longer than {MAX_BYTES} bytes"));
         }
 
-        // Commas separate terms, except inside the parentheses of `in (a,b)`.
-        let mut is_in_list = false;
-        let words = text.split(|c| {
-            match c {
-                '(' => is_in_list = true,
-                ')' => is_in_list = false,
-                _ => {}
-            }
-            c == ',' && !is_in_list
-        });
-
         let mut terms = Vec::new();
-        for word in words.map(str::trim).filter(|word| !word.is_empty()) {
+        for word in split_terms(text) {
             let Some(term) = Term::parse(word) else {
                 return Err(format!(
                     "invalid label selector {}: expected key, !key, key=value, key!=value or key in (a,b)",
@@ -123,15 +115,32 @@ impl FromStr for Selector {
     }
 }
 
+/// Splits a label selector at its commas, except those inside the parentheses of `in (a,b)`. Skips empty terms.
+fn split_terms(text: &str) -> impl Iterator<Item = &str> {
+    let mut is_in_parentheses = false;
+    let terms = text.split(move |c| {
+        match c {
+            '(' => is_in_parentheses = true,
+            ')' => is_in_parentheses = false,
+            _ => {}
+        }
+        c == ',' && !is_in_parentheses
+    });
+    terms.map(str::trim).filter(|term| !term.is_empty())
+}
+
 impl Term {
     /// Converts one of a Kubernetes selector's `matchExpressions`. A term without values only tests whether the label
     /// exists. `field` names the selector in errors.
     fn from_api(field: &str, expression: LabelSelectorRequirement) -> Result<Self, String> {
         let values: BTreeSet<_> = expression.values.into_iter().flatten().collect();
-        let negated = match (expression.operator.as_str(), values.is_empty()) {
-            ("In", false) | ("Exists", true) => false,
-            ("NotIn", false) | ("DoesNotExist", true) => true,
-            (operator, _) => {
+        let has_values = !values.is_empty();
+        let negated = match expression.operator.as_str() {
+            "In" if has_values => false,
+            "NotIn" if has_values => true,
+            "Exists" if !has_values => false,
+            "DoesNotExist" if !has_values => true,
+            operator => {
                 return Err(format!(
                     "{field}: invalid use of {}: expected In or NotIn with values, or Exists or \
                      DoesNotExist without",
@@ -142,29 +151,31 @@ impl Term {
         Ok(Self { key: expression.key, values, negated })
     }
 
-    /// Parses one term: `key`, `!key`, or a key with a comparison. `None` if it is invalid.
+    /// Parses one term of a label selector: `key`, `!key`, or a key with a comparison, such as `key!=a` or
+    /// `key in (a,b)`. Returns `None` if it is invalid.
     fn parse(word: &str) -> Option<Self> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
-
-        let after_negation = word.strip_prefix('!').map(str::trim_start);
-        let word = after_negation.unwrap_or(word);
-        let key_length = word.find(|c| !is_plain(c)).unwrap_or(word.len());
+        let (has_negation_prefix, word) = match word.strip_prefix('!') {
+            Some(rest) => (true, rest.trim_start()),
+            None => (false, word),
+        };
+        let key_length = word.find(|c| !is_label_character(c)).unwrap_or(word.len());
         let (key, comparison) = word.split_at(key_length);
         if key.is_empty() {
             return None;
         }
 
+        // A term without values only tests whether the label exists. Only such a term may start with `!`.
         let key = key.to_owned();
         if comparison.is_empty() {
-            return Some(Self { key, values: BTreeSet::new(), negated: after_negation.is_some() });
+            return Some(Self { key, values: BTreeSet::new(), negated: has_negation_prefix });
         }
-        if after_negation.is_some() {
+        if has_negation_prefix {
             return None;
         }
 
         let (list, negated) = parse_comparison(comparison.trim())?;
         let values: BTreeSet<String> = list.split(',').map(|value| value.trim().into()).collect();
-        let is_valid = values.iter().all(|value| value.chars().all(is_plain));
+        let is_valid = values.iter().all(|value| value.chars().all(is_label_character));
         is_valid.then_some(Self { key, values, negated })
     }
 
@@ -175,6 +186,10 @@ impl Term {
             .is_some_and(|value| self.values.is_empty() || self.values.contains(value));
         has_value != self.negated
     }
+}
+
+fn is_label_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "-_./".contains(c)
 }
 
 /// Parses what follows a label's key, such as `!=a` or `in (a,b)`. Returns the comma-separated values, and whether the

@@ -81,12 +81,15 @@ impl FromStr for Secret {
             return Err(SecretError::Empty);
         }
 
-        let is_known = |c: char| c.is_ascii_alphanumeric() || "+/-_=".contains(c);
-        if let Some((at, character)) = text.chars().enumerate().find(|(_, c)| !is_known(*c)) {
-            return Err(SecretError::Character { character, place: at + 1 });
+        for (index, character) in text.chars().enumerate() {
+            let is_allowed = character.is_ascii_alphanumeric() || "+/-_=".contains(character);
+            if !is_allowed {
+                return Err(SecretError::Character { character, place: index + 1 });
+            }
         }
 
-        let bytes = if text.len() == 2 * LENGTH { hexadecimal(text) } else { base64(text) };
+        let bytes =
+            if text.len() == 2 * LENGTH { decode_hexadecimal(text) } else { decode_base64(text) };
         let bytes = bytes.and_then(|bytes| <[u8; LENGTH]>::try_from(bytes).ok());
         let Some(bytes) = bytes else {
             return Err(SecretError::Length { characters: text.len() });
@@ -99,7 +102,8 @@ impl FromStr for Secret {
     }
 }
 
-fn hexadecimal(text: &str) -> Option<Vec<u8>> {
+/// Decodes pairs of hexadecimal digits; `None` if one has another character.
+fn decode_hexadecimal(text: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let (pairs, _) = text.as_bytes().as_chunks();
     for &[high, low] in pairs {
@@ -110,7 +114,8 @@ fn hexadecimal(text: &str) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-fn base64(text: &str) -> Option<Vec<u8>> {
+/// Decodes standard or URL-safe base64, with or without padding.
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     let bare = text.trim_end_matches('=');
     STANDARD_NO_PAD.decode(bare).or_else(|_| URL_SAFE_NO_PAD.decode(bare)).ok()
 }
