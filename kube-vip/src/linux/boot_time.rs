@@ -17,22 +17,23 @@ pub fn boot_time() -> u64 {
     // The agent never changes its time namespace, so the offset is cached.
     let offset = OFFSET.get_or_init(|| {
         // The file is missing on kernels without time namespaces.
-        offset(&fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default())
+        parse_offset(&fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default())
     });
     in_namespace.wrapping_add_signed(offset.wrapping_neg())
 }
 
-/// Parses the boot time offset in `/proc/self/timens_offsets`, in nanoseconds.
-fn offset(text: &str) -> i64 {
-    let found = text.lines().find_map(|line| {
-        let words: Vec<_> = line.split_whitespace().collect();
-        let ["boottime", seconds, nanoseconds] = words[..] else { return None };
+/// Parses the boot time offset in `/proc/self/timens_offsets`, in nanoseconds. It is 0 if there is none.
+fn parse_offset(text: &str) -> i64 {
+    text.lines().find_map(parse_boottime_line).unwrap_or(0)
+}
 
-        let seconds: i64 = seconds.parse().ok()?;
-        let nanoseconds: i64 = nanoseconds.parse().ok()?;
-        seconds.checked_mul(1_000_000_000)?.checked_add(nanoseconds)
-    });
-    found.unwrap_or(0)
+fn parse_boottime_line(line: &str) -> Option<i64> {
+    let words: Vec<_> = line.split_whitespace().collect();
+    let ["boottime", seconds, nanoseconds] = words[..] else { return None };
+
+    let seconds: i64 = seconds.parse().ok()?;
+    let nanoseconds: i64 = nanoseconds.parse().ok()?;
+    seconds.checked_mul(1_000_000_000)?.checked_add(nanoseconds)
 }
 
 #[cfg(test)]
@@ -51,7 +52,7 @@ mod tests {
             ("boottime 1\n", 0),
             ("boottime x y\n", 0),
         ] {
-            assert_eq!(offset(text), nanoseconds, "{text:?}");
+            assert_eq!(parse_offset(text), nanoseconds, "{text:?}");
         }
     }
 

@@ -16,10 +16,10 @@ pub(crate) const FORBIDDEN: &str = "denied by an SELinux or seccomp profile (man
 /// loading the programs.
 ///
 /// # Errors
-/// The error names the missing capability.
+/// A capability is missing, or opening a packet socket fails despite it. The error names a remedy.
 pub(crate) fn check() -> anyhow::Result<()> {
     let status = fs::read_to_string("/proc/self/status")?;
-    let effective = effective(&status);
+    let effective = parse_effective_set(&status);
     for (bit, name) in [NET_ADMIN, NET_RAW] {
         anyhow::ensure!(
             effective & (1 << bit) != 0,
@@ -58,8 +58,9 @@ pub(crate) fn missing_for_ebpf() -> Option<&'static str> {
     const PERFMON: u64 = 1 << 38;
     const BPF: u64 = 1 << 39;
 
-    let effective = effective(&fs::read_to_string("/proc/self/status").ok()?);
+    let effective = parse_effective_set(&fs::read_to_string("/proc/self/status").ok()?);
     if effective & SYS_ADMIN != 0 {
+        // The kernel accepts this in place of the other two.
         None
     } else if effective & BPF == 0 {
         Some("capability BPF is missing (SYS_ADMIN before Linux 5.8)")
@@ -70,7 +71,7 @@ pub(crate) fn missing_for_ebpf() -> Option<&'static str> {
     }
 }
 
-fn effective(status: &str) -> u64 {
+fn parse_effective_set(status: &str) -> u64 {
     let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     line.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).unwrap_or(0)
 }
@@ -81,8 +82,11 @@ mod tests {
 
     #[test]
     fn effective_capabilities_are_read() {
-        assert_eq!(effective("Name:\tx\nCapInh:\t0\nCapEff:\t0000000000003000\n"), 0x3000);
-        assert_eq!(effective(""), 0);
+        assert_eq!(
+            parse_effective_set("Name:\tx\nCapInh:\t0\nCapEff:\t0000000000003000\n"),
+            0x3000
+        );
+        assert_eq!(parse_effective_set(""), 0);
     }
 
     #[test]

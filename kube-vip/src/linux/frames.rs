@@ -10,9 +10,9 @@ use crate::view::Mac;
 /// The shortest Ethernet frame without its checksum (IEEE 802.3 §3.2.8); ARP is padded to it.
 const MIN_FRAME: usize = 60;
 /// Ethernet 14, IPv6 40, neighbour advertisement 24, one option of 8.
-const ADVERTISEMENT: usize = 86;
+const ADVERTISEMENT_LEN: usize = 86;
 /// Ethernet 14, IPv6 40, neighbour solicitation 24.
-const SOLICITATION: usize = 78;
+const SOLICITATION_LEN: usize = 78;
 
 const BROADCAST: Mac = Mac([0xff; 6]);
 /// ARP operations.
@@ -145,29 +145,35 @@ fn mac_at(frame: &[u8], offset: usize) -> Option<Mac> {
 /// an IP address.
 fn arp(
     operation: u16,
-    (sender, sender_address): (Mac, Ipv4Addr),
-    (target, target_address): (Mac, Ipv4Addr),
+    (sender_mac, sender_address): (Mac, Ipv4Addr),
+    (target_mac, target_address): (Mac, Ipv4Addr),
 ) -> [u8; MIN_FRAME] {
+    const HARDWARE_ETHERNET: u16 = 1;
+    const MAC_LEN: u8 = 6;
+    const IPV4_ADDRESS_LEN: u8 = 4;
+
     let mut frame = [0; MIN_FRAME];
     let mut out = &mut frame[..];
-    put_ethernet(&mut out, BROADCAST, sender, ETHERTYPE_ARP);
+    put_ethernet(&mut out, BROADCAST, sender_mac, ETHERTYPE_ARP);
 
-    // RFC 826: Ethernet, IPv4, and the lengths of their addresses.
-    out.put_slice(&[0, 1, 0x08, 0, 6, 4]);
+    // The fields of RFC 826.
+    out.put_u16(HARDWARE_ETHERNET);
+    out.put_u16(ETHERTYPE_IPV4);
+    out.put_slice(&[MAC_LEN, IPV4_ADDRESS_LEN]);
     out.put_u16(operation);
-    out.put_slice(&sender.0);
+    out.put_slice(&sender_mac.0);
     out.put_slice(&sender_address.octets());
-    out.put_slice(&target.0);
+    out.put_slice(&target_mac.0);
     out.put_slice(&target_address.octets());
     frame
 }
 
-/// An unsolicited neighbour advertisement to all nodes (RFC 4861 §7.2.6): override set, solicited
-/// clear, and the target link-layer address that caches are to take.
+/// Builds an unsolicited neighbour advertisement (RFC 4861 §7.2.6), which tells all nodes on the link to replace the
+/// MAC address that they have cached for `vip` with `mac`.
 ///
-/// The router flag is clear even on a host that forwards: caches keep it per address, to know
-/// whether a default router still is one (§7.3.3), and a VIP is never a router.
-pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISEMENT] {
+/// The router flag is clear even on a host that forwards. Neighbours track that flag for each address (§7.3.3), and a
+/// VIP is never a router.
+pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISEMENT_LEN] {
     const OVERRIDE: u8 = 0x20;
     const TARGET_LINK_LAYER_ADDRESS: u8 = 2;
 
@@ -181,20 +187,20 @@ pub(crate) fn neighbour_advertisement(mac: Mac, vip: Ipv6Addr) -> [u8; ADVERTISE
     out.put_slice(&[TARGET_LINK_LAYER_ADDRESS, 1]);
     out.put_slice(&mac.0);
 
-    let mut frame = [0; ADVERTISEMENT];
-    put_discovery(&mut frame, mac, (vip, ALL_NODES), &mut message);
+    let mut frame = [0; ADVERTISEMENT_LEN];
+    put_ndp_frame(&mut frame, mac, vip, ALL_NODES, &mut message);
     frame
 }
 
 /// A neighbour solicitation from `::` to the address's solicited-node group.
-fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION] {
+fn neighbour_probe(mac: Mac, address: Ipv6Addr) -> [u8; SOLICITATION_LEN] {
     // The type comes first, and the target address follows the 8-byte header.
     let mut message = [0; 24];
     message[0] = NEIGHBOUR_SOLICITATION;
     message[8..].copy_from_slice(&address.octets());
 
-    let mut frame = [0; SOLICITATION];
-    put_discovery(&mut frame, mac, (Ipv6Addr::UNSPECIFIED, solicited_node(address)), &mut message);
+    let mut frame = [0; SOLICITATION_LEN];
+    put_ndp_frame(&mut frame, mac, Ipv6Addr::UNSPECIFIED, solicited_node(address), &mut message);
     frame
 }
 
@@ -204,21 +210,26 @@ pub(crate) fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c].into()
 }
 
-/// Writes a neighbour discovery frame: the Ethernet and IPv6 headers, then the checksummed message.
-fn put_discovery(
+/// Writes a neighbour discovery frame to `out`: the Ethernet and IPv6 headers, then the ICMPv6 `message`, whose
+/// checksum is filled in here. `destination` must be a multicast group.
+fn put_ndp_frame(
     mut out: &mut [u8],
-    mac: Mac,
-    (source, destination): (Ipv6Addr, Ipv6Addr),
+    source_mac: Mac,
+    source: Ipv6Addr,
+    destination: Ipv6Addr,
     message: &mut [u8],
 ) {
-    let checksum = icmpv6_checksum(source, destination, message);
-    message[2..4].copy_from_slice(&checksum.to_ne_bytes());
+    const CHECKSUM_OFFSET: usize = 2;
+    /// Receivers drop neighbour discovery with any other hop limit (RFC 4861 §7.1.2).
+    const HOP_LIMIT: u8 = 255;
 
-    put_ethernet(&mut out, multicast_mac(destination), mac, ETHERTYPE_IPV6);
+    let checksum = icmpv6_checksum(source, destination, message);
+    message[CHECKSUM_OFFSET..][..2].copy_from_slice(&checksum.to_ne_bytes());
+
+    put_ethernet(&mut out, multicast_mac(destination), source_mac, ETHERTYPE_IPV6);
     out.put_u32(IPV6_FIRST_WORD);
     out.put_u16(message.len() as u16);
-    // Receivers drop neighbour discovery with any other hop limit (RFC 4861 §7.1.2).
-    out.put_slice(&[ICMPV6, 255]);
+    out.put_slice(&[ICMPV6, HOP_LIMIT]);
     out.put_slice(&source.octets());
     out.put_slice(&destination.octets());
     out.put_slice(message);
@@ -232,13 +243,15 @@ pub(crate) fn ethernet(source: Mac, destination: Mac, v4: bool, packet: &[u8]) -
     frame
 }
 
-/// A packet between two addresses of one family (RFC 791 §3.1 with DF set, RFC 8200 §3).
+/// Builds an IPv4 packet that must not be fragmented (RFC 791 §3.1), or an IPv6 packet (RFC 8200 §3). `from` and `to`
+/// must have the same IP version.
 pub(crate) fn ip(from: IpAddr, to: IpAddr, protocol: u8, ttl: u8, payload: &[u8]) -> Vec<u8> {
     const DONT_FRAGMENT: u8 = 0x40;
     const IPV4_HEADER_LEN: u16 = 20;
 
     let addresses = [octets(from), octets(to)].concat();
 
+    // In both versions the addresses end the header, so this has only the fields before them.
     let mut header = Vec::new();
     if to.is_ipv4() {
         // Version 4, and a header of five words.
@@ -262,9 +275,8 @@ pub(crate) fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
     let length = HEADER_LEN + payload.len() as u16;
     let header = [from.port(), to.port(), length].map(u16::to_be_bytes).concat();
 
-    // The checksum also covers a pseudo-header: the two addresses, the protocol and the length.
-    let pseudo = [[0, UDP], length.to_be_bytes()].concat();
-    let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &header, payload]);
+    let sum = internet_checksum(&[&pseudo_header(from, to, UDP, length), &header, payload]);
+    // `checksum::udp` avoids the value 0, which would mean that there is no checksum.
     [&header[..], &checksum::udp(sum).to_ne_bytes(), payload].concat()
 }
 
@@ -295,16 +307,19 @@ pub(crate) fn tcp_with_data(
     // The header's length, the flags, and the largest window.
     segment.put_slice(&[HEADER_WORDS << 4, header.flags, 0xff, 0xff]);
 
-    // The checksum also covers a pseudo-header: the two addresses, the protocol and the length.
     let length = u16::from(HEADER_WORDS) * 4 + data.len() as u16;
-    let pseudo = [[0, TCP], length.to_be_bytes()].concat();
-    let sum = internet_checksum(&[&octets(from.ip()), &octets(to.ip()), &pseudo, &segment, data]);
-
+    let sum = internet_checksum(&[&pseudo_header(from, to, TCP, length), &segment, data]);
     segment.put_u16_ne(sum);
+
     let urgent_pointer = 0;
     segment.put_u16(urgent_pointer);
     segment.put_slice(data);
     segment
+}
+
+/// The fields of the IP header that the TCP and UDP checksums also cover.
+fn pseudo_header(from: SocketAddr, to: SocketAddr, protocol: u8, length: u16) -> Vec<u8> {
+    [&octets(from.ip())[..], &octets(to.ip()), &[0, protocol], &length.to_be_bytes()].concat()
 }
 
 pub(crate) fn octets(address: IpAddr) -> Vec<u8> {

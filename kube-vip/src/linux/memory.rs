@@ -40,6 +40,7 @@ pub(crate) fn cgroup_limit(root: &Path) -> Option<u64> {
 /// Returns the lowest memory limit, in bytes, of the cgroup that a `line` of `/proc/self/cgroup` names and of its
 /// ancestors. Returns `None` if there is none, or the line is not about memory. `root` contains /sys.
 fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
+    // A line looks like `4:memory:/path`, or like `0::/path` with cgroup v2.
     let (_id, rest) = line.split_once(':')?;
     let (controllers, path) = rest.split_once(":/")?;
     let (mount, file) = match controllers {
@@ -49,6 +50,7 @@ fn hierarchy_limit(root: &Path, line: &str) -> Option<u64> {
         _ => return None,
     };
 
+    // A cgroup v2 without a limit has the word `max`, which fails to parse and so is skipped.
     let limits = Path::new(path).ancestors().filter_map(|cgroup| {
         let text = read_to_string(root.join(mount).join(cgroup).join(file)).ok()?;
         text.trim().parse().ok()
@@ -99,23 +101,25 @@ unsafe extern "C" fn drop_read_only_pages(
     _data: *mut c_void,
 ) -> libc::c_int {
     // SAFETY: libc passes an object with `dlpi_phnum` headers that is valid during the callback.
-    let (start, headers) = unsafe {
+    let (load_address, segments) = unsafe {
         let object = &*object;
-        let headers = std::slice::from_raw_parts(object.dlpi_phdr, object.dlpi_phnum.into());
-        (object.dlpi_addr as usize, headers)
+        let segments = std::slice::from_raw_parts(object.dlpi_phdr, object.dlpi_phnum.into());
+        (object.dlpi_addr as usize, segments)
     };
 
-    for part in headers {
+    for segment in segments {
+        let is_mapped = segment.p_type == libc::PT_LOAD;
         // Writable segments may differ from the file, so they must stay.
-        if part.p_type != libc::PT_LOAD || part.p_flags & libc::PF_W != 0 {
+        let is_writable = segment.p_flags & libc::PF_W != 0;
+        if !is_mapped || is_writable {
             continue;
         }
 
         // SAFETY: `sysconf` takes only an integer.
         let page_size = unsafe { libc::sysconf(libc::_SC_PAGESIZE) }.unsigned_abs() as usize;
-        let segment_start = start + part.p_vaddr as usize;
+        let segment_start = load_address + segment.p_vaddr as usize;
         let first_page = segment_start - segment_start % page_size;
-        let length = segment_start + part.p_memsz as usize - first_page;
+        let length = segment_start + segment.p_memsz as usize - first_page;
         // SAFETY: these pages are file-backed and unmodified, so they fault back in unchanged.
         unsafe { libc::madvise(first_page as *mut c_void, length, libc::MADV_DONTNEED) };
     }

@@ -81,6 +81,13 @@ pub(crate) struct Requests {
     task: AbortHandle,
 }
 
+/// The kernel's replies to one request.
+struct Replies {
+    messages: Vec<RouteNetlinkMessage>,
+    /// False if a concurrent change has interrupted the dump, or some replies were lost.
+    is_consistent: bool,
+}
+
 impl Requests {
     /// Opens an rtnetlink connection for requests, and spawns the task that drives it.
     pub(crate) fn open() -> Result<Self, NetlinkError> {
@@ -92,7 +99,8 @@ impl Requests {
         Ok(Self { handle, task: tokio::spawn(connection).abort_handle() })
     }
 
-    /// Lists all objects of a kind, retrying if a concurrent change interrupts the dump.
+    /// Lists all objects of a kind, retrying if a concurrent change interrupts the dump. `action` names the request in
+    /// errors.
     pub(crate) async fn dump(
         &self,
         action: &str,
@@ -101,16 +109,16 @@ impl Requests {
         const MAX_ATTEMPTS: u32 = 5;
 
         for _ in 0..MAX_ATTEMPTS {
-            let (answers, is_consistent) =
-                self.exchange(action, message.clone(), NLM_F_DUMP).await?;
-            if is_consistent {
-                return Ok(answers);
+            let replies = self.exchange(action, message.clone(), NLM_F_DUMP).await?;
+            if replies.is_consistent {
+                return Ok(replies.messages);
             }
             debug!(action, "netlink dump was interrupted; retrying");
         }
 
-        // Accept an inconsistent dump: the change's event will correct it.
-        self.exchange(action, message, NLM_F_DUMP).await.map(|(answers, _)| answers)
+        // The last attempt is accepted even if it is interrupted. The kernel also reports each change as an event,
+        // which then corrects the result.
+        Ok(self.exchange(action, message, NLM_F_DUMP).await?.messages)
     }
 
     /// Fetches a single object.
@@ -119,8 +127,8 @@ impl Requests {
         action: &str,
         message: RouteNetlinkMessage,
     ) -> Result<Option<RouteNetlinkMessage>, NetlinkError> {
-        let (answers, _) = self.exchange(action, message, 0).await?;
-        Ok(answers.into_iter().next())
+        let replies = self.exchange(action, message, 0).await?;
+        Ok(replies.messages.into_iter().next())
     }
 
     /// Sends a change and waits for its acknowledgement. `flags` are added to `NLM_F_REQUEST | NLM_F_ACK`.
@@ -133,13 +141,14 @@ impl Requests {
         self.exchange(action, message, NLM_F_ACK | flags).await.map(drop)
     }
 
-    /// Sends a request, and returns its replies and whether they are consistent. An interrupted dump is not.
+    /// Sends a netlink request to the kernel, and waits up to [`REQUEST_TIMEOUT`] for all its replies. `action` names
+    /// the request in errors.
     async fn exchange(
         &self,
         action: &str,
         message: RouteNetlinkMessage,
         flags: u16,
-    ) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
+    ) -> Result<Replies, NetlinkError> {
         let payload = NetlinkPayload::InnerMessage(Compact(message));
         let mut request = NetlinkMessage::new(NetlinkHeader::default(), payload);
         request.header.flags = NLM_F_REQUEST | flags;
@@ -147,7 +156,7 @@ impl Requests {
         let kernel = SocketAddr::new(0, 0);
         let replies =
             self.handle.request(request, kernel).map_err(|_| NetlinkError::no_answer(action))?;
-        tokio::time::timeout(REQUEST_TIMEOUT, collect(action, replies))
+        tokio::time::timeout(REQUEST_TIMEOUT, collect_replies(action, replies))
             .await
             .map_err(|_| NetlinkError::no_answer(action))?
     }
@@ -156,10 +165,11 @@ impl Requests {
 /// Removes an interface's clsact qdisc, unless that would delete another program's filters.
 pub(crate) async fn delete_clsact(ifindex: u32) -> Result<(), NetlinkError> {
     let requests = Requests::open()?;
-    for minor in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
-        let parent = TcHandle::new(TcHandle::CLSACT.major, minor);
+    for direction in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
+        let parent = TcHandle::new(TcHandle::CLSACT.major, direction);
         let query = RouteNetlinkMessage::GetFilter(tc_message(ifindex, parent));
-        if !requests.dump("list the filters at clsact", query).await?.is_empty() {
+        let filters = requests.dump("list the filters at clsact", query).await?;
+        if !filters.is_empty() {
             return Ok(());
         }
     }
@@ -198,16 +208,16 @@ fn is_xdp_program(attribute: &LinkAttribute) -> bool {
 /// Sets an interface's `IPV4_DEVCONF_*` parameter (include/uapi/linux/ip.h). This works even if `/proc/sys` is
 /// read-only, as in most containers.
 pub(crate) fn set_ipv4_parameter(interface: u32, number: u16, value: u32) -> io::Result<()> {
-    /// `IFLA_INET_CONF`.
-    const CONF: u16 = 1;
+    const IFLA_INET_CONF: u16 = 1;
 
+    // The attributes nest like this: `IFLA_AF_SPEC`, `AF_INET`, `IFLA_INET_CONF`, and the parameter's number.
     let parameter = encode_attribute(number, value.to_ne_bytes().to_vec())?;
-    let conf = encode_attribute(CONF, parameter)?;
-    let of_ipv4 = AfSpecUnspec::Other(DefaultNla::new(libc::AF_INET as u16, conf));
+    let conf = encode_attribute(IFLA_INET_CONF, parameter)?;
+    let ipv4_settings = AfSpecUnspec::Other(DefaultNla::new(libc::AF_INET as u16, conf));
 
     let mut link = LinkMessage::default();
     link.header.index = interface;
-    link.attributes = vec![LinkAttribute::AfSpecUnspec(vec![of_ipv4])];
+    link.attributes = vec![LinkAttribute::AfSpecUnspec(vec![ipv4_settings])];
     request_blocking(RouteNetlinkMessage::SetLink(link))
 }
 
@@ -233,7 +243,8 @@ pub(super) fn send_now(message: RouteNetlinkMessage, flags: u16) -> io::Result<S
     Ok(socket)
 }
 
-/// Lists up to `limit` objects, for callers that are not async. `parse` gets each message without its header.
+/// Runs an rtnetlink dump from code that is not async, and returns up to `limit` objects. `parse` gets each message
+/// without its header, and may return `None` to skip it.
 pub(crate) fn dump_now<T>(
     query: RouteNetlinkMessage,
     limit: usize,
@@ -246,14 +257,16 @@ pub(crate) fn dump_now<T>(
         let mut rest = &datagram[..];
         while !rest.is_empty() {
             let message = NetlinkBuffer::new(rest).map_err(io::Error::other)?;
-            // A kernel without such objects answers with an error.
+            // An error counts as the end, because a kernel that lacks this kind of object answers with one.
             let kind = i32::from(message.message_type());
-            if matches!(kind, libc::NLMSG_DONE | libc::NLMSG_ERROR) || found.len() == limit {
+            let is_end = matches!(kind, libc::NLMSG_DONE | libc::NLMSG_ERROR);
+            if is_end || found.len() == limit {
                 return Ok(found);
             }
 
             found.extend(parse(message.payload()));
-            rest = rest.get(message.length().next_multiple_of(4) as usize..).unwrap_or_default();
+            let padded_length = message.length().next_multiple_of(4) as usize;
+            rest = rest.get(padded_length..).unwrap_or_default();
         }
     }
 }
@@ -275,17 +288,17 @@ fn os_error(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code.saturating_abs())
 }
 
-/// Collects the replies to one request. Returns them with whether they are consistent, which they are not if a
-/// concurrent change interrupted the dump or some were lost.
+/// Collects the replies to one netlink request, and notes whether they are consistent. They are not if a concurrent
+/// change has interrupted the dump, or some were lost.
 ///
 /// Fails if the kernel reports an error, or if the stream ends before the last reply. `action` names the request in the
 /// error.
-async fn collect(
+async fn collect_replies(
     action: &str,
     replies: impl Stream<Item = Result<NetlinkMessage<Compact>, NetlinkProtoError>>,
-) -> Result<(Vec<RouteNetlinkMessage>, bool), NetlinkError> {
+) -> Result<Replies, NetlinkError> {
     let mut replies = std::pin::pin!(replies);
-    let mut answers = Vec::new();
+    let mut messages = Vec::new();
     let mut is_consistent = true;
     let mut has_ended = false;
 
@@ -300,9 +313,10 @@ async fn collect(
         };
 
         is_consistent &= reply.header.flags & NLM_F_DUMP_INTR == 0;
+        // A single reply is complete in itself, whereas a multipart one ends with `Done`.
         has_ended = reply.header.flags & NLM_F_MULTIPART == 0;
         match reply.payload {
-            NetlinkPayload::InnerMessage(Compact(message)) => answers.push(message),
+            NetlinkPayload::InnerMessage(Compact(message)) => messages.push(message),
             NetlinkPayload::Error(error) if !error.is_ack() => {
                 let cause = os_error(error.code);
                 return Err(NetlinkError::Refused { action: action.to_owned(), cause });
@@ -313,7 +327,11 @@ async fn collect(
         }
     }
 
-    if has_ended { Ok((answers, is_consistent)) } else { Err(NetlinkError::no_answer(action)) }
+    if has_ended {
+        Ok(Replies { messages, is_consistent })
+    } else {
+        Err(NetlinkError::no_answer(action))
+    }
 }
 
 impl Drop for Requests {
@@ -343,6 +361,8 @@ impl Events {
             .map_err(|cause| NetlinkError::Open { purpose: "events", cause })
     }
 
+    /// Opens an rtnetlink connection that receives the events of `groups`, and spawns the task that drives it. `buffer`
+    /// is the desired size of the receive buffer in bytes.
     fn subscribe(groups: &[MulticastGroup], buffer: usize) -> io::Result<Self> {
         let (connection, _, messages) = connect()?;
         let socket = connection.socket_ref().socket_ref();
@@ -351,7 +371,8 @@ impl Events {
             socket.add_membership(*group as u32)?;
         }
 
-        // Exceeding `net.core.rmem_max` needs `CAP_NET_ADMIN`. A smaller buffer is acceptable.
+        // The first call is capped at `net.core.rmem_max`. The second is not, but needs `CAP_NET_ADMIN`. A smaller
+        // buffer is acceptable, so failures are ignored.
         let _ = setsockopt(socket, sockopt::RcvBuf, &buffer);
         let _ = setsockopt(socket, sockopt::RcvBufForce, &buffer);
 
@@ -390,8 +411,8 @@ impl Drop for Events {
     }
 }
 
-/// The local address in a message. On a point-to-point link `IFA_ADDRESS` is the peer's
-/// (`include/uapi/linux/if_addr.h`).
+/// Returns the interface's own address from a netlink address message. `IFA_LOCAL` is preferred, because on a
+/// point-to-point link `IFA_ADDRESS` is the peer's address (`include/uapi/linux/if_addr.h`).
 pub(crate) fn local_address(message: &AddressMessage) -> Option<IpAddr> {
     let mut fallback = None;
     for attribute in &message.attributes {

@@ -17,11 +17,18 @@ pub(crate) fn forbid_modules() {
         fn __nss_configure_lookup(database: *const c_char, sources: *const c_char) -> c_int;
     }
 
-    let hosts = CString::new(name_service::built_in_sources("hosts").join(" ")).unwrap_or_default();
-    let others = [c"passwd", c"group", c"initgroups", c"services", c"protocols"]
-        .map(|name| (name, c"files"));
+    let host_sources = name_service::built_in_sources("hosts").join(" ");
+    let host_sources = CString::new(host_sources).unwrap_or_default();
+    let sources_by_database = [
+        (c"passwd", c"files"),
+        (c"group", c"files"),
+        (c"initgroups", c"files"),
+        (c"services", c"files"),
+        (c"protocols", c"files"),
+        (c"hosts", host_sources.as_c_str()),
+    ];
 
-    for (database, sources) in others.into_iter().chain([(c"hosts", hosts.as_c_str())]) {
+    for (database, sources) in sources_by_database {
         // SAFETY: Both are valid C strings, and glibc copies what it keeps of them.
         unsafe { __nss_configure_lookup(database.as_ptr(), sources.as_ptr()) };
     }

@@ -34,18 +34,31 @@ pub(crate) fn with_lower_devices(device: &str) -> Vec<String> {
 /// Whether an XDP program would turn off the hypervisor's offloads for all that the device receives. `ethtool -k` does
 /// not show that (Linux `drivers/net/virtio_net.c`, `virtnet_clear_guest_offloads`).
 pub(crate) fn are_lost_under_xdp(device: &str) -> bool {
-    /// `VIRTIO_NET_F_GUEST_CSUM`, which all other receive offloads require (virtio 1.2 §5.1.3.1).
+    with_lower_devices(device).iter().any(|name| has_virtio_receive_offloads(name))
+}
+
+/// Whether an interface is a virtio device that has negotiated receive offloads with its hypervisor. It is assumed to
+/// have if its features cannot be read.
+fn has_virtio_receive_offloads(interface: &str) -> bool {
+    /// The bit `VIRTIO_NET_F_GUEST_CSUM`, which all other receive offloads require (virtio 1.2 §5.1.3.1).
     const GUEST_CSUM: usize = 1;
 
-    with_lower_devices(device).iter().any(|name| {
-        let device = Path::new("/sys/class/net").join(name).join("device");
-        let is_virtio =
-            fs::read_link(device.join("driver")).is_ok_and(|driver| driver.ends_with("virtio_net"));
+    let device = Path::new("/sys/class/net").join(interface).join("device");
+    let is_virtio =
+        fs::read_link(device.join("driver")).is_ok_and(|driver| driver.ends_with("virtio_net"));
 
-        // One digit for each negotiated feature.
-        let features = fs::read(device.join("features")).unwrap_or_default();
-        is_virtio && features.get(GUEST_CSUM) != Some(&b'0')
-    })
+    // The file has the digit 0 or 1 for each feature bit.
+    let features = fs::read(device.join("features")).unwrap_or_default();
+    is_virtio && features.get(GUEST_CSUM) != Some(&b'0')
+}
+
+/// The position of a feature in ethtool's bitmaps, which consist of 32-bit blocks.
+struct FeatureBit {
+    block: usize,
+    /// The feature's bit within its block.
+    mask: u32,
+    /// The number of blocks in a bitmap.
+    block_count: usize,
 }
 
 /// Whether an offload `feature`, named as in `ethtool -k`, is active on `device`.
@@ -55,37 +68,35 @@ pub(crate) fn is_on(device: &str, feature: &str) -> io::Result<bool> {
     const WORDS_PER_BLOCK: usize = 4;
     const ACTIVE_WORD: usize = 2;
 
-    let (bit, blocks) = locate(device, feature)?;
-    let words = ethtool(device, &[ETHTOOL_GFEATURES, blocks as u32], WORDS_PER_BLOCK * blocks)?;
+    let bit = find_feature_bit(device, feature)?;
+    let request = [ETHTOOL_GFEATURES, bit.block_count as u32];
+    let reply = ethtool(device, &request, WORDS_PER_BLOCK * bit.block_count)?;
 
-    let block = bit / 32;
-    let active = words[WORDS_PER_BLOCK * block + ACTIVE_WORD];
-    Ok(active & (1 << (bit % 32)) != 0)
+    let active = reply[WORDS_PER_BLOCK * bit.block + ACTIVE_WORD];
+    Ok(active & bit.mask != 0)
 }
 
 /// Turns an offload `feature`, named as in `ethtool -k`, off on `device`. Fails if it is still on afterwards.
 pub(crate) fn switch_off(device: &str, feature: &str) -> io::Result<()> {
-    let (bit, blocks) = locate(device, feature)?;
+    let bit = find_feature_bit(device, feature)?;
 
-    let mut request = vec![ETHTOOL_SFEATURES, blocks as u32];
-    for block in 0..blocks {
-        // Each block covers 32 features with two words: a mask of those to change, and their new values.
-        let mask = if block == bit / 32 { 1 << (bit % 32) } else { 0 };
-        request.extend([mask, 0]);
+    // The request has two words for every 32 features: a mask of those to change, and their new values.
+    let mut request = vec![ETHTOOL_SFEATURES, bit.block_count as u32];
+    for block in 0..bit.block_count {
+        let to_change = if block == bit.block { bit.mask } else { 0 };
+        let all_off = 0;
+        request.extend([to_change, all_off]);
     }
-    ethtool(device, &request, 0)?;
+    let reply_words = 0;
+    ethtool(device, &request, reply_words)?;
 
     if is_on(device, feature)? { Err(io::Error::other("the driver keeps it on")) } else { Ok(()) }
 }
 
-/// Looks an offload `feature` up by name in the kernel's list, whose order differs between versions.
-///
-/// Returns its bit index in ethtool's feature bitmaps, and the number of 32-bit blocks that such a bitmap has.
-fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
-    // Ask how many feature names there are. The request selects that string set by a 64-bit mask, in two words.
-    let set = 1 << ETH_SS_FEATURES;
-    let mask = if cfg!(target_endian = "little") { [set, 0] } else { [0, set] };
-    let feature_count = ethtool(device, &[ETHTOOL_GSSET_INFO, 0, mask[0], mask[1]], 1)?[0];
+/// Finds the bit of an offload `feature` in ethtool's bitmaps. That is its position in the kernel's list of feature
+/// names, whose order differs between versions.
+fn find_feature_bit(device: &str, feature: &str) -> io::Result<FeatureBit> {
+    let feature_count = count_features(device)?;
 
     // Read the names, which have a fixed length and are padded with NUL bytes.
     let request = [ETHTOOL_GSTRINGS, ETH_SS_FEATURES, feature_count];
@@ -94,22 +105,39 @@ fn locate(device: &str, feature: &str) -> io::Result<(usize, usize)> {
         let padded_name = words.iter().flat_map(|word| word.to_ne_bytes());
         padded_name.take_while(|byte| *byte != 0).eq(feature.bytes())
     });
+    let position = position.ok_or(io::ErrorKind::Unsupported)?;
 
-    let bit = position.ok_or(io::ErrorKind::Unsupported)?;
-    let blocks = feature_count.div_ceil(32) as usize;
-    Ok((bit, blocks))
+    Ok(FeatureBit {
+        block: position / 32,
+        mask: 1 << (position % 32),
+        block_count: feature_count.div_ceil(32) as usize,
+    })
+}
+
+/// Asks ethtool how many offload features the kernel has names for.
+fn count_features(device: &str) -> io::Result<u32> {
+    // The request selects the list of feature names by a bit in a 64-bit mask, which is passed as two words.
+    let bit = 1 << ETH_SS_FEATURES;
+    let mask = if cfg!(target_endian = "little") { [bit, 0] } else { [0, bit] };
+    let reserved = 0;
+    let request = [ETHTOOL_GSSET_INFO, reserved, mask[0], mask[1]];
+
+    // The reply has one word for each selected list, with its length.
+    let reply = ethtool(device, &request, 1)?;
+    Ok(reply[0])
 }
 
 /// Runs the `SIOCETHTOOL` ioctl on `device`. `command` is the start of the request structure, in 32-bit words. Returns
-/// the `results` words that the kernel writes after it.
-fn ethtool(device: &str, command: &[u32], results: usize) -> io::Result<Vec<u32>> {
+/// the `reply_words` words that the kernel writes after it.
+fn ethtool(device: &str, command: &[u32], reply_words: usize) -> io::Result<Vec<u32>> {
     let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
 
-    let mut words = [command, &vec![0; results]].concat();
+    // The ioctl takes a `struct ifreq` with the device's NUL-terminated name and a pointer to these words.
+    let mut words = [command, &vec![0; reply_words]].concat();
     let ifr_ifru = libc::__c_anonymous_ifr_ifru { ifru_data: words.as_mut_ptr().cast() };
     let mut request = libc::ifreq { ifr_name: [0; libc::IFNAMSIZ], ifr_ifru };
-    for (to, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
-        *to = libc::c_char::from_ne_bytes([byte]);
+    for (character, byte) in request.ifr_name[..libc::IFNAMSIZ - 1].iter_mut().zip(device.bytes()) {
+        *character = libc::c_char::from_ne_bytes([byte]);
     }
 
     // SAFETY: the request and its words outlive the call. Each command above leaves room for its whole result, since

@@ -56,19 +56,22 @@ fn keep_only(needed: &HashSet<Capability>) {
 
 /// Removes all capabilities but the `needed` ones from the calling thread, and clears its ambient and inheritable sets.
 fn try_keep_only(needed: &HashSet<Capability>) -> Result<(), caps::errors::CapsError> {
+    const THIS_THREAD: Option<i32> = None;
+
     let supported = caps::runtime::thread_all_supported();
     // Shrink the bounding set first, because that needs `CAP_SETPCAP`. A process without it is already restricted.
-    for other in supported.difference(needed) {
-        let _ = caps::drop(None, CapSet::Bounding, *other);
-    }
-    for set in [CapSet::Ambient, CapSet::Inheritable] {
-        caps::clear(None, set)?;
+    for unneeded in supported.difference(needed) {
+        let _ = caps::drop(THIS_THREAD, CapSet::Bounding, *unneeded);
     }
 
-    let kept = &caps::read(None, CapSet::Permitted)? & needed;
-    let effective = &caps::read(None, CapSet::Effective)? & needed;
-    caps::set(None, CapSet::Effective, &effective)?;
-    caps::set(None, CapSet::Permitted, &kept)
+    for set in [CapSet::Ambient, CapSet::Inheritable] {
+        caps::clear(THIS_THREAD, set)?;
+    }
+
+    let permitted = &caps::read(THIS_THREAD, CapSet::Permitted)? & needed;
+    let effective = &caps::read(THIS_THREAD, CapSet::Effective)? & needed;
+    caps::set(THIS_THREAD, CapSet::Effective, &effective)?;
+    caps::set(THIS_THREAD, CapSet::Permitted, &permitted)
 }
 
 #[cfg(test)]

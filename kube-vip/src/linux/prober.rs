@@ -33,6 +33,7 @@ impl Prober {
         while let Some(left) = end.checked_duration_since(Instant::now()) {
             if let Some(frame) = self.0.receive(&mut buffer, left)?
                 && let Some((address, mac)) = frames::claim(frame)
+                // An Ethernet frame begins with its destination MAC address.
                 && let Some(destination) = frame.first_chunk()
             {
                 each(Reply { address, mac, destination: Mac(*destination) });

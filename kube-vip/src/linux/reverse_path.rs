@@ -16,7 +16,7 @@ pub(crate) fn strict<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<&'
     let has_several = interfaces.len() > 1;
     interfaces.retain(|name| {
         // The kernel uses the higher of the two values.
-        let is_strict = read("all").max(read(name)) == STRICT;
+        let is_strict = read_rp_filter("all").max(read_rp_filter(name)) == STRICT;
         is_strict && (has_several || default_device().is_some_and(|device| device != **name))
     });
     interfaces
@@ -40,6 +40,7 @@ fn default_device() -> Option<String> {
     (is_default_route && has_device).then(|| device.to_owned())
 }
 
+/// Returns a warning for each of the uplinks (`interfaces`) whose strict `rp_filter` may drop clients' packets.
 pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<String> {
     let mut notices = Vec::new();
     for name in strict(interfaces) {
@@ -53,7 +54,7 @@ pub(crate) fn notices<'a>(interfaces: impl Iterator<Item = &'a String>) -> Vec<S
 
 /// Reads an interface's `rp_filter`, or 0 on error. The kernel uses the maximum of this and the value for `all`
 /// (Documentation/networking/ip-sysctl.rst).
-fn read(interface: &str) -> u8 {
+fn read_rp_filter(interface: &str) -> u8 {
     let path = Path::new("/proc/sys/net/ipv4/conf").join(interface).join("rp_filter");
     let text = std::fs::read_to_string(path).unwrap_or_default();
     text.trim().parse().unwrap_or(0)

@@ -27,30 +27,36 @@ fn is_executable(path: &Path) -> bool {
 pub(crate) fn check(path: &Path) -> Result<(), String> {
     let failed = |error| format!("failed to inspect {}: {error}", path.display());
 
-    // This also rejects loops of links.
+    // This fails on a loop of symbolic links, which would make the recursion below endless.
     fs::metadata(path).map_err(failed)?;
     let absolute = path::absolute(path).map_err(failed)?;
 
     // Walk from the root directory down to the file.
-    for part in Vec::from_iter(absolute.ancestors()).into_iter().rev() {
-        let metadata = fs::symlink_metadata(part).map_err(failed)?;
-        let shown = part.display();
+    let ancestors: Vec<&Path> = absolute.ancestors().collect();
+    for ancestor in ancestors.into_iter().rev() {
+        let metadata = fs::symlink_metadata(ancestor).map_err(failed)?;
+        let shown = ancestor.display();
         if metadata.uid() != 0 {
             return Err(format!("{shown} is not owned by root; run `chown root {shown}`"));
         }
 
-        // Group 0 is assumed to contain only root.
-        let foreign_write_bits =
-            if metadata.gid() == 0 { libc::S_IWOTH } else { libc::S_IWOTH | libc::S_IWGRP };
-        // In a sticky directory such as /tmp, others cannot replace root's files.
-        let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;
         if metadata.is_symlink() {
             // A relative target starts at the link's directory.
-            let target = fs::read_link(part).map_err(failed)?;
-            check(&part.with_file_name(target))?;
-        } else if metadata.mode() & foreign_write_bits != 0 && !is_sticky {
+            let target = fs::read_link(ancestor).map_err(failed)?;
+            check(&ancestor.with_file_name(target))?;
+        } else if can_be_changed_by_others(&metadata) {
             return Err(format!("{shown} is writable by other users; run `chmod go-w {shown}`"));
         }
     }
     Ok(())
+}
+
+/// Whether users other than root can write to a file of root, or replace root's files in a directory.
+fn can_be_changed_by_others(metadata: &fs::Metadata) -> bool {
+    // Group 0 is assumed to contain only root.
+    let foreign_write_bits =
+        if metadata.gid() == 0 { libc::S_IWOTH } else { libc::S_IWOTH | libc::S_IWGRP };
+    // In a sticky directory such as /tmp, others cannot replace root's files.
+    let is_sticky = metadata.is_dir() && metadata.mode() & libc::S_ISVTX != 0;
+    metadata.mode() & foreign_write_bits != 0 && !is_sticky
 }

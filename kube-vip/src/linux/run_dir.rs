@@ -20,6 +20,9 @@ pub(crate) const DEFAULT_RUN_DIR: &str = "/run/kube-vip";
 /// The fallback for containers with a read-only root and no volume. Each container has a private `/dev/shm`.
 pub(crate) const SHARED_MEMORY: &str = "/dev/shm/kube-vip";
 
+/// The permission bits of everyone but a file's owner.
+const GROUP_AND_OTHERS: u32 = 0o077;
+
 /// The directory for the sockets and locks of all instances on this host.
 pub fn run_dir() -> PathBuf {
     match std::env::var_os(RUN_DIR_VARIABLE) {
@@ -59,13 +62,13 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
 
 /// Makes `dir` accessible only to its owner. Fails unless it is a real directory that this process's user owns.
 fn restrict_permissions(dir: &Path) -> io::Result<()> {
-    let found = fs::symlink_metadata(dir)?;
-    // Any user can create directories in `/dev/shm`.
-    if !found.is_dir() || found.uid() != geteuid().as_raw() {
-        let message = format!("untrusted path owned by user {}; remove it", found.uid());
+    let metadata = fs::symlink_metadata(dir)?;
+    // Another user may have created the path first, since everyone can write to `/dev/shm`.
+    if !metadata.is_dir() || metadata.uid() != geteuid().as_raw() {
+        let message = format!("untrusted path owned by user {}; remove it", metadata.uid());
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
     }
-    if found.mode() & 0o077 == 0 {
+    if metadata.mode() & GROUP_AND_OTHERS == 0 {
         return Ok(());
     }
     fs::set_permissions(dir, Permissions::from_mode(0o700))
@@ -76,7 +79,7 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let file = options.mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)?;
-    if file.metadata()?.mode() & 0o077 != 0 {
+    if file.metadata()?.mode() & GROUP_AND_OTHERS != 0 {
         // Older versions used a wider mode. Descriptors that are already open stay valid.
         file.set_permissions(Permissions::from_mode(0o600))?;
     }
@@ -87,13 +90,13 @@ pub(crate) fn open(path: &Path) -> io::Result<File> {
 /// on its descriptor. `/proc/locks` lists only processes in this PID namespace (`proc_locks(5)`).
 pub(crate) fn is_held_by_others(file: &File) -> bool {
     let Ok(metadata) = file.metadata() else { return false };
-    let found = holders(&metadata);
-    if found.is_empty() || found.iter().any(|pid| runs_as_root(*pid)) {
+    let pids = holders(&metadata);
+    if pids.is_empty() || pids.iter().any(|pid| runs_as_root(*pid)) {
         return false;
     }
 
     // Read again, in case an agent has just exited and another has taken the lock.
-    holders(&metadata) == found
+    holders(&metadata) == pids
 }
 
 /// The processes that hold a lock on a file.
@@ -106,16 +109,19 @@ fn runs_as_root(pid: u32) -> bool {
     fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == 0)
 }
 
-/// Parses a line of `/proc/locks`, and returns the PID if it holds a lock on this file.
+/// Parses a line of `/proc/locks`, and returns the PID in it if that process holds a `flock` on the file with this
+/// `device` and `inode`.
 fn holder(line: &str, device: u64, inode: u64) -> Option<u32> {
     // A line looks like `1: FLOCK  ADVISORY  WRITE 1234 00:1a:567 0 EOF`, with the PID and then the file's device
     // numbers and inode.
     let mut words = line.split_whitespace().skip(1);
-    // Lines of waiting processes have `->` in this column.
+    // A process that only waits for the lock has `->` in place of `FLOCK`.
     if words.next()? != "FLOCK" {
         return None;
     }
-    let pid = words.nth(2)?.parse().ok()?;
+    let _advisory = words.next()?;
+    let _read_or_write = words.next()?;
+    let pid = words.next()?.parse().ok()?;
 
     let mut file_id = words.next()?.split(':');
     let major = u64::from_str_radix(file_id.next()?, 16).ok()?;

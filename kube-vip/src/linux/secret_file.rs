@@ -9,17 +9,20 @@ use std::path::Path;
 pub(crate) fn write(path: &Path, text: &str) -> io::Result<()> {
     let mut name = path.file_name().ok_or(io::ErrorKind::IsADirectory)?.to_owned();
     name.push(".new");
-    let new = path.with_file_name(name);
-    if let Err(error) = fs::remove_file(&new)
+    let temporary = path.with_file_name(name);
+
+    // An interrupted write may have left the temporary file.
+    if let Err(error) = fs::remove_file(&temporary)
         && error.kind() != io::ErrorKind::NotFound
     {
         return Err(error);
     }
 
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
+    let mut file =
+        fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
     file.write_all(text.as_bytes())?;
     file.sync_all()?;
-    fs::rename(&new, path)
+    fs::rename(&temporary, path)
 }
 
 /// Returns a warning with a remedy if the file exists and users other than root can read it.
@@ -28,8 +31,8 @@ pub(crate) fn exposure(path: &Path) -> Option<String> {
     const ENTER: u32 = 0o1;
 
     let location = fs::canonicalize(path).ok()?;
-    let is_exposed = others_may(&location, READ)
-        && location.ancestors().skip(1).all(|parent| others_may(parent, ENTER));
+    let mut parents = location.ancestors().skip(1);
+    let is_exposed = others_may(&location, READ) && parents.all(|parent| others_may(parent, ENTER));
     if !is_exposed {
         return None;
     }

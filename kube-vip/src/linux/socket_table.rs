@@ -53,6 +53,8 @@ fn read(path: &str) -> impl Iterator<Item = Socket> {
     lines.skip(1).map_while(|line| parse_socket(&line.ok()?))
 }
 
+/// Parses a line of `/proc/net/tcp` or `/proc/net/udp`. It begins with a line number, the local and the remote address,
+/// and the state.
 fn parse_socket(line: &str) -> Option<Socket> {
     let mut columns = line.split_whitespace().skip(1);
     let local = parse_address(columns.next()?)?;
@@ -71,7 +73,7 @@ fn parse_socket(line: &str) -> Option<Socket> {
 fn parse_address(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
 
-    // The address is printed as words in the host's byte order.
+    // The address is printed as 32-bit words of eight digits, each in the host's byte order.
     let mut octets = Vec::new();
     for start in (0..address.len()).step_by(8) {
         let word = u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?;

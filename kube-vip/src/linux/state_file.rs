@@ -99,11 +99,14 @@ impl StateFile {
     ) -> io::Result<()> {
         let extension = TEMPORARY_SUFFIX.trim_start_matches('.');
         let temporary = self.path.with_extension(extension);
-        let result = self.create(&temporary, content);
-        result.and_then(|()| fs::rename(&temporary, &self.path)).inspect_err(|_| {
+
+        let result =
+            self.create(&temporary, content).and_then(|()| fs::rename(&temporary, &self.path));
+        if result.is_err() {
             let _ = fs::remove_file(&temporary);
             let _ = fs::remove_file(&self.path);
-        })
+        }
+        result
     }
 
     /// Writes a new state file at `path`, with mode 0600: a JSON header line, the `content`, and a line with the
@@ -149,22 +152,7 @@ impl StateFile {
     /// The file must be ignored, because it is missing, corrupt, accessible to other users, from an earlier boot, or
     /// was written for other settings (`scope`).
     pub fn read_bytes(&self) -> Result<(Vec<u8>, Duration), StateFileError> {
-        // Without `O_NONBLOCK`, opening a FIFO would block.
-        let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-        let mut file = match OpenOptions::new().read(true).custom_flags(flags).open(&self.path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(StateFileError::Missing);
-            }
-            Err(error) => return Err(StateFileError::Io(error)),
-        };
-
-        let metadata = file.metadata()?;
-        let is_private = metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o077 == 0;
-        if !metadata.is_file() || !is_private {
-            return Err(StateFileError::Untrusted);
-        }
-
+        let mut file = open_private_file(&self.path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
         let (header, content) = parse(bytes)?;
@@ -181,7 +169,34 @@ impl StateFile {
     }
 }
 
-/// Verifies a file's format and checksum, and returns its header and its content without the line end.
+/// Opens a file for reading, without following a symbolic link. Fails unless it is a regular file that only this
+/// process's user can access.
+fn open_private_file(path: &Path) -> Result<File, StateFileError> {
+    const GROUP_AND_OTHERS: u32 = 0o077;
+
+    // Without `O_NONBLOCK`, opening a FIFO would block.
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let file = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
+        Ok(file) => file,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return Err(StateFileError::Missing);
+        }
+        Err(error) => return Err(StateFileError::Io(error)),
+    };
+
+    let metadata = file.metadata()?;
+    let is_private =
+        metadata.uid() == geteuid().as_raw() && metadata.mode() & GROUP_AND_OTHERS == 0;
+    if !metadata.is_file() || !is_private {
+        return Err(StateFileError::Untrusted);
+    }
+    Ok(file)
+}
+
+/// Splits a state file into its header and its content, after verifying the format version and the checksum.
+///
+/// The file has a line of JSON as its header, then the content and a newline, and then a line with the SHA-256 of all
+/// that.
 fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
     let header_end = bytes.iter().position(|byte| *byte == b'\n').ok_or(StateFileError::Corrupt)?;
     let header: Header =
@@ -198,6 +213,7 @@ fn parse(mut bytes: Vec<u8>) -> Result<(Header, Vec<u8>), StateFileError> {
         return Err(StateFileError::Corrupt);
     }
 
+    // Keep only the content, without its newline.
     bytes.truncate(checksum_start - 1);
     bytes.drain(..=header_end);
     Ok((header, bytes))
@@ -251,7 +267,10 @@ fn list(dir: &Path) -> impl Iterator<Item = (String, PathBuf)> {
     entries.filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         let stem = name.strip_suffix(SUFFIX).or(name.strip_suffix(TEMPORARY_SUFFIX))?;
-        let (instance, _) = stem.split_once('.').filter(|(instance, _)| !instance.is_empty())?;
+        let (instance, _) = stem.split_once('.')?;
+        if instance.is_empty() {
+            return None;
+        }
         Some((instance.to_owned(), entry.path()))
     })
 }

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::os::fd::{AsRawFd as _, RawFd};
 
 use socket2::{Domain, Protocol, Socket, Type};
@@ -62,14 +63,22 @@ fn open(
     prepare: impl Fn(&Socket) -> io::Result<()>,
 ) -> io::Result<Socket> {
     let is_dual_stack = address.is_ipv6() && address.ip().is_unspecified() && !is_ipv6_only;
-    open_at(address, is_dual_stack, &prepare).or_else(|error| match error.raw_os_error() {
-        Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL) if is_dual_stack => {
-            open_at((Ipv4Addr::UNSPECIFIED, address.port()).into(), false, &prepare)
+    match open_at(address, is_dual_stack, &prepare) {
+        Err(error) if is_dual_stack && is_ipv6_unavailable(&error) => {
+            let any_ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+            let is_dual_stack = false;
+            open_at(any_ipv4, is_dual_stack, &prepare)
         }
-        _ => Err(error),
-    })
+        result => result,
+    }
 }
 
+fn is_ipv6_unavailable(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::EAFNOSUPPORT | libc::EADDRNOTAVAIL))
+}
+
+/// Creates a non-blocking TCP socket, lets `prepare` set further options, and binds it to `address`. An IPv6 socket
+/// also serves IPv4 if `is_dual_stack`.
 fn open_at(
     address: SocketAddr,
     is_dual_stack: bool,
@@ -98,25 +107,14 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
     const KEY_OFFSET: usize = 136;
     const MAX_KEY_LEN: usize = 80;
 
+    if key.len() > MAX_KEY_LEN {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+
     let mut option = [0; KEY_OFFSET + MAX_KEY_LEN];
-
-    // The peer's address comes first, as a `sockaddr_in` or a `sockaddr_in6`.
-    let family = match remote {
-        SocketAddr::V4(v4) => {
-            option[4..8].copy_from_slice(&v4.ip().octets());
-            libc::AF_INET
-        }
-        SocketAddr::V6(v6) => {
-            option[8..24].copy_from_slice(&v6.ip().octets());
-            option[24..28].copy_from_slice(&v6.scope_id().to_ne_bytes());
-            libc::AF_INET6
-        }
-    };
-    option[..2].copy_from_slice(&(family as u16).to_ne_bytes());
-
+    write_sockaddr(&mut option, remote);
     option[KEY_LEN_OFFSET..][..2].copy_from_slice(&(key.len() as u16).to_ne_bytes());
-    let key_field = option.get_mut(KEY_OFFSET..KEY_OFFSET + key.len());
-    key_field.ok_or(io::ErrorKind::InvalidInput)?.copy_from_slice(key);
+    option[KEY_OFFSET..][..key.len()].copy_from_slice(key);
 
     let value = option.as_ptr().cast();
     let length = option.len() as libc::socklen_t;
@@ -127,4 +125,25 @@ pub(crate) fn sign_with_md5(socket: &Socket, remote: SocketAddr, key: &[u8]) -> 
     nix::errno::Errno::result(result).map(drop).map_err(|errno| {
         io::Error::other(format!("failed to enable TCP MD5 (requires CONFIG_TCP_MD5SIG): {errno}"))
     })
+}
+
+/// Writes `address`, without its port, as a `sockaddr_in` or `sockaddr_in6` to the start of the zeroed buffer `out`.
+fn write_sockaddr(out: &mut [u8], address: SocketAddr) {
+    // The positions of the fields.
+    const FAMILY: Range<usize> = 0..2;
+    const IPV4_ADDRESS: Range<usize> = 4..8;
+    const IPV6_ADDRESS: Range<usize> = 8..24;
+    const IPV6_SCOPE_ID: Range<usize> = 24..28;
+
+    match address {
+        SocketAddr::V4(v4) => {
+            out[FAMILY].copy_from_slice(&(libc::AF_INET as u16).to_ne_bytes());
+            out[IPV4_ADDRESS].copy_from_slice(&v4.ip().octets());
+        }
+        SocketAddr::V6(v6) => {
+            out[FAMILY].copy_from_slice(&(libc::AF_INET6 as u16).to_ne_bytes());
+            out[IPV6_ADDRESS].copy_from_slice(&v6.ip().octets());
+            out[IPV6_SCOPE_ID].copy_from_slice(&v6.scope_id().to_ne_bytes());
+        }
+    }
 }

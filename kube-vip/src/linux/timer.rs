@@ -11,7 +11,9 @@ use tokio::time::Instant;
 use super::poll::poll;
 
 /// Falls back to Tokio's timer if the kernel's is not available.
-pub(crate) struct Timer(Option<KernelTimer>);
+pub(crate) struct Timer {
+    kernel_timer: Option<KernelTimer>,
+}
 
 struct KernelTimer {
     timer: TimerFd,
@@ -22,12 +24,12 @@ struct KernelTimer {
 
 impl Timer {
     pub(crate) fn new() -> Self {
-        Self(KernelTimer::open().ok())
+        Self { kernel_timer: KernelTimer::open().ok() }
     }
 
     /// Sleeps until `deadline`, on the kernel's timer if possible. Cancel safe.
     pub(crate) async fn sleep_until(&mut self, deadline: Instant) {
-        if let Some(kernel_timer) = &mut self.0
+        if let Some(kernel_timer) = &mut self.kernel_timer
             && Instant::now() < deadline
         {
             let result = kernel_timer.sleep_until(deadline).await;
@@ -59,7 +61,8 @@ impl KernelTimer {
                 return Ok(());
             }
 
-            // Arming also resets the count of expirations (`timerfd_setup`, fs/timerfd.c), so it need not be read.
+            // A `timerfd` is usually read to reset it after it has fired. That is not needed here, because arming
+            // resets it too (`timerfd_setup`, fs/timerfd.c).
             if self.armed != Some(deadline) {
                 self.timer
                     .set(Expiration::OneShot(remaining.into()), TimerSetTimeFlags::empty())?;
@@ -84,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cancelled_deadline_neither_ends_nor_prolongs_the_next_sleep() {
-        let mut timer = Timer(Some(KernelTimer::open().unwrap()));
+        let mut timer = Timer { kernel_timer: Some(KernelTimer::open().unwrap()) };
         for cancelled in [STEP, 100_000 * STEP] {
             timer.sleep_until(Instant::now() + cancelled).now_or_never();
             sleep(2 * STEP).await;

@@ -65,11 +65,7 @@ fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, Stri
     let verifier: Arc<dyn ServerCertVerifier> = match trust {
         Trust::Anybody => Arc::new(AcceptAnyCertificate(Arc::clone(&provider))),
         Trust::CaFile(path) => {
-            let roots = Arc::new(read_roots(path)?);
-            let verifier =
-                WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider));
-            let verifier =
-                verifier.build().map_err(|error| format!("{}: {error}", path.display()))?;
+            let verifier = ca_file_verifier(path, Arc::clone(&provider))?;
             if verifies_name { verifier } else { Arc::new(AcceptAnyName(verifier)) }
         }
     };
@@ -82,6 +78,17 @@ fn build_config(trust: &Trust, verifies_name: bool) -> Result<ClientConfig, Stri
     // A resumed session would skip certificate verification.
     config.resumption = Resumption::disabled();
     Ok(config)
+}
+
+/// Builds a verifier that trusts the certificates in a PEM file.
+fn ca_file_verifier(
+    path: &Path,
+    provider: Arc<CryptoProvider>,
+) -> Result<Arc<WebPkiServerVerifier>, String> {
+    let roots = Arc::new(read_roots(path)?);
+    WebPkiServerVerifier::builder_with_provider(roots, provider)
+        .build()
+        .map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Checks that a CA file is readable and contains a certificate.

@@ -102,7 +102,7 @@ impl Driver {
             fence: Fence::none(),
             interfaces: Interfaces::default(),
             sockets: Sockets::default(),
-            local_client_rules: LocalClientRules::of(""),
+            local_client_rules: LocalClientRules::new(""),
             resets: None,
             rules_refreshed: None,
             nat_ports: None,
@@ -127,7 +127,8 @@ impl Driver {
             .unwrap_or_else(|reason| Self::without_ebpf(instance, reason))
     }
 
-    /// Creates a driver that uses eBPF. The error says why eBPF is unavailable.
+    /// Creates a driver that uses eBPF, by loading the programs or taking over those of a previous agent. The error
+    /// tells the operator why eBPF is unavailable.
     pub(crate) fn with_ebpf(
         hook: Hook,
         instance: &str,
@@ -143,6 +144,7 @@ impl Driver {
             remedy::explain(&error)
         })?;
 
+        // Record which bpffs has the pins, so that a later agent notices if another mount hides them.
         if kernel.pins.is_some() {
             hidden_pins::write_record(instance);
         }
@@ -150,36 +152,24 @@ impl Driver {
             kernel: Some(kernel),
             instance_to_clean_up: Some(instance.to_owned()),
             fence,
-            local_client_rules: LocalClientRules::of(instance),
+            local_client_rules: LocalClientRules::new(instance),
             ..Self::idle()
         })
     }
 
-    /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`.
+    /// Creates a driver that uses nftables, because eBPF is unavailable for `reason`, and warns about that.
     pub(crate) fn without_ebpf(instance: &str, reason: String) -> Self {
-        // A previous agent may have used eBPF, and left its programs and their rules.
-        clear(instance);
-        if let Err(error) = DeliveryTables::new(instance).remove() {
-            debug!(%error, "failed to remove a previous agent's rules for delivery");
-        }
+        remove_ebpf_leftovers(instance);
 
         let nft = NftDataPlane::open(instance);
-        let instead = match nft.balancer_error() {
-            None => "nftables balances with NAT".to_owned(),
-            Some(reason) => format!("load balancing is disabled ({reason})"),
-        };
-        warn!("eBPF is unavailable: {reason}; the kernel answers for the VIPs, {instead}");
-        if let Some(remedy) = remedy::find() {
-            warn!("to enable eBPF, {remedy}");
-        }
+        warn_about_fallback(&reason, &nft);
 
         let fence = nft.fence();
-        let local_client_rules = LocalClientRules::of(instance);
         Self {
             unavailable: Some(reason),
             nft: Some(nft),
             fence,
-            local_client_rules,
+            local_client_rules: LocalClientRules::new(instance),
             ..Self::idle()
         }
     }
@@ -196,7 +186,7 @@ impl Driver {
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<(), DriverError> {
         if let Some(nft) = &mut self.nft {
-            nft.set_vips(interfaces, vips)?;
+            nft.install_fence(interfaces, vips)?;
         }
         Ok(())
     }
@@ -210,7 +200,8 @@ impl Driver {
         }
     }
 
-    /// Extends the rules' lifetime. Call this before adding or extending an address, so that its fence outlasts it.
+    /// Postpones the expiry of all nftables rules, at most once in [`REFRESH_INTERVAL`]. Call this before adding a VIP
+    /// to an interface or extending its lifetime there, so that the rules that guard the address outlast it.
     pub(crate) fn refresh_rules(&mut self) {
         if self.rules_refreshed.is_some_and(|time| time.elapsed() < REFRESH_INTERVAL) {
             return;
@@ -334,7 +325,7 @@ impl Driver {
         maps.traffic = Arc::clone(&kernel.object.maps.traffic);
         maps.handshakes = Arc::clone(&kernel.object.maps.handshakes);
 
-        // These handles are given out only once. Their users keep the old ones, so the duplicates are dropped.
+        // Each of these handles is given out only once, and its user keeps the old one. So drop the duplicates.
         maps.events = None;
         maps.travels = None;
         maps.clock = None;
@@ -428,24 +419,33 @@ impl Driver {
             self.nat_ports = Some(PortReservation::new(&run_dir(), &view.config.instance));
         }
 
-        if let Some(kernel) = &mut self.kernel {
-            kernel.retention.observe(&view.ports, is_plain_host, Instant::now());
-            kernel.retention.set_departed_vips(view.departed_vips());
-            kernel.map_sync.set_open_flows(flows, view);
-            kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
-            kernel.map_sync.set_unrouted_networks(view.unrouted_networks());
-            kernel.map_sync.set_options(Options {
-                redirects_pods: view.redirects_pods(),
-                outlier_detection: view.config.outlier_detection,
-                has_peers,
-                is_plain_host,
-            });
+        let Some(kernel) = &mut self.kernel else { return };
 
-            if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
-                self.resets = ResetRules::open(&view.config.instance);
-                // The repair writes the reset rules for the first time.
-                self.repair_deliveries();
-            }
+        // `retention` decides which parts of earlier plans stay in the eBPF maps for a while.
+        kernel.retention.observe(&view.ports, is_plain_host, Instant::now());
+        kernel.retention.set_departed_vips(view.departed_vips());
+
+        // `map_sync` writes the maps.
+        kernel.map_sync.set_open_flows(flows, view);
+        kernel.map_sync.set_delivery_policy(&view.config.instance, DeliveryPolicy::of(view));
+        kernel.map_sync.set_unrouted_networks(view.unrouted_networks());
+        kernel.map_sync.set_options(Options {
+            redirects_pods: view.redirects_pods(),
+            outlier_detection: view.config.outlier_detection,
+            has_peers,
+            is_plain_host,
+        });
+
+        self.install_reset_rules_if_needed(view);
+    }
+
+    /// Installs nftables rules that reset unknown TCP connections, if there are other hosts and this host's firewall
+    /// might drop those segments before the kernel can reset them.
+    fn install_reset_rules_if_needed(&mut self, view: &View) {
+        if self.resets.is_none() && view.drops_input() && !view.config.remote_peers.is_empty() {
+            self.resets = ResetRules::open(&view.config.instance);
+            // Opening writes nothing. The repair finds the rules missing, and writes them.
+            self.repair_deliveries();
         }
     }
 
@@ -461,11 +461,7 @@ impl Driver {
         };
 
         // End lost leases first, so that this host stops answering before anything else changes.
-        let mut changed_vips = kernel.map_sync.changed_vips(desired);
-        changed_vips.extend(self.fence.take_withdrawn());
-        end_leases_of_removed_vips(&self.fence, &kernel.map_sync, &changed_vips, desired)?;
-        let leases = kernel.map_sync.assign_lease_indices(&changed_vips, desired)?;
-        end_ungranted_leases(&self.fence, &leases)?;
+        let leases = end_lost_leases(&self.fence, &mut kernel.map_sync, desired)?;
 
         // If a frontend uses the node's own address for NAT, no socket may take the NAT source ports.
         if let Some(reservation) = &mut self.nat_ports
@@ -473,34 +469,37 @@ impl Driver {
         {
             reservation.ensure(desired.nat_ports);
         }
+
         let changes = kernel.update_maps(desired)?;
-
-        let context = AttachContext {
-            object: &mut kernel.object,
-            pins: kernel.pins.as_ref(),
-            tag: kernel.tag,
-            has_frontends: kernel.map_sync.has_frontends(),
-        };
-        self.interfaces.apply(context, desired)?;
-        kernel.map_sync.adopt_late_proxy_connections(&kernel.object.maps, desired)?;
-
+        attach_programs(&mut self.interfaces, kernel, desired)?;
         self.replace_leftover_rules();
 
-        // The data plane is ready, so start the leases of the VIPs that the election has granted to this host.
-        for (index, vip, grant) in leases {
-            if let Some(grant) = grant {
-                self.fence.take_up(&vip, index, grant.epoch)?;
-            }
-        }
-        if let Some(backup_fence) = &mut self.backup_fence {
-            backup_fence.apply(desired, &self.fence);
-        }
+        self.start_granted_leases(leases, desired)?;
         if changes.vips > COMPACTION_THRESHOLD {
             self.fence.release_spare_memory();
         }
 
         self.serve_local_clients(desired);
         Ok(changes)
+    }
+
+    /// Lets this host answer for those VIPs in `leases` that the election has granted to it, by writing their deadlines
+    /// to the kernel. If nftables rules back up the eBPF programs, they are updated to cover these VIPs.
+    fn start_granted_leases(
+        &mut self,
+        leases: Vec<LeaseAssignment>,
+        desired: &DataPlane,
+    ) -> Result<(), FenceError> {
+        for (index, vip, grant) in leases {
+            if let Some(grant) = grant {
+                self.fence.take_up(&vip, index, grant.epoch)?;
+            }
+        }
+
+        if let Some(backup_fence) = &mut self.backup_fence {
+            backup_fence.apply(desired, &self.fence);
+        }
+        Ok(())
     }
 
     /// Removes a previous agent's nftables rules, and sets up nftables as a backup fence if the programs need one. The
@@ -514,7 +513,7 @@ impl Driver {
 
         // Unpinned programs vanish with a killed agent, and the kernel would go on answering for the VIPs.
         let is_unpinned = self.kernel.as_ref().is_some_and(|kernel| kernel.pins.is_none());
-        // `expire_rules` has set this lifetime only if the VIPs can move to another host.
+        // The nftables rules are given a limited lifetime only if the VIPs can move to another host.
         let vips_can_fail_over = self.local_client_rules.lifetime.is_some();
         if is_unpinned && vips_can_fail_over {
             self.backup_fence = BackupFence::open(&instance, &self.fence);
@@ -539,13 +538,14 @@ impl Driver {
     pub fn trouble(&self) -> Option<String> {
         let Kernel { pins, tag, .. } = self.kernel.as_ref()?;
 
-        // A restart would not help a reply device, which may carry no reply at all.
+        // Interfaces that only send replies are not checked. They may never carry one, and a restart would not help
+        // them.
         let uplinks = self.attachments().filter(|(_, attachment)| attachment.role == Role::Uplink);
         for (name, attachment) in uplinks {
             let ifindex = attachment.uplink.index;
             let target = Target { pins: pins.as_ref(), tag: *tag, name, ifindex };
-            if let Some(lost) = attachment.detached_program(&target) {
-                return Some(format!("{name}: another process has detached the {lost}"));
+            if let Some(program) = attachment.detached_program(&target) {
+                return Some(format!("{name}: another process has detached the {program}"));
             }
             if !attachment.is_whole() {
                 let reason = attachment.reason.as_deref().unwrap_or("programs are missing");
@@ -555,7 +555,7 @@ impl Driver {
         None
     }
 
-    /// What is wrong with the programs and maps. Queries the kernel.
+    /// Returns a status condition for each problem of the eBPF programs and maps. Queries the kernel.
     pub(crate) fn conditions(&self) -> Vec<Condition> {
         let mut conditions = Vec::new();
         if let Some(message) = self.trouble() {
@@ -619,7 +619,7 @@ impl Driver {
             Some(FenceHook::Output) => {
                 Some("this kernel has no nftables egress hook, so packet sockets are not fenced")
             }
-            None => nft.last_error(),
+            None => nft.fence_error(),
         }
     }
 
@@ -728,25 +728,67 @@ impl Driver {
     }
 }
 
-/// Stops this host from answering for those of `changed_vips` that the plan no longer has as VIPs.
-fn end_leases_of_removed_vips(
+/// Stops this host from answering for the VIPs that have left the plan, or that the election has not granted to it, by
+/// ending their leases in the kernel. Only the VIPs that may have changed since the last update are considered.
+///
+/// Returns those of them that are still in the plan, each with its lease index and its grant, if any.
+fn end_lost_leases(
     fence: &Fence,
-    map_sync: &MapSync,
-    changed_vips: &[IpAddr],
+    map_sync: &mut MapSync,
     desired: &DataPlane,
-) -> Result<(), FenceError> {
-    for (vip, index) in map_sync.lost_leases(changed_vips, desired) {
-        fence.give_up(&vip, index)?;
-    }
-    Ok(())
-}
+) -> Result<Vec<LeaseAssignment>, DriverError> {
+    let mut changed_vips = map_sync.changed_vips(desired);
+    // The election may have withdrawn a VIP and granted it again so quickly that the plan looks the same.
+    changed_vips.extend(fence.take_withdrawn());
 
-/// Stops this host from answering for the VIPs in `leases` that the election has not granted to it.
-fn end_ungranted_leases(fence: &Fence, leases: &[LeaseAssignment]) -> Result<(), FenceError> {
-    for (index, vip, grant) in leases {
+    for (removed_vip, index) in map_sync.lost_leases(&changed_vips, desired) {
+        fence.give_up(&removed_vip, index)?;
+    }
+
+    let leases = map_sync.assign_lease_indices(&changed_vips, desired)?;
+    for (index, vip, grant) in &leases {
         if grant.is_none() {
             fence.give_up(vip, *index)?;
         }
     }
-    Ok(())
+    Ok(leases)
+}
+
+/// Attaches the eBPF programs to the interfaces in `desired`. Afterwards, records the connections that the service
+/// proxy (such as kube-proxy) has accepted at new ports up to this point.
+fn attach_programs(
+    interfaces: &mut Interfaces,
+    kernel: &mut Kernel,
+    desired: &DataPlane,
+) -> Result<(), SyncError> {
+    let context = AttachContext {
+        object: &mut kernel.object,
+        pins: kernel.pins.as_ref(),
+        tag: kernel.tag,
+        has_frontends: kernel.map_sync.has_frontends(),
+    };
+    interfaces.apply(context, desired)?;
+    kernel.map_sync.adopt_late_proxy_connections(&kernel.object.maps, desired)
+}
+
+/// Removes the eBPF programs of a previous agent, and the nftables rules that passed their packets to local Pods.
+fn remove_ebpf_leftovers(instance: &str) {
+    clear(instance);
+    if let Err(error) = DeliveryTables::new(instance).remove() {
+        debug!(%error, "failed to remove a previous agent's rules for delivery");
+    }
+}
+
+/// Logs that eBPF is unavailable for `reason`, whether nftables balances in its place, and how to enable eBPF if a
+/// remedy is known.
+fn warn_about_fallback(reason: &str, nft: &NftDataPlane) {
+    let balancing = match nft.balancer_error() {
+        None => "nftables balances with NAT".to_owned(),
+        Some(error) => format!("load balancing is disabled ({error})"),
+    };
+    warn!("eBPF is unavailable: {reason}; the kernel answers for the VIPs, {balancing}");
+
+    if let Some(remedy) = remedy::find() {
+        warn!("to enable eBPF, {remedy}");
+    }
 }

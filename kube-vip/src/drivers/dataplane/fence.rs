@@ -36,7 +36,7 @@ struct Inner {
     /// The VIPs with an offer or an active grant.
     states: BTreeMap<IpAddr, LeaseState>,
     /// The map's content, once it is written in batches. Reading it would cost more than a renewal.
-    cached_map: Vec<Lease>,
+    cached_leases: Vec<Lease>,
     /// The lease indices known to have ended, which need no further map lookup.
     ended_indices: BTreeSet<u32>,
     /// The VIPs whose active grant has been withdrawn.
@@ -46,13 +46,17 @@ struct Inner {
     /// Rules with a copy of each lease, for programs that would vanish with a killed agent.
     backup_fence: Option<NftFence>,
     /// No lease outlasts this time, which an exiting agent sets.
-    last_deadline: u64,
+    max_deadline: u64,
 }
 
 /// The kernel's store of lease deadlines.
 enum Leases {
-    /// The eBPF map `LEASES`, with a second descriptor for batches.
-    Map(Array<MapData, Lease>, OwnedFd),
+    /// The eBPF map `LEASES`.
+    Map {
+        array: Array<MapData, Lease>,
+        /// A second descriptor of the map, for batches.
+        batch_fd: OwnedFd,
+    },
     /// nftables rules.
     Rules(NftFence),
     /// Deadlines are not enforced.
@@ -71,6 +75,16 @@ struct ActiveGrant {
     /// The lease index.
     index: u32,
     epoch: u64,
+}
+
+/// Lease renewals that are written to the eBPF map in one system call.
+#[derive(Default)]
+struct RenewalBatch {
+    indices: Vec<u32>,
+    /// The new value for each of `indices`.
+    leases: Vec<Lease>,
+    /// The terms of VIPs that are new or out of order, which must be offered one by one.
+    unmatched_terms: Vec<(IpAddr, Term)>,
 }
 
 /// A period of VIP ownership that the election offers.
@@ -104,7 +118,7 @@ pub enum LeaseError {
 impl Fence {
     /// Creates the eBPF fence. `batch_fd` is a second descriptor of `leases`.
     pub fn new(leases: Array<MapData, Lease>, batch_fd: OwnedFd) -> Self {
-        Self::with_leases(Leases::Map(leases, batch_fd))
+        Self::with_leases(Leases::Map { array: leases, batch_fd })
     }
 
     /// Creates the nftables fence.
@@ -122,12 +136,12 @@ impl Fence {
             inner: Arc::new(Mutex::new(Inner {
                 leases,
                 states: BTreeMap::new(),
-                cached_map: Vec::new(),
+                cached_leases: Vec::new(),
                 ended_indices: BTreeSet::new(),
                 withdrawn: BTreeSet::new(),
                 tunnels: None,
                 backup_fence: None,
-                last_deadline: u64::MAX,
+                max_deadline: u64::MAX,
             })),
         }
     }
@@ -141,9 +155,9 @@ impl Fence {
     /// remembered.
     pub fn offer(&self, vip: &IpAddr, term: Term) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let term = term.ending_by(inner.last_deadline);
+        let term = term.capped_at(inner.max_deadline);
         inner.states.entry(*vip).or_default().offered = Some(term);
-        inner.write(vip)
+        inner.renew(vip)
     }
 
     /// Like [`offer`](Self::offer) for each VIP: passes on a new ownership deadline (a term), which is written to the
@@ -154,63 +168,23 @@ impl Fence {
         terms: impl ExactSizeIterator<Item = (IpAddr, Term)>,
     ) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let last_deadline = inner.last_deadline;
-        let terms = terms.map(|(vip, term)| (vip, term.ending_by(last_deadline)));
+        let max_deadline = inner.max_deadline;
+        let terms = terms.map(|(vip, term)| (vip, term.capped_at(max_deadline)));
 
-        let Inner { leases, states, cached_map, ended_indices, tunnels, backup_fence, .. } =
-            &mut *inner;
-        // Only a large number of leases in the eBPF map, without tunnels, is written as one batch.
-        let map = match leases {
-            Leases::Map(_, map) if terms.len() >= BATCH_THRESHOLD && tunnels.is_none() => {
-                (*map).as_fd()
-            }
-            _ => {
-                // `offer_each` takes the lock itself.
-                drop(inner);
-                return self.offer_each(terms);
-            }
-        };
-
-        // A renewal keeps the lease's start time, so the present contents of the map are needed.
-        if cached_map.is_empty() {
-            *cached_map = read_all(map).map_err(|error| failed(0, error))?;
+        if !inner.should_batch(terms.len()) {
+            // `offer_each` takes the lock itself.
+            drop(inner);
+            return self.offer_each(terms);
         }
 
-        let now = boot_time();
-        let mut indices = Vec::new();
-        let mut values = Vec::new();
-        // The terms of VIPs that are new or out of order. They are offered one by one at the end.
-        let mut unmatched_terms = Vec::new();
-        let mut remaining_states = states.iter_mut().peekable();
-        for (vip, term) in terms {
-            // Both sequences ascend, so one walk finds each state without a lookup.
-            let Some(state) = advance_to(&mut remaining_states, vip) else {
-                unmatched_terms.push((vip, term));
-                continue;
-            };
-
-            // Always remember the offer. If the VIP is active, also renew its lease and add that to the batch.
-            state.offered = Some(term);
-            let Some((index, _)) = state.active() else { continue };
-            let Some(lease) = cached_map.get_mut(index as usize) else { continue };
-            *lease = renewed(*lease, term, now);
-            ended_indices.remove(&index);
-            if let Some(rules) = backup_fence {
-                rules.queue(index, *lease);
-            }
-            indices.push(index);
-            values.push(*lease);
-        }
-
-        let written = update_batch(map, "LEASES", &indices, &values).map_err(|error| {
-            // The batch may be partly applied, so the next one reads the map again.
-            cached_map.clear();
-            failed(indices.first().copied().unwrap_or_default(), error.source)
-        });
+        inner.fill_lease_cache()?;
+        let batch = inner.renew_cached_leases(terms);
+        let batch_result = inner.write_batch(&batch);
         drop(inner);
 
-        let unmatched_written = self.offer_each(unmatched_terms.into_iter());
-        written.and(unmatched_written)
+        // The batch leaves out the VIPs that are new or out of order.
+        let remainder_result = self.offer_each(batch.unmatched_terms.into_iter());
+        batch_result.and(remainder_result)
     }
 
     /// Offers the terms one by one. Returns the first error after trying all.
@@ -223,7 +197,7 @@ impl Fence {
     pub(crate) fn can_shorten(&self) -> bool {
         let inner = self.lock();
         let has_copies_in_nftables = inner.backup_fence.is_some() || inner.tunnels.is_some();
-        matches!(inner.leases, Leases::Map(..)) && !has_copies_in_nftables
+        inner.leases.is_ebpf_map() && !has_copies_in_nftables
     }
 
     /// Brings the deadline of every lease in the kernel forward to `deadline` (nanoseconds since boot) at the latest,
@@ -234,22 +208,24 @@ impl Fence {
             return Err(io::ErrorKind::Unsupported.into());
         }
         let mut inner = self.lock();
-        if inner.last_deadline <= deadline {
+        if inner.max_deadline <= deadline {
             return Ok(());
         }
 
+        // Cap the deadlines that the election has offered, from which a lease may yet be started.
         for state in inner.states.values_mut() {
-            state.offered = state.offered.map(|term| term.ending_by(deadline));
+            state.offered = state.offered.map(|term| term.capped_at(deadline));
         }
 
-        let indices: Vec<u32> = inner.states.values().filter_map(LeaseState::index).collect();
+        // Shorten the leases that are in the kernel already.
+        let indices: Vec<u32> = inner.states.values().filter_map(LeaseState::lease_index).collect();
         for index in indices {
             let lease = inner.leases.get(index).map_err(io::Error::other)?;
             let until = lease.until.min(deadline);
             inner.set(index, Lease { until, ..lease }).map_err(io::Error::other)?;
         }
 
-        inner.last_deadline = deadline;
+        inner.max_deadline = deadline;
         Ok(())
     }
 
@@ -258,7 +234,7 @@ impl Fence {
         let mut inner = self.lock();
         let Some(state) = inner.states.get_mut(vip) else { return Ok(()) };
         state.offered = None;
-        let Some(index) = state.index() else {
+        let Some(index) = state.lease_index() else {
             // The VIP was never activated, so it has no lease in the kernel.
             inner.states.remove(vip);
             return Ok(());
@@ -266,12 +242,13 @@ impl Fence {
 
         inner.end(index)?;
         // With the offer gone, this blocks the VIP's WireGuard tunnel, if it has one.
-        inner.update_tunnel_fence(vip).map_err(|error| failed(index, error))?;
+        inner.update_tunnel_fence(vip).map_err(|error| lease_error(index, error))?;
 
-        // Clear this only after the writes succeed, or a retry would falsely report success.
+        // Forget the VIP only after the writes have succeeded, or a retry would return early and report success.
         inner.states.remove(vip);
-        // The eBPF driver activates only changed VIPs, so it must be told. The nftables driver always activates all.
-        if matches!(inner.leases, Leases::Map(..)) {
+        // If the VIP is granted again, the driver must start its lease anew. The nftables driver does that for all VIPs
+        // on each update, but the eBPF driver only for changed ones, and so needs this list.
+        if inner.leases.is_ebpf_map() {
             inner.withdrawn.insert(*vip);
         }
         Ok(())
@@ -286,7 +263,7 @@ impl Fence {
         for vip in vips {
             let Some(state) = inner.states.get_mut(vip) else { continue };
             state.offered = None;
-            if let Some(index) = state.index() {
+            if let Some(index) = state.lease_index() {
                 indices.push(index);
             }
         }
@@ -313,18 +290,19 @@ impl Fence {
         // If the grant is already active, the eBPF map is up to date. nftables rules are written again, because another
         // program may have flushed them.
         let is_unchanged = inner.states.get(vip).is_some_and(|state| state.active_grant == grant);
-        if is_unchanged && matches!(inner.leases, Leases::Map(..)) {
+        if is_unchanged && inner.leases.is_ebpf_map() {
             return Ok(());
         }
 
         inner.states.entry(*vip).or_default().active_grant = grant;
-        let written = inner.write(vip);
-        if written.is_err()
+        let result = inner.renew(vip);
+        // After a failure, deactivate the grant again, so that the next call does not return early.
+        if result.is_err()
             && let Some(state) = inner.states.get_mut(vip)
         {
             state.active_grant = None;
         }
-        written
+        result
     }
 
     /// Ends this host's ownership of a VIP immediately, by ending its lease (the deadline in the kernel) at `index`.
@@ -340,7 +318,7 @@ impl Fence {
 
         // End the lease even if it is unknown here, since a previous agent may have written it.
         inner.end(index)?;
-        inner.update_tunnel_fence(vip).map_err(|error| failed(index, error))
+        inner.update_tunnel_fence(vip).map_err(|error| lease_error(index, error))
     }
 
     /// Ends this host's ownership of each VIP, given with its lease index, as [`give_up`](Self::give_up) does for one.
@@ -356,18 +334,27 @@ impl Fence {
         inner.end_in_one_transaction(&indices)?;
         drop(inner);
 
-        leases.iter().try_for_each(|(vip, index)| self.give_up(vip, *index))
+        for (vip, index) in leases {
+            self.give_up(vip, *index)?;
+        }
+        Ok(())
     }
 
-    /// Ends ownership of all VIPs.
+    /// Ends this host's ownership of all VIPs immediately, by ending their leases in the kernel.
     ///
     /// # Errors
     ///
     /// Returns the first error after trying all leases.
     pub fn give_up_all(&self) -> Result<(), FenceError> {
         let mut inner = self.lock();
-        let taken = inner.states.values_mut().filter_map(|state| state.active_grant.take());
-        let indices: Vec<u32> = taken.map(|grant| grant.index).collect();
+        let mut indices = Vec::new();
+        for state in inner.states.values_mut() {
+            if let Some(grant) = state.active_grant.take() {
+                indices.push(grant.index);
+            }
+        }
+
+        // The first call is a shortcut for nftables. The second ends whatever is left.
         inner.end_in_one_transaction(&indices)?;
         inner.end_each(indices)
     }
@@ -383,10 +370,8 @@ impl Fence {
 
         let now = boot_time();
         let indices: Vec<u32> = match &inner.leases {
-            Leases::Map(_, map) => {
-                let leases = read_all(map.as_fd()).map_err(|error| failed(0, error))?;
-                let unexpired = (0..).zip(leases).filter(|(_, lease)| lease.until > now);
-                unexpired.map(|(index, _)| index).collect()
+            Leases::Map { batch_fd, .. } => {
+                unexpired_indices(&read_all_leases(batch_fd.as_fd())?, now)
             }
             Leases::Rules(_) => (0..LEASES as u32).collect(),
             Leases::None => return Ok(()),
@@ -398,7 +383,7 @@ impl Fence {
     /// Whether this host may announce a VIP: its lease is valid, or deadlines are not enforced.
     pub fn may_announce(&self, vip: &IpAddr) -> bool {
         let is_enforced = match &self.lock().leases {
-            Leases::Map(..) => true,
+            Leases::Map { .. } => true,
             Leases::Rules(nft_fence) => nft_fence.fence_hook().is_some(),
             Leases::None => false,
         };
@@ -418,7 +403,12 @@ impl Fence {
         };
         // Writing may wait for nftables, so it runs without the lock.
         write_rules()?;
-        ports.keys().try_for_each(|vip| self.lock().update_tunnel_fence(vip))
+
+        // Give each tunnel the deadline of its VIP's current ownership.
+        for vip in ports.keys() {
+            self.lock().update_tunnel_fence(vip)?;
+        }
+        Ok(())
     }
 
     /// Whether a VIP's tunnel may send now.
@@ -439,7 +429,7 @@ impl Fence {
     /// The lease index of each VIP with an active grant.
     pub(super) fn granted(&self) -> BTreeMap<IpAddr, u32> {
         let inner = self.lock();
-        inner.states.iter().filter_map(|(vip, state)| Some((*vip, state.index()?))).collect()
+        inner.states.iter().filter_map(|(vip, state)| Some((*vip, state.lease_index()?))).collect()
     }
 
     /// Releases spare memory after a bulk update.
@@ -449,11 +439,13 @@ impl Fence {
         pack(&mut inner.ended_indices);
     }
 
-    /// The nanoseconds left of a VIP's lease; `None` if it is not held, `u64::MAX` if it has no deadline.
+    /// For how many more nanoseconds the kernel lets this host answer for a VIP. Returns `None` if the VIP has no valid
+    /// lease, and `u64::MAX` if its lease has no deadline.
     pub fn remaining(&self, vip: &IpAddr) -> Option<u64> {
         let inner = self.lock();
-        let index = inner.states.get(vip)?.index()?;
+        let index = inner.states.get(vip)?.lease_index()?;
         let lease = match &inner.leases {
+            // nftables is written by another thread, and only what the kernel has acknowledged counts.
             Leases::Rules(nft_fence) => nft_fence.written(index),
             leases => leases.get(index).ok()?,
         };
@@ -467,20 +459,20 @@ impl Fence {
 }
 
 impl Term {
-    fn ending_by(self, deadline: u64) -> Self {
+    fn capped_at(self, deadline: u64) -> Self {
         Self { until: self.until.min(deadline), ..self }
     }
 }
 
 impl LeaseState {
     /// The lease index of the active grant.
-    fn index(&self) -> Option<u32> {
+    fn lease_index(&self) -> Option<u32> {
         self.active_grant.map(|grant| grant.index)
     }
 
     /// Returns the VIP's lease index and the deadline that the election last offered, if that offer belongs to the
     /// grant that this host has activated. Grants are identified by their epoch.
-    fn active(&self) -> Option<(u32, Term)> {
+    fn active_term(&self) -> Option<(u32, Term)> {
         let term = self.offered?;
         let ActiveGrant { index, epoch } = self.active_grant?;
         (term.epoch == epoch).then_some((index, term))
@@ -488,10 +480,69 @@ impl LeaseState {
 }
 
 impl Inner {
+    /// Only a large number of leases in the eBPF map, without WireGuard tunnels, is renewed in one batch.
+    fn should_batch(&self, lease_count: usize) -> bool {
+        self.leases.is_ebpf_map() && lease_count >= BATCH_THRESHOLD && self.tunnels.is_none()
+    }
+
+    /// Reads the eBPF map into `cached_leases`, unless that has been done. A renewal keeps the lease's start time, and
+    /// so needs its present value.
+    fn fill_lease_cache(&mut self) -> Result<(), FenceError> {
+        if let Leases::Map { batch_fd, .. } = &self.leases
+            && self.cached_leases.is_empty()
+        {
+            self.cached_leases = read_all_leases(batch_fd.as_fd())?;
+        }
+        Ok(())
+    }
+
+    /// Records the election's new ownership deadline (a term) for each VIP. If this host has activated the VIP, also
+    /// renews its lease in the cache of the eBPF map and in the backup nftables rules. Returns these renewals, which
+    /// the caller must write to the map itself.
+    fn renew_cached_leases(&mut self, terms: impl Iterator<Item = (IpAddr, Term)>) -> RenewalBatch {
+        let now = boot_time();
+        let mut batch = RenewalBatch::default();
+
+        // The states are sorted by VIP, and the terms usually are too, so one walk finds each state without a lookup.
+        let mut remaining_states = self.states.iter_mut().peekable();
+        for (vip, term) in terms {
+            let Some(state) = advance_to(&mut remaining_states, vip) else {
+                batch.unmatched_terms.push((vip, term));
+                continue;
+            };
+            state.offered = Some(term);
+
+            let Some((index, _)) = state.active_term() else { continue };
+            let Some(lease) = self.cached_leases.get_mut(index as usize) else { continue };
+            *lease = renewed(*lease, term, now);
+            self.ended_indices.remove(&index);
+            if let Some(backup_fence) = &self.backup_fence {
+                backup_fence.queue(index, *lease);
+            }
+
+            batch.indices.push(index);
+            batch.leases.push(*lease);
+        }
+        batch
+    }
+
+    /// Writes renewed leases to the eBPF map in one system call.
+    fn write_batch(&mut self, batch: &RenewalBatch) -> Result<(), FenceError> {
+        let Leases::Map { batch_fd, .. } = &self.leases else { return Ok(()) };
+        if let Err(error) = update_batch(batch_fd.as_fd(), "LEASES", &batch.indices, &batch.leases)
+        {
+            // The batch may be partly applied, so the next one must read the map again.
+            self.cached_leases.clear();
+            let first_index = batch.indices.first().copied().unwrap_or_default();
+            return Err(lease_error(first_index, error.source));
+        }
+        Ok(())
+    }
+
     /// Renews a VIP's lease in the kernel with the deadline that the election last offered. Does nothing unless the
     /// driver has activated the grant to which that offer belongs.
-    fn write(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
-        let Some((index, term)) = self.states.get(vip).and_then(LeaseState::active) else {
+    fn renew(&mut self, vip: &IpAddr) -> Result<(), FenceError> {
+        let Some((index, term)) = self.states.get(vip).and_then(LeaseState::active_term) else {
             return Ok(());
         };
         let lease = renewed(self.leases.get(index)?, term, boot_time());
@@ -508,7 +559,7 @@ impl Inner {
             rules.queue(index, lease);
         }
         self.leases.set(index, lease)?;
-        if let Some(copy) = self.cached_map.get_mut(index as usize) {
+        if let Some(copy) = self.cached_leases.get_mut(index as usize) {
             *copy = lease;
         }
         Ok(())
@@ -518,7 +569,7 @@ impl Inner {
     /// active grant, the deadline 0 blocks the tunnel.
     fn update_tunnel_fence(&self, vip: &IpAddr) -> io::Result<()> {
         let Some(tunnels) = &self.tunnels else { return Ok(()) };
-        let active = self.states.get(vip).and_then(LeaseState::active);
+        let active = self.states.get(vip).and_then(LeaseState::active_term);
         let until = active.map_or(0, |(_, term)| term.until);
         tunnels.set(vip, Lease { until, ..Lease::default() })
     }
@@ -530,7 +581,7 @@ impl Inner {
     fn end_in_one_transaction(&self, indices: &[u32]) -> Result<(), FenceError> {
         match (&self.leases, indices) {
             (Leases::Rules(rules), [first, _, ..]) => {
-                rules.end_all(indices).map_err(|error| failed(*first, error))
+                rules.end_all(indices).map_err(|error| lease_error(*first, error))
             }
             _ => Ok(()),
         }
@@ -541,9 +592,11 @@ impl Inner {
         try_all(indices.into_iter().map(|index| self.end(index)))
     }
 
-    /// Ends a lease by setting its deadline to now, which preserves its start time.
+    /// Stops this host from answering for a VIP, by setting the deadline of its lease in the kernel to the present
+    /// unless that has passed already. The lease's start time is preserved.
     fn end(&mut self, index: u32) -> Result<(), FenceError> {
-        if matches!(self.leases, Leases::Map(..)) && self.ended_indices.contains(&index) {
+        // Save the system call if this lease is known to have ended.
+        if self.leases.is_ebpf_map() && self.ended_indices.contains(&index) {
             return Ok(());
         }
 
@@ -558,10 +611,16 @@ impl Inner {
 }
 
 impl Leases {
+    fn is_ebpf_map(&self) -> bool {
+        matches!(self, Self::Map { .. })
+    }
+
     fn get(&self, index: u32) -> Result<Lease, FenceError> {
         match self {
-            Self::Map(map, _) => map.get(&index, 0).map_err(|error| failed(index, error)),
-            Self::Rules(nft_fence) => Ok(nft_fence.get(index)),
+            Self::Map { array, .. } => {
+                array.get(&index, 0).map_err(|error| lease_error(index, error))
+            }
+            Self::Rules(nft_fence) => Ok(nft_fence.latest(index)),
             Self::None => Ok(Lease::default()),
         }
     }
@@ -569,7 +628,9 @@ impl Leases {
     /// Writes the lease at `index` to whichever enforces it: the eBPF map or the nftables rules.
     fn set(&mut self, index: u32, lease: Lease) -> Result<(), FenceError> {
         match self {
-            Self::Map(map, _) => map.set(index, lease, 0).map_err(|error| failed(index, error)),
+            Self::Map { array, .. } => {
+                array.set(index, lease, 0).map_err(|error| lease_error(index, error))
+            }
             // A valid lease is only queued, so that many share a transaction; the driver waits for all of them
             // afterwards.
             Self::Rules(nft_fence) if lease.holds_at(boot_time()) => {
@@ -578,7 +639,7 @@ impl Leases {
             }
             // The end of a lease must be in the kernel before another host takes the VIP, so this waits.
             Self::Rules(nft_fence) => {
-                nft_fence.set(index, lease).map_err(|error| failed(index, error))
+                nft_fence.set(index, lease).map_err(|error| lease_error(index, error))
             }
             Self::None => Ok(()),
         }
@@ -607,15 +668,20 @@ fn renewed(old: Lease, term: Term, now: u64) -> Lease {
     Lease { since, until: term.until, epoch: term.epoch }
 }
 
-/// All leases, by index.
-fn read_all(map: BorrowedFd<'_>) -> io::Result<Vec<Lease>> {
+/// Reads all leases from the eBPF map, in the order of their indices. An error names the first index.
+fn read_all_leases(map: BorrowedFd<'_>) -> Result<Vec<Lease>, FenceError> {
     let mut all = Vec::with_capacity(LEASES);
     read_batches(map, "LEASES", |_: &[u32], leases: &[Lease]| all.extend(leases))
-        .map_err(|error| error.source)?;
+        .map_err(|error| lease_error(0, error.source))?;
     Ok(all)
 }
 
-fn failed(index: u32, source: impl Into<LeaseError>) -> FenceError {
+fn unexpired_indices(leases: &[Lease], now: u64) -> Vec<u32> {
+    let unexpired = (0..).zip(leases).filter(|(_, lease)| lease.until > now);
+    unexpired.map(|(index, _)| index).collect()
+}
+
+fn lease_error(index: u32, source: impl Into<LeaseError>) -> FenceError {
     FenceError { index, source: source.into() }
 }
 

@@ -26,18 +26,23 @@ const MAX_LINE_BYTES: u64 = 1 << 20;
 /// Has the command helper, a process outside the agent's systemd sandbox that listens at `socket`, run `command`.
 /// Returns the command's result, or an error if the helper cannot be reached.
 pub(super) async fn request(socket: &Path, command: &Command) -> Result<(), CommandError> {
-    let exchange = async {
-        let mut stream = connect(socket).await?;
-        write(&mut stream, &(&command.program, &command.arguments, command.timeout)).await?;
-        read(&mut stream).await
-    };
-    exchange.await.map_err(|error| {
-        let message = format!(
-            "failed to reach the command helper at {}: {error}; restart the unit",
-            socket.display()
-        );
-        CommandError::new(message, &error)
-    })?
+    match exchange(socket, command).await {
+        Ok(command_result) => command_result,
+        Err(error) => {
+            let message = format!(
+                "failed to reach the command helper at {}: {error}; restart the unit",
+                socket.display()
+            );
+            Err(CommandError::new(message, &error))
+        }
+    }
+}
+
+/// Sends `command` to the helper, and waits for its result.
+async fn exchange(socket: &Path, command: &Command) -> io::Result<Result<(), CommandError>> {
+    let mut stream = connect(socket).await?;
+    write(&mut stream, &(&command.program, &command.arguments, command.timeout)).await?;
+    read(&mut stream).await
 }
 
 /// Connects to the command helper's socket.

@@ -48,25 +48,37 @@ pub(crate) async fn run(command: &Command) -> Result<(), CommandError> {
     }
 }
 
-/// Runs the command as a child of this process. A dedicated thread starts the child and waits for it.
+/// Runs the command as a child of this process, and succeeds if it exits with 0. A dedicated thread starts the child
+/// and waits for it, because even starting a program can block, on a hung file system.
 async fn run_here(command: &Command) -> Result<(), CommandError> {
     let command = command.clone();
-    let (sender, result) = oneshot::channel();
+    let (sender, receiver) = oneshot::channel();
+    std::thread::Builder::new()
+        .spawn(move || supervise(&command, sender))
+        .map_err(|error| CommandError::Shortage(format!("failed to start a thread: {error}")))?;
 
-    // Even starting a program can block, on a hung file system.
-    let thread = std::thread::Builder::new().spawn(move || match spawn(&command) {
-        Ok(mut child) => {
-            let status = wait(&mut child, command.timeout, || sender.is_closed());
-            // Send the result before reaping the child, which may be stuck in uninterruptible sleep.
-            let _ = sender.send(status);
-            let _ = child.wait();
-        }
-        Err(error) => drop(sender.send(Err(error))),
-    });
-    thread.map_err(|error| CommandError::Shortage(format!("failed to start a thread: {error}")))?;
-
-    let status = result.await.map_err(|_| CommandError::Failed("cancelled".to_owned()))??;
+    let Ok(outcome) = receiver.await else {
+        return Err(CommandError::Failed("cancelled".to_owned()));
+    };
+    let status = outcome?;
     if status.success() { Ok(()) } else { Err(CommandError::Failed(status.to_string())) }
+}
+
+/// Starts the command, blocks until it exits or times out, and sends the outcome through `sender`. A command with a
+/// timeout is also killed if the receiver is dropped.
+fn supervise(command: &Command, sender: oneshot::Sender<Result<ExitStatus, CommandError>>) {
+    let mut child = match spawn(command) {
+        Ok(child) => child,
+        Err(error) => {
+            let _ = sender.send(Err(error));
+            return;
+        }
+    };
+
+    let outcome = wait(&mut child, command.timeout, || sender.is_closed());
+    // Send the outcome before reaping the child, which may be stuck in uninterruptible sleep.
+    let _ = sender.send(outcome);
+    let _ = child.wait();
 }
 
 /// Starts the command in a process group of its own, with a minimal environment and no standard streams. Fails unless

@@ -1,5 +1,7 @@
 //! Encodes and parses netlink attributes for nftables, whose integers are big-endian.
 
+use super::nfta;
+
 /// Set on an attribute that is made of others (`NLA_F_NESTED`).
 pub(super) const NESTED: u16 = 1 << 15;
 /// The size of `struct nlattr`.
@@ -10,12 +12,12 @@ pub(super) struct Attributes<'b>(pub(super) &'b mut Vec<u8>);
 
 impl Attributes<'_> {
     pub(super) fn bytes(&mut self, kind: u16, value: &[u8]) -> &mut Self {
-        self.with(kind, |out| out.0.extend(value))
+        self.append(kind, |out| out.0.extend(value))
     }
 
     /// Appends a NUL-terminated string.
     pub(super) fn text(&mut self, kind: u16, value: &str) -> &mut Self {
-        self.with(kind, |out| {
+        self.append(kind, |out| {
             out.0.extend(value.as_bytes());
             out.0.push(0);
         })
@@ -30,20 +32,22 @@ impl Attributes<'_> {
     }
 
     pub(super) fn nest(&mut self, kind: u16, inner: impl FnOnce(&mut Attributes<'_>)) -> &mut Self {
-        self.with(kind | NESTED, inner)
+        self.append(kind | NESTED, inner)
     }
 
-    /// Appends a netlink attribute of type `kind`, whose content `inner` writes. Its header is filled in afterwards,
-    /// once the length is known.
-    fn with(&mut self, kind: u16, inner: impl FnOnce(&mut Attributes<'_>)) -> &mut Self {
-        let start = self.0.len();
-        self.0.extend([0; HEADER]);
-        inner(&mut Attributes(self.0));
+    /// Appends a netlink attribute of type `kind`, whose content `write_content` writes. Its header is filled in
+    /// afterwards, once the length is known.
+    fn append(&mut self, kind: u16, write_content: impl FnOnce(&mut Attributes<'_>)) -> &mut Self {
+        let buffer = &mut *self.0;
+        let start = buffer.len();
+        buffer.extend([0; HEADER]);
+        write_content(&mut Attributes(buffer));
 
-        let length = (self.0.len() - start) as u16;
-        self.0[start..start + 2].copy_from_slice(&length.to_ne_bytes());
-        self.0[start + 2..start + HEADER].copy_from_slice(&kind.to_ne_bytes());
-        pad(self.0);
+        // The header has two 16-bit fields: the length without padding, and the type.
+        let length = (buffer.len() - start) as u16;
+        buffer[start..start + 2].copy_from_slice(&length.to_ne_bytes());
+        buffer[start + 2..start + HEADER].copy_from_slice(&kind.to_ne_bytes());
+        pad(buffer);
         self
     }
 }
@@ -55,9 +59,12 @@ pub(super) fn all(mut attributes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     const FLAGS: u16 = 0xc000;
 
     std::iter::from_fn(move || {
+        // The header has two 16-bit fields: the length, which includes the header, and the type.
         let length = usize::from(u16::from_ne_bytes(*attributes.first_chunk()?));
         let kind = u16::from_ne_bytes(*attributes.get(2..)?.first_chunk()?);
         let content = attributes.get(HEADER..length)?;
+
+        // The next attribute starts at a multiple of four bytes.
         attributes = attributes.get(length.next_multiple_of(4)..).unwrap_or_default();
         Some((kind & !FLAGS, content))
     })
@@ -72,13 +79,17 @@ pub(super) fn number(attributes: &[u8], kind: u16) -> Option<u32> {
     Some(u32::from_be_bytes(*find(attributes, kind)?.first_chunk()?))
 }
 
+pub(super) fn number64(attributes: &[u8], kind: u16) -> Option<u64> {
+    Some(u64::from_be_bytes(*find(attributes, kind)?.first_chunk()?))
+}
+
 pub(super) fn text(attributes: &[u8], kind: u16) -> Option<&str> {
     std::ffi::CStr::from_bytes_until_nul(find(attributes, kind)?).ok()?.to_str().ok()
 }
 
 /// The `NFTA_DATA_VALUE` nested in an attribute.
 pub(super) fn data(attributes: &[u8], kind: u16) -> Option<&[u8]> {
-    find(find(attributes, kind)?, 1)
+    find(find(attributes, kind)?, nfta::DATA_VALUE)
 }
 
 /// Pads to netlink's four-byte alignment.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::attributes::{Attributes, pad};
-use super::expression::{self, AnonymousSet, Expression, UNNAMED, Verdict};
+use super::expression::{self, ANONYMOUS_NAME, AnonymousSet, Expression, Verdict};
 use super::nfta;
 
 /// The subsystem's number in the upper byte of each message's type (`NFNL_SUBSYS_NFTABLES`).
@@ -11,6 +11,8 @@ const NF_TABLES: u16 = 10;
 /// `NFNL_MSG_BATCH_BEGIN` and `NFNL_MSG_BATCH_END`.
 const BEGIN: u16 = 16;
 const END: u16 = 17;
+/// The `res_id` of all messages but those two.
+const NO_RESOURCE: u16 = 0;
 
 /// Message types (`enum nf_tables_msg_types`).
 const NEW_TABLE: u16 = 0;
@@ -25,7 +27,7 @@ const NEW_ELEMENTS: u16 = 12;
 const DELETE_ELEMENTS: u16 = 14;
 
 /// The offset of `nlmsg_flags`.
-const FLAGS: usize = 6;
+const FLAGS_OFFSET: usize = 6;
 const REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 const ACK: u8 = libc::NLM_F_ACK as u8;
 const CREATE: u16 = libc::NLM_F_CREATE as u16;
@@ -101,14 +103,14 @@ pub(crate) enum Hook<'n> {
     /// Like [`Prerouting`](Self::Prerouting), but ahead of it.
     AfterConntrack,
     /// Destination NAT of incoming connections (`NF_INET_PRE_ROUTING`).
-    TranslateArriving,
-    /// Like [`TranslateArriving`](Self::TranslateArriving), which sees only what this leaves untranslated.
-    TranslateArrivingFirst,
+    DnatPrerouting,
+    /// Like [`DnatPrerouting`](Self::DnatPrerouting), which sees only what this leaves untranslated.
+    DnatPreroutingFirst,
     /// Forwarded packets, just before and after the `filter` table of iptables.
     BeforeForward,
     AfterForward,
     /// Destination NAT of local connections (`NF_INET_LOCAL_OUT`).
-    TranslateOwn,
+    DnatOutput,
     /// Source NAT (`NF_INET_POST_ROUTING`).
     TranslateLeaving,
     /// Like [`TranslateLeaving`](Self::TranslateLeaving), which sees only what this leaves untranslated.
@@ -146,20 +148,30 @@ pub(crate) struct Element<'n> {
 #[derive(Debug)]
 pub(crate) struct Batch {
     bytes: Vec<u8>,
-    /// The offset of the last message.
-    last: usize,
-    sets: u32,
-    /// Where a new transaction may begin: the offset of the message before it, and its own.
-    splits: Vec<(usize, usize)>,
+    last_message_offset: usize,
+    /// The id of the most recently added set.
+    last_set_id: u32,
+    split_points: Vec<SplitPoint>,
+}
+
+/// A position in a batch at which a new transaction may begin.
+#[derive(Debug)]
+struct SplitPoint {
+    offset: usize,
+    /// The offset of the message just before this position.
+    last_message_offset: usize,
 }
 
 impl Batch {
     /// Starts an empty nftables transaction, which has only the netlink message that begins a batch.
     pub(crate) fn new() -> Self {
-        let mut batch =
-            Self { bytes: Vec::with_capacity(4096), last: 0, sets: 0, splits: Vec::new() };
-        batch.write(BEGIN, 0, 0, NF_TABLES, |_| ());
+        let mut batch = Self::with_buffer(Vec::with_capacity(4096));
+        batch.write_delimiter(BEGIN);
         batch
+    }
+
+    fn with_buffer(bytes: Vec<u8>) -> Self {
+        Self { bytes, last_message_offset: 0, last_set_id: 0, split_points: Vec::new() }
     }
 
     /// Creates a table if it is missing. An owned table (Linux 6.9) can be changed only through the sending socket,
@@ -181,6 +193,20 @@ impl Batch {
         self.message(DELETE_TABLE, table.family, 0, |out| {
             out.text(nfta::TABLE_NAME, table.name);
         });
+    }
+
+    /// Like [`Self::delete_table`], but a missing table does not fail the batch.
+    pub(crate) fn delete_table_if_exists(&mut self, table: Table<'_>) {
+        // Adding a table that exists is no error, so this ensures that there is one to delete.
+        let owned = false;
+        self.add_table(table, owned);
+        self.delete_table(table);
+    }
+
+    /// Creates an empty table, in place of any that has its name. For `owned`, see [`Self::add_table`].
+    pub(crate) fn recreate_table(&mut self, table: Table<'_>, owned: bool) {
+        self.delete_table_if_exists(table);
+        self.add_table(table, owned);
     }
 
     /// Creates a base chain, or a regular chain if `hook` is `None`.
@@ -236,70 +262,77 @@ impl Batch {
 
     /// Creates an anonymous nftables verdict map, from each index in `verdicts` to the verdict there. The next rule
     /// must use the map, which is deleted with that rule.
-    pub(crate) fn add_unnamed(
+    pub(crate) fn add_anonymous_map(
         &mut self,
         table: Table<'_>,
         verdicts: &[Verdict<'_>],
     ) -> AnonymousSet {
-        /// `TYPE_INTEGER` of nft.
-        const INTEGER: u32 = 4;
+        /// The id of the integer type in the `nft` tool.
+        const TYPE_INTEGER: u32 = 4;
         /// A netlink attribute is limited to 64 KiB.
-        const BATCH_SIZE: usize = 500;
+        const ELEMENTS_PER_MESSAGE: usize = 500;
 
-        let set = Set { name: UNNAMED, kind: INTEGER, length: 4, map: true, timeout: false };
-        let number = self.write_set(table, set, MAP | ANONYMOUS | CONSTANT);
+        let set =
+            Set { name: ANONYMOUS_NAME, kind: TYPE_INTEGER, length: 4, map: true, timeout: false };
+        let set_id = self.write_set(table, set, MAP | ANONYMOUS | CONSTANT);
 
-        let elements: Vec<_> = (0u32..).map(u32::to_ne_bytes).zip(verdicts).collect();
-        for chunk in elements.chunks(BATCH_SIZE) {
-            let chunk = chunk.iter().map(|(key, verdict)| Element {
+        let keys = (0u32..).map(u32::to_ne_bytes);
+        let entries: Vec<_> = keys.zip(verdicts).collect();
+        for chunk in entries.chunks(ELEMENTS_PER_MESSAGE) {
+            let elements = chunk.iter().map(|(key, verdict)| Element {
                 key,
                 verdict: Some(**verdict),
                 lifetime: None,
             });
-            self.write_elements(table, UNNAMED, Some(number), chunk);
+            self.write_elements(table, ANONYMOUS_NAME, Some(set_id), elements);
         }
-        AnonymousSet(number)
+        AnonymousSet(set_id)
     }
 
-    /// Creates a set, and returns its id within the batch.
+    /// Appends the message that creates an nftables set or verdict map, and returns the id by which later messages of
+    /// this batch can refer to it.
     fn write_set(&mut self, table: Table<'_>, set: Set<'_>, flags: u32) -> u32 {
-        /// `NFT_DATA_VERDICT`, the type of a verdict map's values.
-        const VERDICTS: u32 = 0xffff_ff00;
+        /// The type of a verdict map's values.
+        const NFT_DATA_VERDICT: u32 = 0xffff_ff00;
 
-        self.sets += 1;
-        let number = self.sets;
-
+        let set_id = self.allocate_set_id();
         self.message(NEW_SET, table.family, CREATE, |out| {
             out.text(nfta::SET_TABLE, table.name)
                 .text(nfta::SET_NAME, set.name)
                 .u32(nfta::SET_FLAGS, flags);
             out.u32(nfta::SET_KEY_TYPE, set.kind).u32(nfta::SET_KEY_LEN, set.length);
             if set.map {
-                out.u32(nfta::SET_DATA_TYPE, VERDICTS);
+                out.u32(nfta::SET_DATA_TYPE, NFT_DATA_VERDICT);
             }
-            out.u32(nfta::SET_ID, number);
+            out.u32(nfta::SET_ID, set_id);
             if flags & ANONYMOUS != 0 {
-                // This user data tells the `nft` tool that the keys are in host byte order.
-                const KEY_BYTE_ORDER_TYPE_AND_LENGTH: [u8; 2] = [0, 4];
-                const HOST_BYTE_ORDER: u32 = 1;
-                let user_data =
-                    [&KEY_BYTE_ORDER_TYPE_AND_LENGTH[..], &HOST_BYTE_ORDER.to_ne_bytes()].concat();
-                out.bytes(nfta::SET_USERDATA, &user_data);
+                write_host_byte_order_hint(out);
             }
         });
-        number
+        set_id
+    }
+
+    fn allocate_set_id(&mut self) -> u32 {
+        self.last_set_id += 1;
+        self.last_set_id
+    }
+
+    /// Adds a key that never expires to a plain set.
+    pub(crate) fn add_key(&mut self, table: Table<'_>, set: &str, key: &[u8]) {
+        self.add_element(table, set, Element { key, verdict: None, lifetime: None });
     }
 
     pub(crate) fn add_element(&mut self, table: Table<'_>, set: &str, element: Element<'_>) {
         self.write_elements(table, set, None, [element].into_iter());
     }
 
-    /// Adds elements to a set. `number` is the set's id within the batch, which identifies an anonymous one.
+    /// Appends the message that adds `elements` to the nftables set named `set`. An anonymous set has no unique name,
+    /// and so also needs `set_id`, its id within this batch.
     fn write_elements<'e>(
         &mut self,
         table: Table<'_>,
         set: &str,
-        number: Option<u32>,
+        set_id: Option<u32>,
         elements: impl Iterator<Item = Element<'e>>,
     ) {
         self.message(NEW_ELEMENTS, table.family, CREATE, |out| {
@@ -309,31 +342,30 @@ impl Batch {
                     out.nest(nfta::LIST_ELEM, |out| element.write(out));
                 }
             });
-            if let Some(number) = number {
-                out.u32(nfta::SET_ELEM_LIST_SET_ID, number);
+            if let Some(set_id) = set_id {
+                out.u32(nfta::SET_ELEM_LIST_SET_ID, set_id);
             }
         });
     }
 
-    /// Creates a map from keys to plain values, rather than verdicts. `keys` has the map's name and key type. `kind` is
-    /// the `nft` data type of the values, and `length` their size in bytes.
+    /// Creates an nftables map from keys to plain values, rather than verdicts. `keys` has the map's name and key type.
+    /// `value_type` is the id of the values' type in the `nft` tool, and `value_length` their size in bytes.
     pub(crate) fn add_value_map(
         &mut self,
         table: Table<'_>,
         keys: Set<'_>,
-        kind: u32,
-        length: u32,
+        value_type: u32,
+        value_length: u32,
     ) {
-        self.sets += 1;
-        let number = self.sets;
+        let set_id = self.allocate_set_id();
         self.message(NEW_SET, table.family, CREATE, |out| {
             out.text(nfta::SET_TABLE, table.name)
                 .text(nfta::SET_NAME, keys.name)
                 .u32(nfta::SET_FLAGS, MAP);
             out.u32(nfta::SET_KEY_TYPE, keys.kind).u32(nfta::SET_KEY_LEN, keys.length);
-            out.u32(nfta::SET_DATA_TYPE, kind)
-                .u32(nfta::SET_DATA_LEN, length)
-                .u32(nfta::SET_ID, number);
+            out.u32(nfta::SET_DATA_TYPE, value_type)
+                .u32(nfta::SET_DATA_LEN, value_length)
+                .u32(nfta::SET_ID, set_id);
         });
     }
 
@@ -353,11 +385,11 @@ impl Batch {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.last == 0
+        self.last_message_offset == 0
     }
 
-    /// Flushes a set.
-    pub(crate) fn empty_set(&mut self, table: Table<'_>, set: &str) {
+    /// Deletes all elements of a set.
+    pub(crate) fn flush_set(&mut self, table: Table<'_>, set: &str) {
         self.message(DELETE_ELEMENTS, table.family, 0, |out| {
             out.text(nfta::SET_ELEM_LIST_TABLE, table.name).text(nfta::SET_ELEM_LIST_SET, set);
         });
@@ -372,7 +404,10 @@ impl Batch {
 
     /// Lets [`Self::into_parts`] begin a new transaction here. An anonymous set must stay with its rule.
     pub(crate) fn allow_split(&mut self) {
-        self.splits.push((self.last, self.bytes.len()));
+        self.split_points.push(SplitPoint {
+            offset: self.bytes.len(),
+            last_message_offset: self.last_message_offset,
+        });
     }
 
     /// Divides the changes into several transactions, so that each fits into the default socket buffer of 208 KiB.
@@ -381,35 +416,46 @@ impl Batch {
     pub(crate) fn into_parts(mut self) -> Vec<Self> {
         const MIN_PART_BYTES: usize = 64 << 10;
 
-        // The end of the batch ends the last part.
+        // The last part ends where the batch does.
         self.allow_split();
-        // Each batch starts with a `BEGIN` message. The parts have their own, so it is not copied.
-        let begin_length = Self::new().bytes.len();
 
         let mut parts = Vec::new();
-        let mut start = begin_length;
-        for (last_message_offset, end) in self.splits {
-            let is_final_part = end == self.bytes.len() && end > start;
-            if is_final_part || end - start >= MIN_PART_BYTES {
-                let mut part = Self::new();
-                // The bytes from `start` on move to just behind the part's `BEGIN`, and so does its last message.
-                part.last = begin_length + last_message_offset - start;
-                part.bytes.extend(&self.bytes[start..end]);
-                parts.push(part);
-                start = end;
+        // Skip the message that begins this batch, because each part gets its own.
+        let mut start = Self::new().bytes.len();
+        for end in &self.split_points {
+            let length = end.offset - start;
+            let is_final_part = end.offset == self.bytes.len() && length > 0;
+            if is_final_part || length >= MIN_PART_BYTES {
+                parts.push(self.copy_part(start, end));
+                start = end.offset;
             }
         }
         parts
+    }
+
+    /// Copies the messages between the byte offset `start` and `end` into a new batch.
+    fn copy_part(&self, start: usize, end: &SplitPoint) -> Self {
+        let mut part = Self::new();
+        part.last_message_offset = part.bytes.len() + end.last_message_offset - start;
+        part.bytes.extend(&self.bytes[start..end.offset]);
+        part
     }
 
     /// Returns the encoded batch. Only the last change requests an acknowledgement, which covers all of them.
     pub(super) fn finish(mut self) -> Vec<u8> {
         // `NLM_F_ACK` is in the low byte of the 16-bit flags.
         let low_byte = usize::from(cfg!(target_endian = "big"));
-        self.bytes[self.last + FLAGS + low_byte] |= ACK;
+        self.bytes[self.last_message_offset + FLAGS_OFFSET + low_byte] |= ACK;
 
-        self.write(END, 0, 0, NF_TABLES, |_| ());
+        self.write_delimiter(END);
         self.bytes
+    }
+
+    /// Appends the message that begins or ends a batch.
+    fn write_delimiter(&mut self, kind: u16) {
+        let flags = 0;
+        let family = 0;
+        self.write(kind, flags, family, NF_TABLES, |_| ());
     }
 
     /// Appends an nftables message of type `kind`, whose attributes `content` writes. The upper byte of the netlink
@@ -421,7 +467,7 @@ impl Batch {
         flags: u16,
         content: impl FnOnce(&mut Attributes<'_>),
     ) {
-        self.write(NF_TABLES << 8 | kind, flags, family as u8, 0, content);
+        self.write(NF_TABLES << 8 | kind, flags, family as u8, NO_RESOURCE, content);
     }
 
     /// Appends a netlink message: `struct nlmsghdr`, `struct nfgenmsg`, and the attributes that `content` writes.
@@ -435,26 +481,43 @@ impl Batch {
         resource: u16,
         content: impl FnOnce(&mut Attributes<'_>),
     ) {
-        self.last = self.bytes.len();
+        const NFNETLINK_V0: u8 = 0;
+
+        let start = self.bytes.len();
+        self.last_message_offset = start;
         let bytes = &mut self.bytes;
-        // The length is filled in at the end.
+
+        // `struct nlmsghdr` starts with the length, which is filled in at the end.
         bytes.extend([0; 4]);
         bytes.extend(kind.to_ne_bytes());
         bytes.extend((REQUEST | flags).to_ne_bytes());
         // The sequence number and port id stay zero, since replies apply to the whole batch.
         bytes.extend([0; 8]);
-        let nfnetlink_version = 0;
-        bytes.extend([family, nfnetlink_version]);
+
+        // `struct nfgenmsg`.
+        bytes.extend([family, NFNETLINK_V0]);
         bytes.extend(resource.to_be_bytes());
 
         content(&mut Attributes(bytes));
         pad(bytes);
-        let length = (bytes.len() - self.last) as u32;
-        bytes[self.last..self.last + 4].copy_from_slice(&length.to_ne_bytes());
+
+        let length = (bytes.len() - start) as u32;
+        bytes[start..start + 4].copy_from_slice(&length.to_ne_bytes());
     }
 }
 
-/// Writes a list of one element.
+/// Writes the user data of a set that tells the `nft` tool that its keys are in host byte order.
+fn write_host_byte_order_hint(out: &mut Attributes<'_>) {
+    const KEY_BYTE_ORDER: u8 = 0;
+    const VALUE_LENGTH: u8 = 4;
+    const HOST_BYTE_ORDER: u32 = 1;
+
+    let type_and_length = [KEY_BYTE_ORDER, VALUE_LENGTH];
+    let user_data = [&type_and_length[..], &HOST_BYTE_ORDER.to_ne_bytes()].concat();
+    out.bytes(nfta::SET_USERDATA, &user_data);
+}
+
+/// Encodes a list of nftables set elements that has a single entry: `key`, with its `value` if the set is a map.
 fn write_element(out: &mut Attributes<'_>, key: &[u8], value: Option<&[u8]>) {
     out.nest(nfta::SET_ELEM_LIST_ELEMENTS, |list| {
         list.nest(nfta::LIST_ELEM, |element| {
@@ -466,27 +529,28 @@ fn write_element(out: &mut Attributes<'_>, key: &[u8], value: Option<&[u8]>) {
     });
 }
 
-/// Builds a single message outside a batch.
+/// Encodes a single netfilter netlink message of type `kind`, whose attributes `content` writes, for sending outside a
+/// transaction.
 pub(super) fn request(
     kind: u16,
     flags: u16,
     family: u8,
     content: impl FnOnce(&mut Attributes<'_>),
 ) -> Vec<u8> {
-    let mut alone = Batch { bytes: Vec::new(), last: 0, sets: 0, splits: Vec::new() };
-    alone.write(kind, flags, family, 0, content);
-    alone.bytes
+    // A `Batch` only serves as the encoder here, and gets no message that begins or ends a transaction.
+    let mut encoder = Batch::with_buffer(Vec::new());
+    encoder.write(kind, flags, family, NO_RESOURCE, content);
+    encoder.bytes
 }
 
 impl Hook<'_> {
-    /// Writes the attributes that attach a base chain: the netfilter hook's number, the chain's priority there (lower
-    /// runs first), and the devices of a `netdev` hook.
-    fn write(self, out: &mut Attributes<'_>) {
+    /// Returns the number of the netfilter hook, and the priority of a chain there. Lower priorities run first.
+    fn number_and_priority(self) -> (u32, i32) {
         // Plain filter chains use priority 0: an accept does not skip other chains, so order is irrelevant. The first
         // NAT chain to match wins, so ours precede the usual -100 and 100 (`NF_IP_PRI_NAT_DST`, `NF_IP_PRI_NAT_SRC`).
         // The others are placed around the standard priorities: -400 for defragmentation, -300 for `raw`, -200 for
         // conntrack, -150 for `mangle`, and 0 for `filter`.
-        let (number, priority) = match self {
+        match self {
             Self::Ingress(_) => (INGRESS, 0),
             Self::Egress(_) => (EGRESS, 0),
             Self::ArpOutput => (ARP_OUT, 0),
@@ -501,17 +565,23 @@ impl Hook<'_> {
             Self::OutputFirst => (LOCAL_OUT, -410),
             Self::Reroute => (LOCAL_OUT, -140),
             Self::AfterConntrack => (PRE_ROUTING, -190),
-            Self::TranslateArriving => (PRE_ROUTING, -101),
-            Self::TranslateArrivingFirst => (PRE_ROUTING, -102),
+            Self::DnatPrerouting => (PRE_ROUTING, -101),
+            Self::DnatPreroutingFirst => (PRE_ROUTING, -102),
             Self::BeforeForward => (FORWARD, -1),
             Self::AfterForward => (FORWARD, 1),
-            Self::TranslateOwn => (LOCAL_OUT, -101),
+            Self::DnatOutput => (LOCAL_OUT, -101),
             Self::TranslateLeaving => (POST_ROUTING, 99),
             Self::TranslateLeavingFirst => (POST_ROUTING, 98),
             Self::AfterSourceNat => (POST_ROUTING, 310),
-        };
+        }
+    }
 
-        out.u32(nfta::HOOK_HOOKNUM, number).u32(nfta::HOOK_PRIORITY, i32::cast_unsigned(priority));
+    /// Writes the attributes that attach a base chain: the netfilter hook's number, the chain's priority there, and the
+    /// devices of a `netdev` hook.
+    fn write(self, out: &mut Attributes<'_>) {
+        let (number, priority) = self.number_and_priority();
+        out.u32(nfta::HOOK_HOOKNUM, number).u32(nfta::HOOK_PRIORITY, priority.cast_unsigned());
+
         if let Self::Egress(devices) | Self::Ingress(devices) = self
             && !devices.is_empty()
         {
@@ -523,11 +593,12 @@ impl Hook<'_> {
         }
     }
 
+    /// The nftables type of a base chain at this hook, which decides whether it may do NAT or have packets rerouted.
     fn chain_type(self) -> &'static str {
         match self {
-            Self::TranslateArriving
-            | Self::TranslateArrivingFirst
-            | Self::TranslateOwn
+            Self::DnatPrerouting
+            | Self::DnatPreroutingFirst
+            | Self::DnatOutput
             | Self::TranslateLeaving
             | Self::TranslateLeavingFirst => "nat",
             Self::Egress(_)
@@ -552,6 +623,7 @@ impl Hook<'_> {
 }
 
 impl Element<'_> {
+    /// Encodes this element of an nftables set: its key, and its verdict and timeout if it has them.
     fn write(&self, out: &mut Attributes<'_>) {
         out.nest(nfta::SET_ELEM_KEY, |data| expression::value(data, self.key));
         if let Some(verdict) = self.verdict {

@@ -64,16 +64,19 @@ pub(crate) struct Connection {
     original_tuple: Vec<u8>,
 }
 
-/// Deletes the conntrack entries that involve one of `addresses` and match `only`.
-pub(crate) fn delete_connections(addresses: &[IpAddr], only: impl Fn(&Connection) -> bool) {
+/// Deletes the conntrack entries that have one of `addresses` at either end, before or after NAT, and that
+/// `is_selected` accepts. The outcome is only logged.
+pub(crate) fn delete_connections(addresses: &[IpAddr], is_selected: impl Fn(&Connection) -> bool) {
     if addresses.is_empty() {
         return;
     }
 
-    let is_selected = |connection: &Connection| {
-        connection.addresses.iter().any(|address| addresses.contains(address)) && only(connection)
-    };
-    match tokio::task::block_in_place(|| Filter::open()?.delete_connections(is_selected)) {
+    let result = tokio::task::block_in_place(|| {
+        Filter::open()?.delete_connections(|connection| {
+            connection.involves_any(addresses) && is_selected(connection)
+        })
+    });
+    match result {
         Ok(count) => {
             info!(count, addresses = %comma_separated(addresses), "deleted conntrack entries");
         }
@@ -102,7 +105,8 @@ impl Filter {
         })
     }
 
-    /// Visits the connections with this original destination. The kernel selects them, which is far quicker.
+    /// Calls `each` for the conntrack entries whose destination before NAT is `target`. The kernel filters them, which
+    /// is far quicker than listing all.
     pub(crate) fn connections_to(
         &self,
         target: SocketAddr,
@@ -110,6 +114,7 @@ impl Filter {
         mut each: impl FnMut(Connection),
     ) -> Result<(), NetfilterError> {
         self.dump(&filtered_dump(target, protocol), MAX_DATAGRAM, |message| {
+            // The kernel's filter is incomplete: it does not compare IPv6 addresses.
             if let Some(connection) = Connection::read(message)
                 && connection.target == target
                 && connection.protocol == protocol
@@ -146,27 +151,26 @@ impl Connection {
     /// Parses the attributes of a conntrack message; `None` if the protocol has no ports.
     fn read(message: &[u8]) -> Option<Self> {
         let original_tuple = attributes::find(message, ORIGINAL)?;
-        let (protocol, client, target) = parse_tuple(original_tuple)?;
-        let (_, server, nat_source) = parse_tuple(attributes::find(message, REPLY)?)?;
-        let addresses = [client, target, server, nat_source].map(|end| end.ip());
-
-        let low_status_byte = attributes::find(message, STATUS).and_then(<[u8]>::last);
-        let is_replied = low_status_byte.is_none_or(|bits| bits & SEEN_REPLY != 0);
-        // The state is nested three levels deep, so descend through one attribute after another.
-        let tcp_state = TCP_STATE_PATH.into_iter().try_fold(message, attributes::find);
-        let is_closed = matches!(tcp_state, Some([state]) if CLOSED_STATES.contains(state));
+        let original = parse_tuple(original_tuple)?;
+        // Replies come from the destination after NAT, and go to the source after NAT.
+        let reply = parse_tuple(attributes::find(message, REPLY)?)?;
+        let endpoints = [original.source, original.destination, reply.source, reply.destination];
 
         Some(Self {
-            protocol,
-            target,
-            server,
-            addresses,
-            client_port: client.port(),
-            source_port: nat_source.port(),
-            is_replied,
-            is_closed,
+            protocol: original.protocol,
+            target: original.destination,
+            server: reply.source,
+            addresses: endpoints.map(|endpoint| endpoint.ip()),
+            client_port: original.source.port(),
+            source_port: reply.destination.port(),
+            is_replied: has_seen_reply(message),
+            is_closed: has_closed_tcp_state(message),
             original_tuple: original_tuple.to_owned(),
         })
+    }
+
+    fn involves_any(&self, addresses: &[IpAddr]) -> bool {
+        self.addresses.iter().any(|address| addresses.contains(address))
     }
 
     /// Builds the request that deletes this entry.
@@ -178,36 +182,53 @@ impl Connection {
     }
 }
 
-/// Builds a request for the connections with this original destination.
+/// Whether a conntrack message says that a reply has been seen. That is assumed if it has no status.
+fn has_seen_reply(message: &[u8]) -> bool {
+    // The status is big-endian, and the bit is in its lowest byte.
+    let low_status_byte = attributes::find(message, STATUS).and_then(<[u8]>::last);
+    low_status_byte.is_none_or(|bits| bits & SEEN_REPLY != 0)
+}
+
+fn has_closed_tcp_state(message: &[u8]) -> bool {
+    // The state is nested three levels deep, so descend through one attribute after another.
+    let tcp_state = TCP_STATE_PATH.into_iter().try_fold(message, attributes::find);
+    matches!(tcp_state, Some([state]) if CLOSED_STATES.contains(state))
+}
+
+/// Builds a request that lists the conntrack entries whose destination before NAT is `target`.
 ///
-/// Omits an IPv6 address, because `ctnetlink_filter_match_tuple` inverts that comparison in older kernels.
+/// For IPv6 it compares only the protocol and port, because `ctnetlink_filter_match_tuple` inverts the comparison of
+/// such addresses in older kernels.
 fn filtered_dump(target: SocketAddr, protocol: u8) -> Vec<u8> {
     const CTA_FILTER_ORIG_FLAGS: u16 = 1;
 
-    let mut flags = BY_PROTOCOL | BY_DESTINATION_PORT;
-    let mut family = libc::AF_INET6;
+    let family = if target.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
+    let mut compared_fields = BY_PROTOCOL | BY_DESTINATION_PORT;
     if target.is_ipv4() {
-        flags |= BY_DESTINATION;
-        family = libc::AF_INET;
+        compared_fields |= BY_DESTINATION;
     }
 
-    request(GET, libc::NLM_F_DUMP as u16, family as u8, |request: &mut Attributes<'_>| {
-        request.nest(ORIGINAL, |tuple| {
-            if let IpAddr::V4(address) = target.ip() {
-                tuple.nest(CTA_TUPLE_IP, |addresses| {
-                    addresses.bytes(CTA_IP_V4_DST, &address.octets());
-                });
-            }
-            tuple.nest(CTA_TUPLE_PROTO, |transport| {
-                transport
-                    .bytes(CTA_PROTO_NUM, &[protocol])
-                    .bytes(CTA_PROTO_DST_PORT, &target.port().to_be_bytes());
-            });
-        });
-        request.nest(FILTER, |filter| {
-            filter.bytes(CTA_FILTER_ORIG_FLAGS, &flags.to_ne_bytes());
+    request(GET, libc::NLM_F_DUMP as u16, family as u8, |out: &mut Attributes<'_>| {
+        out.nest(ORIGINAL, |tuple| write_filter_tuple(tuple, target, protocol));
+        out.nest(FILTER, |filter| {
+            filter.bytes(CTA_FILTER_ORIG_FLAGS, &compared_fields.to_ne_bytes());
         });
     })
+}
+
+/// Encodes the conntrack tuple with which a dump's filter compares each entry: the protocol, the destination port and,
+/// only for IPv4, the destination address.
+fn write_filter_tuple(tuple: &mut Attributes<'_>, destination: SocketAddr, protocol: u8) {
+    if let IpAddr::V4(address) = destination.ip() {
+        tuple.nest(CTA_TUPLE_IP, |addresses| {
+            addresses.bytes(CTA_IP_V4_DST, &address.octets());
+        });
+    }
+    tuple.nest(CTA_TUPLE_PROTO, |transport| {
+        transport
+            .bytes(CTA_PROTO_NUM, &[protocol])
+            .bytes(CTA_PROTO_DST_PORT, &destination.port().to_be_bytes());
+    });
 }
 
 /// Fuzz target: parses a conntrack message, and checks that its deletion request has the same tuple.
@@ -217,17 +238,24 @@ pub fn conntrack(bytes: &[u8]) {
     const HEADERS: usize = 16 + 4;
     if let Some(connection) = Connection::read(bytes) {
         let deletion = connection.deletion();
-        let named = attributes::find(&deletion[HEADERS..], ORIGINAL);
-        assert_eq!(named, Some(&*connection.original_tuple));
+        let deleted_tuple = attributes::find(&deletion[HEADERS..], ORIGINAL);
+        assert_eq!(deleted_tuple, Some(&*connection.original_tuple));
         assert_eq!(
-            named.and_then(parse_tuple).map(|(_, _, target)| target),
+            deleted_tuple.and_then(parse_tuple).map(|tuple| tuple.destination),
             Some(connection.target)
         );
     }
 }
 
-/// Protocol, source and destination of one direction.
-fn parse_tuple(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
+/// One direction of a connection.
+struct Tuple {
+    protocol: u8,
+    source: SocketAddr,
+    destination: SocketAddr,
+}
+
+/// Parses the netlink attributes of a conntrack tuple; `None` if its protocol has no ports.
+fn parse_tuple(tuple: &[u8]) -> Option<Tuple> {
     let ip = attributes::find(tuple, CTA_TUPLE_IP)?;
     let transport = attributes::find(tuple, CTA_TUPLE_PROTO)?;
 
@@ -240,7 +268,7 @@ fn parse_tuple(tuple: &[u8]) -> Option<(u8, SocketAddr, SocketAddr)> {
         parse_address(ip, CTA_IP_V4_DST, CTA_IP_V6_DST)?,
         parse_port(transport, CTA_PROTO_DST_PORT)?,
     );
-    Some((protocol, source, destination))
+    Some(Tuple { protocol, source, destination })
 }
 
 fn parse_address(ip: &[u8], ipv4_kind: u16, ipv6_kind: u16) -> Option<IpAddr> {

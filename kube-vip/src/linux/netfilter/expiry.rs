@@ -30,7 +30,7 @@ pub(crate) fn add_set(batch: &mut Batch, table: Table<'_>) {
 ///
 /// The rules match only while a packet's EtherType is in a set, so this refills the set with elements that time out.
 pub(crate) fn refresh(batch: &mut Batch, table: Table<'_>, lifetime: Option<Duration>) {
-    batch.empty_set(table, SET);
+    batch.flush_set(table, SET);
     if lifetime == Some(Duration::ZERO) {
         return;
     }

@@ -2,6 +2,7 @@
 
 use super::attributes::Attributes;
 use super::nfta;
+use crate::config::Protocol;
 
 /// `NFT_REG_VERDICT`: writing this register issues a verdict.
 const VERDICT_REGISTER: u32 = 0;
@@ -77,7 +78,7 @@ pub(crate) enum ConntrackKey {
     /// The connection mark: four bytes in host order.
     Mark = 3,
     /// The original destination port: two bytes in network order.
-    TargetPort = 12,
+    OriginalDestinationPort = 12,
     /// The original IPv4 destination, before NAT.
     Target4 = 20,
     /// The original IPv6 destination, before NAT.
@@ -171,9 +172,9 @@ pub(crate) enum Expression<'r> {
     /// Applies the verdict from the named map. A missing key continues with the next rule.
     Map(Register, &'r str),
     /// Applies the verdict from an anonymous map.
-    MapUnnamed(Register, AnonymousSet),
+    AnonymousMap(Register, AnonymousSet),
     /// Destination NAT, with its arguments in registers. Valid only in NAT chains.
-    Translate {
+    Dnat {
         v4: bool,
         address: Register,
         port: Register,
@@ -221,7 +222,7 @@ pub(crate) enum Expression<'r> {
     /// Loads the source MAC address with which the packet arrived.
     SourceMac(Register),
     /// Rejects the packet.
-    Refuse(RejectWith),
+    Reject(RejectWith),
     /// Adds a counter, which `nft list` shows.
     Count,
     /// Issues a verdict.
@@ -233,7 +234,44 @@ pub(crate) enum Expression<'r> {
 pub(crate) struct AnonymousSet(pub(super) u32);
 
 /// The name template of anonymous sets (`nf_tables_set_alloc_name`).
-pub(super) const UNNAMED: &str = "__map%d";
+pub(super) const ANONYMOUS_NAME: &str = "__map%d";
+
+/// Matches the packets whose metadata field `key` equals `value`.
+pub(crate) fn match_meta(key: Meta, value: &[u8]) -> [Expression<'_>; 2] {
+    [
+        Expression::Load(key, Register::One),
+        Expression::Compare(Register::One, Comparison::Equal, value),
+    ]
+}
+
+/// Matches the packets of a transport protocol.
+pub(crate) fn match_protocol(protocol: Protocol) -> [Expression<'static>; 2] {
+    const TCP: &[u8] = &[Protocol::Tcp as u8];
+    const UDP: &[u8] = &[Protocol::Udp as u8];
+    const SCTP: &[u8] = &[Protocol::Sctp as u8];
+
+    let number = match protocol {
+        Protocol::Tcp => TCP,
+        Protocol::Udp => UDP,
+        Protocol::Sctp => SCTP,
+    };
+    match_meta(Meta::Transport, number)
+}
+
+/// Matches the packets whose conntrack field `key` has any of `bits` set.
+pub(crate) fn match_conntrack_bits(key: ConntrackKey, bits: &[u8; 4]) -> [Expression<'_>; 3] {
+    [
+        Expression::Track(key, Register::One),
+        Expression::Mask(Register::One, bits),
+        Expression::Compare(Register::One, Comparison::Different, &[0; 4]),
+    ]
+}
+
+/// Matches the packets that conntrack regards as part of a new connection.
+pub(crate) fn match_new_connection() -> [Expression<'static>; 3] {
+    const NEW_BIT: [u8; 4] = NEW.to_ne_bytes();
+    match_conntrack_bits(ConntrackKey::State, &NEW_BIT)
+}
 
 impl Expression<'_> {
     pub(super) fn write(&self, out: &mut Attributes<'_>) {
@@ -252,17 +290,17 @@ impl Expression<'_> {
             | Self::SetHeader { .. } => "payload",
             Self::Track(..) | Self::SetConnectionMark(_) => "ct",
             Self::Mask(..) | Self::SetBits(..) => "bitwise",
-            Self::Value(..) | Self::In(..) | Self::Map(..) | Self::MapUnnamed(..) => "lookup",
+            Self::Value(..) | Self::In(..) | Self::Map(..) | Self::AnonymousMap(..) => "lookup",
             Self::Put(..) | Self::Do(_) => "immediate",
             Self::Hash { .. } => "hash",
             Self::NetworkOrder(_) => "byteorder",
             Self::Compare(..) => "cmp",
-            Self::Translate { .. } | Self::SourceNat { .. } => "nat",
+            Self::Dnat { .. } | Self::SourceNat { .. } => "nat",
             Self::Masquerade => "masq",
             Self::Duplicate(_) | Self::DuplicateFrame(_) => "dup",
             Self::Forward { .. } => "fwd",
             Self::ClampMss(_) => "exthdr",
-            Self::Refuse(_) => "reject",
+            Self::Reject(_) => "reject",
             Self::Count => "counter",
         }
     }
@@ -271,18 +309,12 @@ impl Expression<'_> {
     /// `DREG` attributes a destination register.
     fn write_data(&self, out: &mut Attributes<'_>) {
         const META_NFTRACE: u32 = 12;
-        const HOST_TO_NETWORK: u32 = 1;
         const SOURCE_NAT: u32 = 0;
         const DESTINATION_NAT: u32 = 1;
         /// `NF_NAT_RANGE_PROTO_RANDOM_FULLY`, which avoids port collisions between simultaneous connections.
         const RANDOM_PORT: u32 = 0x10;
-        const MSS: u8 = 2;
-        const TCP_OPTION: u32 = 1;
-        const MSS_VALUE_OFFSET: u32 = 2;
-        const MSS_VALUE_LEN: u32 = 2;
         const SOURCE_MAC_OFFSET: u32 = 6;
         const MAC_LEN: u32 = 6;
-        const U64_LEN: u32 = 8;
 
         match *self {
             Self::Load(key, to) => {
@@ -325,8 +357,8 @@ impl Expression<'_> {
             Self::In(key, set) => lookup(out, set, key, None),
             Self::Value(key, map) => lookup(out, map, key, Some(key.number())),
             Self::Map(key, map) => lookup(out, map, key, Some(VERDICT_REGISTER)),
-            Self::MapUnnamed(key, AnonymousSet(id)) => {
-                lookup(out, UNNAMED, key, Some(VERDICT_REGISTER));
+            Self::AnonymousMap(key, AnonymousSet(id)) => {
+                lookup(out, ANONYMOUS_NAME, key, Some(VERDICT_REGISTER));
                 out.u32(nfta::LOOKUP_SET_ID, id);
             }
 
@@ -339,28 +371,16 @@ impl Expression<'_> {
                 out.u32(nfta::IMMEDIATE_DREG, VERDICT_REGISTER)
                     .nest(nfta::IMMEDIATE_DATA, |data| verdict(data, action));
             }
-            Self::Hash { from, length, seed, slots } => {
-                out.u32(nfta::HASH_SREG, from.number())
-                    .u32(nfta::HASH_DREG, Register::One.number());
-                out.u32(nfta::HASH_LEN, length)
-                    .u32(nfta::HASH_MODULUS, slots)
-                    .u32(nfta::HASH_SEED, seed);
-            }
-            Self::NetworkOrder(register) => {
-                let register = register.number();
-                out.u32(nfta::BYTEORDER_SREG, register)
-                    .u32(nfta::BYTEORDER_DREG, register)
-                    .u32(nfta::BYTEORDER_OP, HOST_TO_NETWORK)
-                    .u32(nfta::BYTEORDER_LEN, U64_LEN)
-                    .u32(nfta::BYTEORDER_SIZE, U64_LEN);
-            }
+
+            Self::Hash { from, length, seed, slots } => hash(out, from, length, seed, slots),
+            Self::NetworkOrder(register) => host_to_network(out, register),
             Self::Compare(from, operator, bytes) => {
                 out.u32(nfta::CMP_SREG, from.number())
                     .u32(nfta::CMP_OP, operator as u32)
                     .nest(nfta::CMP_DATA, |data| value(data, bytes));
             }
 
-            Self::Translate { v4, address, port } => nat(out, DESTINATION_NAT, v4, address, port),
+            Self::Dnat { v4, address, port } => nat(out, DESTINATION_NAT, v4, address, port),
             Self::SourceNat { v4, address, ports: [first, last] } => {
                 nat(out, SOURCE_NAT, v4, address, first);
                 out.u32(nfta::NAT_REG_PROTO_MAX, last.number());
@@ -380,14 +400,8 @@ impl Expression<'_> {
                     .u32(nfta::FWD_SREG_ADDR, address.number())
                     .u32(nfta::FWD_NFPROTO, family(v4));
             }
-            Self::ClampMss(from) => {
-                out.bytes(nfta::EXTHDR_TYPE, &[MSS])
-                    .u32(nfta::EXTHDR_OFFSET, MSS_VALUE_OFFSET)
-                    .u32(nfta::EXTHDR_LEN, MSS_VALUE_LEN)
-                    .u32(nfta::EXTHDR_OP, TCP_OPTION)
-                    .u32(nfta::EXTHDR_SREG, from.number());
-            }
-            Self::Refuse(reply) => reject(out, reply),
+            Self::ClampMss(from) => set_mss_option(out, from),
+            Self::Reject(reply) => reject(out, reply),
             Self::Count => {}
         }
     }
@@ -416,7 +430,8 @@ fn set_payload(out: &mut Attributes<'_>, base: u32, offset: u32, length: u32) {
         .u32(nfta::PAYLOAD_SREG, Register::One.number());
 }
 
-/// Makes a write to the IP header update the checksums that cover it.
+/// Adds the attributes that make an nftables `payload` expression, which writes to the IP header, update the checksums
+/// that cover the written field. `is_address` says that this field is the source or destination address.
 fn update_checksums(out: &mut Attributes<'_>, is_ipv4: bool, is_address: bool) {
     const NFT_PAYLOAD_CSUM_NONE: u32 = 0;
     const NFT_PAYLOAD_CSUM_INET: u32 = 1;
@@ -439,7 +454,10 @@ fn load_conntrack(out: &mut Attributes<'_>, key: ConntrackKey, to: Register) {
     const ORIGINAL: &[u8] = &[0];
 
     out.u32(nfta::CT_DREG, to.number()).u32(nfta::CT_KEY, key as u32);
-    if matches!(key, ConntrackKey::TargetPort | ConntrackKey::Target4 | ConntrackKey::Target6) {
+    if matches!(
+        key,
+        ConntrackKey::OriginalDestinationPort | ConntrackKey::Target4 | ConntrackKey::Target6
+    ) {
         out.bytes(nfta::CT_DIRECTION, ORIGINAL);
     }
 }
@@ -451,6 +469,39 @@ fn bitwise(out: &mut Attributes<'_>, register: Register, mask: &[u8], xor: &[u8]
         .u32(nfta::BITWISE_LEN, mask.len() as u32);
     out.nest(nfta::BITWISE_MASK, |data| value(data, mask))
         .nest(nfta::BITWISE_XOR, |data| value(data, xor));
+}
+
+/// Encodes a `hash` expression that hashes `length` bytes of the registers at `from`. The result lies in `0..slots`,
+/// and goes to the first register.
+fn hash(out: &mut Attributes<'_>, from: Register, length: u32, seed: u32, slots: u32) {
+    out.u32(nfta::HASH_SREG, from.number()).u32(nfta::HASH_DREG, Register::One.number());
+    out.u32(nfta::HASH_LEN, length).u32(nfta::HASH_MODULUS, slots).u32(nfta::HASH_SEED, seed);
+}
+
+/// Encodes a `byteorder` expression that converts the 64-bit number in `register` to network byte order, in place.
+fn host_to_network(out: &mut Attributes<'_>, register: Register) {
+    const HOST_TO_NETWORK: u32 = 1;
+    const U64_LEN: u32 = 8;
+
+    out.u32(nfta::BYTEORDER_SREG, register.number())
+        .u32(nfta::BYTEORDER_DREG, register.number())
+        .u32(nfta::BYTEORDER_OP, HOST_TO_NETWORK)
+        .u32(nfta::BYTEORDER_LEN, U64_LEN)
+        .u32(nfta::BYTEORDER_SIZE, U64_LEN);
+}
+
+/// Encodes an `exthdr` expression that lowers a segment's TCP MSS option to the value in the register `from`.
+fn set_mss_option(out: &mut Attributes<'_>, from: Register) {
+    const TCP_OPTION: u32 = 1;
+    const MSS_KIND: u8 = 2;
+    const MSS_VALUE_OFFSET: u32 = 2;
+    const MSS_VALUE_LEN: u32 = 2;
+
+    out.bytes(nfta::EXTHDR_TYPE, &[MSS_KIND])
+        .u32(nfta::EXTHDR_OFFSET, MSS_VALUE_OFFSET)
+        .u32(nfta::EXTHDR_LEN, MSS_VALUE_LEN)
+        .u32(nfta::EXTHDR_OP, TCP_OPTION)
+        .u32(nfta::EXTHDR_SREG, from.number());
 }
 
 /// Encodes a `lookup` expression that searches `set` for the value in the register `key`. For a map, `result` is the
@@ -486,6 +537,7 @@ pub(super) fn value(out: &mut Attributes<'_>, bytes: &[u8]) {
     out.bytes(nfta::DATA_VALUE, bytes);
 }
 
+/// Encodes an nftables verdict: its code and, for a jump or goto, the name of the target chain.
 pub(super) fn verdict(out: &mut Attributes<'_>, verdict: Verdict<'_>) {
     const NF_DROP: i32 = 0;
     const NF_ACCEPT: i32 = 1;

@@ -23,10 +23,15 @@ pub use conntrack::conntrack;
 pub(crate) use conntrack::{Connection, delete_connections};
 pub(crate) use expression::{
     Comparison, ConntrackKey, Expression, Meta, NEW, Register, RejectWith, Verdict,
+    match_conntrack_bits, match_meta, match_new_connection, match_protocol,
 };
-pub(crate) use keys::{destination, key, octets, port_set};
+pub(crate) use keys::{
+    add_endpoint_map, address_length, address_set, address_words, destination, encode_endpoint,
+    key, load_destination_address, load_original_destination, load_source_address,
+    load_source_port, match_destination_in, octets, port_set,
+};
 pub(crate) use legacy::{LegacyRule, LegacyTable, legacy_drops};
-pub(crate) use ruleset::{BaseChain, ListedRule, ListedSet, ListedTable};
+pub(crate) use ruleset::{BaseChain, ListedRule, ListedSet, ListedTable, TableIdentity};
 #[cfg(feature = "testing")]
 pub use selector::rule;
 pub(crate) use selector::{ParsedRule, parse_rule};

@@ -19,7 +19,8 @@ const FAMILIES: [(u8, &str); 4] = [(1, "inet"), (2, "ip"), (5, "netdev"), (10, "
 /// A table in the kernel's ruleset, which may belong to another program.
 #[derive(Clone, Debug)]
 pub(crate) struct ListedTable {
-    number: u8,
+    /// The `NFPROTO_*` number of `family`.
+    family_number: u8,
     pub(crate) family: &'static str,
     pub(crate) name: String,
 }
@@ -42,7 +43,7 @@ pub(crate) struct BaseChain {
 }
 
 impl BaseChain {
-    /// Parses the attributes of a chain. Returns `None` if it is not attached to a hook.
+    /// Parses the netlink attributes of an nftables chain. Returns `None` if it is not attached to a hook.
     fn read(message: &[u8]) -> Option<Self> {
         const NF_DROP: u32 = 0;
 
@@ -71,9 +72,9 @@ impl ListedSet {
 }
 
 impl ListedTable {
-    pub(super) fn new(number: u8, name: &str) -> Option<Self> {
-        let (_, family) = FAMILIES.into_iter().find(|(known, _)| *known == number)?;
-        Some(Self { number, family, name: name.to_owned() })
+    pub(super) fn new(family_number: u8, name: &str) -> Option<Self> {
+        let (_, family) = FAMILIES.into_iter().find(|(known, _)| *known == family_number)?;
+        Some(Self { family_number, family, name: name.to_owned() })
     }
 }
 
@@ -104,6 +105,14 @@ impl ListedRule<'_> {
     }
 }
 
+/// What shows whether another program has replaced or flushed a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TableIdentity {
+    /// The kernel gives each new table another handle.
+    pub(crate) handle: u64,
+    pub(crate) rule_count: usize,
+}
+
 /// The inclusive bounds of a set element; equal for a single value.
 pub(super) type Bounds = (Vec<u8>, Vec<u8>);
 
@@ -124,12 +133,13 @@ impl Filter {
         const DORMANT: u32 = 1;
 
         let mut tables = Vec::new();
-        for (number, family) in FAMILIES {
-            self.dump(&listing(GET_TABLE, number, &[]), MAX_DATAGRAM, |message| {
+        for (family_number, family) in FAMILIES {
+            let query = dump_request(GET_TABLE, family_number, &[]);
+            self.dump(&query, MAX_DATAGRAM, |message| {
                 let flags = attributes::number(message, nfta::TABLE_FLAGS).unwrap_or(0);
                 let is_active = flags & DORMANT == 0;
                 if is_active && let Some(name) = attributes::text(message, nfta::TABLE_NAME) {
-                    tables.push(ListedTable { number, family, name: name.to_owned() });
+                    tables.push(ListedTable { family_number, family, name: name.to_owned() });
                 }
             })?;
         }
@@ -144,23 +154,24 @@ impl Filter {
         self.rules_in(table, None, each)
     }
 
-    /// Lists the rules of one chain, or with `None` those of all.
+    /// Calls `each` for every rule that the kernel has in one `chain` of an nftables table, or with `None` in all its
+    /// chains.
     pub(crate) fn rules_in(
         &self,
         table: &ListedTable,
         chain: Option<&str>,
         mut each: impl FnMut(ListedRule<'_>),
     ) -> Result<(), NetfilterError> {
-        let mut names = vec![table.name.as_str()];
-        names.extend(chain);
+        let mut table_and_chain = vec![table.name.as_str()];
+        table_and_chain.extend(chain);
+        let query = dump_request(GET_RULE, table.family_number, &table_and_chain);
 
-        self.dump(&listing(GET_RULE, table.number, &names), MAX_DATAGRAM, |message| {
+        self.dump(&query, MAX_DATAGRAM, |message| {
             if let Some(chain) = attributes::text(message, nfta::RULE_CHAIN)
-                && let Some(handle) =
-                    attributes::find(message, nfta::RULE_HANDLE).and_then(<[u8]>::first_chunk)
+                && let Some(handle) = attributes::number64(message, nfta::RULE_HANDLE)
                 && let Some(expressions) = attributes::find(message, nfta::RULE_EXPRESSIONS)
             {
-                each(ListedRule { chain, handle: u64::from_be_bytes(*handle), expressions });
+                each(ListedRule { chain, handle, expressions });
             }
         })
     }
@@ -174,7 +185,7 @@ impl Filter {
         table: &ListedTable,
         chain: &str,
     ) -> Result<Option<BaseChain>, NetfilterError> {
-        let query = request(GET_CHAIN, libc::NLM_F_ACK as u16, table.number, |out| {
+        let query = request(GET_CHAIN, libc::NLM_F_ACK as u16, table.family_number, |out| {
             out.text(nfta::CHAIN_TABLE, &table.name).text(nfta::CHAIN_NAME, chain);
         });
 
@@ -183,25 +194,24 @@ impl Filter {
         Ok(found)
     }
 
-    /// A table's handle and its number of rules, which change when it is replaced or flushed.
-    pub(crate) fn identity(&self, table: Table<'_>) -> Option<(u64, usize)> {
+    /// Reads a table's handle and its number of rules, which change when it is replaced or flushed. Returns `None` if
+    /// the table is missing or cannot be read.
+    pub(crate) fn identity(&self, table: Table<'_>) -> Option<TableIdentity> {
         let mut handle = None;
-        self.dump(&Batch::query(table), MAX_DATAGRAM, |message| {
-            handle = attributes::find(message, nfta::TABLE_HANDLE)
-                .and_then(<[u8]>::first_chunk)
-                .copied();
-        })
-        .ok()?;
+        let result = self.dump(&Batch::query(table), MAX_DATAGRAM, |message| {
+            handle = attributes::number64(message, nfta::TABLE_HANDLE);
+        });
+        result.ok()?;
 
-        let mut rules = 0;
+        let mut rule_count = 0;
         let listed = ListedTable::new(table.family as u8, table.name)?;
-        self.rules(&listed, |_| rules += 1).ok()?;
-        Some((u64::from_be_bytes(handle?), rules))
+        self.rules(&listed, |_| rule_count += 1).ok()?;
+        Some(TableIdentity { handle: handle?, rule_count })
     }
 
     /// Reads the elements of a set or map from the kernel.
     pub(crate) fn set(&self, table: &ListedTable, set: &str) -> Result<ListedSet, NetfilterError> {
-        let query = listing(GET_ELEMENTS, table.number, &[&table.name, set]);
+        let query = dump_request(GET_ELEMENTS, table.family_number, &[&table.name, set]);
         let mut elements = Vec::new();
         self.dump(&query, MAX_DATAGRAM, |message| elements.extend(read_elements(message)))?;
         Ok(ListedSet::new(elements))
@@ -210,7 +220,7 @@ impl Filter {
 
 /// Builds a dump request of type `kind`. `names` optionally restrict it: first to a table, and then to a chain or set
 /// in that table. For rules and set elements, these are the attributes 1 and 2.
-fn listing(kind: u16, family: u8, names: &[&str]) -> Vec<u8> {
+fn dump_request(kind: u16, family: u8, names: &[&str]) -> Vec<u8> {
     request(kind, libc::NLM_F_DUMP as u16, family, |out: &mut Attributes<'_>| {
         for (attribute, name) in (1..).zip(names) {
             out.text(attribute, name);
@@ -224,7 +234,7 @@ pub(super) struct ListedElement {
     /// False for the first key behind an interval (`NFT_SET_ELEM_INTERVAL_END`).
     is_member: bool,
     /// `NFTA_SET_ELEM_KEY_END`, which intervals of concatenations use instead.
-    last: Option<Vec<u8>>,
+    last_key: Option<Vec<u8>>,
     chain: Option<String>,
 }
 
@@ -246,7 +256,7 @@ fn read_element(element: &[u8]) -> Option<ListedElement> {
     Some(ListedElement {
         key: attributes::data(element, nfta::SET_ELEM_KEY)?.to_vec(),
         is_member: flags & INTERVAL_END == 0,
-        last: attributes::data(element, nfta::SET_ELEM_KEY_END).map(<[u8]>::to_vec),
+        last_key: attributes::data(element, nfta::SET_ELEM_KEY_END).map(<[u8]>::to_vec),
         chain: chain.map(str::to_owned),
     })
 }
@@ -265,27 +275,29 @@ fn join_intervals(mut elements: Vec<ListedElement>) -> Vec<Bounds> {
             continue;
         }
 
-        let last = if let Some(last) = &element.last {
-            last.clone()
+        let last_key = if let Some(last_key) = &element.last_key {
+            // An interval of concatenated keys is a single element, which names its own end.
+            last_key.clone()
         } else if !has_intervals {
             element.key.clone()
         } else if let Some(next) = elements.get(index + 1) {
-            predecessor(&next.key)
+            minus_one(&next.key)
         } else {
             // An interval that reaches the largest key has no end element.
             vec![u8::MAX; element.key.len()]
         };
-        bounds.push((element.key.clone(), last));
+        bounds.push((element.key.clone(), last_key));
     }
     bounds
 }
 
 /// Subtracts one from a big-endian number.
-fn predecessor(key: &[u8]) -> Vec<u8> {
+fn minus_one(key: &[u8]) -> Vec<u8> {
     let mut key = key.to_vec();
     for byte in key.iter_mut().rev() {
         *byte = byte.wrapping_sub(1);
-        if *byte != u8::MAX {
+        let has_borrowed = *byte == u8::MAX;
+        if !has_borrowed {
             break;
         }
     }

@@ -72,7 +72,7 @@ const MESSAGES: &[Row] = &[
     ),
     (
         "an empty set",
-        |it| it.empty_set(TABLE, "s"),
+        |it| it.flush_set(TABLE, "s"),
         "24000000 0e0a 0500 0000000000000000 05000000  0700 0100 6b7600 00  0600 0200 7300 0000",
     ),
     (
@@ -158,14 +158,14 @@ const EXPRESSIONS: &[(Expression<'_>, &str, &str)] = &[
          0800 0500 00000007",
     ),
     (
-        Expression::Translate { v4: true, address: Register::One, port: Register::Word(4) },
+        Expression::Dnat { v4: true, address: Register::One, port: Register::Word(4) },
         "nat",
         "0800 0100 00000001  0800 0200 00000002  0800 0300 00000001  0800 0500 0000000c",
     ),
     (Expression::Masquerade, "masq", "0800 0100 00000010"),
-    (Expression::Refuse(RejectWith::Reset), "reject", "0800 0100 00000001  0500 0200 00 000000"),
+    (Expression::Reject(RejectWith::Reset), "reject", "0800 0100 00000001  0500 0200 00 000000"),
     (
-        Expression::Refuse(RejectWith::Unreachable6),
+        Expression::Reject(RejectWith::Unreachable6),
         "reject",
         "0800 0100 00000000  0500 0200 04 000000",
     ),
@@ -214,7 +214,7 @@ fn a_batch_is_atomic() {
         let filter = Filter::open().unwrap();
         let mut batch = Batch::new();
         batch.add_table(TABLE, false);
-        batch.empty_set(TABLE, "missing");
+        batch.flush_set(TABLE, "missing");
         batch.add_chain(TABLE, "abc", None);
         let error = filter.change(batch).unwrap_err();
         assert_eq!(error.errno(), Some(libc::ENOENT), "{error}");

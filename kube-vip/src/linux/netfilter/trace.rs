@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
 
-use super::attributes::{find, number, text};
+use super::attributes::{find, number, number64, text};
 use super::{Filter, ListedTable, NetfilterError, nfta};
 
 /// `NFNLGRP_NFTRACE`.
@@ -27,7 +27,9 @@ const OUTPUT_INTERFACE: u16 = 12;
 const POLICY: u16 = 16;
 
 /// A subscription to the events of all traced packets in this network namespace.
-pub(crate) struct TraceEvents(Filter);
+pub(crate) struct TraceEvents {
+    filter: Filter,
+}
 
 /// A packet has matched a rule or reached the end of a chain.
 pub(crate) struct TraceEvent {
@@ -57,22 +59,22 @@ impl TraceEvents {
     /// Subscribes to the events of packets that have `nftrace` set.
     pub(crate) fn open() -> Result<Self, NetfilterError> {
         let filter = Filter::open()?;
-        filter.0.add_membership(GROUP).map_err(NetfilterError::Reach)?;
+        filter.socket.add_membership(GROUP).map_err(NetfilterError::Socket)?;
         // If this fails, the buffer keeps its default size, and `receive` reports any overrun.
-        let _ = setsockopt(&filter.0, RcvBufForce, &BUFFER_BYTES);
-        Ok(Self(filter))
+        let _ = setsockopt(&filter.socket, RcvBufForce, &BUFFER_BYTES);
+        Ok(Self { filter })
     }
 
     /// Whether an event arrives within `timeout`.
     pub(crate) fn wait(&self, timeout: Duration) -> bool {
         let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
-        poll(&mut [PollFd::new(self.0.0.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
+        poll(&mut [PollFd::new(self.filter.socket.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
     }
 
     /// Reads one event; `None` if its family does not filter IP packets.
     pub(crate) fn receive(&self) -> io::Result<Option<TraceEvent>> {
         let mut message = vec![0; 2048];
-        let received = self.0.0.recv(&mut message, libc::MSG_DONTWAIT)?;
+        let received = self.filter.socket.recv(&mut message, libc::MSG_DONTWAIT)?;
         message.truncate(received);
         Ok(parse(&message))
     }
@@ -82,25 +84,30 @@ impl TraceEvents {
 ///
 /// Returns `None` if the event has no verdict, is malformed, or is from a family that does not filter IP packets.
 fn parse(message: &[u8]) -> Option<TraceEvent> {
-    // `struct nlmsghdr`, then `struct nfgenmsg`, which begins with the family.
-    let family = *message.get(16)?;
-    let attributes = message.get(20..)?;
+    // The message has a `struct nlmsghdr`, then a `struct nfgenmsg` that begins with the family, then attributes.
+    const FAMILY_OFFSET: usize = 16;
+    const ATTRIBUTES_OFFSET: usize = 20;
+    /// `NF_VERDICT_MASK`. The other bits hold a queue number or an error number.
+    const VERDICT_MASK: u32 = 0xff;
 
+    let family = *message.get(FAMILY_OFFSET)?;
+    let attributes = message.get(ATTRIBUTES_OFFSET..)?;
+
+    // The verdict comes either from the chain's policy or from a rule.
     let policy = number(attributes, POLICY);
-    let verdict = policy.or_else(|| number(find(attributes, VERDICT)?, nfta::VERDICT_CODE))?;
-    // The upper bytes hold a queue number or an error number (`NF_VERDICT_MASK`).
-    let verdict = (verdict & 0xff).cast_signed();
-    let handle = match policy {
-        Some(_) => None,
-        None => find(attributes, RULE).and_then(<[u8]>::first_chunk),
+    let verdict = match policy {
+        Some(policy) => policy,
+        None => number(find(attributes, VERDICT)?, nfta::VERDICT_CODE)?,
     };
+    let verdict = (verdict & VERDICT_MASK).cast_signed();
+    let rule_handle = if policy.is_none() { number64(attributes, RULE) } else { None };
 
     Some(TraceEvent {
         id: number(attributes, ID)?,
-        packet: packet(attributes),
+        packet: parse_packet(attributes),
         table: ListedTable::new(family, text(attributes, TABLE)?)?,
         chain: text(attributes, CHAIN)?.to_owned(),
-        rule: handle.copied().map(u64::from_be_bytes),
+        rule: rule_handle,
         is_dropped: verdict == libc::NF_DROP,
         is_queued: verdict == libc::NF_QUEUE,
     })
@@ -108,7 +115,7 @@ fn parse(message: &[u8]) -> Option<TraceEvent> {
 
 /// Reads the traced packet's endpoints and TCP flags from the header copies in an `nftrace` event. Only the first event
 /// of each base chain has those.
-fn packet(attributes: &[u8]) -> Option<TracedPacket> {
+fn parse_packet(attributes: &[u8]) -> Option<TracedPacket> {
     const SOURCE: usize = 0;
     const DESTINATION: usize = 1;
     const TCP_FLAGS_OFFSET: usize = 13;

@@ -22,26 +22,25 @@ use kube_vip_common::node::THIS_NODE;
 use kube_vip_common::table::TableSize;
 
 use super::guard::Guard;
-use super::rules::{
-    ClockReading, FenceSpec, LeasesByIndex, VipTable, held_map, recreate_table, renew, vip_set,
-};
+use super::rules::{self, ClockReading, FenceSpec, LeasesByIndex, VipTable, held_map, vip_set};
 use crate::config::TransportAddr;
-use crate::drivers::dataplane::ebpf::sync::server;
+use crate::drivers::dataplane::ebpf::sync::server as backend_key;
 use crate::drivers::dataplane::ebpf::tables::{Entry, TableSpec};
-use crate::linux::netfilter::Register::One;
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
 use crate::linux::netfilter::{
-    Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, NEW, Register,
-    RejectWith, Set, Table, Verdict, destination, key, octets, port_set,
+    Batch, Comparison, Element, Expression, Family, Hook, Register, RejectWith, Set, Table,
+    Verdict, address_length, address_words, destination, key, load_destination_address,
+    load_original_destination, load_source_address, load_source_port, match_destination_in,
+    match_new_connection, match_protocol, octets, port_set,
 };
 use crate::plan::{Backend, DataPlane, ForwardingPath, Frontend};
 
 /// The inputs of the load balancing rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BalancerSpec {
-    ports: BTreeMap<TransportAddr, FrontendSpec>,
+    frontends: BTreeMap<TransportAddr, FrontendSpec>,
     /// Backends on other hosts.
-    elsewhere: BTreeSet<TransportAddr>,
+    remote_backends: BTreeSet<TransportAddr>,
     pub(super) guard: Guard,
 }
 
@@ -61,72 +60,70 @@ struct FrontendSpec {
 impl BalancerSpec {
     /// Collects the inputs of the nftables load balancing rules from the plan: the frontends that this host balances,
     /// and which of their backends are on other hosts, and so need masquerading.
-    pub(crate) fn of(desired: &DataPlane) -> Self {
-        let mut ports = BTreeMap::new();
-        let mut elsewhere = BTreeSet::new();
-        for (port, frontend) in desired.frontends.iter() {
-            let (vip, number, protocol) = *port;
-            if !is_balanced_here(desired, SocketAddr::new(vip, number), frontend) {
+    pub(crate) fn from_plan(desired: &DataPlane) -> Self {
+        let mut frontends = BTreeMap::new();
+        let mut remote_backends = BTreeSet::new();
+        for (&(vip, port, protocol), frontend) in desired.frontends.iter() {
+            if !is_balanced_here(desired, SocketAddr::new(vip, port), frontend) {
                 continue;
             }
 
-            let mut spec = FrontendSpec::of(frontend);
-            // If this host is an allowed client, the VIP must be allowed too: local clients of a locally assigned VIP
-            // use it as their source address.
-            if let Some(sources) = &mut spec.sources
-                && contains_local_address(sources, desired)
+            let mut spec = FrontendSpec::new(frontend);
+            // If the frontend restricts its clients and allows this host, it must allow the VIP too. This host's own
+            // processes use that as their source address while it is assigned here.
+            if let Some(allowed_sources) = &mut spec.sources
+                && contains_local_address(allowed_sources, desired)
             {
-                sources.insert(vip.into());
+                allowed_sources.insert(vip.into());
             }
-            ports.insert(*port, spec);
+            frontends.insert((vip, port, protocol), spec);
 
             for (address, backend) in &frontend.backends {
-                let is_remote =
-                    !matches!(backend.way, ForwardingPath::Here | ForwardingPath::None(_));
-                if is_remote {
-                    elsewhere.insert(server(protocol, *address));
+                if is_reachable(backend) && !is_local(backend) {
+                    remote_backends.insert(backend_key(protocol, *address));
                 }
             }
         }
 
-        Self { ports, elsewhere, guard: Guard::of(desired) }
+        Self { frontends, remote_backends, guard: Guard::from_plan(desired) }
     }
 
-    /// Collects the inputs of the nftables rules that balance this host's own connections when the socket programs are
-    /// unavailable. A frontend uses only its local backends if any of those serves.
-    pub(super) fn for_own_clients(desired: &DataPlane) -> Self {
-        let mut ports = BTreeMap::new();
-        let mut elsewhere = BTreeSet::new();
-        for port in &desired.clients.ports {
-            let Some(frontend) = desired.frontends.get(port) else { continue };
+    /// Collects the inputs of the nftables rules that balance this host's own connections, for when the eBPF programs
+    /// for sockets are unavailable. If a frontend has a backend on this host that takes new connections, it uses only
+    /// its local backends.
+    pub(super) fn for_local_clients(desired: &DataPlane) -> Self {
+        let mut frontends = BTreeMap::new();
+        let mut remote_backends = BTreeSet::new();
+        for &(vip, port, protocol) in &desired.clients.ports {
+            let Some(frontend) = desired.frontends.get(&(vip, port, protocol)) else { continue };
             let mut frontend = Frontend::clone(frontend);
-            let (_, _, protocol) = *port;
 
-            let is_local = |backend: &Backend| backend.way == ForwardingPath::Here;
-            let has_local_backend =
-                frontend.backends.values().any(|backend| is_local(backend) && backend.share() > 0);
+            let has_local_backend = frontend
+                .backends
+                .values()
+                .any(|backend| is_local(backend) && takes_new_connections(backend));
             if has_local_backend {
                 frontend.backends.retain(|_, backend| is_local(backend));
             } else {
                 for address in frontend.backends.keys() {
-                    elsewhere.insert(server(protocol, *address));
+                    remote_backends.insert(backend_key(protocol, *address));
                 }
             }
 
-            // Like a node's own address, these frontends are balanced without a lease.
-            let spec = FrontendSpec { is_node_address: true, ..FrontendSpec::of(&frontend) };
-            ports.insert(*port, spec);
+            // Treat the VIP like this node's own address, which is balanced whether or not this host owns it.
+            let spec = FrontendSpec { is_node_address: true, ..FrontendSpec::new(&frontend) };
+            frontends.insert((vip, port, protocol), spec);
         }
 
-        Self { ports, elsewhere, guard: Guard::default() }
+        Self { frontends, remote_backends, guard: Guard::default() }
     }
 
     /// Returns a copy of `spec`, the list of VIPs that need a lease, with only the VIPs that have a frontend.
     ///
     /// The load balancing tables get a chain for each listed VIP. At each lease renewal the kernel validates all
     /// frontends once for each of those chains, so needless ones are costly.
-    pub(super) fn fence_of_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
-        let balanced_vips: BTreeSet<IpAddr> = self.ports.keys().map(|(vip, ..)| *vip).collect();
+    fn fence_of_balanced_vips(&self, spec: &FenceSpec) -> FenceSpec {
+        let balanced_vips: BTreeSet<IpAddr> = self.frontends.keys().map(|(vip, ..)| *vip).collect();
         let mut spec = spec.clone();
         spec.vips.retain(|vip, _| balanced_vips.contains(vip));
         spec
@@ -134,8 +131,20 @@ impl BalancerSpec {
 
     /// Whether there is nothing to balance.
     pub(super) fn is_empty(&self) -> bool {
-        self.ports.is_empty()
+        self.frontends.is_empty()
     }
+}
+
+fn is_local(backend: &Backend) -> bool {
+    backend.way == ForwardingPath::Here
+}
+
+fn is_reachable(backend: &Backend) -> bool {
+    !matches!(backend.way, ForwardingPath::None(_))
+}
+
+fn takes_new_connections(backend: &Backend) -> bool {
+    backend.share() > 0
 }
 
 /// Whether this host needs load balancing rules for the frontend at `address`. A frontend on a real VIP always does.
@@ -158,13 +167,12 @@ fn contains_local_address(ranges: &BTreeSet<IpNet>, desired: &DataPlane) -> bool
 }
 
 impl FrontendSpec {
-    /// A frontend's settings, with a table of the reachable backends that take new connections.
-    fn of(frontend: &Frontend) -> Self {
-        const MIN_SLOTS_PER_BACKEND: usize = 20;
-
+    /// Copies a frontend's settings, and describes the hash table that spreads its connections over the reachable
+    /// backends that take new ones.
+    fn new(frontend: &Frontend) -> Self {
         let mut entries = Vec::new();
         for (address, backend) in &frontend.backends {
-            if matches!(backend.way, ForwardingPath::None(_)) || backend.share() == 0 {
+            if !is_reachable(backend) || !takes_new_connections(backend) {
                 continue;
             }
             entries.push(Entry {
@@ -172,17 +180,14 @@ impl FrontendSpec {
                 address: address.ip(),
                 port: address.port(),
                 weight: backend.share(),
+                // The table's slots name each backend by its position in `entries`.
                 backend: entries.len() as u32,
+                // The nftables rules ignore this field.
                 node: THIS_NODE,
             });
         }
 
-        // Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small
-        // and can change size.
-        let min_slots = MIN_SLOTS_PER_BACKEND * entries.len();
-        let large_enough = TableSize::ALL.iter().find(|size| size.slots() as usize >= min_slots);
-        let size = large_enough.copied().unwrap_or_default();
-
+        let size = table_size(entries.len());
         Self {
             is_node_address: frontend.host_address,
             affinity: frontend.affinity,
@@ -191,6 +196,18 @@ impl FrontendSpec {
             backends: TableSpec::new(size, frontend.seed, &entries, None),
         }
     }
+}
+
+/// The smallest size of a frontend's hash table that has enough slots for its backends, or else the default size.
+///
+/// Each slot costs a set element. Conntrack keeps connections on their backends, so these tables can be small and can
+/// change size.
+fn table_size(backend_count: usize) -> TableSize {
+    const MIN_SLOTS_PER_BACKEND: usize = 20;
+
+    let min_slots = MIN_SLOTS_PER_BACKEND * backend_count;
+    let large_enough = TableSize::ALL.iter().find(|size| size.slots() as usize >= min_slots);
+    large_enough.copied().unwrap_or_default()
 }
 
 const BALANCE: &str = "balance";
@@ -209,7 +226,7 @@ pub(super) fn name(instance: &str) -> String {
 }
 
 /// The IPv4 and the IPv6 load balancing table with this name, each marked with the IP version of its VIPs.
-pub(super) fn vip_tables(name: &str) -> [VipTable<'_>; 2] {
+fn vip_tables(name: &str) -> [VipTable<'_>; 2] {
     tables(name).map(|table| {
         let v4 = table.family == Family::Ipv4;
         VipTable { table, v4, v6: !v4 }
@@ -219,31 +236,31 @@ pub(super) fn vip_tables(name: &str) -> [VipTable<'_>; 2] {
 /// Adds the deletion of the IPv4 and the IPv6 table with this name to the batch.
 pub(super) fn remove(batch: &mut Batch, name: &str) {
     for table in tables(name) {
-        // Add the table first, because deleting a missing one fails the batch.
-        let owned = false;
-        batch.add_table(table, owned);
-        batch.delete_table(table);
+        batch.delete_table_if_exists(table);
     }
 }
 
 /// Adds commands to the batch that recreate the IPv4 and IPv6 load balancing tables. `balancer` has the frontends and
-/// backends, and `spec` the VIPs, which are balanced only until the deadlines in `leases`. If `owned`, only our netlink
-/// socket can modify the tables.
+/// backends, and `fence` the VIPs, which are balanced only until the deadlines in `leases`. If `owned`, only our
+/// netlink socket can modify the tables.
 pub(super) fn replace_all(
     batch: &mut Batch,
     name: &str,
-    (balancer, spec): (&BalancerSpec, &FenceSpec),
+    balancer: &BalancerSpec,
+    fence: &FenceSpec,
     leases: &LeasesByIndex,
     owned: bool,
     now: ClockReading,
 ) {
+    let fence = balancer.fence_of_balanced_vips(fence);
     for vip_table in vip_tables(name) {
-        recreate_table(batch, vip_table, spec, owned);
-        let version = Version::of(vip_table);
-        version.add_targets(batch, balancer);
-        version.write_held_addresses(batch, balancer, spec, leases, now);
+        rules::recreate_vip_table(batch, vip_table, &fence, owned);
+
+        let table = BalancerTable::new(vip_table);
+        table.add_frontends_and_backends(batch, balancer);
+        table.write_held_addresses(batch, balancer, &fence, leases, now);
         // Add the base chains last, so that no packet sees an incomplete table.
-        version.add_base_chains(batch);
+        table.add_base_chains(batch);
     }
 }
 
@@ -252,82 +269,98 @@ pub(super) fn replace_all(
 pub(super) fn write_deadlines(
     batch: &mut Batch,
     name: &str,
-    (balancer, spec): (&BalancerSpec, &FenceSpec),
+    balancer: &BalancerSpec,
+    fence: &FenceSpec,
     leases: &LeasesByIndex,
     now: ClockReading,
 ) {
+    let fence = balancer.fence_of_balanced_vips(fence);
     for vip_table in vip_tables(name) {
-        Version::of(vip_table).write_held_addresses(batch, balancer, spec, leases, now);
+        BalancerTable::new(vip_table).write_held_addresses(batch, balancer, &fence, leases, now);
+    }
+}
+
+/// Adds commands to the batch that stop the load balancing tables from accepting new connections for the VIPs with
+/// these lease indices, which must be sorted.
+pub(super) fn end_leases(
+    batch: &mut Batch,
+    name: &str,
+    balancer: &BalancerSpec,
+    fence: &FenceSpec,
+    lease_indices: &[u32],
+) {
+    let fence = balancer.fence_of_balanced_vips(fence);
+    for vip_table in vip_tables(name) {
+        rules::end_leases(batch, vip_table, &fence, lease_indices);
     }
 }
 
 /// The number in the name of each backend's chain.
 type BackendNumbers = BTreeMap<TransportAddr, usize>;
 
-/// One IP version and its table.
+/// Writes the load balancing table of one IP version.
 #[derive(Clone, Copy)]
-struct Version<'n> {
+struct BalancerTable<'n> {
     vip_table: VipTable<'n>,
     table: Table<'n>,
     v4: bool,
-    /// The length of an address in 32-bit words.
-    words: u32,
 }
 
-impl<'n> Version<'n> {
-    fn of(vip_table: VipTable<'n>) -> Self {
-        let v4 = vip_table.v4;
-        Self { vip_table, table: vip_table.table, v4, words: if v4 { 1 } else { 4 } }
+impl<'n> BalancerTable<'n> {
+    fn new(vip_table: VipTable<'n>) -> Self {
+        Self { vip_table, table: vip_table.table, v4: vip_table.v4 }
     }
 
-    fn has(&self, address: IpAddr) -> bool {
+    fn has_ip_version_of(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.v4
-    }
-
-    /// Loads the packet's source address into a register.
-    fn load_source(&self, to: Register) -> Expression<'static> {
-        let offset = if self.v4 { 12 } else { 8 };
-        Expression::Packet { offset, length: 4 * self.words, to }
     }
 
     /// Adds the nftables sets and chains for the frontends and backends of this IP version. A batch that is too large
     /// for one transaction may be split wherever `allow_split` is called.
-    fn add_targets(&self, batch: &mut Batch, balancer: &BalancerSpec) {
-        let table = self.table;
-        let set = port_set(PORTS, self.v4);
-        batch.add_set(table, set);
-        batch.add_set(table, Set { name: REMOTE_BACKENDS, ..set });
-        batch.add_set(table, Set { name: FRONTENDS, map: true, ..set });
+    fn add_frontends_and_backends(&self, batch: &mut Batch, balancer: &BalancerSpec) {
+        self.add_empty_sets(batch);
 
-        // Connections to the backends on other hosts are masqueraded.
-        for &(address, port, protocol) in &balancer.elsewhere {
-            if self.has(address) {
+        // Connections to the backends in this set are masqueraded.
+        for &(address, port, protocol) in &balancer.remote_backends {
+            if self.has_ip_version_of(address) {
                 batch.allow_split();
-                self.add_to_set(batch, REMOTE_BACKENDS, &key(address, port, protocol));
+                batch.add_key(self.table, REMOTE_BACKENDS, &key(address, port, protocol));
             }
         }
 
         // Each backend gets a DNAT chain, and each frontend a chain that selects among those.
-        let frontends: Vec<_> =
-            balancer.ports.iter().filter(|((vip, ..), _)| self.has(*vip)).collect();
-        let backends = number_backends(&frontends);
-        for (server, number) in &backends {
+        let frontends: Vec<_> = balancer
+            .frontends
+            .iter()
+            .filter(|((vip, ..), _)| self.has_ip_version_of(*vip))
+            .collect();
+        let backend_numbers = number_backends(&frontends);
+        for (backend, number) in &backend_numbers {
             batch.allow_split();
-            self.add_backend(batch, &backend_chain(*number), *server);
+            self.add_backend(batch, &backend_chain(*number), *backend);
         }
-        for (number, (port, frontend)) in frontends.into_iter().enumerate() {
+        for (number, (address, frontend)) in frontends.into_iter().enumerate() {
             batch.allow_split();
-            self.add_frontend(batch, number, *port, frontend, &backends);
+            self.add_frontend(batch, number, *address, frontend, &backend_numbers);
         }
 
-        // This chain jumps to the frontend for the packet's destination address, protocol and port.
-        batch.add_chain(table, BALANCE, None);
-        let lookup = [Expression::Map(One, FRONTENDS)];
-        batch.add_rule(table, BALANCE, &[&destination(self.v4)[..], &lookup].concat());
+        self.add_dispatch_chain(batch);
     }
 
-    fn add_to_set(&self, batch: &mut Batch, set: &str, key: &[u8]) {
-        batch.add_element(self.table, set, Element { key, verdict: None, lifetime: None });
+    /// Adds the sets and the map whose keys are an address, a protocol and a port.
+    fn add_empty_sets(&self, batch: &mut Batch) {
+        batch.add_set(self.table, port_set(PORTS, self.v4));
+        batch.add_set(self.table, port_set(REMOTE_BACKENDS, self.v4));
+        batch.add_set(self.table, Set { map: true, ..port_set(FRONTENDS, self.v4) });
+    }
+
+    /// Adds the chain that jumps to the frontend for the packet's destination address, protocol and port.
+    fn add_dispatch_chain(&self, batch: &mut Batch) {
+        let load_destination = destination(self.v4);
+        let goto_frontend = [Expression::Map(Register::One, FRONTENDS)];
+
+        batch.add_chain(self.table, BALANCE, None);
+        batch.add_rule(self.table, BALANCE, &[&load_destination[..], &goto_frontend].concat());
     }
 
     /// Adds the nftables chains of a frontend, which filter clients by source if it is restricted and then select a
@@ -343,22 +376,24 @@ impl<'n> Version<'n> {
         let chain = format!("frontend-{number}");
         if let Some(sources) = &frontend.sources {
             let allowed = format!("allowed-{number}");
-            self.add_selection(batch, &allowed, protocol, frontend, backends);
+            self.add_backend_selection(batch, &allowed, protocol, frontend, backends);
             self.add_source_filter(batch, &chain, sources, &allowed);
         } else {
-            self.add_selection(batch, &chain, protocol, frontend, backends);
+            self.add_backend_selection(batch, &chain, protocol, frontend, backends);
         }
 
+        // Packets reach the frontend's chain through the map `FRONTENDS`.
         let key = key(vip, port, protocol);
         let verdict = Some(Verdict::Goto(&chain));
         batch.add_element(self.table, FRONTENDS, Element { key: &key, verdict, lifetime: None });
 
         if frontend.is_node_address {
-            // Only connections to an address in the set of VIPs are masqueraded. Real VIPs are in it already.
-            self.add_to_set(batch, vip_set(self.v4), &octets(&vip));
+            // This frontend is on a node's own address. The masquerading rule applies only to connections whose
+            // destination is in the set of VIPs, so that address must be added to it.
+            batch.add_key(self.table, vip_set(self.v4), &octets(&vip));
         } else {
-            // New connections to the ports in this set are dropped if they reach the input hook without DNAT.
-            self.add_to_set(batch, PORTS, &key);
+            // Another rule uses the set `PORTS` to drop the connections to a VIP's frontend that have bypassed DNAT.
+            batch.add_key(self.table, PORTS, &key);
         }
     }
 
@@ -370,94 +405,87 @@ impl<'n> Version<'n> {
         sources: &BTreeSet<IpNet>,
         allowed: &str,
     ) {
-        use Expression::{Compare, Do, Mask};
-
         batch.add_chain(self.table, chain, None);
         for range in sources {
             let mask = octets(&range.netmask());
             let network = octets(&range.network());
-            // `One` is an nftables register.
             let rule = [
-                self.load_source(One),
-                Mask(One, &mask),
-                Compare(One, Comparison::Equal, &network),
-                Do(Verdict::Goto(allowed)),
+                load_source_address(self.v4, Register::One),
+                Expression::Mask(Register::One, &mask),
+                Expression::Compare(Register::One, Comparison::Equal, &network),
+                Expression::Do(Verdict::Goto(allowed)),
             ];
             batch.add_rule(self.table, chain, &rule);
         }
-        batch.add_rule(self.table, chain, &[Do(Verdict::Drop)]);
+        batch.add_rule(self.table, chain, &[Expression::Do(Verdict::Drop)]);
     }
 
-    /// Adds a backend's DNAT chain.
+    /// Adds an nftables chain that counts a connection, and translates its destination to a backend's address and port.
     fn add_backend(
         &self,
         batch: &mut Batch,
         chain: &str,
         (address, port, protocol): TransportAddr,
     ) {
-        use Expression::{Count, Put, Translate};
+        // DNAT reads its target from registers. An address takes up to four 32-bit words, and the port follows it.
+        const ADDRESS_REGISTER: Register = Register::One;
+        const PORT_REGISTER: Register = Register::Word(4);
 
         let address = octets(&address);
         let port = port.to_be_bytes();
-        // DNAT reads its target from nftables registers. The address takes up to four words from the register `One`,
-        // and the port follows it.
-        let port_register = Register::Word(4);
         let dnat = [
-            Count,
-            Put(One, &address),
-            Put(port_register, &port),
-            Translate { v4: self.v4, address: One, port: port_register },
+            Expression::Count,
+            Expression::Put(ADDRESS_REGISTER, &address),
+            Expression::Put(PORT_REGISTER, &port),
+            Expression::Dnat { v4: self.v4, address: ADDRESS_REGISTER, port: PORT_REGISTER },
         ];
 
         batch.add_chain(self.table, chain, None);
-        batch.add_rule(
-            self.table,
-            chain,
-            &[&match_protocol(&[protocol as u8])[..], &dnat].concat(),
-        );
+        self.add_rule_for_protocol(batch, chain, protocol, &dnat);
     }
 
-    /// Adds a chain that selects a backend, or rejects the connection if there is none.
-    fn add_selection(
+    /// Adds a rule that first matches `protocol`. The match is redundant, but `nft` needs it to print and parse the
+    /// ports.
+    fn add_rule_for_protocol(
+        &self,
+        batch: &mut Batch,
+        chain: &str,
+        protocol: Protocol,
+        expressions: &[Expression<'_>],
+    ) {
+        batch.add_rule(self.table, chain, &[&match_protocol(protocol)[..], expressions].concat());
+    }
+
+    /// Adds an nftables chain that selects one of a frontend's backends by a hash of the client, and goes to that
+    /// backend's chain. If there is no backend, the chain refuses the connection.
+    fn add_backend_selection(
         &self,
         batch: &mut Batch,
         chain: &str,
         protocol: Protocol,
         frontend: &FrontendSpec,
-        backends: &BackendNumbers,
+        backend_numbers: &BackendNumbers,
     ) {
-        let entries: Vec<Entry> = frontend.backends.entries().collect();
-        let protocol_number = [protocol as u8];
-        let has_protocol = match_protocol(&protocol_number);
+        let backends: Vec<Entry> = frontend.backends.entries().collect();
         batch.add_chain(self.table, chain, None);
 
-        if entries.is_empty() {
-            let refusal = [self.refusal(protocol, frontend)];
-            batch.add_rule(self.table, chain, &[&has_protocol[..], &refusal].concat());
+        if backends.is_empty() {
+            self.add_rule_for_protocol(batch, chain, protocol, &[self.refusal(protocol, frontend)]);
             return;
         }
 
-        let mut backend_chains = Vec::with_capacity(entries.len());
-        for entry in &entries {
-            let number = backends[&(entry.address, entry.port, protocol)];
+        let mut backend_chains = Vec::with_capacity(backends.len());
+        for backend in &backends {
+            let number = backend_numbers[&(backend.address, backend.port, protocol)];
             backend_chains.push(backend_chain(number));
         }
+        let slots = slot_verdicts(frontend, &backends, &backend_chains);
+        let slot_map = batch.add_anonymous_map(self.table, &slots);
 
-        // Each slot costs a set element, and only weights and affinity need more than one per backend.
-        let has_equal_weights = entries.iter().all(|entry| entry.weight == entries[0].weight);
-        let verdicts: Vec<_> = if has_equal_weights && frontend.affinity == Affinity::None {
-            backend_chains.iter().map(|name| Verdict::Goto(name)).collect()
-        } else {
-            let slots = frontend.backends.table().slots;
-            let chains = slots.iter().map(|slot| &backend_chains[slot.backend() as usize]);
-            chains.map(|name| Verdict::Goto(name)).collect()
-        };
-        let slot_map = batch.add_unnamed(self.table, &verdicts);
-
-        // The rule hashes the client into the register `One`, and jumps to the backend chain in that slot.
-        let mut selection = self.hash_client(frontend, verdicts.len() as u32);
-        selection.push(Expression::MapUnnamed(One, slot_map));
-        batch.add_rule(self.table, chain, &[&has_protocol[..], &selection].concat());
+        // The hash leaves a slot number in the first register, which is then looked up in the map.
+        let mut rule = self.hash_client(frontend, slots.len() as u32);
+        rule.push(Expression::AnonymousMap(Register::One, slot_map));
+        self.add_rule_for_protocol(batch, chain, protocol, &rule);
     }
 
     /// The nftables action for a connection to a frontend without backends: a drop if the frontend is silent, otherwise
@@ -467,7 +495,7 @@ impl<'n> Version<'n> {
             return Expression::Do(Verdict::Drop);
         }
 
-        Expression::Refuse(match protocol {
+        Expression::Reject(match protocol {
             Protocol::Tcp => RejectWith::Reset,
             _ if self.v4 => RejectWith::Unreachable4,
             _ => RejectWith::Unreachable6,
@@ -477,20 +505,23 @@ impl<'n> Version<'n> {
     /// Builds the nftables expressions that hash a packet to one of `slots`. The hash covers the client's address and,
     /// unless the frontend has session affinity, its port.
     fn hash_client(&self, frontend: &FrontendSpec, slots: u32) -> Vec<Expression<'static>> {
-        // The hash input is assembled in consecutive 32-bit registers, from word 4 on. `length` counts its bytes.
-        let from = Register::Word(4);
-        let mut expressions = vec![self.load_source(from)];
-        let mut length = 4 * self.words;
+        /// The hash input is assembled in consecutive 32-bit registers, from this one on.
+        const FIRST_WORD: u32 = 4;
+        const PADDED_PORT_LENGTH: u32 = 4;
+
+        let address_register = Register::Word(FIRST_WORD);
+        let mut expressions = vec![load_source_address(self.v4, address_register)];
+        let mut length = address_length(self.v4);
+
         if frontend.affinity == Affinity::None {
-            // The source port goes into the word after the address, so that one range covers both.
-            let to = Register::Word(4 + self.words);
-            expressions.push(Expression::Segment { offset: 0, length: 2, to });
-            length += 4;
+            let port_register = Register::Word(FIRST_WORD + address_words(self.v4));
+            expressions.push(load_source_port(port_register));
+            length += PADDED_PORT_LENGTH;
         }
 
         // The seed is well mixed, so its low 32 bits suffice.
         let seed = frontend.backends.seed as u32;
-        expressions.push(Expression::Hash { from, length, seed, slots });
+        expressions.push(Expression::Hash { from: address_register, length, seed, slots });
         expressions
     }
 
@@ -500,64 +531,62 @@ impl<'n> Version<'n> {
         &self,
         batch: &mut Batch,
         balancer: &BalancerSpec,
-        spec: &FenceSpec,
+        fence: &FenceSpec,
         leases: &LeasesByIndex,
         now: ClockReading,
     ) {
-        renew(batch, self.vip_table, spec, leases, Verdict::Goto(BALANCE), now);
+        let goto_balance = Verdict::Goto(BALANCE);
+        rules::write_leases(batch, self.vip_table, fence, leases, goto_balance, now);
 
-        // A node address needs no lease, so it is always held.
+        // A node's own address needs no lease, so its entry never times out.
         let mut node_addresses = BTreeSet::new();
-        for (&(address, ..), frontend) in &balancer.ports {
-            if frontend.is_node_address && self.has(address) {
+        for (&(address, ..), frontend) in &balancer.frontends {
+            if frontend.is_node_address && self.has_ip_version_of(address) {
                 node_addresses.insert(address);
             }
         }
         for address in node_addresses {
-            let verdict = Some(Verdict::Goto(BALANCE));
-            let element = Element { key: &octets(&address), verdict, lifetime: None };
+            let element =
+                Element { key: &octets(&address), verdict: Some(goto_balance), lifetime: None };
             batch.add_element(self.table, held_map(self.v4), element);
         }
     }
 
     /// Adds the base chains, which connect the table to the netfilter hooks.
     fn add_base_chains(&self, batch: &mut Batch) {
-        self.add_translation_chains(batch);
+        self.add_dnat_chains(batch);
         self.add_masquerade_chain(batch);
         self.add_drop_chain(batch);
     }
 
     /// Adds the two base chains for DNAT: "arriving" for packets from the network, and "own" for those of local
     /// processes. Each jumps to the rules of the packet's destination if this host currently holds that VIP.
-    fn add_translation_chains(&self, batch: &mut Batch) {
-        use Expression::{Map, Packet};
+    fn add_dnat_chains(&self, batch: &mut Batch) {
+        let jump_if_held = [
+            load_destination_address(self.v4, Register::One),
+            Expression::Map(Register::One, held_map(self.v4)),
+        ];
+        // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
+        let rule = [UNLESS_EXPIRED, jump_if_held].concat();
 
-        // The position of the destination address in the IP header.
-        let (offset, length) = if self.v4 { (16, 4) } else { (24, 16) };
-        for (chain, hook) in [("arriving", Hook::TranslateArriving), ("own", Hook::TranslateOwn)] {
+        for (chain, hook) in [("arriving", Hook::DnatPrerouting), ("own", Hook::DnatOutput)] {
             batch.add_chain(self.table, chain, Some(hook));
-            // Both expressions use the nftables register `One`.
-            let load_destination = Packet { offset, length, to: One };
-            let jump_if_held = Map(One, held_map(self.v4));
-            // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
-            let rule = [UNLESS_EXPIRED, [load_destination, jump_if_held]].concat();
             batch.add_rule(self.table, chain, &rule);
         }
     }
 
-    /// Masquerades the connections to a VIP whose backend is on another host, so that replies return here.
+    /// Adds an nftables chain that masquerades the connections to a VIP whose backend is on another host, so that
+    /// replies return here.
     fn add_masquerade_chain(&self, batch: &mut Batch) {
-        use Expression::{In, Masquerade, Track};
-
-        // Each match loads a value into the nftables register `One`, and then tests whether it is in a set.
-        let original_destination =
-            if self.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
-        let was_for_vip = [Track(original_destination, One), In(One, vip_set(self.v4))];
-        let load_backend = destination(self.v4);
-        let masquerade_if_remote = [In(One, REMOTE_BACKENDS), Masquerade];
+        let was_for_vip = [
+            load_original_destination(self.v4, Register::One),
+            Expression::In(Register::One, vip_set(self.v4)),
+        ];
+        let goes_to_remote_backend = match_destination_in(REMOTE_BACKENDS, self.v4);
+        let masquerade = [Expression::Masquerade];
         // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
         let rule =
-            [&UNLESS_EXPIRED[..], &was_for_vip, &load_backend, &masquerade_if_remote].concat();
+            [&UNLESS_EXPIRED[..], &was_for_vip, &goes_to_remote_backend, &masquerade].concat();
 
         batch.add_chain(self.table, "leaving", Some(Hook::TranslateLeaving));
         batch.add_rule(self.table, "leaving", &rule);
@@ -566,21 +595,11 @@ impl<'n> Version<'n> {
     /// Adds an input chain that drops new connections which still have a frontend's address, because they have bypassed
     /// DNAT.
     fn add_drop_chain(&self, batch: &mut Batch) {
-        use Expression::{Compare, Do, In, Mask, Track};
-
-        // Each match loads a value into the nftables register `One` and tests it. `Track` loads a conntrack field.
-        let new = NEW.to_ne_bytes();
-        let is_new = [
-            Track(ConntrackKey::State, One),
-            Mask(One, &new),
-            Compare(One, Comparison::Different, &[0; 4]),
-        ];
-        let load_destination = destination(self.v4);
-        let is_frontend = [In(One, PORTS)];
-        let discard = [Do(Verdict::Drop)];
+        let is_new = match_new_connection();
+        let is_for_frontend = match_destination_in(PORTS, self.v4);
+        let discard = [Expression::Do(Verdict::Drop)];
         // `UNLESS_EXPIRED` disables the rule once the agent has stopped refreshing the table.
-        let rule =
-            [&is_new[..], &load_destination, &is_frontend, &UNLESS_EXPIRED, &discard].concat();
+        let rule = [&is_new[..], &is_for_frontend, &UNLESS_EXPIRED, &discard].concat();
 
         batch.add_chain(self.table, "missed", Some(Hook::Input));
         batch.add_rule(self.table, "missed", &rule);
@@ -603,7 +622,19 @@ fn backend_chain(number: usize) -> String {
     format!("backend-{number}")
 }
 
-/// Matches a transport protocol. The match is redundant, but `nft` needs it to print and parse the ports.
-fn match_protocol(protocol: &[u8]) -> [Expression<'_>; 2] {
-    [Expression::Load(Meta::Transport, One), Expression::Compare(One, Comparison::Equal, protocol)]
+/// Returns a verdict for each slot to which a frontend's clients are hashed. It goes to the chain of that slot's
+/// backend. `chains` has the name of the chain for each of `backends`.
+fn slot_verdicts<'c>(
+    frontend: &FrontendSpec,
+    backends: &[Entry],
+    chains: &'c [String],
+) -> Vec<Verdict<'c>> {
+    // Each slot costs a set element, and only weights and session affinity need more than one per backend.
+    let has_equal_weights = backends.iter().all(|backend| backend.weight == backends[0].weight);
+    if has_equal_weights && frontend.affinity == Affinity::None {
+        return chains.iter().map(|chain| Verdict::Goto(chain)).collect();
+    }
+
+    let slots = frontend.backends.table().slots;
+    slots.iter().map(|slot| Verdict::Goto(&chains[slot.backend() as usize])).collect()
 }

@@ -16,27 +16,26 @@ use kube_vip_common::label;
 
 use super::balance::tables;
 use crate::config::{Protocol, TransportAddr};
-use crate::linux::netfilter::Comparison::{Different, Equal};
-use crate::linux::netfilter::Expression::{
-    Compare, Frame, In, Load, Mask, Put, SetBits, SetMark, SetPriority, Track, Translate, Value,
-};
-use crate::linux::netfilter::Register::{One, Word};
 use crate::linux::netfilter::{
-    Batch, ConntrackKey, Element, Family, Filter, Hook, Meta, NEW, NetfilterError, Set, Table,
-    destination, key, octets, port_set,
+    Batch, Comparison, ConntrackKey, Expression, Family, Filter, Hook, Meta, NetfilterError,
+    Register, Table, TableIdentity, add_endpoint_map, address_words, destination, encode_endpoint,
+    key, load_original_destination, match_conntrack_bits, match_meta, match_new_connection,
+    match_protocol, port_set,
 };
 
 const BACKENDS: &str = "backends";
 const MARKED: &str = "marked";
 
 /// The default of kube-proxy's `masqueradeBit`.
-const PROXY_MARK: u32 = 1 << 14;
+const PROXY_MARK_BIT: u32 = 1 << 14;
+const PROXY_MARK: [u8; 4] = PROXY_MARK_BIT.to_ne_bytes();
+const ALL_BUT_PROXY_MARK: [u8; 4] = (!PROXY_MARK_BIT).to_ne_bytes();
 
-/// The priority of a packet whose mark is only lent.
-const LENT_PRIORITY: u32 = 0x6b90;
+/// The priority of a packet that has kube-proxy's mark only temporarily.
+const TEMPORARY_MARK_PRIORITY: [u8; 4] = 0x6b90_u32.to_ne_bytes();
 
-/// `IPS_DST_NAT`.
-const TRANSLATED: u32 = 1 << 5;
+/// The conntrack status bit `IPS_DST_NAT`.
+const STATUS_DNAT: [u8; 4] = (1_u32 << 5).to_ne_bytes();
 
 /// What the tables hold for one frontend.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,7 +51,7 @@ pub(crate) struct DeliveryTables {
     filter: Option<Filter>,
     ports: BTreeMap<TransportAddr, Targets>,
     /// The identity of each written table.
-    written: Vec<(Family, Option<(u64, usize)>)>,
+    written_tables: Vec<(Family, Option<TableIdentity>)>,
     error: Option<String>,
 }
 
@@ -63,7 +62,7 @@ impl DeliveryTables {
             instance: instance.to_owned(),
             filter: None,
             ports: BTreeMap::new(),
-            written: Vec::new(),
+            written_tables: Vec::new(),
             error: None,
         }
     }
@@ -85,16 +84,17 @@ impl DeliveryTables {
         for (port, new) in changes {
             let old = self.ports.remove(&port).unwrap_or_default();
             let table = self.table_for(&port);
-            let no_targets = Targets::default();
-            write_targets(&mut batch, table, port, &old, new.as_ref().unwrap_or(&no_targets));
+            all_tables_exist &= self.has_written_table(table.family);
 
-            all_tables_exist &= self.written.iter().any(|(family, _)| *family == table.family);
-            if let Some(targets) = new {
-                self.ports.insert(port, targets);
+            if let Some(new) = new {
+                write_target_changes(&mut batch, table, port, &old, &new);
+                self.ports.insert(port, new);
+            } else {
+                write_target_changes(&mut batch, table, port, &old, &Targets::default());
             }
         }
 
-        // After a failure, the next repair writes everything.
+        // If an earlier write has failed, the tables are out of date anyway, and `repair` will write them anew.
         if self.error.is_some() {
             return;
         }
@@ -105,11 +105,17 @@ impl DeliveryTables {
         }
     }
 
+    fn has_written_table(&self, family: Family) -> bool {
+        self.written_tables.iter().any(|(written, _)| *written == family)
+    }
+
     /// Writes the DNAT tables again if another program has flushed or replaced them, or the last write failed. Returns
     /// true if they needed that and are now restored.
     pub(crate) fn repair(&mut self) -> bool {
-        let are_intact =
-            self.written.iter().all(|(family, known)| is_intact(*known, self.identity(*family)));
+        let are_intact = self
+            .written_tables
+            .iter()
+            .all(|(family, written)| is_intact(*written, self.identity(*family)));
         if are_intact && self.error.is_none() {
             return false;
         }
@@ -121,22 +127,12 @@ impl DeliveryTables {
     /// Removes the tables. Also removes the tables for [resets](super::resets). Returns whether there were any tables.
     pub(crate) fn remove(self) -> Result<bool, NetfilterError> {
         let Some(filter) = Filter::open_if_supported()? else { return Ok(false) };
-
-        let mut has_found = false;
-        let resets = super::resets::table_name(&self.instance);
-        for table in [tables(&self.name), tables(&resets)].concat() {
-            if filter.has(table)? {
-                let mut batch = Batch::new();
-                batch.delete_table(table);
-                filter.change(batch)?;
-                has_found = true;
-            }
-        }
-        Ok(has_found)
+        let resets_name = super::resets::table_name(&self.instance);
+        filter.delete_existing_tables([tables(&self.name), tables(&resets_name)].concat())
     }
 
     /// Recreates the DNAT tables for all frontends, one for each IP version in use. Records any failure in `error`, and
-    /// each table's identity in `written`, by which a later flush or replacement is noticed.
+    /// each table's identity in `written_tables`, by which a later flush or replacement is noticed.
     fn rewrite(&mut self) {
         let mut batch = Batch::new();
         let mut families = Vec::new();
@@ -144,13 +140,14 @@ impl DeliveryTables {
             let table = self.table_for(port);
             if !families.contains(&table.family) {
                 families.push(table.family);
-                create(&mut batch, table);
+                recreate_empty_table(&mut batch, table);
             }
-            write_targets(&mut batch, table, *port, &Targets::default(), targets);
+            write_target_changes(&mut batch, table, *port, &Targets::default(), targets);
         }
 
         self.error = self.commit(batch).err().map(|error| error.to_string());
-        self.written = families.into_iter().map(|family| (family, self.identity(family))).collect();
+        self.written_tables =
+            families.into_iter().map(|family| (family, self.identity(family))).collect();
     }
 
     /// Applies a batch to nftables. The netlink socket is kept for the next batch, unless this one fails.
@@ -170,7 +167,7 @@ impl DeliveryTables {
 
     /// The kernel's handle of our table in this family, and its number of rules; `None` if it cannot be read. One of
     /// the two changes if another program replaces or flushes the table.
-    fn identity(&self, family: Family) -> Option<(u64, usize)> {
+    fn identity(&self, family: Family) -> Option<TableIdentity> {
         self.filter.as_ref()?.identity(Table { family, name: &self.name })
     }
 
@@ -183,8 +180,8 @@ impl DeliveryTables {
 /// Whether a table is as this agent wrote it, given its [identity](DeliveryTables::identity) then and now.
 ///
 /// The former is read after the write, so it may already show another program's flush or deletion.
-fn is_intact(written: Option<(u64, usize)>, present: Option<(u64, usize)>) -> bool {
-    let has_rules = present.is_some_and(|(_handle, rules)| rules > 0);
+fn is_intact(written: Option<TableIdentity>, present: Option<TableIdentity>) -> bool {
+    let has_rules = present.is_some_and(|identity| identity.rule_count > 0);
     has_rules && present == written
 }
 
@@ -201,170 +198,177 @@ fn backends_by_label(targets: &Targets) -> BTreeMap<u32, SocketAddr> {
 ///
 /// The nftables map of backends is keyed by frontend and label, the hash with which the eBPF programs tag a packet to
 /// say which backend they have selected.
-fn write_targets(
+fn write_target_changes(
     batch: &mut Batch,
     table: Table<'_>,
-    port: TransportAddr,
+    (vip, port, protocol): TransportAddr,
     old: &Targets,
     new: &Targets,
 ) {
-    let (address, number, protocol) = port;
-    let frontend = key(address, number, protocol);
+    let frontend_key = key(vip, port, protocol);
 
     let old_backends = backends_by_label(old);
     let new_backends = backends_by_label(new);
-    let key_of = |label: &u32| [&frontend[..], &label.to_ne_bytes()].concat();
 
     for (label, backend) in &old_backends {
         if new_backends.get(label) != Some(backend) {
-            batch.delete_element(table, BACKENDS, &key_of(label));
+            batch.delete_element(table, BACKENDS, &backend_key(&frontend_key, *label));
         }
     }
     for (label, backend) in &new_backends {
         if old_backends.get(label) != Some(backend) {
-            // The address and the port, which is padded to 32 bits.
-            let value =
-                [&octets(&backend.ip())[..], &backend.port().to_be_bytes(), &[0, 0]].concat();
-            batch.add_value(table, BACKENDS, &key_of(label), &value);
+            let value = encode_endpoint(*backend);
+            batch.add_value(table, BACKENDS, &backend_key(&frontend_key, *label), &value);
         }
     }
 
     // The set `MARKED` lists the frontends whose connections need kube-proxy's mark to pass the firewall.
     if new.needs_mark && !old.needs_mark {
-        batch.add_element(table, MARKED, Element { key: &frontend, verdict: None, lifetime: None });
+        batch.add_key(table, MARKED, &frontend_key);
     } else if old.needs_mark && !new.needs_mark {
-        batch.delete_element(table, MARKED, &frontend);
+        batch.delete_element(table, MARKED, &frontend_key);
     }
+}
+
+fn backend_key(frontend_key: &[u8], label: u32) -> Vec<u8> {
+    [frontend_key, &label.to_ne_bytes()].concat()
 }
 
 /// Adds commands to the batch that recreate a DNAT table with its chains, but without any frontend.
-fn create(batch: &mut Batch, table: Table<'_>) {
-    // Add the table first, because deleting a missing one would fail the batch.
+fn recreate_empty_table(batch: &mut Batch, table: Table<'_>) {
+    let v4 = table.family == Family::Ipv4;
     let owned = false;
-    batch.add_table(table, owned);
-    batch.delete_table(table);
-    batch.add_table(table, owned);
+    batch.recreate_table(table, owned);
 
-    add_translation(batch, table);
-    add_marking(batch, table);
-}
-
-/// Adds the nftables map from frontend and label to backend, and the chain that applies DNAT from it. A label is the
-/// hash of a backend, with which the eBPF programs tag a packet to say which backend they have selected.
-fn add_translation(batch: &mut Batch, table: Table<'_>) {
-    const CHAIN: &str = "translate";
-    /// `nft` encodes the type of a concatenation as one number, with this many bits for the type of each part.
-    const TYPE_BITS: u32 = 6;
-    /// Types of `nft`.
-    const CLASS_ID: u32 = 23;
-    const INET_SERVICE: u32 = 13;
-
-    let v4 = table.family == Family::Ipv4;
-    let address_words = if v4 { 1 } else { 4 };
-
-    // A key is the address, protocol and port of a frontend, followed by a label of four bytes. Shifting the type left
-    // makes room for the label's type.
-    let ports = port_set(BACKENDS, v4);
-    let keys = Set { kind: ports.kind << TYPE_BITS | CLASS_ID, length: ports.length + 4, ..ports };
-
-    // A value is the address and port of a backend. The address's type is the first of the three in `ports.kind`.
-    let address_type = ports.kind >> (2 * TYPE_BITS);
-    let value_type = address_type << TYPE_BITS | INET_SERVICE;
-    let value_length = 4 * (address_words + 1);
-    batch.add_value_map(table, keys, value_type, value_length);
-    batch.add_chain(table, CHAIN, Some(Hook::TranslateArrivingFirst));
-
-    // A label may arrive in the source MAC address. It is moved to the packet's priority, where the next rule reads it.
-    let label_from_mac = [
-        Frame { offset: 6, length: 2, to: One },
-        Compare(One, Equal, &label::MAC_PREFIX),
-        Frame { offset: 8, length: 4, to: One },
-        SetPriority(One),
-    ];
-    batch.add_rule(table, CHAIN, &label_from_mac);
-
-    // The key is assembled in consecutive 32-bit registers, starting at `One`: the destination address, then a word
-    // each for protocol, port and label. The lookup overwrites it with the backend's address and port.
-    let label_register = Word(address_words + 2);
-    let backend_port_register = Word(address_words);
-    let translation = [
-        Load(Meta::Priority, label_register),
-        Value(One, BACKENDS),
-        Translate { v4, address: One, port: backend_port_register },
-    ];
-    batch.add_rule(table, CHAIN, &[destination(v4), translation].concat());
-}
-
-/// Adds two chains that set kube-proxy's firewall mark on new connections of the frontends in `MARKED` just before the
-/// chain FORWARD, and clear it just after.
-///
-/// FORWARD may accept only marked connections, but a mark that stayed would make kube-proxy masquerade them. The first
-/// chain also sets the packet's priority to [`LENT_PRIORITY`], so that the second clears only the marks that were
-/// "lent" in this way.
-fn add_marking(batch: &mut Batch, table: Table<'_>) {
-    let v4 = table.family == Family::Ipv4;
-    let address_words = if v4 { 1 } else { 4 };
-    let new = NEW.to_ne_bytes();
-    let translated = TRANSLATED.to_ne_bytes();
-    let mark = PROXY_MARK.to_ne_bytes();
-    let other_marks = (!PROXY_MARK).to_ne_bytes();
-    let lent = LENT_PRIORITY.to_ne_bytes();
-    let zero = [0; 4];
+    add_endpoint_map(batch, table, BACKENDS, v4);
+    add_dnat_chain(batch, table, v4);
 
     batch.add_set(table, port_set(MARKED, v4));
+    add_set_mark_chain(batch, table, v4);
+    add_clear_mark_chain(batch, table);
+}
 
-    // Each match loads a value into the nftables register `One` and tests it. `Track` loads a conntrack field.
-    let is_new = [Track(ConntrackKey::State, One), Mask(One, &new), Compare(One, Different, &zero)];
-    let is_translated =
-        [Track(ConntrackKey::Status, One), Mask(One, &translated), Compare(One, Different, &zero)];
-    // kube-proxy's own connections have the mark already, and keep it.
-    let is_unmarked = [Load(Meta::Mark, One), Mask(One, &mark), Compare(One, Equal, &zero)];
-    // Assemble the original destination address, protocol and port in consecutive registers, and look them up.
-    let is_listed = [
-        Track(if v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 }, One),
-        Load(Meta::Transport, Word(address_words)),
-        Track(ConntrackKey::TargetPort, Word(address_words + 1)),
-        In(One, MARKED),
+/// Adds the nftables chain that applies DNAT to a packet, by looking up its destination and its label in the map
+/// `BACKENDS`. A label is the hash of the backend that the eBPF programs have selected. They store it as the packet's
+/// priority or, at XDP, in its source MAC address.
+fn add_dnat_chain(batch: &mut Batch, table: Table<'_>, v4: bool) {
+    const CHAIN: &str = "translate";
+
+    batch.add_chain(table, CHAIN, Some(Hook::DnatPreroutingFirst));
+    batch.add_rule(table, CHAIN, &copy_label_from_mac_to_priority());
+
+    // The key is assembled in consecutive 32-bit registers: the destination address, then one each for the protocol,
+    // the port and the label. The lookup overwrites it with the backend's address and port.
+    let load_destination = destination(v4);
+    let label_register = Register::Word(address_words(v4) + 2);
+    let backend_port_register = Register::Word(address_words(v4));
+    let look_up_and_translate = [
+        Expression::Load(Meta::Priority, label_register),
+        Expression::Value(Register::One, BACKENDS),
+        Expression::Dnat { v4, address: Register::One, port: backend_port_register },
+    ];
+    batch.add_rule(table, CHAIN, &[load_destination, look_up_and_translate].concat());
+}
+
+/// Builds the nftables rule for packets whose source MAC address begins with `MAC_PREFIX`. The XDP program has stored a
+/// backend's label in the other four bytes, and the rule copies that to the packet's priority.
+fn copy_label_from_mac_to_priority() -> [Expression<'static>; 4] {
+    const SOURCE_MAC_OFFSET: u32 = 6;
+    const PREFIX_LEN: u32 = 2;
+    const LABEL_LEN: u32 = 4;
+
+    [
+        Expression::Frame { offset: SOURCE_MAC_OFFSET, length: PREFIX_LEN, to: Register::One },
+        Expression::Compare(Register::One, Comparison::Equal, &label::MAC_PREFIX),
+        Expression::Frame {
+            offset: SOURCE_MAC_OFFSET + PREFIX_LEN,
+            length: LABEL_LEN,
+            to: Register::One,
+        },
+        Expression::SetPriority(Register::One),
+    ]
+}
+
+/// Adds an nftables chain that sets kube-proxy's firewall mark on new connections to the frontends in the set `MARKED`.
+/// It runs just before the chain FORWARD, which may accept only marked connections.
+///
+/// It also gives the packet a special priority, by which [`add_clear_mark_chain`] knows which marks to remove again.
+fn add_set_mark_chain(batch: &mut Batch, table: Table<'_>, v4: bool) {
+    const CHAIN: &str = "lend-mark";
+
+    // kube-proxy's own connections have the mark already, and must keep it.
+    let is_unmarked = [
+        Expression::Load(Meta::Mark, Register::One),
+        Expression::Mask(Register::One, &PROXY_MARK),
+        Expression::Compare(Register::One, Comparison::Equal, &[0; 4]),
     ];
     let set_mark_and_priority = [
-        Load(Meta::Mark, One),
-        SetBits(One, &mark),
-        SetMark(One),
-        Put(One, &lent),
-        SetPriority(One),
+        Expression::Load(Meta::Mark, Register::One),
+        Expression::SetBits(Register::One, &PROXY_MARK),
+        Expression::SetMark(Register::One),
+        Expression::Put(Register::One, &TEMPORARY_MARK_PRIORITY),
+        Expression::SetPriority(Register::One),
     ];
 
-    // `nft` parses a connection's port only after a match on its protocol.
-    batch.add_chain(table, "lend-mark", Some(Hook::BeforeForward));
+    batch.add_chain(table, CHAIN, Some(Hook::BeforeForward));
+    // There is a rule for each protocol, because `nft` parses a connection's port only after a match on its protocol.
     for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-        let number = [protocol as u8];
-        let has_protocol = [Load(Meta::Transport, One), Compare(One, Equal, &number)];
         let rule = [
-            &has_protocol[..],
-            &is_new,
-            &is_translated,
+            &match_protocol(protocol)[..],
+            &match_new_connection(),
+            &match_conntrack_bits(ConntrackKey::Status, &STATUS_DNAT),
             &is_unmarked,
-            &is_listed,
+            &match_original_destination_in(MARKED, v4),
             &set_mark_and_priority,
-        ];
-        batch.add_rule(table, "lend-mark", &rule.concat());
+        ]
+        .concat();
+        batch.add_rule(table, CHAIN, &rule);
     }
+}
 
-    let is_lent = [Load(Meta::Priority, One), Compare(One, Equal, &lent)];
-    let clear = [Load(Meta::Mark, One), Mask(One, &other_marks), SetMark(One)];
-    batch.add_chain(table, "clear-mark", Some(Hook::AfterForward));
-    batch.add_rule(table, "clear-mark", &[&is_lent[..], &clear].concat());
+/// Matches the connections whose destination address, protocol and port before NAT are in the nftables set `set`. The
+/// three are loaded into consecutive 32-bit registers, which together form the key.
+fn match_original_destination_in(set: &str, v4: bool) -> [Expression<'_>; 4] {
+    let protocol_register = Register::Word(address_words(v4));
+    let port_register = Register::Word(address_words(v4) + 1);
+    [
+        load_original_destination(v4, Register::One),
+        Expression::Load(Meta::Transport, protocol_register),
+        Expression::Track(ConntrackKey::OriginalDestinationPort, port_register),
+        Expression::In(Register::One, set),
+    ]
+}
+
+/// Adds an nftables chain that clears kube-proxy's firewall mark just after the chain FORWARD, because kube-proxy would
+/// masquerade a connection that kept it. It applies only to the packets that [`add_set_mark_chain`] has marked, which
+/// it recognises by their priority.
+fn add_clear_mark_chain(batch: &mut Batch, table: Table<'_>) {
+    const CHAIN: &str = "clear-mark";
+
+    let has_temporary_mark = match_meta(Meta::Priority, &TEMPORARY_MARK_PRIORITY);
+    let clear_mark = [
+        Expression::Load(Meta::Mark, Register::One),
+        Expression::Mask(Register::One, &ALL_BUT_PROXY_MARK),
+        Expression::SetMark(Register::One),
+    ];
+
+    batch.add_chain(table, CHAIN, Some(Hook::AfterForward));
+    batch.add_rule(table, CHAIN, &[&has_temporary_mark[..], &clear_mark].concat());
 }
 
 #[cfg(test)]
 mod tests {
-    use super::is_intact;
+    use super::{TableIdentity, is_intact};
+
+    fn identity(handle: u64, rule_count: usize) -> TableIdentity {
+        TableIdentity { handle, rule_count }
+    }
 
     #[test]
     fn a_table_that_was_flushed_right_after_its_write_is_not_intact() {
-        assert!(is_intact(Some((7, 3)), Some((7, 3))));
-        assert!(!is_intact(Some((7, 3)), Some((8, 3))));
-        assert!(!is_intact(Some((7, 0)), Some((7, 0))));
+        assert!(is_intact(Some(identity(7, 3)), Some(identity(7, 3))));
+        assert!(!is_intact(Some(identity(7, 3)), Some(identity(8, 3))));
+        assert!(!is_intact(Some(identity(7, 0)), Some(identity(7, 0))));
         assert!(!is_intact(None, None));
     }
 }

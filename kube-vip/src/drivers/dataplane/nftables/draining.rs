@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use kube_vip_common::frontend::Protocol;
 
@@ -26,7 +26,7 @@ pub(crate) struct DrainingBackends {
     /// The backends that are routed to only for their open connections, as those of a silent host are.
     on_silent_hosts: BTreeSet<FrontendBackend>,
     /// The VIPs at which this agent's own rules have balanced. The service proxy's sessions outlast their Service.
-    vips: BTreeSet<IpAddr>,
+    balanced_vips: BTreeSet<IpAddr>,
     /// When each backend began to drain; `None` once its connections have been ended.
     draining_since: BTreeMap<FrontendBackend, Option<Instant>>,
 }
@@ -35,32 +35,41 @@ impl DrainingBackends {
     /// Deletes the conntrack entries that would keep clients on a useless backend: those of backends whose drain has
     /// timed out or whose host has died, of unusable UDP backends, and of UDP flows to removed VIPs.
     pub(crate) fn delete_stale_flows(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
-        let usable_udp = select_backends(desired, |protocol, backend| {
-            protocol == Protocol::Udp && !backend.excluded && has_path(backend)
-        });
-        let mut ended = self.track_drains(desired);
-        ended.extend(self.track_silent_hosts(desired));
+        let usable_udp = select_backends(desired, is_usable_udp_backend);
+        let mut to_disconnect = self.track_drains(desired);
+        to_disconnect.extend(self.track_silent_hosts(desired));
+        let removed_vips = self.track_vips(desired);
 
-        self.vips.extend(desired.frontends.keys().map(|(vip, ..)| vip));
-        let removed_vips: BTreeSet<IpAddr> =
-            self.vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect();
+        // Scanning the conntrack table is costly, so do that only after a relevant change.
+        let has_changed = !to_disconnect.is_empty()
+            || !removed_vips.is_empty()
+            || self.has_udp_changed(&usable_udp);
+        if has_changed {
+            delete_flows(desired, &to_disconnect, &removed_vips, &usable_udp)?;
 
-        let has_udp_changed = match &self.usable_udp {
-            Some(previous) => *previous != usable_udp,
-            // The first call also scans for a previous agent's UDP flows.
-            None => !usable_udp.is_empty(),
-        };
-        let may_have_stale_flows = !ended.is_empty() || !removed_vips.is_empty() || has_udp_changed;
-        if may_have_stale_flows {
-            delete_flows(desired, &ended, &removed_vips, &usable_udp)?;
-            self.vips.retain(|vip| !removed_vips.contains(vip));
-            // `None` records that these backends' connections have been ended, so that their drain does not time out
-            // again.
-            self.draining_since.extend(ended.into_iter().map(|member| (member, None)));
+            self.balanced_vips.retain(|vip| !removed_vips.contains(vip));
+            for backend in to_disconnect {
+                // Clear the time at which the drain began, so that it does not time out again.
+                self.draining_since.insert(backend, None);
+            }
         }
 
         self.usable_udp = Some(usable_udp);
         Ok(())
+    }
+
+    /// Remembers the VIPs that have a frontend, and returns those of the remembered ones that have left the plan.
+    fn track_vips(&mut self, desired: &DataPlane) -> BTreeSet<IpAddr> {
+        self.balanced_vips.extend(desired.frontends.keys().map(|(vip, ..)| vip));
+        self.balanced_vips.iter().copied().filter(|vip| !desired.vips.contains_key(vip)).collect()
+    }
+
+    fn has_udp_changed(&self, usable_udp: &BTreeSet<FrontendBackend>) -> bool {
+        match &self.usable_udp {
+            Some(previous) => previous != usable_udp,
+            // At first any backend counts as a change, so that a previous agent's UDP flows are checked too.
+            None => !usable_udp.is_empty(),
+        }
     }
 
     /// Returns the backends whose host has just been declared dead, so that their connections can be ended.
@@ -72,44 +81,57 @@ impl DrainingBackends {
             select_backends(desired, |_, backend| backend.weight > 0 && !has_path(backend));
         let on_dead_hosts = self.on_silent_hosts.intersection(&unreachable).copied().collect();
 
-        // Remember the backends that are in the first stage now, for the next call.
+        // Remember the backends whose host counts as silent, for the next call.
         self.on_silent_hosts = select_backends(desired, |_, backend| {
             backend.weight == 0 && matches!(backend.way, ForwardingPath::Kernel(_))
         });
         on_dead_hosts
     }
 
-    /// Records when each backend began to drain, and returns those whose drain has timed out. A backend drains if it
-    /// has weight 0 or has left the plan.
+    /// Records in `draining_since` when each backend began to drain, and returns those whose drain has timed out. A
+    /// backend drains if it has weight 0 or has left the plan.
     ///
-    /// In `draining_since`, the caller replaces the start time with `None` once it has ended the backend's connections.
+    /// The caller replaces a backend's start time with `None` once it has ended its connections.
     fn track_drains(&mut self, desired: &DataPlane) -> BTreeSet<FrontendBackend> {
         let serving = select_backends(desired, |_, backend| backend.weight > 0);
-        let now_planned = select_backends(desired, |_, _| true);
+        let planned = select_backends(desired, |_, _| true);
 
         let now = Instant::now();
-        for member in self.previously_planned.union(&now_planned) {
-            if serving.contains(member) {
-                self.draining_since.remove(member);
+        for backend in self.previously_planned.union(&planned) {
+            if serving.contains(backend) {
+                self.draining_since.remove(backend);
             } else {
-                self.draining_since.entry(*member).or_insert(Some(now));
+                self.draining_since.entry(*backend).or_insert(Some(now));
             }
         }
 
-        // A removed backend is remembered only while its connections have yet to be ended.
-        self.draining_since.retain(|member, since| {
-            let awaits_timeout = since.is_some() && desired.drain_timeout.is_some();
-            now_planned.contains(member) || awaits_timeout
+        // Forget the backends that have left the plan, unless their connections have yet to be ended by a timeout.
+        self.draining_since.retain(|backend, start| {
+            let awaits_timeout = start.is_some() && desired.drain_timeout.is_some();
+            planned.contains(backend) || awaits_timeout
         });
-        self.previously_planned = now_planned;
+        self.previously_planned = planned;
 
-        let Some(timeout) = desired.drain_timeout else { return BTreeSet::new() };
-        self.draining_since
-            .iter()
-            .filter(|(_, since)| since.is_some_and(|since| now - since >= timeout))
-            .map(|(member, _)| *member)
-            .collect()
+        match desired.drain_timeout {
+            Some(timeout) => self.timed_out_drains(timeout, now),
+            None => BTreeSet::new(),
+        }
     }
+
+    /// The backends that have been draining for at least `timeout`, and whose connections have not been ended yet.
+    fn timed_out_drains(&self, timeout: Duration, now: Instant) -> BTreeSet<FrontendBackend> {
+        let mut timed_out = BTreeSet::new();
+        for (backend, start) in &self.draining_since {
+            if start.is_some_and(|start| now - start >= timeout) {
+                timed_out.insert(*backend);
+            }
+        }
+        timed_out
+    }
+}
+
+fn is_usable_udp_backend(protocol: Protocol, backend: &Backend) -> bool {
+    protocol == Protocol::Udp && !backend.excluded && has_path(backend)
 }
 
 fn has_path(backend: &Backend) -> bool {
@@ -133,37 +155,43 @@ fn select_backends(
     selected
 }
 
-/// Deletes conntrack entries: all those to the `ended` backends, and those of the UDP flows that this host has
-/// translated, for a frontend or one of the `removed_vips`, to a backend that is not in `usable_udp`.
+/// Deletes two kinds of conntrack entries. The first are all those to the backends in `to_disconnect`. The second are
+/// the UDP flows that this host has balanced, for a frontend or one of the `removed_vips`, to a backend that is not in
+/// `usable_udp`.
 fn delete_flows(
     desired: &DataPlane,
-    ended: &BTreeSet<FrontendBackend>,
+    to_disconnect: &BTreeSet<FrontendBackend>,
     removed_vips: &BTreeSet<IpAddr>,
     usable_udp: &BTreeSet<FrontendBackend>,
 ) -> Result<(), NetfilterError> {
     Filter::open()?.delete_connections(|connection| {
-        let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
-        let protocol = protocols.into_iter().find(|known| *known as u8 == connection.protocol);
-        let Some(protocol) = protocol else { return false };
+        let Some(protocol) = protocol_from_number(connection.protocol) else { return false };
 
+        // `target` is the connection's destination before NAT, and `server` the one after it.
         let vip = connection.target.ip();
-        let port = (vip, connection.target.port(), protocol);
-        let backend = (port, connection.server);
+        let frontend = (vip, connection.target.port(), protocol);
+        let backend = (frontend, connection.server);
+        if to_disconnect.contains(&backend) {
+            return true;
+        }
 
-        let is_balanced = desired.frontends.contains_key(&port) || removed_vips.contains(&vip);
-        // A flow without DNAT goes to another host that owns the VIP.
-        let is_translated_here = is_balanced && connection.server != connection.target;
-        let is_stale_udp =
-            protocol == Protocol::Udp && is_translated_here && !usable_udp.contains(&backend);
-        ended.contains(&backend) || is_stale_udp
+        let is_for_frontend =
+            desired.frontends.contains_key(&frontend) || removed_vips.contains(&vip);
+        // A flow without DNAT was not balanced here. It goes to another host that owns the VIP.
+        let has_dnat = connection.server != connection.target;
+        protocol == Protocol::Udp && is_for_frontend && has_dnat && !usable_udp.contains(&backend)
     })?;
     Ok(())
+}
+
+fn protocol_from_number(number: u8) -> Option<Protocol> {
+    let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
+    protocols.into_iter().find(|protocol| *protocol as u8 == number)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::time::Duration;
 
     use super::*;
     use crate::plan::Frontend;

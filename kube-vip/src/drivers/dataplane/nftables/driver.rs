@@ -19,11 +19,12 @@ use crate::plan::{DataPlane, Vip};
 
 /// The nftables fence and load balancer.
 pub(crate) struct NftDataPlane {
-    nft_fence: Option<NftFence>,
+    /// Writes both the fence and the load balancing rules; `None` without nftables.
+    rules: Option<NftFence>,
     /// The lease index of each VIP.
     lease_indices: Ids<IpAddr>,
     /// Why the fence is not installed.
-    last_error: Option<String>,
+    fence_error: Option<String>,
     /// Why load balancing is disabled.
     balancer_error: Option<String>,
     /// See [`FenceSpec::lifetime`].
@@ -33,18 +34,20 @@ pub(crate) struct NftDataPlane {
 }
 
 impl NftDataPlane {
-    /// Connects to nftables. [`NftDataPlane::last_error`] reports a failure.
+    /// Connects to nftables, without writing any rules yet. A failure is kept for [`Self::fence_error`] and
+    /// [`Self::balancer_error`] to report.
     pub(crate) fn open(instance: &str) -> Self {
-        let (nft_fence, last_error) = match NftFence::open(instance) {
-            Ok(nft_fence) => (Some(nft_fence), None),
+        let (rules, fence_error) = match NftFence::open(instance) {
+            Ok(rules) => (Some(rules), None),
             Err(error) => (None, Some(error.to_string())),
         };
-        let balancer_error = last_error.clone();
+        // Without nftables, load balancing is disabled for the same reason as the fence.
+        let balancer_error = fence_error.clone();
 
         Self {
-            nft_fence,
+            rules,
             lease_indices: Ids::new(0, LEASES as u32),
-            last_error,
+            fence_error,
             balancer_error,
             lifetime: None,
             drains: DrainingBackends::default(),
@@ -54,17 +57,17 @@ impl NftDataPlane {
 
     /// A fence backed by these rules.
     pub(crate) fn fence(&self) -> Fence {
-        self.nft_fence.clone().map_or_else(Fence::none, Fence::from_nftables)
+        self.rules.clone().map_or_else(Fence::none, Fence::from_nftables)
     }
 
     /// The hook of the fence rules, if they are installed.
     pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
-        self.nft_fence.as_ref()?.fence_hook()
+        self.rules.as_ref()?.fence_hook()
     }
 
     /// Why the fence is not installed.
-    pub(crate) fn last_error(&self) -> Option<&str> {
-        self.last_error.as_deref()
+    pub(crate) fn fence_error(&self) -> Option<&str> {
+        self.fence_error.as_deref()
     }
 
     /// Why load balancing is disabled.
@@ -74,89 +77,102 @@ impl NftDataPlane {
 
     /// Installs the fence: nftables rules that keep this host from announcing any of `vips` on `interfaces` (names and
     /// indices) unless it has a valid lease for it. Returns whether the rules are installed. A new failure is logged.
-    pub(crate) fn set_vips<'v>(
+    pub(crate) fn install_fence<'v>(
         &mut self,
         interfaces: BTreeMap<String, u32>,
         vips: impl Iterator<Item = &'v IpAddr>,
     ) -> Result<bool, DriverError> {
-        let mut indices = BTreeMap::new();
+        let mut index_by_vip = BTreeMap::new();
         for vip in vips {
             let index = self.lease_indices.get_or_take(vip, "VIPs").map_err(SyncError::from)?;
-            indices.insert(*vip, index);
+            index_by_vip.insert(*vip, index);
         }
 
-        let Some(nft_fence) = &self.nft_fence else { return Ok(false) };
-        let result = nft_fence.set_vips(FenceSpec {
+        let Some(rules) = &self.rules else { return Ok(false) };
+        let result = rules.set_vips(FenceSpec {
             interfaces,
-            vips: indices,
+            vips: index_by_vip,
             lifetime: self.lifetime,
             tunnels: false,
         });
 
-        let last_error = result.err().map(|error| error.to_string());
-        if let Some(error) = &last_error
-            && self.last_error != last_error
+        let fence_error = result.err().map(|error| error.to_string());
+        if let Some(error) = &fence_error
+            && self.fence_error != fence_error
         {
             warn!(%error, "failed to install the nftables fence");
         }
-        self.last_error = last_error;
-        Ok(self.last_error.is_none())
+        self.fence_error = fence_error;
+        Ok(self.fence_error.is_none())
     }
 
-    /// Ends lost leases, updates the nftables rules, starts new leases, and then deletes outdated conntrack entries.
+    /// Updates nftables to match `desired` in a safe order: ends the leases of lost VIPs, updates the rules, starts the
+    /// leases of granted VIPs, and then deletes outdated conntrack entries.
     ///
-    /// `self.nft_fence` writes all of this instance's rules, including those for load balancing. `fence` tracks the
-    /// leases, and passes their deadlines on to it.
+    /// A lease is the deadline in the kernel until which this host may answer for a VIP. `fence` tracks the leases.
     pub(crate) fn apply(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
         self.end_lost_leases(desired, fence)?;
 
-        if let Some(nft_fence) = &self.nft_fence {
-            nft_fence.set_balancer(BalancerSpec::of(desired));
+        // This only queues the load balancing rules for the next write.
+        if let Some(rules) = &self.rules {
+            rules.set_balancer(BalancerSpec::from_plan(desired));
         }
 
         let interfaces = desired.uplinks.iter().map(|(name, uplink)| (name.clone(), uplink.index));
-        let fenced = desired.vips.iter().filter(|(_, vip)| needs_fence(vip));
-        let is_installed =
-            self.set_vips(interfaces.collect(), fenced.map(|(address, _)| address))?;
+        let fenced_vips =
+            desired.vips.iter().filter(|(_, vip)| needs_fence(vip)).map(|(address, _)| address);
+        let is_installed = self.install_fence(interfaces.collect(), fenced_vips)?;
         if is_installed {
             self.start_leases(desired, fence)?;
         }
 
-        let Some(nft_fence) = &self.nft_fence else { return Ok(()) };
+        let Some(rules) = &self.rules else { return Ok(()) };
         // This waits until the new leases and the load balancing rules are in the kernel.
-        let balancer_error = nft_fence.write_now();
+        let balancer_error = rules.write_now();
+        self.record_balancer_error(balancer_error);
+
+        // This must follow the rule update, or new flows could still reach the removed backends.
+        self.delete_outdated_connections(desired);
+        Ok(())
+    }
+
+    /// Remembers why load balancing is disabled, if it is, and logs the reason when it changes.
+    fn record_balancer_error(&mut self, balancer_error: Option<String>) {
         if let Some(reason) = &balancer_error
             && self.balancer_error != balancer_error
         {
             warn!(%reason, "load balancing is disabled");
         }
         self.balancer_error = balancer_error;
+    }
 
+    /// Deletes the conntrack entries that would keep connections from following the current rules. Failures are logged.
+    fn delete_outdated_connections(&mut self, desired: &DataPlane) {
         if let Err(error) = self.untranslated.delete_entries(desired) {
             warn!(%error, "failed to delete conntrack entries that predate the NAT rules; those connections may hang");
         }
-        // This must follow the rule update, or new flows could still reach the removed backends.
         if let Err(error) = self.drains.delete_stale_flows(desired) {
             warn!(%error, "failed to delete the conntrack entries of removed backends");
         }
-        Ok(())
     }
 
-    /// Ends the leases of the VIPs that this host no longer holds, and frees the indices that the plan no longer needs.
+    /// Stops this host from answering for the VIPs that it no longer holds, by ending their leases in the kernel. Then
+    /// frees the lease index of each VIP that has left the plan.
     fn end_lost_leases(&mut self, desired: &DataPlane, fence: &Fence) -> Result<(), DriverError> {
-        let known: Vec<_> = self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
-        let mut lost = Vec::new();
-        for &(address, index) in &known {
+        let indexed_vips: Vec<_> =
+            self.lease_indices.iter().map(|(vip, index)| (*vip, index)).collect();
+        let mut lost_leases = Vec::new();
+        for &(address, index) in &indexed_vips {
             // This host holds a VIP if it was elected for it, or if all hosts share it.
             let is_held_here =
                 desired.vips.get(&address).is_some_and(|vip| vip.grant.is_some() || is_shared(vip));
             if !is_held_here {
-                lost.push((address, index));
+                lost_leases.push((address, index));
             }
         }
-        fence.give_up_each(&lost)?;
+        fence.give_up_each(&lost_leases)?;
 
-        for (vip, _) in known {
+        for (vip, _) in indexed_vips {
             // A VIP keeps its index while it is in the plan, even if another host holds it.
             let is_still_a_vip = desired.has_lease(&vip);
             if !is_still_a_vip {
@@ -177,6 +193,7 @@ impl NftDataPlane {
 
         for (vip, _) in desired.vips.iter().filter(|(_, vip)| is_shared(vip)) {
             if let Some(index) = self.lease_indices.get(vip) {
+                // The election normally offers the deadline, so do that in its place before starting the lease.
                 fence.offer(vip, UNLIMITED_TERM)?;
                 fence.take_up(vip, index, UNLIMITED_TERM.epoch)?;
             }
@@ -187,24 +204,24 @@ impl NftDataPlane {
     /// Extends the lifetime of the rules, if they have one, by writing them again. A failure is logged by the thread
     /// that writes them.
     pub(crate) fn refresh(&self) {
-        if let Some(nft_fence) = &self.nft_fence
+        if let Some(rules) = &self.rules
             && self.lifetime.is_some()
         {
-            nft_fence.write_now();
+            rules.write_now();
         }
     }
 
     /// Leaves the rules to the next agent.
     pub(crate) fn release(&self) {
-        if let Some(nft_fence) = &self.nft_fence {
-            nft_fence.release();
+        if let Some(rules) = &self.rules {
+            rules.release();
         }
     }
 
     /// Removes the rules.
     pub(crate) fn close(&self) {
-        if let Some(nft_fence) = &self.nft_fence
-            && let Err(error) = nft_fence.close()
+        if let Some(rules) = &self.rules
+            && let Err(error) = rules.close()
         {
             warn!(%error, "failed to remove the nftables rules");
         }

@@ -10,8 +10,9 @@ use super::balance;
 use crate::config::TransportAddr;
 use crate::linux::netfilter::expiry::{self, UNLESS_EXPIRED};
 use crate::linux::netfilter::{
-    Batch, Comparison, ConntrackKey, Element, Expression, Family, Hook, Meta, Register, Set, Table,
-    Verdict, destination, key, octets, port_set,
+    Batch, ConntrackKey, Expression, Family, Hook, Meta, Register, Table, Verdict, address_set,
+    key, load_destination_address, match_conntrack_bits, match_destination_in, match_meta, octets,
+    port_set,
 };
 use crate::plan::DataPlane;
 
@@ -37,7 +38,7 @@ pub(super) fn name(fence: &str) -> String {
 }
 
 impl Guard {
-    pub(super) fn of(desired: &DataPlane) -> Self {
+    pub(super) fn from_plan(desired: &DataPlane) -> Self {
         let vips = desired.vips.iter().filter(|(_, vip)| vip.guarded).map(|(address, _)| *address);
         Self { vips: vips.collect(), ports: desired.service_proxy_ports.clone() }
     }
@@ -71,56 +72,45 @@ impl Guard {
 
     /// Adds two nftables sets for one IP version: the guarded VIPs, and those of their ports that stay open.
     fn add_sets(&self, batch: &mut Batch, table: Table<'_>, v4: bool) {
-        // The key's type (`TYPE_IPADDR` or `TYPE_IP6ADDR` of nft) and its length in bytes.
-        let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
-        batch.add_set(table, Set { name: VIPS, kind, length, map: false, timeout: false });
+        batch.add_set(table, address_set(VIPS, v4));
         batch.add_set(table, port_set(PORTS, v4));
 
         for vip in self.vips.iter().filter(|vip| vip.is_ipv4() == v4) {
-            let key = octets(vip);
-            batch.add_element(table, VIPS, Element { key: &key, verdict: None, lifetime: None });
+            batch.add_key(table, VIPS, &octets(vip));
         }
         for &(vip, port, protocol) in self.ports.iter().filter(|(vip, ..)| vip.is_ipv4() == v4) {
-            let key = key(vip, port, protocol);
-            batch.add_element(table, PORTS, Element { key: &key, verdict: None, lifetime: None });
+            batch.add_key(table, PORTS, &key(vip, port, protocol));
         }
     }
 }
 
-/// Adds the chains that drop packets to guarded VIPs, except for open ports, known connections, ICMP and loopback
-/// traffic.
+/// Adds the nftables chains that drop packets to the VIPs in the set `VIPS`, except for open ports, known connections,
+/// ICMP and loopback traffic.
 fn add_chains(batch: &mut Batch, table: Table<'_>, v4: bool) {
-    use Comparison::{Different, Equal};
-    use Expression::{Compare, Count, Do, In, Load, Mask, Track};
-    use Register::One;
+    const ICMP: &[u8] = &[1];
+    const ICMPV6: &[u8] = &[58];
 
-    const ICMP: u8 = 1;
-    const ICMPV6: u8 = 58;
+    let is_open_port = match_destination_in(PORTS, v4);
+    let is_known_connection = match_conntrack_bits(ConntrackKey::State, &ESTABLISHED_OR_RELATED);
+    let is_icmp = match_meta(Meta::Transport, if v4 { ICMP } else { ICMPV6 });
+    let is_from_loopback = match_meta(Meta::InputInterface, &LOOPBACK_INDEX);
+    let exceptions: [&[Expression<'_>]; 4] =
+        [&is_open_port, &is_known_connection, &is_icmp, &is_from_loopback];
 
-    let icmp = [if v4 { ICMP } else { ICMPV6 }];
-    let [address, protocol, port] = destination(v4);
-
-    // Each match loads a value into the nftables register `One` and tests it.
-    let allowed: [&[Expression<'_>]; 4] = [
-        // An open port.
-        &[address, protocol, port, In(One, PORTS)],
-        // A connection that conntrack knows.
-        &[
-            Track(ConntrackKey::State, One),
-            Mask(One, &ESTABLISHED_OR_RELATED),
-            Compare(One, Different, &[0; 4]),
-        ],
-        &[Load(Meta::Transport, One), Compare(One, Equal, &icmp)],
-        &[Load(Meta::InputInterface, One), Compare(One, Equal, &LOOPBACK_INDEX)],
-    ];
-
+    // The chain `GUARD` accepts the exceptions, and drops everything else.
     batch.add_chain(table, GUARD, None);
-    for condition in allowed {
-        batch.add_rule(table, GUARD, &[condition, &[Do(Verdict::Accept)]].concat());
+    for exception in exceptions {
+        batch.add_rule(table, GUARD, &[exception, &[Expression::Do(Verdict::Accept)]].concat());
     }
+    let count_and_drop = [Expression::Count, Expression::Do(Verdict::Drop)];
     // `UNLESS_EXPIRED` disables the drop once the agent has stopped refreshing the table.
-    batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, [Count, Do(Verdict::Drop)]].concat());
+    batch.add_rule(table, GUARD, &[UNLESS_EXPIRED, count_and_drop].concat());
 
+    let goto_guard_if_vip = [
+        load_destination_address(v4, Register::One),
+        Expression::In(Register::One, VIPS),
+        Expression::Do(Verdict::Goto(GUARD)),
+    ];
     batch.add_chain(table, ENTRY, Some(Hook::Prerouting));
-    batch.add_rule(table, ENTRY, &[address, In(One, VIPS), Do(Verdict::Goto(GUARD))]);
+    batch.add_rule(table, ENTRY, &goto_guard_if_vip);
 }

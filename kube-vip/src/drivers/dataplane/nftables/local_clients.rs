@@ -25,7 +25,7 @@ pub(crate) struct LocalClientRules {
 impl LocalClientRules {
     /// Prepares the nftables rules that balance this host's own connections. Nothing is written until
     /// [`apply`](Self::apply).
-    pub(crate) fn of(instance: &str) -> Self {
+    pub(crate) fn new(instance: &str) -> Self {
         Self {
             name: balance::name(instance),
             written: BalancerSpec::default(),
@@ -38,7 +38,7 @@ impl LocalClientRules {
     /// A failure is logged once, and the next call retries.
     pub(crate) fn apply(&mut self, desired: &DataPlane, is_needed: bool) {
         let wanted = if is_needed {
-            BalancerSpec::for_own_clients(desired)
+            BalancerSpec::for_local_clients(desired)
         } else {
             BalancerSpec::default()
         };
@@ -46,7 +46,7 @@ impl LocalClientRules {
             return;
         }
 
-        let batch = self.replacement(&wanted);
+        let batch = self.replacement_batch(&wanted);
         match Filter::open().and_then(|filter| filter.change(batch)) {
             Ok(()) => {
                 if wanted.is_empty() != self.written.is_empty() {
@@ -66,30 +66,26 @@ impl LocalClientRules {
         }
     }
 
-    /// The batch that replaces the written rules with `wanted`.
-    fn replacement(&self, wanted: &BalancerSpec) -> Batch {
+    /// Builds the nftables transaction that replaces the rules for this host's own connections with `wanted`, or
+    /// removes them if that is empty.
+    fn replacement_batch(&self, wanted: &BalancerSpec) -> Batch {
         let mut batch = Batch::new();
         if wanted.is_empty() {
             balance::remove(&mut batch, &self.name);
             return batch;
         }
 
-        // These rules follow the plan, and have no lease deadline.
-        let spec = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
+        // These rules apply whether or not this host owns a VIP, so they list no VIPs to fence and no leases.
+        let no_leases = LeasesByIndex::new();
+        let fence = FenceSpec { lifetime: self.lifetime, ..FenceSpec::default() };
         let now = ClockReading::now();
         let owned = false;
-        balance::replace_all(
-            &mut batch,
-            &self.name,
-            (wanted, &spec),
-            &LeasesByIndex::new(),
-            owned,
-            now,
-        );
+        balance::replace_all(&mut batch, &self.name, wanted, &fence, &no_leases, owned, now);
         batch
     }
 
-    /// Restarts the rules' lifetime.
+    /// Postpones the time at which the nftables rules expire, if they are installed and have a limited lifetime. If
+    /// that fails, they are written anew by the next [`apply`](Self::apply).
     pub(crate) fn refresh(&mut self) {
         if self.written.is_empty() || self.lifetime.is_none() {
             return;
@@ -105,13 +101,14 @@ impl LocalClientRules {
                 %error,
                 "failed to refresh the nftables rules for local clients; rewriting them"
             );
-            // The next `apply` then finds a difference, and writes the rules.
+            // Forget what was written, so that `apply` finds a difference.
             self.written = BalancerSpec::default();
         }
     }
 
     /// Removes the rules.
     pub(crate) fn close(&mut self) {
-        self.apply(&DataPlane::default(), false);
+        let is_needed = false;
+        self.apply(&DataPlane::default(), is_needed);
     }
 }

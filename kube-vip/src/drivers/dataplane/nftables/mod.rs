@@ -35,7 +35,7 @@ use tracing::{info, warn};
 use self::rules::{ClockReading, LeasesByIndex};
 use self::writer::Writer;
 use crate::linux::boot_time;
-use crate::linux::netfilter::{Batch, Filter, NetfilterError};
+use crate::linux::netfilter::{Filter, NetfilterError};
 
 pub(crate) use balance::BalancerSpec;
 pub(crate) use local_clients::LocalClientRules;
@@ -58,7 +58,9 @@ const CLOCK_STEP_THRESHOLD: u64 = 1_000_000;
 
 /// A shared handle to an instance's nftables rules and their writer thread.
 #[derive(Clone)]
-pub(crate) struct NftFence(Arc<Shared>);
+pub(crate) struct NftFence {
+    shared: Arc<Shared>,
+}
 
 struct Shared {
     state: Mutex<State>,
@@ -71,20 +73,21 @@ struct Shared {
 #[derive(Default)]
 struct State {
     spec: FenceSpec,
-    leases: LeasesByIndex,
+    /// The leases as the callers want them.
+    requested_leases: LeasesByIndex,
     /// The desired load balancing; `None` keeps a previous agent's rules.
     balancer: Option<Arc<BalancerSpec>>,
     /// Why the kernel rejected the load balancing rules.
     balancer_error: Option<String>,
     /// The leases that the kernel has acknowledged.
-    written: LeasesByIndex,
+    written_leases: LeasesByIndex,
     /// The leases in flight, including those of failed writes that may still have been applied.
-    sent: LeasesByIndex,
+    in_flight_leases: LeasesByIndex,
     requested_changes: u64,
     /// The number of requested changes that the writer has attempted.
     attempted_changes: u64,
     /// A caller is waiting, so the write must not be delayed.
-    urgent: bool,
+    is_urgent: bool,
     /// The error of the last write.
     failure: Option<Failure>,
     fence_hook: Option<FenceHook>,
@@ -96,44 +99,53 @@ struct State {
 }
 
 impl State {
-    /// Returns the version of a lease that ends last, among the one that the kernel has acknowledged (`written`), the
-    /// one in flight (`sent`), and the requested one (`leases`).
+    /// Returns the version of a lease that ends last, among the one that the kernel has acknowledged, the one in
+    /// flight, and the requested one.
     fn latest(&self, index: u32) -> Lease {
-        let all = [&self.written, &self.sent, &self.leases];
+        let all = [&self.written_leases, &self.in_flight_leases, &self.requested_leases];
         let known = all.into_iter().filter_map(|leases| leases.get(&index));
         known.max_by_key(|lease| lease.until).copied().unwrap_or_default()
     }
 
     /// If the only pending change is that some leases have ended, returns their indices, so that a small nftables
     /// transaction suffices. Returns `None` if no lease has ended, or anything else needs writing.
-    fn only_ended(&self) -> Option<Vec<u32>> {
+    fn pending_endings(&self) -> Option<Vec<u32>> {
         let now = boot_time();
         let mut ended = Vec::new();
-        for (index, lease) in &self.leases {
-            if self.written.get(index) == Some(lease) {
+        for (index, lease) in &self.requested_leases {
+            let is_unchanged = self.written_leases.get(index) == Some(lease);
+            if is_unchanged {
                 continue;
             }
-            if lease.holds_at(now) {
+            let is_start_or_renewal = lease.holds_at(now);
+            if is_start_or_renewal {
                 return None;
             }
             ended.push(*index);
         }
 
-        if ended.is_empty() || self.retry_balancer || self.failure.is_some() {
+        let needs_full_write = self.retry_balancer || self.failure.is_some();
+        if ended.is_empty() || needs_full_write {
             return None;
         }
         Some(ended)
     }
 
+    /// Whether the kernel has a valid lease that is not unlimited.
+    fn has_upcoming_deadline(&self) -> bool {
+        let now = boot_time();
+        self.written_leases.values().any(|lease| lease.until != u64::MAX && lease.holds_at(now))
+    }
+
     /// Copies the state that the writer thread must write to nftables, and marks its leases as in flight. If a retry of
     /// the load balancing rules was requested, makes `writer` forget that the kernel has rejected them.
     fn take_request(&mut self, writer: &mut Writer) -> WriteRequest {
-        self.urgent = false;
+        self.is_urgent = false;
         let request = WriteRequest {
             spec: self.spec.clone(),
-            leases: self.leases.clone(),
+            leases: self.requested_leases.clone(),
             balancer: self.balancer.clone(),
-            ended: self.only_ended(),
+            ended_indices: self.pending_endings(),
             change_number: self.requested_changes,
             is_removing_rules: self.is_removing_rules,
         };
@@ -141,18 +153,43 @@ impl State {
         if std::mem::take(&mut self.retry_balancer) {
             writer.rejected = None;
         }
-        self.mark_sent();
+        self.mark_in_flight();
         request
     }
 
     /// Marks the requested leases as in flight, keeping the later deadline of each.
-    fn mark_sent(&mut self) {
-        for (index, lease) in &self.leases {
-            let sent = self.sent.entry(*index).or_insert(*lease);
-            if lease.until > sent.until {
-                *sent = *lease;
+    fn mark_in_flight(&mut self) {
+        for (index, lease) in &self.requested_leases {
+            let in_flight = self.in_flight_leases.entry(*index).or_insert(*lease);
+            if lease.until > in_flight.until {
+                *in_flight = *lease;
             }
         }
+    }
+
+    /// Records the outcome of the writer thread's attempt at `request`, for the callers that wait for it.
+    fn record_attempt(
+        &mut self,
+        request: WriteRequest,
+        result: Result<(), NetfilterError>,
+        writer: &Writer,
+    ) {
+        self.balancer_error = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
+        self.attempted_changes = request.change_number;
+        match result {
+            Ok(()) if request.is_removing_rules => self.record_success(LeasesByIndex::new()),
+            Ok(()) => self.record_success(request.leases),
+            Err(error) => self.record_failure(&error),
+        }
+        self.fence_hook = writer.installed.as_ref().map(|fence| fence.options.fence_hook);
+    }
+
+    /// Makes all pending and future writes fail at once, because another agent has taken over the rules.
+    fn record_handover(&mut self) {
+        let message = "another agent has the rules".to_owned();
+        self.failure = Some(Failure { kind: io::ErrorKind::Other, message });
+        // A caller waits only until this counter reaches the number of its request.
+        self.attempted_changes = u64::MAX;
     }
 
     /// Records that the kernel now has the leases in `written`, and logs the end of any earlier failure.
@@ -160,8 +197,8 @@ impl State {
         if self.failure.take().is_some() {
             info!("nftables lease updates have recovered");
         }
-        self.written = written;
-        self.sent.clear();
+        self.written_leases = written;
+        self.in_flight_leases.clear();
     }
 
     /// Records a failed nftables write for the callers that wait for it. Only the first in a row is logged.
@@ -174,7 +211,7 @@ impl State {
             Some(errno) => io::Error::from_raw_os_error(errno).kind(),
             None => io::ErrorKind::Other,
         };
-        self.failure = Some(Failure(kind, error.to_string()));
+        self.failure = Some(Failure { kind, message: error.to_string() });
     }
 }
 
@@ -183,8 +220,8 @@ struct WriteRequest {
     spec: FenceSpec,
     leases: LeasesByIndex,
     balancer: Option<Arc<BalancerSpec>>,
-    /// See [`State::only_ended`].
-    ended: Option<Vec<u32>>,
+    /// See [`State::pending_endings`].
+    ended_indices: Option<Vec<u32>>,
     /// The number of requested changes that this covers.
     change_number: u64,
     is_removing_rules: bool,
@@ -196,11 +233,11 @@ impl WriteRequest {
     /// later clock step is detected.
     fn write(&self, writer: &mut Writer, wall_offset: &mut u64) -> Result<(), NetfilterError> {
         if self.is_removing_rules {
-            return writer.remove();
+            return writer.remove_all();
         }
         // Ending leases alone needs only a small transaction. If that fails, everything is written.
-        if let Some(ended) = &self.ended
-            && writer.end(&self.spec, ended)
+        if let Some(indices) = &self.ended_indices
+            && writer.try_end_leases(&self.spec, indices)
         {
             return Ok(());
         }
@@ -211,19 +248,24 @@ impl WriteRequest {
 }
 
 #[derive(Clone, Debug)]
-struct Failure(io::ErrorKind, String);
+struct Failure {
+    kind: io::ErrorKind,
+    message: String,
+}
 
 impl From<Failure> for io::Error {
-    fn from(Failure(kind, text): Failure) -> Self {
-        Self::new(kind, text)
+    fn from(failure: Failure) -> Self {
+        Self::new(failure.kind, failure.message)
     }
 }
 
 impl NftFence {
-    /// Starts the writer in the calling thread's network namespace. No rules exist before [`NftFence::set_vips`].
+    /// Starts the thread that writes this instance's nftables rules, in the calling thread's network namespace. No
+    /// rules exist before [`NftFence::set_vips`].
     pub(crate) fn open(instance: &str) -> Result<Self, NetfilterError> {
+        // Tests can simulate a kernel without nftables.
         if is_hook_forced("none") {
-            return Err(NetfilterError::Reach(io::Error::other("KUBE_VIP_FENCE=none")));
+            return Err(NetfilterError::Socket(io::Error::other("KUBE_VIP_FENCE=none")));
         }
 
         let writer = Writer::open(instance)?;
@@ -233,28 +275,28 @@ impl NftFence {
             done: Condvar::new(),
         });
 
-        let for_thread = Arc::clone(&shared);
+        let shared_with_thread = Arc::clone(&shared);
         std::thread::Builder::new()
             .name("nftables".to_owned())
-            .spawn(move || run(writer, &for_thread))
-            .map_err(NetfilterError::Reach)?;
-        Ok(Self(shared))
+            .spawn(move || run_writer(writer, &shared_with_thread))
+            .map_err(NetfilterError::Socket)?;
+        Ok(Self { shared })
     }
 
     /// Sets the VIPs and interfaces that the nftables rules cover, and waits until the kernel has them. This host can
     /// then announce a VIP only while it has a lease for it.
     pub(crate) fn set_vips(&self, spec: FenceSpec) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         if state.spec == spec && state.failure.is_none() {
             return Ok(());
         }
         state.spec = spec;
-        self.0.write_and_wait(state, WRITE_TIMEOUT)
+        self.shared.write_and_wait(state, WRITE_TIMEOUT)
     }
 
     /// Queues the load balancing rules for the next write, so that they are in place when a lease starts.
     pub(crate) fn set_balancer(&self, balancer: BalancerSpec) {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         if state.balancer.as_deref() != Some(&balancer) {
             state.balancer = Some(Arc::new(balancer));
         }
@@ -263,93 +305,98 @@ impl NftFence {
     /// Writes pending changes, and restores rules that another program removed. Returns the reason if load balancing
     /// is disabled.
     pub(crate) fn write_now(&self) -> Option<String> {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         state.retry_balancer = true;
-        match self.0.write_and_wait(state, WRITE_TIMEOUT) {
-            Ok(()) => self.0.lock().balancer_error.clone(),
+        match self.shared.write_and_wait(state, WRITE_TIMEOUT) {
+            Ok(()) => self.shared.lock().balancer_error.clone(),
             Err(error) => Some(error.to_string()),
         }
     }
 
     /// The hook of the fence rules, if they are installed.
     pub(crate) fn fence_hook(&self) -> Option<FenceHook> {
-        let state = self.0.lock();
+        let state = self.shared.lock();
         if state.failure.is_some() {
             return None;
         }
         state.fence_hook
     }
 
-    pub(crate) fn get(&self, index: u32) -> Lease {
-        self.0.lock().latest(index)
+    /// The version of a lease that ends last, whether or not the kernel has acknowledged it.
+    pub(crate) fn latest(&self, index: u32) -> Lease {
+        self.shared.lock().latest(index)
     }
 
     /// The version of a lease that the kernel has acknowledged.
     pub(crate) fn written(&self, index: u32) -> Lease {
-        self.0.lock().written.get(&index).copied().unwrap_or_default()
+        self.shared.lock().written_leases.get(&index).copied().unwrap_or_default()
     }
 
-    /// Sets a lease. A renewal returns immediately; starting or ending a lease waits for the kernel.
+    /// Writes a lease, the deadline until which this host may answer for a VIP, to nftables. A renewal is only queued,
+    /// whereas starting or ending a lease waits for the kernel.
     pub(crate) fn set(&self, index: u32, lease: Lease) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         let now = boot_time();
-        let is_valid_in_kernel = state.written.get(&index).is_some_and(|old| old.holds_at(now));
+        let is_valid_in_kernel =
+            state.written_leases.get(&index).is_some_and(|old| old.holds_at(now));
         let is_renewal = is_valid_in_kernel && lease.holds_at(now);
         if is_renewal {
+            // `queue` takes the lock itself.
             drop(state);
             self.queue(index, lease);
             return Ok(());
         }
 
-        state.leases.insert(index, lease);
-        self.0.write_and_wait(state, LEASE_WRITE_TIMEOUT)
+        state.requested_leases.insert(index, lease);
+        self.shared.write_and_wait(state, LEASE_WRITE_TIMEOUT)
     }
 
-    /// Ends leases in one transaction, and waits for the kernel.
+    /// Ends the leases with these indices in one nftables transaction, by setting their deadlines to the present, and
+    /// waits for the kernel. Those that have already expired are skipped.
     pub(crate) fn end_all(&self, indices: &[u32]) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         let now = boot_time();
-        let mut count = 0;
+        let mut ended_count = 0;
         for &index in indices {
             let lease = state.latest(index);
             if lease.until > now {
-                state.leases.insert(index, Lease { until: now, ..lease });
-                count += 1;
+                state.requested_leases.insert(index, Lease { until: now, ..lease });
+                ended_count += 1;
             }
         }
 
-        if count == 0 {
+        if ended_count == 0 {
             return Ok(());
         }
-        let timeout = WRITE_TIMEOUT.min(LEASE_WRITE_TIMEOUT + TIMEOUT_PER_LEASE * count);
-        self.0.write_and_wait(state, timeout)
+        let timeout = WRITE_TIMEOUT.min(LEASE_WRITE_TIMEOUT + TIMEOUT_PER_LEASE * ended_count);
+        self.shared.write_and_wait(state, timeout)
     }
 
     /// Starts or renews a lease without waiting, so that many share one transaction.
     pub(crate) fn queue(&self, index: u32, lease: Lease) {
-        let mut state = self.0.lock();
-        state.leases.insert(index, lease);
+        let mut state = self.shared.lock();
+        state.requested_leases.insert(index, lease);
         state.requested_changes += 1;
-        self.0.requested.notify_one();
+        self.shared.requested.notify_one();
     }
 
     /// Leaves a lease out of future writes, without requesting one.
     fn forget(&self, index: u32) {
-        self.0.lock().leases.remove(&index);
+        self.shared.lock().requested_leases.remove(&index);
     }
 
     /// Removes all rules and leases.
     pub(crate) fn close(&self) -> io::Result<()> {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         state.is_removing_rules = true;
-        self.0.write_and_wait(state, WRITE_TIMEOUT)
+        self.shared.write_and_wait(state, WRITE_TIMEOUT)
     }
 
     /// Closes the writer's socket, which owns the tables, so that another process can change them.
     pub(crate) fn release(&self) {
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         state.is_handing_over = true;
-        let _ = self.0.write_and_wait(state, WRITE_TIMEOUT);
+        let _ = self.shared.write_and_wait(state, WRITE_TIMEOUT);
     }
 }
 
@@ -359,21 +406,22 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Requests a write and waits for its result.
+    /// Asks the writer thread to write `state` to nftables without delay, and waits up to `timeout` for the result.
     fn write_and_wait(
         &self,
         mut state: MutexGuard<'_, State>,
         timeout: Duration,
     ) -> io::Result<()> {
         state.requested_changes += 1;
-        state.urgent = true;
+        state.is_urgent = true;
         let change_number = state.requested_changes;
         self.requested.notify_one();
 
-        let is_pending = |state: &mut State| state.attempted_changes < change_number;
-        let waited = self.done.wait_timeout_while(state, timeout, is_pending);
-        let (state, waited) = waited.unwrap_or_else(PoisonError::into_inner);
-        if waited.timed_out() {
+        let (state, wait_result) = self
+            .done
+            .wait_timeout_while(state, timeout, |state| state.attempted_changes < change_number)
+            .unwrap_or_else(PoisonError::into_inner);
+        if wait_result.timed_out() {
             let text = format!("nftables update timed out after {timeout:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, text));
         }
@@ -390,10 +438,8 @@ impl Shared {
     fn wait_for_change(&self, wall_offset: u64) -> MutexGuard<'_, State> {
         let mut state = self.lock();
         while state.requested_changes == state.attempted_changes {
-            let now = boot_time();
-            let has_deadline = |lease: &Lease| lease.until != u64::MAX && lease.holds_at(now);
-            // Without a pending deadline, the clock need not be polled.
-            if !state.written.values().any(has_deadline) {
+            // Unless a lease in the kernel has yet to expire, the clock need not be polled.
+            if !state.has_upcoming_deadline() {
                 state = self.requested.wait(state).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
@@ -417,14 +463,14 @@ fn has_clock_stepped(old_offset: u64) -> bool {
 
 /// The writer thread: writes each requested state to the kernel, and publishes the result in `shared`. It ends when it
 /// has removed the rules, or has handed them over to another agent.
-fn run(mut writer: Writer, shared: &Shared) {
+fn run_writer(mut writer: Writer, shared: &Shared) {
     // The offset of the wall clock from boot time at the last full write. The rules hold wall-clock deadlines, so they
     // must be written again if that offset jumps.
     let mut wall_offset = 0;
     loop {
         let mut state = shared.wait_for_change(wall_offset);
-        // Nobody is waiting, so let further renewals join this transaction.
-        if !state.urgent {
+        // If no caller is waiting for the write, give further lease renewals time to join its transaction.
+        if !state.is_urgent {
             drop(state);
             std::thread::sleep(COALESCE_WINDOW);
             state = shared.lock();
@@ -433,11 +479,7 @@ fn run(mut writer: Writer, shared: &Shared) {
         if state.is_handing_over {
             // Closing the writer's socket ends its ownership of the tables.
             drop(writer);
-            state.failure =
-                Some(Failure(io::ErrorKind::Other, "another agent has the rules".into()));
-            // Callers wait until `attempted_changes` reaches their request's number. With the maximum, all present and
-            // future ones return at once, with the failure above.
-            state.attempted_changes = u64::MAX;
+            state.record_handover();
             shared.done.notify_all();
             return;
         }
@@ -449,18 +491,11 @@ fn run(mut writer: Writer, shared: &Shared) {
         let result = request.write(&mut writer, &mut wall_offset);
 
         // Publish the result, and wake the callers that wait for it.
+        let is_last_request = request.is_removing_rules;
         let mut state = shared.lock();
-        state.balancer_error = writer.rejected.as_ref().map(|rejected| rejected.reason.clone());
-        state.attempted_changes = request.change_number;
-        match result {
-            Ok(()) if request.is_removing_rules => state.record_success(LeasesByIndex::new()),
-            Ok(()) => state.record_success(request.leases),
-            Err(error) => state.record_failure(&error),
-        }
-        state.fence_hook = writer.installed.as_ref().map(|fence| fence.options.fence_hook);
-
+        state.record_attempt(request, result, &writer);
         shared.done.notify_all();
-        if request.is_removing_rules {
+        if is_last_request {
             return;
         }
     }
@@ -469,7 +504,7 @@ fn run(mut writer: Writer, shared: &Shared) {
 /// Removes a previous agent's nftables tables, and returns whether there were any.
 pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
     match Filter::open() {
-        Ok(filter) => remove(&filter, &name(instance), &balance::name(instance)),
+        Ok(filter) => remove_tables(&filter, &name(instance), &balance::name(instance)),
         // This kernel has no netfilter support.
         Err(error) if error.errno() == Some(libc::EPROTONOSUPPORT) => Ok(false),
         Err(error) => Err(error),
@@ -478,25 +513,19 @@ pub(crate) fn remove_leftovers(instance: &str) -> Result<bool, NetfilterError> {
 
 /// Deletes an instance's nftables tables, and returns whether there were any. The fence, the tables that block VIPs
 /// without a lease, is deleted last.
-fn remove(filter: &Filter, fence_name: &str, balancer_name: &str) -> Result<bool, NetfilterError> {
+fn remove_tables(
+    filter: &Filter,
+    fence_name: &str,
+    balancer_name: &str,
+) -> Result<bool, NetfilterError> {
     let balancer_copy_name = copy_name(balancer_name);
     let guard_name = guard::name(fence_name);
     let trace_name = format!("{fence_name}.{TRACE}");
 
-    // Like the load balancer, each of these has an IPv4 and an IPv6 table.
+    // Each of these names belongs to an IPv4 and an IPv6 table.
     let names = [balancer_name, &balancer_copy_name, &guard_name, &trace_name];
     let tables = names.into_iter().flat_map(balance::tables).chain(rules::tables(fence_name));
-
-    let mut found = false;
-    for table in tables {
-        if filter.has(table)? {
-            let mut batch = Batch::new();
-            batch.delete_table(table);
-            filter.change(batch)?;
-            found = true;
-        }
-    }
-    Ok(found)
+    filter.delete_existing_tables(tables)
 }
 
 fn copy_name(tables: &str) -> String {

@@ -8,11 +8,9 @@ use tracing::warn;
 
 use super::balance::tables;
 use crate::config::Protocol;
-use crate::linux::netfilter::Comparison::Equal;
-use crate::linux::netfilter::Expression::{Compare, Load, Packet, Refuse};
-use crate::linux::netfilter::Register::One;
 use crate::linux::netfilter::{
-    Batch, Family, Filter, Hook, Meta, NetfilterError, RejectWith, Table,
+    Batch, Comparison, Expression, Family, Filter, Hook, NetfilterError, Register, RejectWith,
+    Table, match_protocol,
 };
 
 const CHAIN: &str = "refuse";
@@ -40,14 +38,14 @@ impl ResetRules {
     /// has flushed the ruleset. An IP version whose rule the kernel refuses is not tried again.
     pub(crate) fn ensure(&mut self, has_ipv6: bool) {
         for table in tables(&self.name) {
-            let is_served = table.family == Family::Ipv4 || has_ipv6;
-            if !is_served || self.unsupported.contains(&table.family) {
+            let is_in_use = table.family == Family::Ipv4 || has_ipv6;
+            if !is_in_use || self.unsupported.contains(&table.family) {
                 continue;
             }
 
-            let rule_count = self.filter.identity(table).map(|(_handle, rules)| rules);
+            let rule_count = self.filter.identity(table).map(|identity| identity.rule_count);
             let is_intact = rule_count == Some(1);
-            if !is_intact && let Err(error) = write(&self.filter, table) {
+            if !is_intact && let Err(error) = write_reset_table(&self.filter, table) {
                 warn!(
                     %error,
                     "failed to write the rule that resets unknown connections, so their clients may \
@@ -59,26 +57,24 @@ impl ResetRules {
     }
 }
 
-/// Recreates a table with one rule, which resets TCP segments whose TTL is `REFUSED_TTL`. The eBPF programs mark the
-/// segments that they want reset in that way, because the host's firewall might otherwise drop them.
-fn write(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
-    // Add the table first, because deleting a missing one would fail the batch.
-    let owned = false;
-    let mut batch = Batch::new();
-    batch.add_table(table, owned);
-    batch.delete_table(table);
-    batch.add_table(table, owned);
+/// Recreates an nftables table with one rule, which resets TCP segments whose TTL is `REFUSED_TTL`. The eBPF programs
+/// give that TTL to the segments that they want reset, because the host's firewall might otherwise drop them.
+fn write_reset_table(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
+    const IPV4_TTL_OFFSET: u32 = 8;
+    const IPV6_HOP_LIMIT_OFFSET: u32 = 7;
 
-    // The offset of the TTL or hop limit in the IP header. Each match loads a value into the register `One`.
-    let ttl_offset = if table.family == Family::Ipv4 { 8 } else { 7 };
-    let rule = [
-        Packet { offset: ttl_offset, length: 1, to: One },
-        Compare(One, Equal, &[REFUSED_TTL]),
-        Load(Meta::Transport, One),
-        Compare(One, Equal, &[Protocol::Tcp as u8]),
-        Refuse(RejectWith::Reset),
+    let offset = if table.family == Family::Ipv4 { IPV4_TTL_OFFSET } else { IPV6_HOP_LIMIT_OFFSET };
+    let has_refused_ttl = [
+        Expression::Packet { offset, length: 1, to: Register::One },
+        Expression::Compare(Register::One, Comparison::Equal, &[REFUSED_TTL]),
     ];
+    let is_tcp = match_protocol(Protocol::Tcp);
+    let reset = [Expression::Reject(RejectWith::Reset)];
+
+    let mut batch = Batch::new();
+    let owned = false;
+    batch.recreate_table(table, owned);
     batch.add_chain(table, CHAIN, Some(Hook::InputFirst));
-    batch.add_rule(table, CHAIN, &rule);
+    batch.add_rule(table, CHAIN, &[&has_refused_ttl[..], &is_tcp, &reset].concat());
     filter.change(batch)
 }

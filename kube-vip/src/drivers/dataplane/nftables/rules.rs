@@ -18,7 +18,7 @@ use crate::linux::boot_time;
 use crate::linux::netfilter::expiry::{self, UNLESS_EXPIRED};
 use crate::linux::netfilter::{
     Batch, Comparison, Element, Expression, Family, Hook, Meta, Register, Set, Table, Verdict,
-    octets,
+    address_set, match_meta, octets,
 };
 
 /// The VIPs and interfaces to fence.
@@ -110,8 +110,12 @@ pub(super) struct VipTable<'n> {
     pub(super) v6: bool,
 }
 
-impl VipTable<'_> {
-    fn has(&self, vip: &IpAddr) -> bool {
+impl<'n> VipTable<'n> {
+    fn for_all_vips(family: Family, name: &'n str) -> Self {
+        Self { table: Table { family, name }, v4: true, v6: true }
+    }
+
+    fn has_ip_version_of(&self, vip: &IpAddr) -> bool {
         if vip.is_ipv4() { self.v4 } else { self.v6 }
     }
 
@@ -128,18 +132,19 @@ pub(super) fn vip_tables<'n>(
     spec: &FenceSpec,
     fence_hook: FenceHook,
 ) -> Vec<VipTable<'n>> {
-    let table = |family| Table { family, name };
-    let for_all_vips = |family| VipTable { table: table(family), v4: true, v6: true };
     if spec.tunnels {
-        // A table's family is that of a tunnel's outer packets, which need not be the family of its VIP.
-        return vec![for_all_vips(Family::Ipv4), for_all_vips(Family::Ipv6)];
+        // These tables filter the encrypted packets of WireGuard tunnels, whose IP version need not be that of the VIP.
+        return vec![
+            VipTable::for_all_vips(Family::Ipv4, name),
+            VipTable::for_all_vips(Family::Ipv6, name),
+        ];
     }
 
     match fence_hook {
-        FenceHook::Egress => vec![for_all_vips(Family::Device)],
+        FenceHook::Egress => vec![VipTable::for_all_vips(Family::Device, name)],
         FenceHook::Output => vec![
-            VipTable { table: table(Family::Arp), v4: true, v6: false },
-            VipTable { table: table(Family::Ipv6), v4: false, v6: true },
+            VipTable { table: Table { family: Family::Arp, name }, v4: true, v6: false },
+            VipTable { table: Table { family: Family::Ipv6, name }, v4: false, v6: true },
         ],
     }
 }
@@ -161,8 +166,8 @@ pub(super) fn replace_all(
     let FenceOptions { fence_hook, owned } = options;
     let mut batch = Batch::new();
     for vip_table in vip_tables(name, spec, fence_hook) {
-        recreate_table(&mut batch, vip_table, spec, owned);
-        renew(&mut batch, vip_table, spec, leases, Verdict::Accept, now);
+        recreate_vip_table(&mut batch, vip_table, spec, owned);
+        write_leases(&mut batch, vip_table, spec, leases, Verdict::Accept, now);
     }
 
     // Add the base chains last, so that no packet sees an incomplete table.
@@ -177,6 +182,7 @@ pub(super) fn replace_all(
 /// of any other VIP are dropped.
 fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     if spec.tunnels {
+        // With WireGuard, it is the encrypted packets of a VIP's tunnel that attract its traffic.
         batch.add_chain(table, CLAIMS, Some(Hook::OutputFirst));
         tunnels::add_rules(batch, table, CLAIMS, spec);
         return;
@@ -191,9 +197,10 @@ fn add_claims_chain(batch: &mut Batch, table: Table<'_>, spec: &FenceSpec) {
     };
     batch.add_chain(table, CLAIMS, Some(hook));
 
+    // Each matcher leaves the claimed address in the first register, for the lookups below.
     for Claim { v4, matcher } in claims(table.family) {
-        let if_held = [Expression::Map(Register::One, held_map(v4))];
-        batch.add_rule(table, CLAIMS, &[&matcher[..], &if_held].concat());
+        let check_lease_if_held = [Expression::Map(Register::One, held_map(v4))];
+        batch.add_rule(table, CLAIMS, &[&matcher[..], &check_lease_if_held].concat());
 
         let is_vip = [Expression::In(Register::One, vip_set(v4))];
         let discard = [Expression::Do(Verdict::Drop)];
@@ -213,45 +220,38 @@ pub(super) fn write_deadlines(
     now: ClockReading,
 ) {
     for vip_table in vip_tables(name, spec, fence_hook) {
-        renew(batch, vip_table, spec, leases, Verdict::Accept, now);
+        write_leases(batch, vip_table, spec, leases, Verdict::Accept, now);
     }
 }
 
 /// Adds commands to the batch that recreate a table with a set of all VIPs, an empty map of the VIPs that this host
-/// holds, and an empty chain for each VIP's lease. [`renew`] fills the map and the chains. If `owned`, only our netlink
-/// socket can modify the table.
-pub(super) fn recreate_table(
+/// holds, and an empty chain for each VIP's lease. [`write_leases`] fills the map and the chains. If `owned`, only our
+/// netlink socket can modify the table.
+pub(super) fn recreate_vip_table(
     batch: &mut Batch,
     vip_table: VipTable<'_>,
     spec: &FenceSpec,
     owned: bool,
 ) {
     let table = vip_table.table;
-    // Add the table first, because deleting a missing one fails the batch.
-    batch.add_table(table, false);
-    batch.delete_table(table);
-    batch.add_table(table, owned);
+    batch.recreate_table(table, owned);
     expiry::add_set(batch, table);
 
     for v4 in vip_table.versions() {
-        // The key's type (`TYPE_IPADDR` or `TYPE_IP6ADDR` of nft) and its length in bytes.
-        let (kind, length) = if v4 { (7, 4) } else { (8, 16) };
-        let set = Set { name: vip_set(v4), kind, length, map: false, timeout: false };
-        batch.add_set(table, set);
-        batch.add_set(table, Set { name: held_map(v4), map: true, timeout: true, ..set });
+        batch.add_set(table, address_set(vip_set(v4), v4));
+        batch.add_set(table, Set { map: true, timeout: true, ..address_set(held_map(v4), v4) });
     }
 
-    for (vip, lease) in spec.vips.iter().filter(|(vip, _)| vip_table.has(vip)) {
-        batch.add_chain(table, &lease_chain(*lease), None);
-        let element = Element { key: &octets(vip), verdict: None, lifetime: None };
-        batch.add_element(table, vip_set(vip.is_ipv4()), element);
+    for (vip, lease_index) in spec.vips.iter().filter(|(vip, _)| vip_table.has_ip_version_of(vip)) {
+        batch.add_chain(table, &lease_chain(*lease_index), None);
+        batch.add_key(table, vip_set(vip.is_ipv4()), &octets(vip));
     }
 }
 
 const CLAIMS: &str = "claims";
 
-fn lease_chain(lease: u32) -> String {
-    format!("lease-{lease}")
+fn lease_chain(index: u32) -> String {
+    format!("lease-{index}")
 }
 
 /// The name of the set of all VIPs.
@@ -268,7 +268,7 @@ pub(super) fn held_map(v4: bool) -> &'static str {
 ///
 /// Each VIP with a valid lease gets an element in the map of held VIPs, which times out with the lease and leads to the
 /// VIP's chain. That chain applies the verdict `while_valid` until the wall-clock deadline, and otherwise drops.
-pub(super) fn renew(
+pub(super) fn write_leases(
     batch: &mut Batch,
     vip_table: VipTable<'_>,
     spec: &FenceSpec,
@@ -276,15 +276,14 @@ pub(super) fn renew(
     while_valid: Verdict<'_>,
     now: ClockReading,
 ) {
-    use Expression::{Compare, Do, Load, NetworkOrder};
-
     let table = vip_table.table;
+    // The table as a whole also has a lifetime, so that its rules stop applying if the agent dies.
     expiry::refresh(batch, table, spec.lifetime);
     for v4 in vip_table.versions() {
-        batch.empty_set(table, held_map(v4));
+        batch.flush_set(table, held_map(v4));
     }
 
-    for (vip, index) in spec.vips.iter().filter(|(vip, _)| vip_table.has(vip)) {
+    for (vip, index) in spec.vips.iter().filter(|(vip, _)| vip_table.has_ip_version_of(vip)) {
         let chain = lease_chain(*index);
         batch.empty_chain(table, &chain);
 
@@ -294,30 +293,41 @@ pub(super) fn renew(
             let verdict = Some(Verdict::Goto(&chain));
             let element = Element { key: &octets(vip), verdict, lifetime: deadline.lifetime };
             batch.add_element(table, held_map(vip.is_ipv4()), element);
-
-            // nftables compares bytes, so both times must be big-endian.
-            let rule = [
-                Load(Meta::Time, Register::One),
-                NetworkOrder(Register::One),
-                Compare(Register::One, Comparison::Less, &deadline.wall.to_be_bytes()),
-                Do(while_valid),
-            ];
-            batch.add_rule(table, &chain, &rule);
+            add_deadline_rule(batch, table, &chain, deadline.wall, while_valid);
         }
-        batch.add_rule(table, &chain, &[Do(Verdict::Drop)]);
+        batch.add_rule(table, &chain, &[Expression::Do(Verdict::Drop)]);
     }
+}
+
+/// Adds an nftables rule that applies `verdict` only before `deadline`, a wall-clock time in nanoseconds.
+fn add_deadline_rule(
+    batch: &mut Batch,
+    table: Table<'_>,
+    chain: &str,
+    deadline: u64,
+    verdict: Verdict<'_>,
+) {
+    // nftables compares bytes, so both times must be big-endian.
+    let deadline = deadline.to_be_bytes();
+    let rule = [
+        Expression::Load(Meta::Time, Register::One),
+        Expression::NetworkOrder(Register::One),
+        Expression::Compare(Register::One, Comparison::Less, &deadline),
+        Expression::Do(verdict),
+    ];
+    batch.add_rule(table, chain, &rule);
 }
 
 /// Adds commands to the batch that end the leases with these indices, which must be sorted. Their chains then drop
 /// every packet, as they would after the deadline.
-pub(super) fn end(
+pub(super) fn end_leases(
     batch: &mut Batch,
     vip_table: VipTable<'_>,
     spec: &FenceSpec,
     lease_indices: &[u32],
 ) {
     for (vip, index) in &spec.vips {
-        if vip_table.has(vip) && lease_indices.binary_search(index).is_ok() {
+        if vip_table.has_ip_version_of(vip) && lease_indices.binary_search(index).is_ok() {
             let chain = lease_chain(*index);
             batch.empty_chain(vip_table.table, &chain);
             batch.add_rule(vip_table.table, &chain, &[Expression::Do(Verdict::Drop)]);
@@ -336,7 +346,7 @@ fn claims(family: Family) -> Vec<Claim> {
 
     match family {
         Family::Arp => vec![Claim::arp()],
-        // This is never called for an IPv4 table, because the ARP table handles the IPv4 VIPs.
+        // IPv4 VIPs are handled in the ARP table, so this is never called for an IPv4 table.
         Family::Ipv4 | Family::Ipv6 => vec![Claim::icmpv6()],
         Family::Device => vec![
             Claim::arp().with_ethertype(ETHERTYPE_ARP),
@@ -369,21 +379,28 @@ impl Claim {
         const ECHO_REQUEST: &[u8] = &[8, 0];
         const FRAGMENTATION_NEEDED: &[u8] = &[3, 4];
 
-        // The offset and length of each field, counted from the start of an IPv4 header without options.
+        // These expressions load a field by its offset and length, counted from the start of an IPv4 header without
+        // options. `equals` and `differs` test the field that was loaded last.
         let protocol = load(9, 1);
-        let fragment = load(6, 2);
+        let flags_and_fragment_offset = load(6, 2);
         let source = load(12, 4);
         let type_and_code = load(20, 2);
 
         let is_icmp = [protocol, equals(ICMP)];
         // Later fragments have no ICMP header (RFC 791 §3.2).
-        let is_first =
-            [fragment, Expression::Mask(Register::One, FRAGMENT_OFFSET_MASK), equals(&[0, 0])];
+        let is_first_fragment = [
+            flags_and_fragment_offset,
+            Expression::Mask(Register::One, FRAGMENT_OFFSET_MASK),
+            equals(&[0, 0]),
+        ];
         // Any node may send echo requests and "too big" errors from a VIP that Pods use as their egress address.
         // Neither says that the node has the VIP.
         let is_claim =
             [type_and_code, differs(ECHO_REQUEST), type_and_code, differs(FRAGMENTATION_NEEDED)];
-        Self { v4: true, matcher: [&is_icmp[..], &is_first, &is_claim, &[source]].concat() }
+        Self {
+            v4: true,
+            matcher: [&is_icmp[..], &is_first_fragment, &is_claim, &[source]].concat(),
+        }
     }
 
     /// Matches the ICMPv6 messages that show that this host has their source address, such as neighbour advertisements.
@@ -393,7 +410,8 @@ impl Claim {
         const ECHO_REQUEST: &[u8] = &[128];
         const PACKET_TOO_BIG: &[u8] = &[2];
 
-        // The offset and length of each field, counted from the start of the IPv6 header.
+        // These expressions load a field by its offset and length, counted from the start of the IPv6 header. `equals`
+        // and `differs` test the field that was loaded last.
         let next_header = load(6, 1);
         let source = load(8, 16);
         let icmp_type = load(40, 1);
@@ -406,7 +424,10 @@ impl Claim {
     }
 
     fn with_ethertype(self, ethertype: &'static [u8]) -> Self {
-        Self { matcher: [&has_ethertype(ethertype)[..], &self.matcher].concat(), ..self }
+        Self {
+            matcher: [&match_meta(Meta::Protocol, ethertype)[..], &self.matcher].concat(),
+            ..self
+        }
     }
 }
 
@@ -421,8 +442,4 @@ fn equals(value: &[u8]) -> Expression<'_> {
 
 fn differs(value: &[u8]) -> Expression<'_> {
     Expression::Compare(Register::One, Comparison::Different, value)
-}
-
-fn has_ethertype(ethertype: &[u8]) -> [Expression<'_>; 2] {
-    [Expression::Load(Meta::Protocol, Register::One), equals(ethertype)]
 }

@@ -10,6 +10,7 @@ use kube_vip_common::frontend::Protocol;
 use super::rules::FenceOptions;
 use super::*;
 use crate::drivers::dataplane::{Fence, Term};
+use crate::linux::netfilter::Batch;
 use crate::testing::namespace::{Peer, in_namespace, ip};
 
 const VIPS: [&str; 2] = ["192.0.2.10", "2001:db8::10"];
@@ -141,8 +142,8 @@ fn output_hook_fences_kernel_replies() {
         assert_eq!(bench.answering(), [""; 0]);
         bench.put(&filter, options, 60_000 * MS, ClockReading::now());
         assert_eq!(bench.answering(), VIPS);
-        assert!(remove(&filter, "test", "test.balance").unwrap());
-        assert!(!remove(&filter, "test", "test.balance").unwrap());
+        assert!(remove_tables(&filter, "test", "test.balance").unwrap());
+        assert!(!remove_tables(&filter, "test", "test.balance").unwrap());
     });
 }
 
@@ -205,7 +206,7 @@ fn balanced() -> BalancerSpec {
             desired.frontends.insert((vip, 82, protocol), some.into());
         }
     }
-    BalancerSpec::of(&desired)
+    BalancerSpec::from_plan(&desired)
 }
 
 #[test]
@@ -270,9 +271,9 @@ fn many_leases_end_in_one_transaction() {
         }
         rules.write_now();
         assert_eq!(bench.answering(), VIPS);
-        let requests = rules.0.lock().requested_changes;
+        let requests = rules.shared.lock().requested_changes;
         fence.withdraw_all(&Vec::from_iter(bench.spec.vips.keys().copied())).unwrap();
-        assert_eq!(rules.0.lock().requested_changes, requests + 1);
+        assert_eq!(rules.shared.lock().requested_changes, requests + 1);
         assert!(bench.answering().is_empty());
     });
 }

@@ -12,9 +12,10 @@ use kube_vip_common::lease::Lease;
 
 use super::rules::held_map;
 use super::{FenceSpec, NftFence};
-use crate::config::Tunnel;
+use crate::config::{Protocol, Tunnel};
 use crate::linux::netfilter::{
-    Batch, Comparison, Expression, Meta, NetfilterError, Register, Table, Verdict, octets,
+    Batch, Comparison, Expression, Meta, NetfilterError, Register, Table, Verdict,
+    load_source_port, match_meta, match_protocol, octets,
 };
 
 /// A second set of tables, whose leases are numbered by listen port.
@@ -62,7 +63,7 @@ impl TunnelFence {
     /// nothing if the VIP has no tunnel, or the deadline is unchanged.
     pub(crate) fn set(&self, vip: &IpAddr, lease: Lease) -> io::Result<()> {
         match self.lease_indices.get(vip) {
-            Some(index) if self.nft_fence.get(*index).until != lease.until => {
+            Some(index) if self.nft_fence.latest(*index).until != lease.until => {
                 self.nft_fence.set(*index, lease)
             }
             _ => Ok(()),
@@ -93,28 +94,28 @@ fn name(instance: &str) -> String {
 /// Adds two rules for each VIP's WireGuard tunnel. If this host holds the VIP, the tunnel's encrypted packets go to the
 /// chain that checks its lease's deadline. Otherwise they are dropped.
 pub(super) fn add_rules(batch: &mut Batch, table: Table<'_>, chain: &str, spec: &FenceSpec) {
-    use Expression::{Compare, Do, Load, Map, Put, Segment};
-    use Register::One;
-    const UDP: [u8; 1] = [17];
-
     let mark = Tunnel::MARK.to_ne_bytes();
-    // A tunnel's lease index is its listen port.
-    for (vip, port) in &spec.vips {
-        let port = (*port as u16).to_be_bytes();
-        let address = octets(vip);
-        // Encrypted packets are UDP, with the tunnels' firewall mark and the listen port as their source port. Each
-        // match loads a value into the nftables register `One` and tests it.
-        let encrypted = [
-            Load(Meta::Mark, One),
-            Compare(One, Comparison::Equal, &mark),
-            Load(Meta::Transport, One),
-            Compare(One, Comparison::Equal, &UDP),
-            Segment { offset: 0, length: 2, to: One },
-            Compare(One, Comparison::Equal, &port),
-        ];
-        let jump_if_held = [Put(One, &address), Map(One, held_map(vip.is_ipv4()))];
+    let has_tunnel_mark = match_meta(Meta::Mark, &mark);
+    let is_udp = match_protocol(Protocol::Udp);
+    let discard = [Expression::Do(Verdict::Drop)];
 
-        batch.add_rule(table, chain, &[&encrypted[..], &jump_if_held].concat());
-        batch.add_rule(table, chain, &[&encrypted[..], &[Do(Verdict::Drop)]].concat());
+    // For tunnels, the number that `spec` has for each VIP is the tunnel's listen port.
+    for (vip, listen_port) in &spec.vips {
+        let listen_port = (*listen_port as u16).to_be_bytes();
+        let is_from_listen_port = [
+            load_source_port(Register::One),
+            Expression::Compare(Register::One, Comparison::Equal, &listen_port),
+        ];
+        let is_from_tunnel = [has_tunnel_mark, is_udp, is_from_listen_port].concat();
+
+        // An encrypted packet does not show its VIP, so the key for the map of held VIPs is a constant.
+        let address = octets(vip);
+        let check_lease_if_held = [
+            Expression::Put(Register::One, &address),
+            Expression::Map(Register::One, held_map(vip.is_ipv4())),
+        ];
+
+        batch.add_rule(table, chain, &[&is_from_tunnel[..], &check_lease_if_held].concat());
+        batch.add_rule(table, chain, &[&is_from_tunnel[..], &discard].concat());
     }
 }

@@ -19,30 +19,33 @@ impl Untranslated {
     /// Deletes the conntrack entries of connections that began just before this host started to balance their VIP. NAT
     /// is decided on a connection's first packet, so their retransmissions would otherwise never reach a backend.
     pub(crate) fn delete_entries(&mut self, desired: &DataPlane) -> Result<(), NetfilterError> {
-        let mut balanced = BTreeSet::new();
-        let mut new_ports = BTreeSet::new();
+        let mut balanced_vips = BTreeSet::new();
+        let mut new_frontends = BTreeSet::new();
         for &(address, port, protocol) in desired.frontends.keys() {
             let is_balanced =
                 desired.vips.get(&address).is_some_and(|vip| vip.held || vip.grant.is_some());
             if !is_balanced {
                 continue;
             }
-            balanced.insert(address);
-            if !self.balanced_vips.contains(&address) {
-                new_ports.insert((SocketAddr::new(address, port), protocol as u8));
+
+            balanced_vips.insert(address);
+            let was_balanced = self.balanced_vips.contains(&address);
+            if !was_balanced {
+                new_frontends.insert((SocketAddr::new(address, port), protocol as u8));
             }
         }
 
-        if !new_ports.is_empty() {
+        if !new_frontends.is_empty() {
             Filter::open()?.delete_connections(|connection| {
+                // `target` is the connection's destination before NAT, and `server` the one after it.
                 let is_untranslated = connection.server == connection.target;
                 !connection.is_replied
                     && is_untranslated
-                    && new_ports.contains(&(connection.target, connection.protocol))
+                    && new_frontends.contains(&(connection.target, connection.protocol))
             })?;
         }
 
-        self.balanced_vips = balanced;
+        self.balanced_vips = balanced_vips;
         Ok(())
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::balance::{self, BalancerSpec};
 use super::rules::{self, ClockReading, FenceHook, FenceOptions, FenceSpec, LeasesByIndex};
-use super::{copy_name, guard, is_hook_forced, name, remove};
+use super::{copy_name, guard, is_hook_forced, name, remove_tables};
 use crate::linux::netfilter::{Batch, Filter, NetfilterError};
 
 pub(super) struct Writer {
@@ -34,6 +34,7 @@ pub(super) struct RejectedBalancer {
 }
 
 impl Writer {
+    /// Opens the netlink socket through which an instance's nftables rules are written. Nothing is written yet.
     pub(super) fn open(instance: &str) -> Result<Self, NetfilterError> {
         Ok(Self {
             filter: Filter::open()?,
@@ -54,7 +55,7 @@ impl Writer {
 
     /// Ends the leases with these indices, which must be sorted, in a small transaction that leaves the other rules
     /// alone. Returns false if that was not possible, so that the caller must write everything.
-    pub(super) fn end(&self, spec: &FenceSpec, lease_indices: &[u32]) -> bool {
+    pub(super) fn try_end_leases(&self, spec: &FenceSpec, lease_indices: &[u32]) -> bool {
         let Some(options) = self.options_if_installed(spec) else { return false };
 
         let affects_any_vip =
@@ -66,13 +67,16 @@ impl Writer {
         // A lease has a chain in the tables that filter announcements, and another in those that balance connections.
         let mut batch = Batch::new();
         for vip_table in rules::vip_tables(&self.name, spec, options.fence_hook) {
-            rules::end(&mut batch, vip_table, spec, lease_indices);
+            rules::end_leases(&mut batch, vip_table, spec, lease_indices);
         }
         if let Some(balancer) = &self.installed_balancer {
-            let balanced_vips = balancer.fence_of_balanced_vips(spec);
-            for vip_table in balance::vip_tables(&self.balancer_table_name) {
-                rules::end(&mut batch, vip_table, &balanced_vips, lease_indices);
-            }
+            balance::end_leases(
+                &mut batch,
+                &self.balancer_table_name,
+                balancer,
+                spec,
+                lease_indices,
+            );
         }
 
         self.filter.change(batch).is_ok()
@@ -88,15 +92,15 @@ impl Writer {
         leases: &LeasesByIndex,
     ) -> Result<(), NetfilterError> {
         let now = ClockReading::now();
-        let rejected_balancer = self.rejected.as_ref().map(|rejected| &rejected.spec);
-        let balancer =
-            if requested_balancer == rejected_balancer { None } else { requested_balancer };
+        let balancer = requested_balancer.filter(|balancer| !self.was_rejected(balancer));
 
         // An unchanged fence needs only new deadlines. If that fails, its tables are rebuilt below.
         if let Some(options) = self.options_if_installed(spec) {
             let mut batch = Batch::new();
             rules::write_deadlines(&mut batch, &self.name, spec, leases, options.fence_hook, now);
-            self.add_balancer(&mut batch, spec, balancer, leases, now);
+            if let Some(balancer) = balancer {
+                self.add_balancer(&mut batch, spec, balancer, leases, now);
+            }
             if self.filter.change(batch).is_ok() {
                 self.installed_balancer = balancer.cloned();
                 return Ok(());
@@ -107,12 +111,18 @@ impl Writer {
 
         // Use a separate transaction, so that rejected load balancing rules cannot break the fence.
         self.installed_balancer = None;
-        let Some(balancer) = balancer else { return Ok(()) };
-        self.replace_balancer(spec, balancer, leases, now);
+        if let Some(balancer) = balancer {
+            self.replace_balancer(spec, balancer, leases, now);
+        }
         Ok(())
     }
 
-    /// Writes the load balancing rules alone, and records them in `installed_balancer`, or in `rejected` if that fails.
+    fn was_rejected(&self, balancer: &Arc<BalancerSpec>) -> bool {
+        self.rejected.as_ref().is_some_and(|rejected| rejected.spec == *balancer)
+    }
+
+    /// Writes only the load balancing rules to nftables, in several transactions if they are too large for one. Records
+    /// them in `installed_balancer`, or in `rejected` if that fails.
     fn replace_balancer(
         &mut self,
         spec: &FenceSpec,
@@ -121,16 +131,19 @@ impl Writer {
         now: ClockReading,
     ) {
         let mut batch = Batch::new();
-        self.add_balancer(&mut batch, spec, Some(balancer), leases, now);
+        self.add_balancer(&mut batch, spec, balancer, leases, now);
 
         let mut result = self.filter.change(batch);
-        if result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE)) {
+        let is_too_large =
+            result.as_ref().is_err_and(|error| error.errno() == Some(libc::EMSGSIZE));
+        if is_too_large {
             result = self.write_balancer_in_parts(spec, balancer, leases, now);
         }
+
         match result {
             Ok(()) => self.installed_balancer = Some(Arc::clone(balancer)),
             Err(error) => {
-                let reason = self.explain(&error);
+                let reason = self.explain_rejection(&error);
                 self.rejected = Some(RejectedBalancer { spec: Arc::clone(balancer), reason });
             }
         }
@@ -154,24 +167,33 @@ impl Writer {
         balance::replace_all(
             &mut batch,
             &copy_table_name,
-            (balancer, &balancer.fence_of_balanced_vips(spec)),
+            balancer,
+            spec,
             leases,
             is_owned_by_socket,
             now,
         );
         // A new transaction may begin here, between the finished copy and the real tables.
         batch.allow_split();
-        self.add_balancer(&mut batch, spec, Some(balancer), leases, now);
-        let result = batch.into_parts().into_iter().try_for_each(|part| self.filter.change(part));
+        self.add_balancer(&mut batch, spec, balancer, leases, now);
+        let result = self.commit_in_parts(batch);
 
+        // Remove the copy even after a failure.
         let mut removal = Batch::new();
         balance::remove(&mut removal, &copy_table_name);
         result.and(self.filter.change(removal))
     }
 
+    fn commit_in_parts(&self, batch: Batch) -> Result<(), NetfilterError> {
+        for part in batch.into_parts() {
+            self.filter.change(part)?;
+        }
+        Ok(())
+    }
+
     /// Describes why the kernel has rejected the load balancing rules: by the missing NAT modules if there are any, and
     /// otherwise by `error` itself.
-    fn explain(&self, error: &NetfilterError) -> String {
+    fn explain_rejection(&self, error: &NetfilterError) -> String {
         let missing = self.missing_modules.get_or_init(|| self.filter.missing_nat_modules());
         if missing.is_empty() {
             return error.to_string();
@@ -179,18 +201,19 @@ impl Writer {
         format!("these kernel modules are missing: {}", missing.join(", "))
     }
 
-    /// Replaces the fence tables, using the best options that the kernel supports.
+    /// Recreates the fence: the nftables tables that keep this host from announcing a VIP without a valid lease. Tries
+    /// each variant of them until the kernel accepts one, and otherwise returns the first error.
     fn replace_fence(
         &mut self,
         spec: &FenceSpec,
         leases: &LeasesByIndex,
         now: ClockReading,
     ) -> Result<(), NetfilterError> {
-        // Try the known options first: the tables may merely have been removed by `nft flush ruleset`.
-        let known = self.installed.take().map(|installed| installed.options);
+        // Start with the variant that has worked before: `nft flush ruleset` may merely have removed the tables.
+        let previous_options = self.installed.take().map(|installed| installed.options);
 
         let mut first_error = None;
-        for options in known.into_iter().chain(options_by_preference()) {
+        for options in previous_options.into_iter().chain(options_by_preference()) {
             let batch = rules::replace_all(&self.name, spec, leases, options, now);
             match self.filter.change(batch) {
                 Ok(()) => {
@@ -202,63 +225,64 @@ impl Writer {
                 }
             }
         }
-        first_error.map_or(Ok(()), Err)
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(()),
+        }
     }
 
-    /// Adds the load balancing rules for `balancer` to the batch, or only the deadlines of their `leases` if the
-    /// installed rules are the same.
+    /// Adds the commands to the batch that bring the installed load balancing tables in line with `balancer`: it
+    /// removes them if there is nothing to balance, updates only their lease deadlines if the rules are unchanged, and
+    /// otherwise recreates them. The table that closes the VIPs' unused ports is updated too.
     fn add_balancer(
         &self,
         batch: &mut Batch,
         spec: &FenceSpec,
-        balancer: Option<&Arc<BalancerSpec>>,
+        balancer: &Arc<BalancerSpec>,
         leases: &LeasesByIndex,
         now: ClockReading,
     ) {
-        let Some(balancer) = balancer else { return };
         let is_unchanged = self.installed_balancer.as_ref() == Some(balancer);
-        let is_owned_by_socket =
-            self.installed.as_ref().is_some_and(|installed| installed.options.owned);
+        self.add_guard(batch, spec, balancer, is_unchanged);
 
-        // The guard is a separate table, which drops connections to the ports of a VIP that no Service has.
-        let guard_table = guard::name(&self.name);
-        let has_same_guard = self
-            .installed_balancer
-            .as_ref()
-            .is_some_and(|old| is_unchanged || old.guard == balancer.guard);
-        if !has_same_guard {
-            balancer.guard.write(batch, &guard_table, is_owned_by_socket);
-        }
-        balancer.guard.refresh(batch, &guard_table, spec.lifetime);
-
-        let balanced_vips = &balancer.fence_of_balanced_vips(spec);
+        let name = &self.balancer_table_name;
         if balancer.is_empty() {
             if !is_unchanged {
-                balance::remove(batch, &self.balancer_table_name);
+                balance::remove(batch, name);
             }
         } else if is_unchanged {
-            balance::write_deadlines(
-                batch,
-                &self.balancer_table_name,
-                (balancer, balanced_vips),
-                leases,
-                now,
-            );
+            balance::write_deadlines(batch, name, balancer, spec, leases, now);
         } else {
-            balance::replace_all(
-                batch,
-                &self.balancer_table_name,
-                (balancer, balanced_vips),
-                leases,
-                is_owned_by_socket,
-                now,
-            );
+            balance::replace_all(batch, name, balancer, spec, leases, self.owns_tables(), now);
         }
     }
 
-    pub(super) fn remove(&mut self) -> Result<(), NetfilterError> {
+    /// Adds commands to the batch for the guard tables, which drop connections to the ports of a VIP that no Service
+    /// has. They are recreated if they differ from the installed ones, and their lifetime is extended in any case.
+    fn add_guard(
+        &self,
+        batch: &mut Batch,
+        spec: &FenceSpec,
+        balancer: &BalancerSpec,
+        is_balancer_unchanged: bool,
+    ) {
+        let name = guard::name(&self.name);
+        let is_installed = is_balancer_unchanged
+            || self.installed_balancer.as_ref().is_some_and(|old| old.guard == balancer.guard);
+        if !is_installed {
+            balancer.guard.write(batch, &name, self.owns_tables());
+        }
+        balancer.guard.refresh(batch, &name, spec.lifetime);
+    }
+
+    /// Whether the tables are created so that only our netlink socket can modify them.
+    fn owns_tables(&self) -> bool {
+        self.installed.as_ref().is_some_and(|installed| installed.options.owned)
+    }
+
+    pub(super) fn remove_all(&mut self) -> Result<(), NetfilterError> {
         self.installed = None;
-        remove(&self.filter, &self.name, &self.balancer_table_name).map(drop)
+        remove_tables(&self.filter, &self.name, &self.balancer_table_name).map(drop)
     }
 }
 

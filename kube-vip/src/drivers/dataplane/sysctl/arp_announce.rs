@@ -4,36 +4,39 @@ use std::path::Path;
 
 use tracing::info;
 
-use super::parameters::{IPV4, Sysctls, name, read};
+use super::parameters::{IPV4, Sysctls, read, sysctl_name};
 
 /// Use an address in the target's subnet (`arp_announce`, Documentation/networking/ip-sysctl.rst).
 const TARGET_SUBNET: &str = "2";
 
 impl Sysctls {
-    /// Sets `arp_announce=2` if the host has several uplinks or macvlans. Returns an error message on failure.
+    /// Sets `arp_announce=2` on each uplink if the host has several, or has macvlans, so that the kernel sends ARP
+    /// requests from an address in the target's subnet. Returns an error message on failure.
     ///
-    /// A reply may leave through an uplink that lacks its source address, and clients ignore ARP requests from
-    /// another subnet. A request from a macvlan's address would teach them the wrong MAC address.
+    /// By default an ARP request uses the source address of the packet that causes it, which may belong to another
+    /// interface. Clients ignore requests from another subnet, and would learn the wrong MAC address from a request
+    /// with a macvlan's address.
     pub(crate) fn set_arp_announce(
         &mut self,
         uplinks: &[&String],
         has_macvlans: bool,
     ) -> Option<String> {
-        let all = read(&Path::new(IPV4).join("all/arp_announce"));
+        let global_value = read(&Path::new(IPV4).join("all/arp_announce"));
         let has_several_links = uplinks.len() >= 2 || has_macvlans;
-        if !has_several_links || all.as_deref() == Some(TARGET_SUBNET) {
+        if !has_several_links || global_value.as_deref() == Some(TARGET_SUBNET) {
             return None;
         }
 
         for uplink in uplinks {
             let path = Path::new(IPV4).join(uplink).join("arp_announce");
+            // Skip the uplinks that are gone or have the value already.
             if read(&path).is_none_or(|value| value == TARGET_SUBNET) {
                 continue;
             }
             if let Err(error) = self.set(&path, TARGET_SUBNET) {
                 return Some(format!("{error}, or replies may not reach clients"));
             }
-            info!(sysctl = %name(&path), value = 2, "set a sysctl because this host has VIPs on several links");
+            info!(sysctl = %sysctl_name(&path), value = 2, "set a sysctl because this host has VIPs on several links");
         }
         None
     }

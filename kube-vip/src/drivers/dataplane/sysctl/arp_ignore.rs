@@ -5,7 +5,7 @@ use std::path::Path;
 
 use tracing::info;
 
-use super::parameters::{IPV4, Sysctls, name, read};
+use super::parameters::{IPV4, Sysctls, read, sysctl_name};
 use crate::config::is_network;
 use crate::view::Link;
 
@@ -23,8 +23,11 @@ impl Sysctls {
         self.set_arp_ignore(numbered.map(|(name, _)| name))
     }
 
-    /// Stops other interfaces on an uplink's segment from answering for VIPs. This is safe, because the uplink
-    /// answers for all the host's addresses. Returns an error message on failure.
+    /// Sets `arp_ignore=1` on those of `interfaces` that have the default of 0, so that they answer ARP only for their
+    /// own addresses, and not for VIPs. Returns an error message on failure.
+    ///
+    /// That is safe for an interface on the same segment as an uplink, because the uplink answers for all the host's
+    /// addresses.
     pub(crate) fn set_arp_ignore<'a>(
         &mut self,
         interfaces: impl IntoIterator<Item = &'a String>,
@@ -41,7 +44,7 @@ impl Sysctls {
                      the load balancer"
                 ));
             }
-            info!(sysctl = %name(&path), value = 1, "set a sysctl so that only uplinks answer ARP for VIPs");
+            info!(sysctl = %sysctl_name(&path), value = 1, "set a sysctl so that only uplinks answer ARP for VIPs");
         }
         None
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use tracing::info;
 
-use super::parameters::{IPV4, Sysctls, name, read};
+use super::parameters::{IPV4, Sysctls, read, sysctl_name};
 use crate::view::IpForwarding;
 
 const IPV6: &str = "/proc/sys/net/ipv6/conf";
@@ -15,37 +15,38 @@ impl Sysctls {
     /// version that has failed.
     pub(crate) fn enable_forwarding(
         &mut self,
-        [v4, v6]: [bool; 2],
+        [needs_v4, needs_v6]: [bool; 2],
         interfaces: &[&String],
     ) -> IpForwarding {
         let mut errors = IpForwarding { v4: None, v6: None };
-        if v4 {
-            errors.v4 = self.switch_on(paths(IPV4, interfaces, "forwarding")).err();
+        if needs_v4 {
+            errors.v4 = self.switch_on(sysctl_paths(IPV4, interfaces, "forwarding")).err();
         }
-        if v6 {
-            let by_interface = paths(IPV6, interfaces, "force_forwarding");
-            errors.v6 = self.enable_ipv6_forwarding(by_interface).err();
+        if needs_v6 {
+            let force_forwarding = sysctl_paths(IPV6, interfaces, "force_forwarding");
+            errors.v6 = self.enable_ipv6_forwarding(force_forwarding).err();
         }
 
         // The agent's test connections for tracing the firewall arrive on `lo`, and must be forwarded like those of
         // clients. A failure is ignored, because only that diagnosis depends on it.
         let loopback = Path::new(IPV4).join("lo/forwarding");
-        let is_ipv4_enabled = v4 && errors.v4.is_none();
+        let is_ipv4_enabled = needs_v4 && errors.v4.is_none();
         if is_ipv4_enabled && !is_on(&loopback) {
             let _ = self.set(&loopback, "1");
         }
         errors
     }
 
-    /// Enables IPv6 forwarding, unless that would remove an advertised default route. Prefers the per-interface
-    /// `force_forwarding` (Linux 6.17), which does not turn the host into a router.
-    fn enable_ipv6_forwarding(&mut self, by_interface: Vec<PathBuf>) -> Result<(), String> {
-        let all = Path::new(IPV6).join("all/forwarding");
-        if is_on(&all) {
+    /// Enables IPv6 forwarding. Prefers the per-interface sysctls `force_forwarding` (Linux 6.17), which do not turn
+    /// the host into a router. If they do not exist, sets the global sysctl, unless that would remove a default route
+    /// that was learned from router advertisements.
+    fn enable_ipv6_forwarding(&mut self, force_forwarding: Vec<PathBuf>) -> Result<(), String> {
+        let global = Path::new(IPV6).join("all/forwarding");
+        if is_on(&global) {
             return Ok(());
         }
-        if by_interface.iter().all(|path| path.exists()) {
-            return self.switch_on(by_interface);
+        if force_forwarding.iter().all(|path| path.exists()) {
+            return self.switch_on(force_forwarding);
         }
 
         let routes = fs::read_to_string("/proc/net/ipv6_route").unwrap_or_default();
@@ -55,7 +56,7 @@ impl Sysctls {
                  route learned from router advertisements: set \
                  net.ipv6.conf.{interface}.accept_ra to 2 first"
             )),
-            None => self.switch_on(vec![all]),
+            None => self.switch_on(vec![global]),
         }
     }
 
@@ -63,14 +64,14 @@ impl Sysctls {
     fn switch_on(&mut self, switches: Vec<PathBuf>) -> Result<(), String> {
         for path in switches.into_iter().filter(|path| !is_on(path)) {
             self.set(&path, "1")?;
-            info!(sysctl = %name(&path), value = 1, "enabled IP forwarding to reach backends on other hosts");
+            info!(sysctl = %sysctl_name(&path), value = 1, "enabled IP forwarding to reach backends on other hosts");
         }
         Ok(())
     }
 }
 
 /// The path of a sysctl for each interface.
-fn paths(root: &str, interfaces: &[&String], sysctl: &str) -> Vec<PathBuf> {
+fn sysctl_paths(root: &str, interfaces: &[&String], sysctl: &str) -> Vec<PathBuf> {
     interfaces.iter().map(|name| Path::new(root).join(name).join(sysctl)).collect()
 }
 
@@ -90,6 +91,8 @@ fn ra_route_at_risk(routes: &str, accept_ra: impl Fn(&str) -> Option<String>) ->
 
     for line in routes.lines() {
         let fields: Vec<_> = line.split_whitespace().collect();
+        // The columns are the destination and its prefix length, the source and its prefix length, the next hop, the
+        // metric, two counters, the flags and the interface.
         let [_, prefix_length, _, _, _, _, _, _, flags, interface, ..] = fields[..] else {
             continue;
         };

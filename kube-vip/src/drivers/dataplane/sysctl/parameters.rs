@@ -14,7 +14,7 @@ use crate::linux::run_dir;
 /// The sysctls that this instance has changed.
 pub(crate) struct Sysctls {
     /// The file that lists each changed sysctl with its original value, for a restarted agent.
-    record: PathBuf,
+    state_file: PathBuf,
     pub(crate) changed: BTreeMap<PathBuf, String>,
 }
 
@@ -24,57 +24,59 @@ pub(crate) const IPV4: &str = "/proc/sys/net/ipv4/conf";
 const BY_NETLINK: [(&str, u16); 3] = [("forwarding", 1), ("arp_announce", 18), ("arp_ignore", 19)];
 
 impl Sysctls {
-    /// Loads the changes recorded by a previous agent of the instance.
+    /// Starts tracking the sysctls that an instance changes. Those that a previous agent has changed are read from its
+    /// state file, so that their original values can still be restored.
     pub(crate) fn new(run_dir: &Path, instance: &str) -> Self {
-        let record = run_dir.join(format!("{instance}.forwarding"));
-        let text = fs::read_to_string(&record).unwrap_or_default();
+        let state_file = run_dir.join(format!("{instance}.forwarding"));
+        let text = fs::read_to_string(&state_file).unwrap_or_default();
 
         // Each line has a sysctl's path and its original value.
         let mut changed = BTreeMap::new();
         for line in text.lines() {
             let Some((path, original)) = line.rsplit_once(' ') else { continue };
             // Validate the file, because other users may be able to write it and this process is privileged.
-            if is_parameter(Path::new(path)) && matches!(original, "0" | "1" | "2") {
+            if is_network_sysctl(Path::new(path)) && matches!(original, "0" | "1" | "2") {
                 changed.insert(PathBuf::from(path), original.to_owned());
             }
         }
-        Self { record, changed }
+        Self { state_file, changed }
     }
 
-    /// Restores the original values, and returns a message for each.
+    /// Restores the original value of each changed sysctl, and removes the state file. Returns a message for each
+    /// sysctl that was restored.
     pub(crate) fn close(&mut self) -> Vec<String> {
         let mut messages = Vec::new();
         for (path, old) in std::mem::take(&mut self.changed) {
             // Skip sysctls that are unchanged or whose interface is gone.
             let Some(current) = read(&path).filter(|current| *current != old) else { continue };
             match write(&path, &old) {
-                Ok(()) => messages.push(format!("restored {} to {old}", name(&path))),
+                Ok(()) => messages.push(format!("restored {} to {old}", sysctl_name(&path))),
                 Err(error) => {
-                    warn!(sysctl = %name(&path), value = %current, %error, "failed to restore a sysctl");
+                    warn!(sysctl = %sysctl_name(&path), value = %current, %error, "failed to restore a sysctl");
                 }
             }
         }
 
-        if let Err(error) = fs::remove_file(&self.record)
+        if let Err(error) = fs::remove_file(&self.state_file)
             && error.kind() != ErrorKind::NotFound
         {
-            warn!(path = %self.record.display(), %error, "failed to remove the sysctl state file");
+            warn!(path = %self.state_file.display(), %error, "failed to remove the sysctl state file");
         }
         messages
     }
 
-    /// Sets a sysctl, after saving its original value to the state file.
+    /// Sets a sysctl, after saving its original value to the state file. The error tells the operator what to set.
     pub(crate) fn set(&mut self, path: &Path, value: &str) -> Result<(), String> {
-        let name = name(path);
+        let name = sysctl_name(path);
         let old = read(path).unwrap_or_else(|| "0".to_owned());
-        // Keep the original value that a previous agent recorded.
-        let was_changed = self.changed.contains_key(path);
+        // If the sysctl was changed before, keep the value that was recorded then.
+        let was_changed_before = self.changed.contains_key(path);
         self.changed.entry(path.to_owned()).or_insert_with(|| old.clone());
 
         // Save first, so that the value can be restored after a crash.
         if let Err(error) = self.save() {
             warn!(
-                path = %self.record.display(),
+                path = %self.state_file.display(),
                 sysctl = %name,
                 value,
                 %error,
@@ -83,7 +85,7 @@ impl Sysctls {
         }
 
         if let Err(error) = write(path, value) {
-            if !was_changed {
+            if !was_changed_before {
                 self.changed.remove(path);
             }
             return Err(format!(
@@ -97,7 +99,7 @@ impl Sysctls {
     fn save(&self) -> io::Result<()> {
         let text: String =
             self.changed.iter().map(|(path, old)| format!("{} {old}\n", path.display())).collect();
-        let mut file = run_dir::open(&self.record)?;
+        let mut file = run_dir::open(&self.state_file)?;
         file.set_len(0)?;
         file.write_all(text.as_bytes())
     }
@@ -123,12 +125,12 @@ fn write_by_netlink(path: &Path, value: &str) -> Option<()> {
 }
 
 /// Whether the path is inside `/proc/sys/net`.
-fn is_parameter(path: &Path) -> bool {
+fn is_network_sysctl(path: &Path) -> bool {
     path.starts_with("/proc/sys/net") && path.components().all(|part| part != Component::ParentDir)
 }
 
 /// Converts a path under `/proc/sys` to its dotted sysctl name.
-pub(crate) fn name(path: &Path) -> String {
+pub(crate) fn sysctl_name(path: &Path) -> String {
     let path = path.strip_prefix("/proc/sys").unwrap_or(path);
     // In a sysctl name, a dot within a component, as in the interface `eth0.100`, is written as a slash.
     let parts: Vec<_> = path.iter().map(|part| part.to_string_lossy().replace('.', "/")).collect();

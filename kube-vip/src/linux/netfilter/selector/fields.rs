@@ -44,6 +44,26 @@ impl Field {
         last: &[u8],
         mask: &[u8],
     ) {
+        let (low, high) = self.numeric_bounds(first, last, mask);
+        match self {
+            // A region describes only destinations.
+            Self::Source => {}
+            Self::Address4 => {
+                let low = IpAddr::V4((low as u32).into());
+                let high = IpAddr::V4((high as u32).into());
+                region.addresses = Some(low..=high);
+            }
+            Self::Address6 => {
+                region.addresses = Some(IpAddr::V6(low.into())..=IpAddr::V6(high.into()));
+            }
+            Self::Port => region.ports = Some(low as u16..=high as u16),
+            Self::Protocol => region.protocols = Some(low as u8..=high as u8),
+        }
+    }
+
+    /// Converts the big-endian bounds of this packet field to the lowest and highest number that they allow. Bits that
+    /// are clear in `mask`, and trailing bytes that any of the three slices lacks, may have any value.
+    fn numeric_bounds(self, first: &[u8], last: &[u8], mask: &[u8]) -> (u128, u128) {
         let mut low = 0_u128;
         let mut high = 0_u128;
         for index in 0..self.length() {
@@ -54,18 +74,6 @@ impl Field {
             low = low << 8 | u128::from(lowest);
             high = high << 8 | u128::from(highest);
         }
-
-        match self {
-            Self::Source => {}
-            Self::Address4 => {
-                let [low, high] = [low, high].map(|number| IpAddr::V4((number as u32).into()));
-                region.addresses = Some(low..=high);
-            }
-            Self::Address6 => {
-                region.addresses = Some(IpAddr::V6(low.into())..=IpAddr::V6(high.into()));
-            }
-            Self::Port => region.ports = Some(low as u16..=high as u16),
-            Self::Protocol => region.protocols = Some(low as u8..=high as u8),
-        }
+        (low, high)
     }
 }

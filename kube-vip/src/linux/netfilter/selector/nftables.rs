@@ -17,7 +17,7 @@ const MAX_REGIONS: usize = 4096;
 
 /// A field of the packet in the registers.
 #[derive(Clone)]
-struct Loaded {
+struct LoadedField {
     offset: usize,
     field: Field,
     mask: Vec<u8>,
@@ -25,7 +25,7 @@ struct Loaded {
 
 struct Parser<'a> {
     list_set: &'a mut dyn FnMut(&str) -> Rc<ListedSet>,
-    registers: Vec<Loaded>,
+    loaded_fields: Vec<LoadedField>,
     selector: Selector,
     targets: Vec<String>,
     /// The previous expression has loaded the IP version.
@@ -41,7 +41,7 @@ pub(crate) fn parse_rule(
 ) -> ParsedRule {
     let mut parser = Parser {
         list_set: &mut list_set,
-        registers: Vec::new(),
+        loaded_fields: Vec::new(),
         selector: Selector::default(),
         targets: Vec::new(),
         has_loaded_family: false,
@@ -51,12 +51,12 @@ pub(crate) fn parse_rule(
     for (_, expression) in all(expressions) {
         let name = text(expression, nfta::EXPR_NAME).unwrap_or_default();
         let body = find(expression, nfta::EXPR_DATA).unwrap_or_default();
-        let is_understood = parser.expression(name, body).is_some();
+        let is_understood = parser.interpret(name, body).is_some();
         if !is_understood {
             // The expression may have overwritten any register, and the rule may match more or less than it seems to.
-            parser.registers.clear();
+            parser.loaded_fields.clear();
             parser.selector.is_opaque = true;
-            // These two can select packets for any of the host's own addresses.
+            // `fib` and `socket` can test whether the destination is any of the host's own addresses.
             parser.selector.may_mean_host |= matches!(name, "fib" | "socket");
         }
     }
@@ -74,18 +74,19 @@ impl Parser<'_> {
     ///
     /// The parser tracks which packet field each register holds, and collects the rule's conditions and action in
     /// `self.selector`.
-    fn expression(&mut self, name: &str, body: &[u8]) -> Option<()> {
+    fn interpret(&mut self, name: &str, body: &[u8]) -> Option<()> {
         const OBJECT_CT_HELPER: u32 = 3;
         const FIB_BY_DESTINATION: u32 = 1 << 1;
 
-        let follows_family = std::mem::take(&mut self.has_loaded_family);
+        // A comparison right after a load of the address family tests the IP version.
+        let follows_family_load = std::mem::take(&mut self.has_loaded_family);
         match name {
             // These neither test nor load a field of interest. Some overwrite registers.
             "counter" | "log" | "byteorder" => {}
             "limit" | "quota" | "connlimit" => self.selector.is_conditional = true,
-            "exthdr" | "numgen" | "rt" => self.registers.clear(),
+            "exthdr" | "numgen" | "rt" => self.loaded_fields.clear(),
             "fib" if number(body, nfta::FIB_FLAGS)? & FIB_BY_DESTINATION == 0 => {
-                self.registers.clear();
+                self.loaded_fields.clear();
             }
 
             // With a source register, these write to the packet or its connection.
@@ -104,16 +105,16 @@ impl Parser<'_> {
             "objref" => {}
 
             // These load or mask a register.
-            "payload" => self.payload(body)?,
-            "ct" => self.conntrack(body)?,
-            "meta" => self.meta(body)?,
-            "bitwise" => self.bitwise(body)?,
+            "payload" => self.record_payload_load(body)?,
+            "ct" => self.record_conntrack_load(body)?,
+            "meta" => self.record_meta_load(body)?,
+            "bitwise" => self.record_mask(body)?,
 
             // These are conditions.
-            "cmp" if follows_family => self.family(body)?,
-            "cmp" => self.comparison(body)?,
-            "range" => self.range(body)?,
-            "lookup" => self.lookup(body)?,
+            "cmp" if follows_family_load => self.add_family_test(body)?,
+            "cmp" => self.add_comparison(body)?,
+            "range" => self.add_range(body)?,
+            "lookup" => self.add_lookup(body)?,
             "match" => xtables::add_match(
                 &mut self.selector,
                 text(body, nfta::MATCH_NAME)?,
@@ -121,7 +122,7 @@ impl Parser<'_> {
             ),
 
             // These decide what happens to the packet.
-            "immediate" => self.immediate(body)?,
+            "immediate" => self.record_immediate(body)?,
             "reject" => self.selector.action = Action::Deny,
             "target" => xtables::add_target(
                 &mut self.selector,
@@ -129,6 +130,7 @@ impl Parser<'_> {
                 find(body, nfta::TARGET_INFO)?,
             ),
             "queue" => {
+                // A process decides, so the rule alone does not tell the outcome.
                 self.selector.action = Action::Branch;
                 self.selector.is_opaque = true;
             }
@@ -141,21 +143,21 @@ impl Parser<'_> {
     ///
     /// Concatenations are loaded from left to right, so all later registers are forgotten too.
     fn clear_destination_register(&mut self, body: &[u8], attribute: u16) -> Option<usize> {
-        let offset = register(body, attribute)?;
-        self.registers.retain(|loaded| loaded.offset < offset);
+        let offset = register_offset(body, attribute)?;
+        self.loaded_fields.retain(|loaded| loaded.offset < offset);
         Some(offset)
     }
 
     /// Notes that the registers hold `length` bytes of the packet's `field`, from the byte `offset` on.
     fn record_load(&mut self, offset: usize, field: Field, length: usize) {
-        self.registers.push(Loaded { offset, field, mask: vec![u8::MAX; length] });
+        self.loaded_fields.push(LoadedField { offset, field, mask: vec![u8::MAX; length] });
     }
 
     /// Records which field of the packet a `payload` expression loads into a register.
     ///
     /// A load may be shorter than its field, because `nft` matches a prefix such as a /24 by loading only three bytes.
     /// It may also be longer, because `nft` merges the loads of adjacent fields.
-    fn payload(&mut self, body: &[u8]) -> Option<()> {
+    fn record_payload_load(&mut self, body: &[u8]) -> Option<()> {
         const LINK: u32 = 0;
         const NETWORK: u32 = 1;
         const TRANSPORT: u32 = 2;
@@ -178,6 +180,7 @@ impl Parser<'_> {
         let header_offset = number(body, nfta::PAYLOAD_OFFSET)?;
 
         match (header, header_offset, length) {
+            // A load of more than the six bytes of the destination MAC address reaches into the source.
             (LINK, SOURCE_MAC, _) | (LINK, DESTINATION_MAC, 7..) => {
                 self.selector.reads_source_mac = true;
             }
@@ -206,12 +209,15 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// Records a `ct` expression that loads the NAT status, or the destination from before NAT.
-    fn conntrack(&mut self, body: &[u8]) -> Option<()> {
+    /// Interprets an nftables `ct` expression, which loads a conntrack field into a register. Notes whether the rule
+    /// reads the status bits, which show NAT, and which register holds the destination address or port from before NAT.
+    fn record_conntrack_load(&mut self, body: &[u8]) -> Option<()> {
+        // Values of `enum nft_ct_keys`.
         const STATUS: u32 = 2;
         const PROTO_DST: u32 = 12;
         const DST_IP: u32 = 20;
         const DST_IP6: u32 = 22;
+        /// The direction of the packet that opened the connection.
         const ORIGINAL: u8 = 0;
 
         let offset = self.clear_destination_register(body, nfta::CT_DREG)?;
@@ -232,7 +238,7 @@ impl Parser<'_> {
 
     /// Records a `meta` expression that loads the IP version or the transport protocol into a register, so that a later
     /// comparison of that register can be understood.
-    fn meta(&mut self, body: &[u8]) -> Option<()> {
+    fn record_meta_load(&mut self, body: &[u8]) -> Option<()> {
         const NFPROTO: u32 = 15;
         const L4PROTO: u32 = 16;
 
@@ -247,21 +253,22 @@ impl Parser<'_> {
 
     /// Interprets a `bitwise` expression. If its source register holds a known packet field, the destination register
     /// now holds that field with the expression's mask, as for a match on a network prefix.
-    fn bitwise(&mut self, body: &[u8]) -> Option<()> {
-        let source = register(body, nfta::BITWISE_SREG)?;
-        let masked = self.registers.iter().find(|loaded| loaded.offset == source).cloned();
+    fn record_mask(&mut self, body: &[u8]) -> Option<()> {
+        let source = register_offset(body, nfta::BITWISE_SREG)?;
+        let source_field =
+            self.loaded_fields.iter().find(|loaded| loaded.offset == source).cloned();
 
         let offset = self.clear_destination_register(body, nfta::BITWISE_DREG)?;
-        if let Some(Loaded { field, .. }) = masked {
+        if let Some(LoadedField { field, .. }) = source_field {
             let mask = data(body, nfta::BITWISE_MASK)?.to_vec();
-            self.registers.push(Loaded { offset, field, mask });
+            self.loaded_fields.push(LoadedField { offset, field, mask });
         }
         Some(())
     }
 
     /// Interprets a `cmp` expression that follows a load of `meta nfproto`. A test for equality restricts the rule to
     /// IPv4 or to IPv6.
-    fn family(&mut self, body: &[u8]) -> Option<()> {
+    fn add_family_test(&mut self, body: &[u8]) -> Option<()> {
         const EQUAL: u32 = 0;
 
         self.selector.is_conditional = true;
@@ -271,8 +278,9 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// Adds a `cmp` expression as a range of values. A strict comparison is taken to include its bound.
-    fn comparison(&mut self, body: &[u8]) -> Option<()> {
+    /// Adds an nftables `cmp` expression to the rule's conditions, as the inclusive range of values that it accepts or,
+    /// for `!=`, rejects. `<` and `>` are treated like `<=` and `>=`.
+    fn add_comparison(&mut self, body: &[u8]) -> Option<()> {
         const EQUAL: u32 = 0;
         const DIFFERENT: u32 = 1;
         const LESS: u32 = 2;
@@ -284,19 +292,23 @@ impl Parser<'_> {
         let bounds = match operator {
             EQUAL | DIFFERENT => (value.clone(), value),
             LESS | AT_MOST => (vec![0; length], value),
-            _ => (value, vec![u8::MAX; length]),
+            _greater_or_at_least => (value, vec![u8::MAX; length]),
         };
-        self.add_condition(register(body, nfta::CMP_SREG)?, &[bounds], operator == DIFFERENT);
+
+        let offset = register_offset(body, nfta::CMP_SREG)?;
+        let is_negated = operator == DIFFERENT;
+        self.add_condition(offset, &[bounds], is_negated);
         Some(())
     }
 
-    /// Adds a `range` expression as a condition.
-    fn range(&mut self, body: &[u8]) -> Option<()> {
+    /// Adds an nftables `range` expression, which tests whether a register lies between two values, to the rule's
+    /// conditions.
+    fn add_range(&mut self, body: &[u8]) -> Option<()> {
         const WITHIN: u32 = 0;
 
         let first = data(body, nfta::RANGE_FROM_DATA)?.to_vec();
         let last = data(body, nfta::RANGE_TO_DATA)?.to_vec();
-        let offset = register(body, nfta::RANGE_SREG)?;
+        let offset = register_offset(body, nfta::RANGE_SREG)?;
         let is_negated = number(body, nfta::RANGE_OP)? != WITHIN;
         self.add_condition(offset, &[(first, last)], is_negated);
         Some(())
@@ -305,15 +317,16 @@ impl Parser<'_> {
     /// Adds a `lookup` expression, which tests registers against a set, as a condition of the rule.
     ///
     /// The set's elements are read from the kernel only if they decide about destinations or verdicts.
-    fn lookup(&mut self, body: &[u8]) -> Option<()> {
+    fn add_lookup(&mut self, body: &[u8]) -> Option<()> {
         const INVERTED: u32 = 1;
         const VERDICT_REGISTER: u32 = 0;
 
         let name = text(body, nfta::LOOKUP_SET)?;
-        let offset = register(body, nfta::LOOKUP_SREG)?;
+        let offset = register_offset(body, nfta::LOOKUP_SREG)?;
         let is_negated =
             number(body, nfta::LOOKUP_FLAGS).is_some_and(|flags| flags & INVERTED != 0);
         let is_verdict_map = number(body, nfta::LOOKUP_DREG) == Some(VERDICT_REGISTER);
+        // Anonymous sets have names like `__set0`.
         let is_anonymous = name.starts_with("__");
 
         let fields = self.fields_from(offset);
@@ -337,44 +350,50 @@ impl Parser<'_> {
         Some(())
     }
 
-    /// Records the verdict of an `immediate` expression. Any other value only overwrites a register.
-    fn immediate(&mut self, body: &[u8]) -> Option<()> {
+    /// Interprets an nftables `immediate` expression. A verdict becomes the rule's action, and the chain that it jumps
+    /// to is recorded. Any other value only overwrites a register.
+    fn record_immediate(&mut self, body: &[u8]) -> Option<()> {
         const DROP: u32 = 0;
         const ACCEPT: u32 = 1;
 
-        let Some(verdict) = find(find(body, nfta::IMMEDIATE_DATA)?, nfta::DATA_VERDICT) else {
-            return self.clear_destination_register(body, nfta::IMMEDIATE_DREG).map(drop);
+        let value = find(body, nfta::IMMEDIATE_DATA)?;
+        let Some(verdict) = find(value, nfta::DATA_VERDICT) else {
+            self.clear_destination_register(body, nfta::IMMEDIATE_DREG)?;
+            return Some(());
         };
+
         self.selector.action = match number(verdict, nfta::VERDICT_CODE)? {
             DROP => Action::Deny,
             ACCEPT => Action::Accept,
             _ => Action::Branch,
         };
-        self.targets.extend(text(verdict, nfta::VERDICT_CHAIN).map(str::to_owned));
+        if let Some(chain) = text(verdict, nfta::VERDICT_CHAIN) {
+            self.targets.push(chain.to_owned());
+        }
         Some(())
     }
 
     /// The loaded fields from a register on, with offsets that are relative to it.
-    fn fields_from(&self, offset: usize) -> Vec<Loaded> {
-        let following = self.registers.iter().filter(|loaded| loaded.offset >= offset);
+    fn fields_from(&self, offset: usize) -> Vec<LoadedField> {
+        let following = self.loaded_fields.iter().filter(|loaded| loaded.offset >= offset);
         following
-            .map(|loaded| Loaded { offset: loaded.offset - offset, ..loaded.clone() })
+            .map(|loaded| LoadedField { offset: loaded.offset - offset, ..loaded.clone() })
             .collect()
     }
 
-    /// Records that the rule compares the packet fields in the registers, from the byte `register_offset` on, with
-    /// these ranges of values.
-    fn add_condition(&mut self, register_offset: usize, values: &[Bounds], is_negated: bool) {
+    /// Records in the rule's summary (`self.selector`) that it tests whether some packet fields lie in one of `ranges`,
+    /// or in none if `is_negated`. The fields are those in the registers from the byte `offset` on.
+    fn add_condition(&mut self, offset: usize, ranges: &[Bounds], is_negated: bool) {
         self.selector.is_conditional = true;
 
         let mut destination_fields = Vec::new();
-        for loaded in self.fields_from(register_offset) {
+        for loaded in self.fields_from(offset) {
             match loaded.field {
                 // For the source, it only matters whether the rule applies to the listed addresses or to all others.
                 Field::Source if is_negated => self.selector.sources = Sources::Unlisted,
                 Field::Source => self.selector.sources = Sources::Listed,
-                // Only addresses can be negated in a selector. A negated port makes the rule not fully understood, and
-                // a negated protocol is ignored.
+                // The summary can negate only addresses. A negated port marks it as incomplete ("opaque"), and a
+                // negated protocol is ignored.
                 Field::Port if is_negated => self.selector.is_opaque = true,
                 Field::Protocol if is_negated => {}
                 _ => destination_fields.push(loaded),
@@ -384,21 +403,26 @@ impl Parser<'_> {
             return;
         }
 
-        // Each range becomes one region of destinations. Its bounds concatenate the values of all fields.
         let mut regions = Vec::new();
-        for (first, last) in values.iter().take(MAX_REGIONS) {
-            let mut region = Region::default();
-            for Loaded { offset, field, mask } in &destination_fields {
-                let first = first.get(*offset..).unwrap_or_default();
-                let last = last.get(*offset..).unwrap_or_default();
-                field.restrict_to_range(&mut region, first, last, mask);
-            }
-            regions.push(region);
+        for range in ranges.iter().take(MAX_REGIONS) {
+            regions.push(destination_region(&destination_fields, range));
         }
         self.selector.destinations.push(regions.into());
         self.selector.is_negated |= is_negated;
-        self.selector.is_opaque |= values.len() > MAX_REGIONS;
+        self.selector.is_opaque |= ranges.len() > MAX_REGIONS;
     }
+}
+
+/// Converts a range of keys into the destination addresses, ports and protocols that it covers. Each of the two bounds
+/// concatenates the values of all `fields`.
+fn destination_region(fields: &[LoadedField], (first, last): &Bounds) -> Region {
+    let mut region = Region::default();
+    for LoadedField { offset, field, mask } in fields {
+        let first = first.get(*offset..).unwrap_or_default();
+        let last = last.get(*offset..).unwrap_or_default();
+        field.restrict_to_range(&mut region, first, last, mask);
+    }
+    region
 }
 
 /// Reads the register number in an expression's `attribute`, and returns its byte offset in the register file
@@ -406,7 +430,7 @@ impl Parser<'_> {
 ///
 /// Numbers 0 to 4 name 16-byte registers. Numbers from 8 on name 4-byte registers that overlay the same memory, from
 /// byte 16 on.
-fn register(body: &[u8], attribute: u16) -> Option<usize> {
+fn register_offset(body: &[u8], attribute: u16) -> Option<usize> {
     let offset = match number(body, attribute)? as usize {
         wide @ 0..=4 => wide * 16,
         narrow => (narrow - 4).checked_mul(4)?,

@@ -17,8 +17,8 @@ const NEUTRAL_MATCHES: [&str; 14] = [
     "rpfilter", "rt", "state", "ttl",
 ];
 
-/// Parses a legacy rule's `struct ipt_ip` or `ip6t_ip6`, and the matches and the target that follow its header. The
-/// caller must add a standard target's verdict.
+/// Summarises what a legacy iptables rule tests and does. `ip` is its `struct ipt_ip` or `ip6t_ip6`, and `extensions`
+/// are its matches, followed by its target. For a plain verdict or jump, the caller must set the action.
 pub(in crate::linux::netfilter) fn parse_entry(
     ip: &[u8],
     mut extensions: &[u8],
@@ -26,8 +26,8 @@ pub(in crate::linux::netfilter) fn parse_entry(
 ) -> Option<Selector> {
     let mut selector = parse_addresses(ip, is_ipv4)?;
     loop {
-        // A header has a 16-bit size, and then the name.
-        let size = short(extensions, 0)?;
+        // Each match or target begins with a header that has its 16-bit size, and then its name.
+        let size = u16_at(extensions, 0)?;
         let (extension, rest) = extensions.split_at_checked(size.into())?;
         let name = CStr::from_bytes_until_nul(extension.get(2..)?).ok()?.to_str().ok()?;
         let info = extension.get(HEADER..)?;
@@ -42,21 +42,23 @@ pub(in crate::linux::netfilter) fn parse_entry(
     }
 }
 
-/// Reads the addresses and the protocol that a `struct ipt_ip` or `ip6t_ip6` selects.
+/// Reads which source addresses, destination addresses and protocol a legacy iptables rule matches, from its
+/// `struct ipt_ip` or `ip6t_ip6`.
 fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     const INVERTED_SOURCE: u8 = 0x08;
     const INVERTED_DESTINATION: u8 = 0x10;
     const INVERTED_PROTOCOL: u8 = 0x40;
 
-    let field = if is_ipv4 { Field::Address4 } else { Field::Address6 };
+    let address_field = if is_ipv4 { Field::Address4 } else { Field::Address6 };
     let protocol_offset = if is_ipv4 { 80 } else { 128 };
-    let inversion_offset = if is_ipv4 { 83 } else { 132 };
-    let protocol = short(ip, protocol_offset)? as u8;
-    let inverted = *ip.get(inversion_offset)?;
+    let inversion_flags_offset = if is_ipv4 { 83 } else { 132 };
+    let protocol = u16_at(ip, protocol_offset)? as u8;
+    let inversion_flags = *ip.get(inversion_flags_offset)?;
 
     // The structure begins with the source, the destination, and a mask for each.
-    let mut fields = ip.chunks(field.length());
-    let destination = fields.nth(1)?;
+    let mut fields = ip.chunks(address_field.length());
+    let _source = fields.next()?;
+    let destination = fields.next()?;
     let source_mask = fields.next()?;
     let destination_mask = fields.next()?;
 
@@ -65,17 +67,17 @@ fn parse_addresses(ip: &[u8], is_ipv4: bool) -> Option<Selector> {
     selector.is_conditional = has_nonzero_byte(ip);
     // The rule applies only to the sources that it lists, or, if inverted, only to all others.
     if has_nonzero_byte(source_mask) {
-        let is_inverted = inverted & INVERTED_SOURCE != 0;
+        let is_inverted = inversion_flags & INVERTED_SOURCE != 0;
         selector.sources = if is_inverted { Sources::Unlisted } else { Sources::Listed };
     }
 
     // The rule's destinations form a single region: a range of addresses and of protocols, at first unrestricted.
     let mut region = Region::default();
     if has_nonzero_byte(destination_mask) {
-        field.restrict_to_prefix(&mut region, destination, destination_mask);
-        selector.is_negated = inverted & INVERTED_DESTINATION != 0;
+        address_field.restrict_to_prefix(&mut region, destination, destination_mask);
+        selector.is_negated = inversion_flags & INVERTED_DESTINATION != 0;
     }
-    if protocol != 0 && inverted & INVERTED_PROTOCOL == 0 {
+    if protocol != 0 && inversion_flags & INVERTED_PROTOCOL == 0 {
         region.protocols = Some(protocol..=protocol);
     }
     selector.destinations.push([region].into());
@@ -100,7 +102,7 @@ pub(super) fn add_match(selector: &mut Selector, name: &str, info: &[u8]) {
     };
     selector.is_opaque |= !is_understood;
     selector.reads_source_mac |= name == "mac";
-    // These two can select packets for any of the host's own addresses.
+    // `addrtype` and `socket` can test whether the destination is any of the host's own addresses.
     selector.may_mean_host |= matches!(name, "addrtype" | "socket");
 }
 
@@ -117,7 +119,7 @@ pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
         "REJECT" => Action::Deny,
         "NFQUEUE" => Action::Branch,
         "NOTRACK" => Action::DisableTracking,
-        "CT" if short(info, 0).is_some_and(|flags| flags & CT_NOTRACK != 0) => {
+        "CT" if u16_at(info, 0).is_some_and(|flags| flags & CT_NOTRACK != 0) => {
             Action::DisableTracking
         }
         "CT" if info.get(CT_HELPER_OFFSET).is_some_and(|byte| *byte != 0) => Action::AssignHelper,
@@ -125,27 +127,26 @@ pub(super) fn add_target(selector: &mut Selector, name: &str, info: &[u8]) {
     };
 }
 
-/// Adds the destination ports of a `struct xt_tcp`, `xt_udp` or `xt_multiport_v1`. `None` if they are inverted.
+/// Adds the destination ports of an iptables `tcp`, `udp` or `multiport` match to `selector`, the summary of its rule.
+/// `info` is the match's kernel structure. Returns `None` if that is truncated, or the ports are inverted.
 fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
-    const INVERTED: u8 = 2;
-    const SOURCE_PORTS: u8 = 0;
+    /// The value of the first byte of a `multiport` match that tests only source ports.
+    const SOURCE_PORTS_ONLY: u8 = 0;
+    const INVERTED_DESTINATION: u8 = 2;
     // The offsets of the inversion flags.
     const TCP_INVERSION: usize = 11;
     const UDP_INVERSION: usize = 8;
     const MULTIPORT_INVERSION: usize = 47;
-    // The offsets of the range of destination ports, for both TCP and UDP.
-    const FIRST_PORT: usize = 4;
-    const LAST_PORT: usize = 6;
 
-    let range = || Some(short(info, FIRST_PORT)?..=short(info, LAST_PORT)?);
     let ranges = match name {
-        "tcp" if info.get(TCP_INVERSION)? & INVERTED == 0 => vec![range()?],
-        "udp" if info.get(UDP_INVERSION)? & INVERTED == 0 => vec![range()?],
-        "multiport" if *info.first()? == SOURCE_PORTS => return Some(()),
+        "tcp" if info.get(TCP_INVERSION)? & INVERTED_DESTINATION == 0 => vec![port_range(info)?],
+        "udp" if info.get(UDP_INVERSION)? & INVERTED_DESTINATION == 0 => vec![port_range(info)?],
+        "multiport" if *info.first()? == SOURCE_PORTS_ONLY => return Some(()),
         "multiport" if *info.get(MULTIPORT_INVERSION)? == 0 => listed_ports(info)?,
         _ => return None,
     };
-    if ranges.contains(&(0..=u16::MAX)) {
+    let matches_all_ports = ranges.contains(&(0..=u16::MAX));
+    if matches_all_ports {
         return Some(());
     }
 
@@ -157,6 +158,14 @@ fn add_ports(selector: &mut Selector, name: &str, info: &[u8]) -> Option<()> {
     }
     selector.destinations.push(regions.into());
     Some(())
+}
+
+/// Reads the range of destination ports in a `struct xt_tcp` or `xt_udp`.
+fn port_range(info: &[u8]) -> Option<RangeInclusive<u16>> {
+    const FIRST_PORT_OFFSET: usize = 4;
+    const LAST_PORT_OFFSET: usize = 6;
+
+    Some(u16_at(info, FIRST_PORT_OFFSET)?..=u16_at(info, LAST_PORT_OFFSET)?)
 }
 
 /// Reads the ports and port ranges of a `struct xt_multiport_v1`.
@@ -172,8 +181,8 @@ fn listed_ports(info: &[u8]) -> Option<Vec<RangeInclusive<u16>>> {
         let begins_range = *info.get(RANGE_FLAGS + index)? != 0;
         let last_index = if begins_range { index + 1 } else { index };
 
-        let first = short(info, PORTS + index * size_of::<u16>())?;
-        let last = short(info, PORTS + last_index * size_of::<u16>())?;
+        let first = u16_at(info, PORTS + index * size_of::<u16>())?;
+        let last = u16_at(info, PORTS + last_index * size_of::<u16>())?;
         ranges.push(first..=last);
     }
     Some(ranges)
@@ -185,6 +194,7 @@ fn add_set(selector: &mut Selector, info: &[u8]) -> Option<()> {
     const INVERTED: u8 = 1;
     const FIRST_IS_SOURCE: u8 = 2;
 
+    // The first two bytes identify the set. `dimensions` is the number of packet fields that are looked up in it.
     let [_, _, dimensions, flags] = *info.first_chunk()?;
     if dimensions != 1 || flags & FIRST_IS_SOURCE == 0 {
         return None;
@@ -193,10 +203,13 @@ fn add_set(selector: &mut Selector, info: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Adds what a `struct xt_conntrack_mtinfo3` tests: the NAT state, and the destination from before NAT.
+/// Adds what an iptables `conntrack` match tests to `selector`, the summary of its rule: whether the connection had
+/// DNAT, and its destination address and port before that. `info` is a `struct xt_conntrack_mtinfo3`.
 fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
+    // The bits of the match flags and of the inversion flags.
     const ORIGINAL_ADDRESS: u16 = 1 << 3;
     const ORIGINAL_PORT: u16 = 1 << 9;
+    /// A bit of the state mask.
     const STATE_DNAT: u16 = 1 << 7;
 
     // The offsets of the structure's fields.
@@ -208,11 +221,13 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     const STATE_MASK: usize = 150;
     const ORIGDST_PORT_HIGH: usize = 156;
 
-    let flags = short(info, MATCH_FLAGS)?;
-    let inverted = short(info, INVERT_FLAGS)?;
-    let states = short(info, STATE_MASK)?;
+    let flags = u16_at(info, MATCH_FLAGS)?;
+    let inverted = u16_at(info, INVERT_FLAGS)?;
+    let states = u16_at(info, STATE_MASK)?;
     selector.reads_nat_status |= states & STATE_DNAT != 0;
-    if flags & (ORIGINAL_ADDRESS | ORIGINAL_PORT) == 0 {
+
+    let tests_original_destination = flags & (ORIGINAL_ADDRESS | ORIGINAL_PORT) != 0;
+    if !tests_original_destination {
         return Some(());
     }
 
@@ -223,22 +238,25 @@ fn add_conntrack(selector: &mut Selector, info: &[u8]) -> Option<()> {
     if flags & ORIGINAL_ADDRESS != 0 {
         let address = &info[ORIGDST_ADDR..][..16];
         let mask = &info[ORIGDST_MASK..][..16];
-        // The structure does not name its family. An IPv4 address fills only the first four bytes, so one with any
-        // later byte set is IPv6, and all others are taken for IPv4.
-        let field = if has_nonzero_byte(&address[4..]) { Field::Address6 } else { Field::Address4 };
-        field.restrict_to_prefix(&mut region, address, mask);
+        guess_address_field(address).restrict_to_prefix(&mut region, address, mask);
     }
     if flags & ORIGINAL_PORT != 0 {
-        region.ports = Some(short(info, ORIGDST_PORT)?..=short(info, ORIGDST_PORT_HIGH)?);
+        region.ports = Some(u16_at(info, ORIGDST_PORT)?..=u16_at(info, ORIGDST_PORT_HIGH)?);
     }
     selector.destinations.push([region].into());
     Some(())
+}
+
+/// Tells the IP version of a 16-byte address in a match, which does not name its family. An IPv4 address fills only the
+/// first four bytes, so one with any later byte set is IPv6, and all others are taken for IPv4.
+fn guess_address_field(address: &[u8]) -> Field {
+    if has_nonzero_byte(&address[4..]) { Field::Address6 } else { Field::Address4 }
 }
 
 fn has_nonzero_byte(bytes: &[u8]) -> bool {
     bytes.iter().any(|byte| *byte != 0)
 }
 
-fn short(bytes: &[u8], offset: usize) -> Option<u16> {
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }
