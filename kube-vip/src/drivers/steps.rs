@@ -20,50 +20,39 @@ use crate::plan::{self, Desired, HeldAddress, OpenFlows};
 const MAX_EAGER_ADDRESSES: usize = 50;
 
 impl Driver for Addresses {
-    /// Prepares for the new plan: adds its addresses, and removes the old ones that must not stay until `retire`.
+    /// Prepares for the new plan: adds its addresses, and removes the old ones that must be gone before the switch.
+    ///
+    /// If many addresses are new, those with a balanced port are postponed until `retire`, which runs afterwards.
     fn build<'a>(
         &'a mut self,
         transition: &'a Transition<'_>,
         outcome: &'a mut Outcome,
     ) -> Step<'a> {
-        let Transition { config, view, from, to, has_programs, .. } = *transition;
-        // Adopt or remove the VIPs that another program has left on this host.
-        if config.election.fails_over() {
-            let config = Arc::clone(config);
-            self.take_over(Box::new(move |link, address| is_vip_link(&config, link, address)));
-        }
+        let Transition { view, from, to, has_programs, .. } = *transition;
 
-        // Without eBPF, addresses get a limited lifetime, so that they vanish if the agent dies. A graceful restart
-        // needs them to stay.
-        let did_expire = self.are_limited();
-        let must_expire =
-            (!has_programs && !config.awaits_restart()) || to.dataplane.addresses_expire;
-        self.limit(must_expire);
         // A change between expiring and permanent addresses concerns all of them, not only the new ones.
-        let checks_all = transition.is_audit || did_expire != must_expire;
-        self.set_global_scope(config.routing.as_ref().is_some_and(|routing| routing.global_scope));
+        let was_expiry_enabled = self.are_limited();
+        set_address_options(self, transition);
+        let needs_full_comparison = transition.is_audit || self.are_limited() != was_expiry_enabled;
 
         // Adding thousands of addresses takes seconds, and the eBPF programs can balance without them. So only the
-        // addresses that have no balanced port are added now.
+        // addresses that have no balanced port are urgent.
+        let mut urgent_addresses = None;
         outcome.has_postponed_addresses = has_programs && transition.adds_many_addresses();
-        let urgent =
-            outcome.has_postponed_addresses.then(|| plan::unbalanced(&to.addresses, &view.ports));
+        if outcome.has_postponed_addresses {
+            urgent_addresses = Some(plan::unbalanced(&to.addresses, &view.ports));
+        }
 
         Box::pin(async move {
             // `Addresses::build` is the inherent method, which compares with all of the kernel's addresses.
-            let report = match urgent {
-                Some(urgent) => Addresses::build(self, &urgent).await,
-                None if checks_all => Addresses::build(self, &to.addresses).await,
+            let report = match urgent_addresses {
+                Some(urgent_addresses) => Addresses::build(self, &urgent_addresses).await,
+                None if needs_full_comparison => Addresses::build(self, &to.addresses).await,
                 None => self.build_from(&from.addresses, &to.addresses).await,
             };
             record_added(report, outcome);
 
-            // The new plan stops blocking ARP and ND replies for a removed VIP, so its address must be gone by then.
-            let report = if transition.may_have_leftovers() {
-                self.retain(|held| transition.may_stay_during_switch(held)).await
-            } else {
-                self.retire_from(&from.addresses, &transition.addresses_during_switch()).await
-            };
+            let report = remove_before_switch(self, transition).await;
             outcome.fail(report.errors);
         })
     }
@@ -103,6 +92,37 @@ impl Driver for Addresses {
     fn close<'a>(&'a mut self, _: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
         Box::pin(async { outcome.fail(self.clear().await.errors) })
     }
+}
+
+/// Sets the address manager's options for the new plan: which foreign VIPs it takes over, whether addresses expire, and
+/// their scope.
+fn set_address_options(addresses: &mut Addresses, transition: &Transition<'_>) {
+    let Transition { config, to, has_programs, .. } = *transition;
+
+    // Adopt or remove the VIPs that another program has left on this host.
+    if config.election.fails_over() {
+        let config = Arc::clone(config);
+        addresses.take_over(Box::new(move |link, address| is_vip_link(&config, link, address)));
+    }
+
+    // Without the eBPF programs, addresses get a limited lifetime, so that they vanish if the agent dies. But a BGP
+    // graceful restart needs them to stay.
+    let must_expire = (!has_programs && !config.awaits_restart()) || to.dataplane.addresses_expire;
+    addresses.limit(must_expire);
+
+    addresses.set_global_scope(config.routing.as_ref().is_some_and(|routing| routing.global_scope));
+}
+
+/// Removes the addresses that must be gone before the new plan takes effect. The new plan stops blocking ARP and ND
+/// replies for a VIP that it no longer has, so the kernel would answer for it.
+async fn remove_before_switch(addresses: &mut Addresses, transition: &Transition<'_>) -> Report {
+    if transition.may_have_leftovers() {
+        // The old plan may not list them all, so check each of the kernel's addresses.
+        return addresses.retain(|held| transition.may_stay_during_switch(held)).await;
+    }
+
+    let remaining = transition.addresses_during_switch();
+    addresses.retire_from(&transition.from.addresses, &remaining).await
 }
 
 impl Transition<'_> {
@@ -148,12 +168,13 @@ fn is_vip_link(config: &Config, link: &str, address: &IpAddr) -> bool {
         return true;
     }
 
-    let is_its_interface = || config.interface_of(address).is_some_and(|name| name == link);
     // `holding` says on which device the VIP's owner assigns the address.
     match vip.holding {
-        Holding::Interface => is_its_interface(),
-        Holding::Device(name) => name == link || is_its_interface(),
         Holding::Nowhere => false,
+        Holding::Device(name) if name == link => true,
+        Holding::Device(_) | Holding::Interface => {
+            config.interface_of(address).is_some_and(|name| name == link)
+        }
     }
 }
 
@@ -203,14 +224,19 @@ impl Driver for dataplane::Driver {
         self.tick(transition.to)
     }
 
-    /// Applies the plan to the data plane, and leaves a snapshot for replication if anything may have changed.
+    /// Applies the new plan to the data plane, and leaves in `outcome` what the later drivers need.
+    ///
+    /// That is the interfaces on which the balancer runs at TC ingress, and a snapshot of the eBPF maps if they may
+    /// have changed and flows are replicated to other hosts (`has_peers`).
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let Transition { config, from, to, has_peers, is_retry, is_audit, .. } = *transition;
         if is_audit {
             self.audit();
         }
-        let flows = OpenFlows::plan(transition.view, &from.dataplane, &to.dataplane);
-        self.prepare_update(flows, transition.view, has_peers);
+
+        // Tell the data plane what it must know to keep or end the open flows, such as which hosts stopped answering.
+        let open_flows = OpenFlows::plan(transition.view, &from.dataplane, &to.dataplane);
+        self.prepare_update(open_flows, transition.view, has_peers);
 
         match tokio::task::block_in_place(|| self.apply(&to.dataplane)) {
             Ok(changes) => {
@@ -225,9 +251,11 @@ impl Driver for dataplane::Driver {
             Err(error) => outcome.fail([error]),
         }
 
-        // Tell the later drivers on which interfaces the balancer runs at TC ingress.
-        let at_tc = self.attachments().filter(|(_, attachment)| attachment.has_tc_ingress());
-        outcome.tc_interfaces = at_tc.map(|(_, attachment)| attachment.uplink.index).collect();
+        outcome.tc_interfaces = self
+            .attachments()
+            .filter(|(_, attachment)| attachment.has_tc_ingress())
+            .map(|(_, attachment)| attachment.uplink.index)
+            .collect();
     }
 
     /// Does the upkeep of the nftables rules, once a second.

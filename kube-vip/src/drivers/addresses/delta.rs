@@ -7,7 +7,8 @@ use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use rtnetlink::packet_route::RouteNetlinkMessage;
 
-use super::{Addresses, BATCH_SIZE, Report, entry};
+use super::entry::{self, INFINITE_LIFETIME};
+use super::{Addresses, BATCH_SIZE, NO_FLAGS, OwnAddress, Report};
 use crate::linux::netlink::Requests;
 use crate::plan::HeldAddress;
 
@@ -44,17 +45,17 @@ impl Addresses {
         to: &CowSet<HeldAddress>,
     ) -> Report {
         let mut removed = Vec::new();
-        let mut report = match self.remove_old(from, to, &mut removed).await {
-            Some(()) => Report::default(),
-            None => self.retire(to).await,
-        };
+        let is_complete = self.remove_old(from, to, &mut removed).await.is_some();
+
+        let mut report = if is_complete { Report::default() } else { self.retire(to).await };
         report.removed.extend(removed);
         report
     }
 
     /// Adds the addresses that only `to` has, and appends them to `added`.
     ///
-    /// Returns `None` if there are too many, or anything unexpected happens. A full dump must then finish the job.
+    /// Returns `None` if there are too many, or anything unexpected happens. The caller must then finish the job by
+    /// comparing `to` with a dump of all the kernel's addresses.
     async fn add_new(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -64,19 +65,23 @@ impl Addresses {
         for wanted in collect_if_few(to.difference(from))? {
             // Our addresses are marked with a metric and a protocol number, which old kernels discard. Assume that the
             // kernel treats this address like an earlier one. For the first address, only a dump can tell.
-            let kernel_keeps_marks = *self.marks_kept_by_address.values().next()?;
+            let earlier_address = self.own_addresses.values().next()?;
+            let kernel_kept_marks = earlier_address.kernel_kept_marks;
 
             let index = if_nametoindex(wanted.interface.as_str()).ok()?;
-            let flags = NLM_F_CREATE | NLM_F_EXCL;
-            self.add(&Requests::open().ok()?, wanted, index, flags).await.ok()?;
-            self.marks_kept_by_address.insert((index, wanted.address), kernel_keeps_marks);
+            let requests = Requests::open().ok()?;
+            self.add(&requests, wanted, index, NLM_F_CREATE | NLM_F_EXCL).await.ok()?;
+
+            self.own_addresses.insert((index, wanted.address), OwnAddress { kernel_kept_marks });
             added.push(wanted.clone());
         }
         Some(())
     }
 
-    /// Removes the addresses that only `from` has, and appends them to `removed`. `None` if a full dump must finish the
-    /// job.
+    /// Removes the addresses that only `from` has, and appends them to `removed`.
+    ///
+    /// Returns `None` if there are too many, or anything unexpected happens. The caller must then finish the job by
+    /// comparing `to` with a dump of all the kernel's addresses.
     async fn remove_old(
         &mut self,
         from: &CowSet<HeldAddress>,
@@ -86,15 +91,15 @@ impl Addresses {
         for held in collect_if_few(from.difference(to))? {
             let index = if_nametoindex(held.interface.as_str()).ok()?;
             // An address that this process did not add may belong to another program.
-            if !self.marks_kept_by_address.contains_key(&(index, held.address)) {
+            if !self.own_addresses.contains_key(&(index, held.address)) {
                 return None;
             }
 
-            let unlimited_lifetime = u32::MAX;
-            let message = entry::message(index, held.address, self.tag, unlimited_lifetime);
+            let message = entry::message(index, held.address, self.tag, INFINITE_LIFETIME);
             let message = RouteNetlinkMessage::DelAddress(message);
-            Requests::open().ok()?.change("remove an address", message, 0).await.ok()?;
-            self.marks_kept_by_address.remove(&(index, held.address));
+            Requests::open().ok()?.change("remove an address", message, NO_FLAGS).await.ok()?;
+
+            self.own_addresses.remove(&(index, held.address));
             removed.push(held.clone());
         }
         Some(())

@@ -12,12 +12,20 @@ use crate::linux::netlink::{LOOPBACK, local_address};
 /// Our `IFA_PROTO` value (Linux 5.18), which identifies an address's creator. The kernel uses 0 to 3.
 const PROTOCOL: AddressProtocol = AddressProtocol::Other(250);
 
+/// The lifetime of an address that never expires.
+pub(super) const INFINITE_LIFETIME: u32 = u32::MAX;
+
 /// Builds the netlink message that describes a VIP as a /32 or /128 on the interface `index`. The address expires after
-/// `valid` seconds (`u32::MAX`: never).
+/// `valid_lifetime` seconds, unless that is [`INFINITE_LIFETIME`].
 ///
 /// `tag` identifies this agent instance as the address's creator. It is stored as the prefix route's metric
 /// (`IFA_RT_PRIORITY`, Linux 4.18), which is harmless because VIPs have no prefix route.
-pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> AddressMessage {
+pub(super) fn message(
+    index: u32,
+    address: IpAddr,
+    tag: u32,
+    valid_lifetime: u32,
+) -> AddressMessage {
     let mut message = AddressMessage::default();
     message.header.index = index;
     let mut flags = AddressFlags::NoPrefixRoute;
@@ -31,12 +39,12 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
         flags |= AddressFlags::NoDad;
     }
 
-    // A deprecated address accepts traffic but is not chosen as the source of new connections (RFC 6724 §5, rule 3).
-    // Linux has no such rule for IPv4, but skips a /32 because it shares no subnet with any next hop
-    // (`inet_select_addr` in net/ipv4/devinet.c).
+    // A preferred lifetime of 0 makes the address deprecated: it accepts traffic, but is not chosen as the source of
+    // new connections (RFC 6724 §5, rule 3). Linux has no such rule for IPv4, but skips a /32 because it shares no
+    // subnet with any next hop (`inet_select_addr` in net/ipv4/devinet.c).
     let mut lifetime = AddressCacheInfo::default();
     lifetime.ifa_preferred = 0;
-    lifetime.ifa_valid = valid;
+    lifetime.ifa_valid = valid_lifetime;
 
     message.attributes = vec![
         AddressAttribute::Local(address),
@@ -49,7 +57,7 @@ pub(super) fn message(index: u32, address: IpAddr, tag: u32, valid: u32) -> Addr
     message
 }
 
-/// Gives an IPv4 address on `lo` the host's scope, so that an interface without an address does not borrow it as its source.
+/// Gives an IPv4 address on `lo` host scope, so that an interface without an address does not borrow it as its source.
 pub(super) fn set_host_scope_on_loopback(message: &mut AddressMessage) {
     if message.header.index == LOOPBACK && message.header.family == AddressFamily::Inet {
         message.header.scope = AddressScope::Host;
@@ -64,20 +72,21 @@ pub(super) struct Entry {
     flags: AddressFlags,
     metric: Option<u32>,
     protocol: Option<AddressProtocol>,
-    valid: u32,
+    valid_lifetime: u32,
 }
 
 impl Entry {
+    /// Parses one message of the kernel's address dump. Returns `None` if it has no IP address.
     pub(super) fn read(message: AddressMessage) -> Option<Self> {
         let address = local_address(&message)?;
 
         let mut flags = AddressFlags::empty();
         let mut metric = None;
         let mut protocol = None;
-        let mut valid = u32::MAX;
+        let mut valid_lifetime = INFINITE_LIFETIME;
         for attribute in &message.attributes {
             match attribute {
-                AddressAttribute::CacheInfo(found) => valid = found.ifa_valid,
+                AddressAttribute::CacheInfo(found) => valid_lifetime = found.ifa_valid,
                 AddressAttribute::Flags(found) => flags = *found,
                 AddressAttribute::RoutePriority(found) => metric = Some(*found),
                 AddressAttribute::Protocol(found) => protocol = Some(*found),
@@ -85,7 +94,7 @@ impl Entry {
             }
         }
 
-        Some(Self { message, address, flags, metric, protocol, valid })
+        Some(Self { message, address, flags, metric, protocol, valid_lifetime })
     }
 
     pub(super) fn index(&self) -> u32 {
@@ -119,9 +128,9 @@ impl Entry {
         self.metric.is_some() || self.protocol.is_some()
     }
 
-    /// The remaining lifetime in seconds; `u32::MAX` if permanent.
+    /// The remaining lifetime in seconds; [`INFINITE_LIFETIME`] if permanent.
     pub(super) fn valid_lifetime(&self) -> u32 {
-        self.valid
+        self.valid_lifetime
     }
 
     /// Whether the address has the flags that a VIP needs.

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use self::entry::Entry;
+use self::entry::{Entry, INFINITE_LIFETIME};
 use crate::instance::tag;
 use crate::linux::beat;
 use crate::linux::memory::pack;
@@ -69,6 +69,9 @@ const REFRESH_THRESHOLD: u32 = 11;
 /// Netlink requests in flight. Awaiting a reply takes longer than the kernel needs to handle the request.
 const BATCH_SIZE: usize = 64;
 
+/// A netlink request that removes an address needs no `NLM_F_*` flags of its own.
+const NO_FLAGS: u16 = 0;
+
 /// Reconciles the host's addresses with the desired VIPs.
 pub struct Addresses {
     tag: u32,
@@ -78,9 +81,8 @@ pub struct Addresses {
     next_refresh: Instant,
     /// Addresses on `lo` get global scope.
     global_scope: bool,
-    /// The addresses that this process added, by ifindex and address. The value is whether the kernel kept our marks:
-    /// old kernels do not, and a change by another program strips them.
-    marks_kept_by_address: BTreeMap<(u32, IpAddr), bool>,
+    /// The addresses that this process added, by ifindex and address.
+    own_addresses: BTreeMap<(u32, IpAddr), OwnAddress>,
     /// Desired addresses that another program configured, remembered to warn only once.
     foreign: BTreeSet<HeldAddress>,
     /// Updated after each batch, because thousands of addresses take seconds.
@@ -89,6 +91,12 @@ pub struct Addresses {
     shutdown: watch::Receiver<Option<SignalKind>>,
     /// Identifies floating VIPs.
     is_floating: FloatingVipFilter,
+}
+
+/// What this process remembers of an address that it has added.
+struct OwnAddress {
+    /// Whether the kernel stored our marks. Old kernels do not, and a later change by another program strips them.
+    kernel_kept_marks: bool,
 }
 
 /// Returns whether an address on an interface is a VIP that moves between hosts.
@@ -106,7 +114,7 @@ impl Addresses {
             expires: false,
             next_refresh: Instant::now(),
             global_scope: false,
-            marks_kept_by_address: BTreeMap::new(),
+            own_addresses: BTreeMap::new(),
             foreign: BTreeSet::new(),
             progress: watch::Sender::new(Instant::now()),
             shutdown,
@@ -158,7 +166,11 @@ impl Addresses {
         report
     }
 
-    /// Extends the lifetimes of expiring addresses, if one of them is about to run low. Returns the errors.
+    /// Extends the lifetimes of expiring addresses if that is due, and returns the errors. Missing `desired` addresses
+    /// are added at the same time.
+    ///
+    /// After a success, the next refresh is due when the shortest lifetime falls to [`REFRESH_THRESHOLD`]. After a
+    /// failure it stays due, so the next call tries again.
     pub(crate) async fn refresh(&mut self, desired: &CowSet<HeldAddress>) -> Vec<AddressError> {
         let start = Instant::now();
         if !self.expires || desired.is_empty() || start < self.next_refresh {
@@ -169,8 +181,9 @@ impl Addresses {
         match self.try_build(desired, &mut report).await {
             Ok(shortest_lifetime) if report.errors.is_empty() => {
                 let spare_seconds = shortest_lifetime.saturating_sub(REFRESH_THRESHOLD);
-                // Rounding down to the agent's shared timer grid keeps the refresh from just missing a tick.
-                self.next_refresh = beat::floor(start) + Duration::from_secs(spare_seconds.into());
+                // Count from the last tick of the agent's timer. A time just after a tick would wait for the next one.
+                let last_tick = beat::floor(start);
+                self.next_refresh = last_tick + Duration::from_secs(spare_seconds.into());
             }
             Ok(_) => {}
             Err(error) => report.errors.push(error.into()),
@@ -216,10 +229,11 @@ impl Addresses {
         let (additions, shortest_lifetime) =
             self.find_additions(desired, &present, &vip_first, report);
 
-        let changed = self.add_all(&requests, &additions, report).await;
+        let added = self.add_all(&requests, &additions, report).await;
         self.foreign.retain(|address| desired.contains(address));
-        if !changed.is_empty() {
-            self.verify(&list(&requests).await?, changed, report);
+        if !added.is_empty() {
+            let entries_afterwards = list(&requests).await?;
+            self.confirm_added(&entries_afterwards, added, report);
         }
         Ok(shortest_lifetime)
     }
@@ -227,8 +241,8 @@ impl Addresses {
     /// Compares the `desired` addresses with those that are `present` in the kernel. Returns the addresses to add or
     /// replace, and the shortest remaining lifetime, in seconds, of ours that need no change.
     ///
-    /// `vip_first` holds the interfaces on which a VIP is listed before the node's own address. Their IPv4 VIPs must be
-    /// deleted and added again, because the kubelet takes the first address for the node's.
+    /// Missing interfaces, and addresses that belong to another program, go into `report`. `vip_first` holds the
+    /// interfaces that list a VIP before the node's own address; their VIPs are replaced even if they are up to date.
     fn find_additions<'a>(
         &mut self,
         desired: &'a CowSet<HeldAddress>,
@@ -239,71 +253,58 @@ impl Addresses {
         let mut additions = Vec::new();
         let mut shortest_lifetime = LIFETIME;
         let mut index_cache = BTreeMap::new();
+
         for wanted in desired.iter() {
             let name = wanted.interface.as_str();
             let index = match *index_cache.entry(name).or_insert_with(|| if_nametoindex(name)) {
                 Ok(index) => index,
                 Err(errno) => {
-                    let error =
-                        AddressError::Interface { wanted: wanted.clone(), cause: errno.into() };
-                    report.errors.push(error);
+                    let cause = errno.into();
+                    report.errors.push(AddressError::Interface { wanted: wanted.clone(), cause });
                     continue;
                 }
             };
 
-            let found = present.get(&(index, wanted.address)).copied();
-            let flags = match found {
-                Some(entry) if self.is_orphaned_vip(name, entry) => {
-                    info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
-                    NLM_F_CREATE | NLM_F_REPLACE
-                }
-                // Any other address that another program has configured is left as it is.
-                Some(entry) if !self.owns(entry) => {
-                    self.record_foreign(wanted, report);
-                    continue;
-                }
-                Some(entry) if self.is_up_to_date(entry) && !vip_first.contains(&index) => {
-                    shortest_lifetime = shortest_lifetime.min(entry.valid_lifetime());
-                    continue;
-                }
-                Some(_) => NLM_F_CREATE | NLM_F_REPLACE,
-                None => NLM_F_CREATE | NLM_F_EXCL,
+            let Some(&existing) = present.get(&(index, wanted.address)) else {
+                additions.push(Addition::create(wanted, index));
+                continue;
             };
 
-            let is_misplaced = wanted.address.is_ipv4() && vip_first.contains(&index);
-            let misplaced = if is_misplaced { found } else { None };
-            additions.push(Addition { wanted, index, flags, misplaced });
+            let is_vip_first = vip_first.contains(&index);
+            if self.is_orphaned_vip(name, existing) {
+                info!(address = %wanted.address, interface = name, "adopted a VIP left by another program");
+                additions.push(Addition::replace(wanted, existing, is_vip_first));
+            } else if !self.owns(existing) {
+                self.record_foreign(wanted, report);
+            } else if self.is_up_to_date(existing) && !is_vip_first {
+                shortest_lifetime = shortest_lifetime.min(existing.valid_lifetime());
+            } else {
+                additions.push(Addition::replace(wanted, existing, is_vip_first));
+            }
         }
         (additions, shortest_lifetime)
     }
 
     /// Adds the addresses in batches, until a shutdown signal arrives. Returns the added addresses, each with its
-    /// ifindex.
+    /// ifindex, and puts the failures into `report`.
     async fn add_all<'a>(
         &self,
         requests: &Requests,
         additions: &[Addition<'a>],
         report: &mut Report,
     ) -> Vec<(&'a HeldAddress, u32)> {
-        let mut changed = Vec::new();
+        let mut added = Vec::new();
         for batch in additions.chunks(BATCH_SIZE) {
             if self.shutdown.borrow().is_some() {
                 break;
             }
 
-            let added = batch.iter().map(|addition| async {
-                if let Some(entry) = addition.misplaced {
-                    // Re-adding the VIP moves it behind the interface's own address.
-                    let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
-                    let _ = requests.change("move an address", message, 0).await;
-                }
-                self.add(requests, addition.wanted, addition.index, addition.flags).await
-            });
-            let results = join_all(added).await;
+            let pending = batch.iter().map(|addition| self.apply_addition(requests, addition));
+            let results = join_all(pending).await;
 
             for (&Addition { wanted, index, .. }, result) in batch.iter().zip(results) {
                 match result {
-                    Ok(()) => changed.push((wanted, index)),
+                    Ok(()) => added.push((wanted, index)),
                     // Another process added it first. The next reconciliation finds out whose address it is.
                     Err(error) if error.errno() == Some(libc::EEXIST) => {}
                     Err(cause) => {
@@ -313,38 +314,56 @@ impl Addresses {
             }
             self.progress.send_replace(Instant::now());
         }
-        changed
+        added
     }
 
-    /// Checks that the `changed` addresses, each given with its ifindex, appear in the fresh dump `entries`.
+    /// Adds or replaces one address. A VIP that is listed before the interface's own address is deleted first, so that
+    /// adding it again moves it behind that address.
+    async fn apply_addition(
+        &self,
+        requests: &Requests,
+        addition: &Addition<'_>,
+    ) -> Result<(), NetlinkError> {
+        if let Some(entry) = addition.misplaced {
+            let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
+            let _ = requests.change("move an address", message, NO_FLAGS).await;
+        }
+        self.add(requests, addition.wanted, addition.index, addition.flags).await
+    }
+
+    /// Checks that the `added` addresses, each given with its ifindex, appear in the fresh dump `entries`, and reports
+    /// each as added or lost.
     ///
-    /// Also records whether the kernel has kept the marks (a metric and a protocol number) that identify each as ours.
-    fn verify(
+    /// Those that appear are remembered as ours, along with whether the kernel has kept the marks (a metric and a
+    /// protocol number) that identify them.
+    fn confirm_added(
         &mut self,
         entries: &[Entry],
-        changed: Vec<(&HeldAddress, u32)>,
+        added: Vec<(&HeldAddress, u32)>,
         report: &mut Report,
     ) {
         let present = index_entries(entries);
-        let is_bulk_change = 2 * changed.len() > self.marks_kept_by_address.len();
+        let is_bulk_change = added.len() > self.own_addresses.len() / 2;
 
-        for (wanted, index) in changed {
+        for (wanted, index) in added {
             let Some(entry) = present.get(&(index, wanted.address)) else {
                 report.errors.push(AddressError::Lost { wanted: wanted.clone() });
                 continue;
             };
-            self.marks_kept_by_address.insert((index, wanted.address), entry.is_marked(self.tag));
+
+            let kernel_kept_marks = entry.is_marked(self.tag);
+            self.own_addresses.insert((index, wanted.address), OwnAddress { kernel_kept_marks });
             self.foreign.remove(wanted);
             report.added.push(wanted.clone());
         }
 
-        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
+        // Inserting many keys in order leaves the nodes of a B-tree half empty, so rebuild it to save memory.
         if is_bulk_change {
-            pack(&mut self.marks_kept_by_address);
+            pack(&mut self.own_addresses);
         }
     }
 
-    /// Removes the addresses that `is_kept` rejects, if they are ours or floating VIPs that another program left.
+    /// Removes the addresses that `is_kept` rejects, if they are ours or VIPs that another program has left behind.
     async fn try_retain(
         &mut self,
         is_kept: impl Fn(&HeldAddress) -> bool,
@@ -352,22 +371,44 @@ impl Addresses {
     ) -> Result<(), NetlinkError> {
         let requests = Requests::open()?;
         let entries = list(&requests).await?;
-        let present = index_entries(&entries);
-        self.marks_kept_by_address.retain(|place, _| present.contains_key(place));
 
+        // Forget our addresses that the kernel no longer has.
+        let present = index_entries(&entries);
+        self.own_addresses.retain(|key, _| present.contains_key(key));
+
+        let unwanted = self.find_unwanted(&entries, is_kept);
+        self.remove_all(&requests, &unwanted, report).await;
+        Ok(())
+    }
+
+    /// Selects the kernel's addresses to remove: those that `is_kept` rejects, if they are ours or VIPs that another
+    /// program has left behind. It warns about each of the latter.
+    fn find_unwanted<'a>(
+        &self,
+        entries: &'a [Entry],
+        is_kept: impl Fn(&HeldAddress) -> bool,
+    ) -> Vec<(&'a Entry, HeldAddress)> {
         // Interface names are cached, because each lookup takes three system calls.
-        let mut names = BTreeMap::new();
+        let mut name_cache = BTreeMap::new();
         let mut unwanted = Vec::new();
-        for entry in entries.iter().filter(|entry| self.owns(entry) || entry.is_unmarked_host()) {
-            let name =
-                names.entry(entry.index()).or_insert_with_key(|index| if_indextoname(*index));
-            // A deleted interface has no addresses left.
-            let Ok(name) = name else { continue };
+
+        for entry in entries {
+            let is_ours = self.owns(entry);
+            let may_be_vip = is_ours || entry.is_unmarked_host();
+            if !may_be_vip {
+                continue;
+            }
+
+            let index = entry.index();
+            let Ok(name) = name_cache.entry(index).or_insert_with(|| if_indextoname(index)) else {
+                // The interface was deleted, and its addresses with it.
+                continue;
+            };
             let name = name.to_string_lossy();
 
             let is_orphaned_vip = self.is_orphaned_vip(&name, entry);
             let held = HeldAddress { interface: (&*name).into(), address: entry.address() };
-            let is_removable = is_orphaned_vip || self.owns(entry);
+            let is_removable = is_ours || is_orphaned_vip;
             if is_kept(&held) || !is_removable {
                 continue;
             }
@@ -378,12 +419,11 @@ impl Addresses {
             }
             unwanted.push((entry, held));
         }
-
-        self.remove_all(&requests, &unwanted, report).await;
-        Ok(())
+        unwanted
     }
 
-    /// Removes the addresses in batches. One that is already gone is no error.
+    /// Removes the addresses in batches, and puts the results into `report`. An address that is already gone is no
+    /// error.
     async fn remove_all(
         &mut self,
         requests: &Requests,
@@ -391,17 +431,14 @@ impl Addresses {
         report: &mut Report,
     ) {
         for batch in unwanted.chunks(BATCH_SIZE) {
-            let removed = batch.iter().map(|(entry, held)| async {
-                let action = format!("remove {} from {}", held.address, held.interface);
-                let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
-                requests.change(&action, message, 0).await
-            });
+            let pending = batch.iter().map(|(entry, held)| remove(requests, entry, held));
+            let results = join_all(pending).await;
 
-            for ((entry, held), result) in batch.iter().zip(join_all(removed).await) {
+            for ((entry, held), result) in batch.iter().zip(results) {
                 let held = held.clone();
                 match result {
                     Ok(()) => {
-                        self.marks_kept_by_address.remove(&(entry.index(), held.address));
+                        self.own_addresses.remove(&(entry.index(), held.address));
                         report.removed.push(held);
                     }
                     Err(error) if is_gone(&error) => {}
@@ -417,9 +454,8 @@ impl Addresses {
     /// Our addresses are marked with a metric and a protocol number. Old kernels discard those marks, so an unmarked
     /// address also counts if this process remembers adding it.
     fn owns(&self, entry: &Entry) -> bool {
-        let place = (entry.index(), entry.address());
-        entry.is_marked(self.tag)
-            || (!entry.has_marks() && self.marks_kept_by_address.contains_key(&place))
+        let key = (entry.index(), entry.address());
+        entry.is_marked(self.tag) || (!entry.has_marks() && self.own_addresses.contains_key(&key))
     }
 
     /// Whether another program has left the address behind: it is a /32 or /128 without a creator's marks, and one of
@@ -453,12 +489,13 @@ impl Addresses {
     /// marks (a metric and a protocol number) that identify it as ours.
     fn is_up_to_date(&self, entry: &Entry) -> bool {
         // An old kernel never stores the marks, so they count as lost only if they were there after the add.
-        let had_marks =
-            self.marks_kept_by_address.get(&(entry.index(), entry.address())) == Some(&true);
+        let own = self.own_addresses.get(&(entry.index(), entry.address()));
+        let had_marks = own.is_some_and(|own| own.kernel_kept_marks);
         let has_lost_marks = had_marks && !entry.is_marked(self.tag);
+
         let has_right_lifetime = match entry.valid_lifetime() {
-            u32::MAX => !self.expires,
-            left => self.expires && left > REFRESH_THRESHOLD,
+            INFINITE_LIFETIME => !self.expires,
+            seconds_left => self.expires && seconds_left > REFRESH_THRESHOLD,
         };
         entry.has_intended_flags() && has_right_lifetime && !has_lost_marks
     }
@@ -471,7 +508,7 @@ impl Addresses {
         index: u32,
         flags: u16,
     ) -> Result<(), NetlinkError> {
-        let lifetime = if self.expires { LIFETIME } else { u32::MAX };
+        let lifetime = if self.expires { LIFETIME } else { INFINITE_LIFETIME };
         let mut message = entry::message(index, wanted.address, self.tag, lifetime);
         if !self.global_scope {
             entry::set_host_scope_on_loopback(&mut message);
@@ -501,6 +538,27 @@ struct Addition<'a> {
     misplaced: Option<&'a Entry>,
 }
 
+impl<'a> Addition<'a> {
+    /// The addition of an address that the interface `index` does not have yet.
+    fn create(wanted: &'a HeldAddress, index: u32) -> Self {
+        Self { wanted, index, flags: NLM_F_CREATE | NLM_F_EXCL, misplaced: None }
+    }
+
+    /// The replacement of an `existing` address.
+    ///
+    /// `is_vip_first` means that its interface lists a VIP before the node's own address. An IPv4 VIP must then be
+    /// deleted and added again, because the kubelet takes the first address for the node's.
+    fn replace(wanted: &'a HeldAddress, existing: &'a Entry, is_vip_first: bool) -> Self {
+        let is_misplaced = is_vip_first && wanted.address.is_ipv4();
+        Self {
+            wanted,
+            index: existing.index(),
+            flags: NLM_F_CREATE | NLM_F_REPLACE,
+            misplaced: is_misplaced.then_some(existing),
+        }
+    }
+}
+
 /// Addresses by ifindex and IP. If an IP has several prefix lengths, the first entry wins.
 type AddressIndex<'a> = HashMap<(u32, IpAddr), &'a Entry>;
 
@@ -517,6 +575,17 @@ async fn list(requests: &Requests) -> Result<Vec<Entry>, NetlinkError> {
         _ => None,
     });
     Ok(entries.collect())
+}
+
+/// Asks the kernel to remove the address `entry`. `held` names it in the error message.
+async fn remove(
+    requests: &Requests,
+    entry: &Entry,
+    held: &HeldAddress,
+) -> Result<(), NetlinkError> {
+    let action = format!("remove {} from {}", held.address, held.interface);
+    let message = RouteNetlinkMessage::DelAddress(entry.message().clone());
+    requests.change(&action, message, NO_FLAGS).await
 }
 
 fn is_gone(error: &NetlinkError) -> bool {

@@ -65,7 +65,7 @@ fn vips_are_added_with_the_expected_attributes_and_no_routes() {
         let entries = list(&Requests::open().unwrap()).await.unwrap();
         let marked = entries.iter().filter(|entry| entry.is_marked(addresses.tag)).count();
         assert_eq!(marked, 2);
-        assert!(addresses.marks_kept_by_address.values().all(|marked| *marked));
+        assert!(addresses.own_addresses.values().all(|own| own.kernel_kept_marks));
     });
 }
 

@@ -20,8 +20,8 @@ use self::published::newly_published_udp_ports;
 use self::schedule::Schedule;
 use super::{Driver, Outcome, Step, Transition, done};
 use crate::config::{NatSource, Protocol, ServicePorts};
-use crate::linux::netfilter;
-use crate::plan::{DataPlane, Desired};
+use crate::linux::netfilter::{self, Connection};
+use crate::plan::{DataPlane, Desired, HeldAddress};
 
 /// A new UDP port that has no endpoints within this time is left to the proxy, which cleans up when it gets some.
 const ENDPOINTS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -54,24 +54,16 @@ pub(crate) struct Conntrack {
 impl Driver for Conntrack {
     /// Deletes the conntrack entries that a new plan makes stale, at the moment when it takes effect.
     ///
-    /// Also notes the ports that move to or from the service proxy (kube-proxy), and the VIPs that this host gives up.
-    /// `tick` deletes the entries of those ports later.
+    /// Also records the ports that move to or from the service proxy (kube-proxy), whose entries `tick` deletes later,
+    /// and the VIPs that this host gives up.
     fn switch(&mut self, transition: &Transition<'_>, outcome: &mut Outcome) {
         self.flush_new_addresses(transition, outcome);
         self.record_new_udp_ports(transition);
         self.record_formerly_proxied_ports(transition);
+        self.sweep_ports_handed_to_proxy(transition);
 
-        // An entry without NAT would keep its client from being translated by the proxy's rules.
-        let handed_over = ports_handed_to_proxy(transition);
-        if !handed_over.is_empty() {
-            block_in_place(|| sweeps::delete_untranslated(&handed_over));
-        }
-        for port in handed_over {
-            self.newly_proxied_ports.add(port);
-        }
-
-        for held in transition.from.addresses.difference(&transition.to.addresses) {
-            self.released_addresses.insert(held.address, Instant::now());
+        for released in transition.from.addresses.difference(&transition.to.addresses) {
+            self.released_addresses.insert(released.address, Instant::now());
         }
     }
 
@@ -85,38 +77,25 @@ impl Driver for Conntrack {
         done()
     }
 
-    /// Runs once a second, and starts at most one sweep of the conntrack table in the background.
+    /// Runs once a second. Unless a sweep of the conntrack table is still running, it starts at most one in the
+    /// background, which deletes stale entries.
     ///
-    /// Ports that have recently come to the service proxy are swept several times. New UDP ports are compared with their
-    /// endpoints once. The ports that have left the proxy are swept once, when no other sweep is due.
+    /// The ports that have come to the service proxy (kube-proxy) take precedence over those that have left it.
     fn tick(&mut self, desired: &Desired) -> Step<'_> {
         // A host that regains an address after this time counts as a new owner.
-        self.released_addresses.retain(|_, time| time.elapsed() < RETURN_TIME);
+        self.released_addresses.retain(|_, released_at| released_at.elapsed() < RETURN_TIME);
         if self.sweep.as_ref().is_some_and(|sweep| !sweep.is_finished()) {
             return done();
         }
 
-        let proxied_ports = self.newly_proxied_ports.advance();
-        let mut published_ports = self.newly_published_ports.advance();
-        published_ports.retain(|port| self.loses_untranslated_flows(*port, &desired.dataplane));
-        let endpoints = self.take_endpoints_of_unchecked_ports();
-        if !proxied_ports.is_empty() || !published_ports.is_empty() || !endpoints.is_empty() {
-            self.sweep = Some(spawn_blocking(move || {
-                sweeps::delete_flows_to_former_pods(&endpoints);
-                sweeps::delete_untranslated(&proxied_ports);
-                sweeps::delete_unanswered_datagrams(&published_ports);
-            }));
-        } else {
-            let due = self
-                .formerly_proxied_ports
-                .extract_if(.., |_, time| time.elapsed() >= HANDSHAKE_TIME);
-            let ports: BTreeSet<_> = due.map(|(port, _)| port).collect();
-            if !ports.is_empty() {
-                self.sweep = Some(spawn_blocking(move || sweeps::delete_unanswered_syns(&ports)));
-            }
+        if let Some(sweep) = self.start_sweep_of_new_ports(&desired.dataplane) {
+            self.sweep = Some(sweep);
+        } else if let Some(sweep) = self.start_sweep_of_formerly_proxied_ports() {
+            self.sweep = Some(sweep);
         }
 
-        self.unchecked_udp_ports.retain(|_, time| time.elapsed() < ENDPOINTS_TIMEOUT);
+        // Stop waiting for the endpoints of a new UDP port. The proxy cleans up by itself when the port gets some.
+        self.unchecked_udp_ports.retain(|_, appeared_at| appeared_at.elapsed() < ENDPOINTS_TIMEOUT);
         done()
     }
 }
@@ -127,15 +106,18 @@ impl Conntrack {
         self.ports = Some(ports.clone());
     }
 
-    /// Takes note of the Services' statuses. The service proxy starts to serve an address when it appears there, but
-    /// deletes no conntrack entries at that point.
+    /// Stores the current Services, and schedules conntrack sweeps for the UDP ports that are new in their statuses.
+    ///
+    /// The service proxy (kube-proxy) starts to serve an address when it appears in a status, but deletes no conntrack
+    /// entries at that point.
     pub(crate) fn update_services(&mut self, services: Services) {
         let is_first_list = self.services.is_none();
         let before = self.services.take().unwrap_or_default();
 
         for port in newly_published_udp_ports(&before, &services) {
             self.newly_published_ports.add(port);
-            // The ports of the first list are new only to this process.
+            // The port's entries are also compared with its endpoints, unless it only seems new because the agent has
+            // just started.
             if !is_first_list {
                 self.unchecked_udp_ports.insert(port, Instant::now());
             }
@@ -143,18 +125,73 @@ impl Conntrack {
         self.services = Some(services);
     }
 
-    /// Whether the datagrams to a UDP port end on this host unless the service proxy translates them. Other hosts pass
-    /// them on to the address's owner.
+    /// Deletes the conntrack entries without NAT of the ports that the new plan hands to the service proxy
+    /// (kube-proxy), and schedules further sweeps for them. Such an entry would keep the proxy's rules from translating
+    /// its client.
+    fn sweep_ports_handed_to_proxy(&mut self, transition: &Transition<'_>) {
+        let ports = ports_handed_to_proxy(transition);
+        if !ports.is_empty() {
+            block_in_place(|| sweeps::delete_untranslated(&ports));
+        }
+
+        for port in ports {
+            self.newly_proxied_ports.add(port);
+        }
+    }
+
+    /// Advances the schedules of the ports that are new to the service proxy (kube-proxy) by a second, and spawns a
+    /// task that deletes the stale conntrack entries of those that are due. Returns `None` if no port is due.
+    ///
+    /// Newly proxied and newly published ports are due several times. A new UDP port is compared with its endpoints
+    /// only once.
+    fn start_sweep_of_new_ports(&mut self, dataplane: &DataPlane) -> Option<JoinHandle<()>> {
+        let proxied_ports = self.newly_proxied_ports.advance();
+        let mut published_ports = self.newly_published_ports.advance();
+        published_ports.retain(|port| self.loses_untranslated_flows(*port, dataplane));
+        let endpoints_by_port = self.take_endpoints_of_unchecked_ports();
+        if proxied_ports.is_empty() && published_ports.is_empty() && endpoints_by_port.is_empty() {
+            return None;
+        }
+
+        Some(spawn_blocking(move || {
+            sweeps::delete_flows_to_former_pods(&endpoints_by_port);
+            sweeps::delete_untranslated(&proxied_ports);
+            sweeps::delete_unanswered_datagrams(&published_ports);
+        }))
+    }
+
+    /// Spawns a task that deletes the conntrack entries of unanswered SYNs to the TCP ports that left the service proxy
+    /// at least [`HANDSHAKE_TIME`] ago, and forgets those ports. Returns `None` if there is no such port.
+    fn start_sweep_of_formerly_proxied_ports(&mut self) -> Option<JoinHandle<()>> {
+        let ports: BTreeSet<SocketAddr> = self
+            .formerly_proxied_ports
+            .extract_if(.., |_, left_at| left_at.elapsed() >= HANDSHAKE_TIME)
+            .map(|(port, _)| port)
+            .collect();
+        if ports.is_empty() {
+            return None;
+        }
+
+        Some(spawn_blocking(move || sweeps::delete_unanswered_syns(&ports)))
+    }
+
+    /// Whether the datagrams to a Service's UDP `port` are lost on this host unless the service proxy (kube-proxy)
+    /// translates them to a Pod's address.
+    ///
+    /// They are lost if this host has the address, or if kube-proxy drops them. Otherwise this host passes them on to
+    /// the address's owner.
     fn loses_untranslated_flows(&self, port: SocketAddr, dataplane: &DataPlane) -> bool {
         let Some(ports) = &self.ports else { return false };
         let Some(balancer) = ports.get(&(port.ip(), port.port(), Protocol::Udp)) else {
             return false;
         };
-        if dataplane.vips.get(&port.ip()).is_some_and(|vip| vip.held) {
+
+        let is_assigned_here = dataplane.vips.get(&port.ip()).is_some_and(|vip| vip.held);
+        if is_assigned_here {
             return true;
         }
 
-        // With policy Local, kube-proxy drops them on a node without an endpoint.
+        // With traffic policy Local, which disables source NAT, kube-proxy drops them on a node without an endpoint.
         let is_policy_local = balancer.nat_source == NatSource::Nobody;
         let this_node = dataplane.local().map(|(name, _)| name.as_str());
         let has_local_endpoint =
@@ -162,8 +199,10 @@ impl Conntrack {
         is_policy_local && !has_local_endpoint
     }
 
-    /// Returns the endpoints of each new UDP port that has any, and counts those ports as checked. The others wait,
-    /// because their EndpointSlices may not have been read yet.
+    /// Returns the endpoints of the new UDP ports whose conntrack entries have yet to be compared with them, and
+    /// removes those ports from `unchecked_udp_ports`.
+    ///
+    /// A port without endpoints stays there, because its EndpointSlices may not have been read yet.
     fn take_endpoints_of_unchecked_ports(&mut self) -> BTreeMap<SocketAddr, BTreeSet<SocketAddr>> {
         let mut by_port = BTreeMap::new();
         let Some(ports) = &self.ports else { return by_port };
@@ -186,48 +225,37 @@ impl Conntrack {
         by_port
     }
 
-    /// Applies the option `flush-conntrack`: deletes the conntrack entries of the VIPs that are new to this host.
+    /// Applies the option `flush-conntrack`: deletes the conntrack entries of the VIPs that are new to this host. It
+    /// takes the addresses out of `outcome.added`, so that each is flushed only once.
     fn flush_new_addresses(&self, transition: &Transition<'_>, outcome: &mut Outcome) {
         let mut addresses_to_flush = Vec::new();
-        for held in std::mem::take(&mut outcome.added) {
-            let has_flush_option =
-                transition.config.vips.get(&held.address).is_some_and(|vip| vip.flushed);
-            // A host that had the address a moment ago still has its connections, which must survive.
-            let was_held_recently = self.released_addresses.contains_key(&held.address);
-            if !has_flush_option || was_held_recently {
-                continue;
-            }
-
-            // `outcome.added` also has addresses whose lifetime was only extended, as after a restart.
-            let link = transition.view.links.get(held.interface.as_str());
-            let was_present = link
-                .is_some_and(|link| link.addresses.iter().any(|net| net.addr() == held.address));
-            if !was_present {
-                addresses_to_flush.push(held.address);
+        for added in std::mem::take(&mut outcome.added) {
+            if self.needs_flush(&added, transition) {
+                addresses_to_flush.push(added.address);
             }
         }
 
         netfilter::delete_connections(&addresses_to_flush, |flow| {
-            let [original_source, ..] = flow.addresses;
-            let original_destination = flow.target;
-
-            // The service proxy translates its own node's clients wherever the address is, so these are not stale.
-            let is_translated = flow.server != original_destination;
-            if is_translated
-                && addresses_to_flush.contains(&original_destination.ip())
-                && transition.to.dataplane.is_local_client(original_source)
-            {
-                return false;
-            }
-
-            // For a VIP with egress, its Service decides which entries are deleted.
-            for egress in transition.config.egress.services.values() {
-                if egress.vips.iter().any(|vip| flow.addresses.contains(vip)) {
-                    return egress.flushes(flow.protocol, original_source, original_destination);
-                }
-            }
-            true
+            should_flush_flow(flow, &addresses_to_flush, transition)
         });
+    }
+
+    /// Whether the conntrack entries of a VIP that was just assigned or renewed (`added`) must be deleted: it has the
+    /// option `flush-conntrack`, and is really new to this host.
+    fn needs_flush(&self, added: &HeldAddress, transition: &Transition<'_>) -> bool {
+        let address = added.address;
+        let has_flush_option = transition.config.vips.get(&address).is_some_and(|vip| vip.flushed);
+        // A host that had the address a moment ago still has its connections, which must survive.
+        let was_held_recently = self.released_addresses.contains_key(&address);
+        if !has_flush_option || was_held_recently {
+            return false;
+        }
+
+        // If the interface had the address already, as after a restart, only its lifetime was extended.
+        let link = transition.view.links.get(added.interface.as_str());
+        let was_present =
+            link.is_some_and(|link| link.addresses.iter().any(|net| net.addr() == address));
+        !was_present
     }
 
     /// Records the time at which a TCP port moves from the service proxy (kube-proxy) back to the eBPF programs, so
@@ -249,28 +277,31 @@ impl Conntrack {
         }
     }
 
-    /// Notes the UDP ports that are new, or whose address is new to this host, if the service proxy serves any client.
+    /// Stores the plan's Service ports, and schedules conntrack sweeps for the UDP ports that are new, or whose address
+    /// is new to this host.
     ///
-    /// Their conntrack entries are deleted over the next seconds. A datagram that arrives before the proxy's rules
-    /// would otherwise leave its flow untranslated for as long as the client keeps sending.
+    /// A datagram that arrives before the rules of the service proxy (kube-proxy) would otherwise leave its flow
+    /// without NAT for as long as the client keeps sending.
     fn record_new_udp_ports(&mut self, transition: &Transition<'_>) {
-        let ports = &transition.view.ports;
+        let new_ports = &transition.view.ports;
         let is_first_plan = self.ports.is_none();
-        let before = self.ports.replace(ports.clone()).unwrap_or_default();
+        let old_ports = self.ports.replace(new_ports.clone()).unwrap_or_default();
 
-        // Even at a balanced port, the proxy serves this node's own UDP clients. The ports of the first plan are new
-        // only to this process, and its endpoints may come from an outdated file.
+        // The proxy serves this node's own UDP clients even at a port that the eBPF programs balance. The first plan is
+        // exempt: its ports only seem new because the agent has just started, and its endpoints may come from an
+        // outdated file.
         let may_have_proxy = transition.view.has_service_proxy || !transition.has_programs;
-        let may_have_local_flows = may_have_proxy && !is_first_plan;
+        let sweeps_local_clients = may_have_proxy && !is_first_plan;
 
-        for change in before.changes(ports) {
+        for change in old_ports.changes(new_ports) {
             let (address, number, protocol) = *change.key;
-            if change.old.is_some() || protocol != Protocol::Udp {
+            let is_new_udp_port = change.old.is_none() && protocol == Protocol::Udp;
+            if !is_new_udp_port {
                 continue;
             }
 
             let port = SocketAddr::new(address, number);
-            if may_have_local_flows {
+            if sweeps_local_clients {
                 self.unchecked_udp_ports.insert(port, Instant::now());
             }
             if is_proxied(transition, port) {
@@ -278,13 +309,41 @@ impl Conntrack {
             }
         }
 
-        // An untranslated flow of this node's Pods has worked through the former owner, and would now be refused.
+        // A local Pod's flow without NAT has reached the address's former owner so far. This host would refuse it.
         for port in udp_ports_taken_over(transition) {
-            if may_have_local_flows || is_proxied(transition, port) {
+            if sweeps_local_clients || is_proxied(transition, port) {
                 self.newly_proxied_ports.add(port);
             }
         }
     }
+}
+
+/// Whether the option `flush-conntrack` deletes `flow`, a conntrack entry that involves one of the `flushed_vips`.
+fn should_flush_flow(
+    flow: &Connection,
+    flushed_vips: &[IpAddr],
+    transition: &Transition<'_>,
+) -> bool {
+    let [original_source, ..] = flow.addresses;
+    let original_destination = flow.target;
+
+    // The service proxy (kube-proxy) translates the flows of its own node's clients whichever host has the VIP. So
+    // their entries stay valid when the VIP moves.
+    let is_translated = flow.server != original_destination;
+    if is_translated
+        && flushed_vips.contains(&original_destination.ip())
+        && transition.to.dataplane.is_local_client(original_source)
+    {
+        return false;
+    }
+
+    // If a Service also uses the VIP for its outgoing traffic (egress), its settings decide.
+    for egress in transition.config.egress.services.values() {
+        if egress.vips.iter().any(|vip| flow.addresses.contains(vip)) {
+            return egress.flushes(flow.protocol, original_source, original_destination);
+        }
+    }
+    true
 }
 
 /// Whether the service proxy serves all clients of a UDP port: it is delegated, or eBPF is not in use.
@@ -316,15 +375,17 @@ fn udp_ports_taken_over(transition: &Transition<'_>) -> Vec<SocketAddr> {
 /// Returns the ports that kube-vip has balanced so far and now leaves to the service proxy (kube-proxy). Only VIPs that
 /// are assigned to this host count.
 fn ports_handed_to_proxy(transition: &Transition<'_>) -> BTreeSet<SocketAddr> {
+    let before = &transition.from.dataplane;
     let after = &transition.to.dataplane;
+
     let mut ports = BTreeSet::new();
-    for change in transition.from.dataplane.frontends.changes(&after.frontends) {
-        let (vip, port, _) = *change.key;
-        if change.old.is_some_and(|old| old.delegated.is_none())
-            && change.new.is_some_and(|new| new.delegated.is_some())
-            && after.vips.get(&vip).is_some_and(|vip| vip.held)
+    for change in before.frontends.changes(&after.frontends) {
+        let (address, port, _protocol) = *change.key;
+        let was_balanced = change.old.is_some_and(|old| old.delegated.is_none());
+        let is_left_to_proxy = change.new.is_some_and(|new| new.delegated.is_some());
+        if was_balanced && is_left_to_proxy && after.vips.get(&address).is_some_and(|vip| vip.held)
         {
-            ports.insert(SocketAddr::new(vip, port));
+            ports.insert(SocketAddr::new(address, port));
         }
     }
     ports

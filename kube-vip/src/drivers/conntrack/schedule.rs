@@ -6,29 +6,34 @@ use std::net::SocketAddr;
 /// A port is swept this many seconds after it was added.
 const SWEEP_AGES: [u32; 6] = [1, 2, 3, 4, 6, 10];
 
-/// The ports that await a sweep, each with its age in seconds.
+/// The ports that await a sweep.
 #[derive(Default)]
-pub(super) struct Schedule(BTreeMap<SocketAddr, u32>);
+pub(super) struct Schedule {
+    /// The seconds since each port was added.
+    ages: BTreeMap<SocketAddr, u32>,
+}
 
 impl Schedule {
     pub(super) fn add(&mut self, port: SocketAddr) {
-        self.0.insert(port, 0);
+        self.ages.insert(port, 0);
     }
 
-    /// Advances by a second, and returns the ports to sweep now. A sweep reads the whole table, so it covers all ports
-    /// if any is due.
+    /// Ages the ports by a second, and returns those whose stale conntrack entries are to be swept now.
+    ///
+    /// A port is due at each of the [`SWEEP_AGES`]. A sweep reads the whole conntrack table anyway, so it covers all
+    /// ports if any is due.
     pub(super) fn advance(&mut self) -> BTreeSet<SocketAddr> {
-        for age in self.0.values_mut() {
+        for age in self.ages.values_mut() {
             *age += 1;
         }
 
         let mut ports = BTreeSet::new();
-        if self.0.values().any(|age| SWEEP_AGES.contains(age)) {
-            ports.extend(self.0.keys());
+        if self.ages.values().any(|age| SWEEP_AGES.contains(age)) {
+            ports.extend(self.ages.keys());
         }
 
         // Forget the ports that are getting their last sweep.
-        self.0.retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
+        self.ages.retain(|_, age| SWEEP_AGES.iter().any(|sweep_age| sweep_age > age));
         ports
     }
 }

@@ -6,7 +6,17 @@ use std::net::SocketAddr;
 use tracing::warn;
 
 use crate::config::Protocol;
-use crate::linux::netfilter::Filter;
+use crate::linux::netfilter::{Connection, Filter, NetfilterError};
+
+/// Deletes the conntrack entries that `is_stale` selects, and returns their number.
+fn delete_matching(is_stale: impl Fn(&Connection) -> bool) -> Result<usize, NetfilterError> {
+    Filter::open()?.delete_connections(is_stale)
+}
+
+/// Whether destination NAT has redirected the flow, as the service proxy does to a Pod.
+fn has_destination_nat(flow: &Connection) -> bool {
+    flow.server != flow.target
+}
 
 /// Deletes the conntrack entries to `ports` that have no destination NAT, except those of open connections.
 pub(super) fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
@@ -14,35 +24,29 @@ pub(super) fn delete_untranslated(ports: &BTreeSet<SocketAddr>) {
         return;
     }
 
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            // A UDP entry has replies if this host has routed its datagrams to an earlier owner.
-            let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
-            let is_untranslated = flow.server == flow.target;
-            !is_open && is_untranslated && ports.contains(&flow.target)
-        })
+    let result = delete_matching(|flow| {
+        // Replies do not make a UDP flow open: this host may have routed its datagrams to the VIP's earlier owner.
+        let is_open = flow.is_replied && flow.protocol != Protocol::Udp as u8;
+        !is_open && !has_destination_nat(flow) && ports.contains(&flow.target)
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete stale conntrack entries; a client that keeps its source port may be refused");
     }
 }
 
-/// Deletes the UDP entries to `ports` that have neither destination NAT nor a reply.
+/// Deletes the UDP conntrack entries to `ports` that have neither destination NAT nor a reply.
 ///
-/// The service proxy's filter rules see such a flow as new for as long as its client keeps sending.
+/// The filter rules of the service proxy (kube-proxy) see such a flow as new for as long as its client keeps sending.
 pub(super) fn delete_unanswered_datagrams(ports: &BTreeSet<SocketAddr>) {
     if ports.is_empty() {
         return;
     }
 
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            let is_untranslated = flow.server == flow.target;
-            flow.protocol == Protocol::Udp as u8
-                && is_untranslated
-                && !flow.is_replied
-                && ports.contains(&flow.target)
-        })
+    let result = delete_matching(|flow| {
+        flow.protocol == Protocol::Udp as u8
+            && !has_destination_nat(flow)
+            && !flow.is_replied
+            && ports.contains(&flow.target)
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete the conntrack entries of unanswered datagrams; a UDP client that keeps its source port may get no answer");
@@ -60,14 +64,11 @@ pub(super) fn delete_flows_to_former_pods(
         return;
     }
 
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            let Some(endpoints) = endpoints_by_port.get(&flow.target) else { return false };
-            let is_translated = flow.server != flow.target;
-            flow.protocol == Protocol::Udp as u8
-                && is_translated
-                && !endpoints.contains(&flow.server)
-        })
+    let result = delete_matching(|flow| {
+        let Some(endpoints) = endpoints_by_port.get(&flow.target) else { return false };
+        flow.protocol == Protocol::Udp as u8
+            && has_destination_nat(flow)
+            && !endpoints.contains(&flow.server)
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete the conntrack entries of former Pods; a UDP client that keeps its source port may get no answer");
@@ -79,10 +80,8 @@ pub(super) fn delete_flows_to_former_pods(
 /// The service proxy may have sent such a SYN to a Pod on a dead node. The entry would last two minutes, and send any
 /// new connection from the same client port to that Pod if the proxy handles the port again.
 pub(super) fn delete_unanswered_syns(ports: &BTreeSet<SocketAddr>) {
-    let result = Filter::open().and_then(|filter| {
-        filter.delete_connections(|flow| {
-            flow.protocol == Protocol::Tcp as u8 && !flow.is_replied && ports.contains(&flow.target)
-        })
+    let result = delete_matching(|flow| {
+        flow.protocol == Protocol::Tcp as u8 && !flow.is_replied && ports.contains(&flow.target)
     });
     if let Err(error) = result {
         warn!(%error, "failed to delete the conntrack entries of unanswered connections");

@@ -24,7 +24,7 @@ pub(super) struct Attempts<'a> {
     session: &'a Session,
     settings: &'a Settings,
     /// The servers that have failed since the last pause.
-    failed: Vec<Arc<Server>>,
+    failed_servers: Vec<Arc<Server>>,
     /// Pauses and timeouts count as retries. A refusal costs no time, so the next server is tried for free.
     retries: u8,
     /// The client has session affinity, but has not reached the server of the last attempt before.
@@ -33,7 +33,7 @@ pub(super) struct Attempts<'a> {
 
 impl<'a> Attempts<'a> {
     pub(super) fn new(session: &'a Session, settings: &'a Settings) -> Self {
-        Self { session, settings, failed: Vec::new(), retries: 0, is_new_client: false }
+        Self { session, settings, failed_servers: Vec::new(), retries: 0, is_new_client: false }
     }
 
     /// Picks a server and connects to it with `open`, retrying as the settings allow. Each attempt is noted in the
@@ -47,8 +47,9 @@ impl<'a> Attempts<'a> {
     ) -> Result<(T, ServerReservation), End> {
         let client = self.client();
         let selector = &self.session.selector;
+
         loop {
-            let reservation = selector.assign(client, &self.failed).await?;
+            let reservation = selector.assign(client, &self.failed_servers).await?;
             // With session affinity, a client is bound to its server only once a connection has succeeded.
             self.is_new_client =
                 self.settings.remembers_client_servers() && selector.is_new_client(client);
@@ -62,6 +63,7 @@ impl<'a> Attempts<'a> {
                 Ok(Ok(connection)) => {
                     record.connected();
                     if self.is_new_client {
+                        // Bind the client to this server.
                         selector.confirm(client, &server);
                     }
                     return Ok((connection, reservation));
@@ -70,76 +72,82 @@ impl<'a> Attempts<'a> {
                     tracing::debug!(%error, backend = %server.target.address, "failed to connect");
                     End::ConnectFailed
                 }
-                Err(_) => {
-                    server.set_silent(true);
+                Err(_elapsed) => {
+                    server.mark_unresponsive();
                     End::ConnectTimeout
                 }
             };
 
+            // Free the place on the server before any pause.
             drop(reservation);
             self.prepare_retry(server, failure, started).await?;
         }
     }
 
-    /// Notes that the attempt on `server`, begun at `started`, has failed, and waits until the next is due. Fails with
-    /// `end` if no attempt is left.
+    /// Notes that the attempt on `server`, begun at `started`, has ended with `failure`, and waits until the next is
+    /// due. Returns `failure` as the error if no attempt is left.
     ///
-    /// Up to [`SERVERS_PER_ROUND`] different servers are tried in a row. After that, or if the client must stay with
-    /// its server, the next attempt comes after a pause.
+    /// An attempt on another server follows at once. One that may go to the same server again comes after a pause.
     pub(super) async fn prepare_retry(
         &mut self,
         server: Arc<Server>,
-        end: End,
+        failure: End,
         started: Instant,
     ) -> Result<(), End> {
-        // A client that has never reached its server is not bound to it.
+        // Session affinity does not bind a client to a server that it has never reached, so assign it to another.
         if self.is_new_client {
             self.session.selector.move_new_client(self.client(), &server);
         }
+        self.failed_servers.push(server);
 
-        self.failed.push(server);
-        let Some(limit) = self.settings.options.proxy.retries else {
-            return if self.may_retry_by_default() { Ok(()) } else { Err(end) };
+        let Some(max_retries) = self.settings.options.proxy.retries else {
+            return if self.may_retry_by_default() { Ok(()) } else { Err(failure) };
         };
+        let changes_server = self.should_change_server(max_retries);
 
-        // A client that session affinity binds to a server (a sticky one) leaves it only on the last retry.
-        let is_sticky = self.is_sticky();
-        let is_last_retry = self.retries + 1 >= limit;
-        let may_leave_server = !is_sticky || is_last_retry;
-        let changes_server = may_leave_server
-            && self.failed.len() < SERVERS_PER_ROUND
-            && self.can_try_other_server();
-
-        // A refusal costs no time, so going on to the next server does not count as a retry.
-        let has_failed_at_once = end != End::ConnectTimeout;
-        let are_retries_enabled = limit > 0;
-        if changes_server && !is_sticky && has_failed_at_once && are_retries_enabled {
+        // A refusal costs no time, so going on to the next server does not count as a retry, unless the client is bound
+        // to its server (sticky).
+        let was_refused = failure != End::ConnectTimeout;
+        let is_free_attempt = changes_server && was_refused && !self.is_sticky();
+        if is_free_attempt && max_retries > 0 {
             return Ok(());
         }
 
-        if self.retries == limit {
-            return Err(end);
+        if self.retries == max_retries {
+            return Err(failure);
         }
         self.retries += 1;
 
         // After a pause, the servers that have failed may be tried again.
         if !changes_server {
-            self.failed.clear();
-            sleep_until(started + RETRY_PAUSE.min(self.settings.connect_timeout())).await;
+            self.failed_servers.clear();
+            let pause = RETRY_PAUSE.min(self.settings.connect_timeout());
+            sleep_until(started + pause).await;
         }
         Ok(())
+    }
+
+    /// Whether the next attempt should go to a server that has not failed yet.
+    ///
+    /// Up to [`SERVERS_PER_ROUND`] different servers are tried in a row. A client that is bound to its server (sticky)
+    /// leaves it only on the last of its `max_retries` retries.
+    fn should_change_server(&self, max_retries: u8) -> bool {
+        let is_last_retry = self.retries + 1 >= max_retries;
+        let may_leave_server = !self.is_sticky() || is_last_retry;
+        let is_round_over = self.failed_servers.len() >= SERVERS_PER_ROUND;
+        may_leave_server && !is_round_over && self.can_try_other_server()
     }
 
     /// Whether another attempt is allowed when the `retries` option is not set. There are no pauses then, and no server
     /// is tried twice.
     fn may_retry_by_default(&self) -> bool {
         let tries_all_servers = self.settings.mode == Mode::Gateway;
-        let has_attempts_left = tries_all_servers || self.failed.len() < SERVERS_PER_ROUND;
+        let has_attempts_left = tries_all_servers || self.failed_servers.len() < SERVERS_PER_ROUND;
         has_attempts_left && self.can_try_other_server()
     }
 
     /// Whether the next attempt would go to another server, if `server` failed now.
-    pub(super) fn would_leave(&self, server: &Arc<Server>) -> bool {
+    pub(super) fn would_retry_elsewhere(&self, server: &Arc<Server>) -> bool {
         let options = &self.settings.options;
         options.algorithm != Algorithm::Single
             && options.proxy.retries != Some(0)
@@ -151,6 +159,7 @@ impl<'a> Attempts<'a> {
         self.session.client.address.ip().to_canonical()
     }
 
+    /// Whether the client is bound to one server, by the algorithm or by session affinity.
     fn is_sticky(&self) -> bool {
         self.settings.is_sticky() && !self.is_new_client
     }
@@ -164,7 +173,8 @@ impl<'a> Attempts<'a> {
             return false;
         }
 
-        let is_bound_to_server = options.proxy.never_redispatches && self.is_sticky();
-        !is_bound_to_server && self.session.selector.has_other_server(&self.failed)
+        // A client that is bound to its server (sticky) may be configured to fail rather than move to another.
+        let must_stay_with_server = options.proxy.never_redispatches && self.is_sticky();
+        !must_stay_with_server && self.session.selector.has_other_server(&self.failed_servers)
     }
 }

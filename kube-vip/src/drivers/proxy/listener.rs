@@ -105,6 +105,8 @@ impl Listener {
             is_stopped: AtomicBool::new(false),
         });
         let mut listener = Self { shared, socket_settings, acceptors: Vec::new() };
+
+        // The sockets are dealt out to the threads in turn.
         for ((address, socket), thread) in sockets.into_iter().zip(threads.iter().cycle()) {
             listener.accept_on(address, socket, thread.handle())?;
         }
@@ -119,22 +121,28 @@ impl Listener {
         socket: Socket,
         thread: &Handle,
     ) -> io::Result<()> {
-        // Accepted sockets inherit these.
+        // Accepted sockets inherit these options.
         socket.set_tcp_nodelay(true)?;
         enable_keepalive(&SockRef::from(&socket));
 
         let _in_runtime = thread.enter();
-        let socket = Arc::new(poll(socket)?);
+        let socket: Arc<AsyncFd<Socket>> = Arc::new(poll(socket)?);
         let task = thread.spawn(serve(Arc::clone(&socket), address, Arc::clone(&self.shared)));
 
-        let task = task.abort_handle();
-        self.acceptors.push(Acceptor { address, task, socket, _permit: budget::for_listener() });
+        // The permit counts the socket against the proxy's budget of file descriptors.
+        let permit = budget::for_listener();
+        self.acceptors.push(Acceptor {
+            address,
+            task: task.abort_handle(),
+            socket,
+            _permit: permit,
+        });
         Ok(())
     }
 
     /// Makes `selector` choose the backends for new connections. Returns `false`, and changes nothing, if its settings
     /// need different listening sockets.
-    pub(super) fn switch_to(&self, selector: &Arc<Selector>) -> bool {
+    pub(super) fn try_switch_to(&self, selector: &Arc<Selector>) -> bool {
         if SocketSettings::of(&selector.settings()) != self.socket_settings {
             return false;
         }
@@ -229,7 +237,9 @@ impl SocketSettings {
         Ok(sockets)
     }
 
-    /// Binds `count` sockets to `address`. Within a range, the error names the port that is in use.
+    /// Binds `count` listening sockets to `address`. If the listener has a port range, an error names the port in use.
+    ///
+    /// The port is shared only with our own outdated listeners, which are still bound to `old_listener_addresses`.
     fn bind(
         &self,
         address: SocketAddr,
@@ -242,12 +252,23 @@ impl SocketSettings {
                 let port = address.port();
                 Err(io::Error::new(error.kind(), format!("port {port} of its range is in use")))
             }
-            group => group,
+            result => result,
         }
     }
 }
 
 impl Session {
+    /// Creates the session of an accepted connection, which counts as open on `listener` until the session is dropped.
+    fn open(
+        client: Client,
+        selector: Arc<Selector>,
+        listener: &Arc<Shared>,
+        permit: Permit,
+    ) -> Self {
+        listener.traffic.connections.fetch_add(1, Ordering::Relaxed);
+        Self { client, selector, listener: Arc::clone(listener), _permit: permit }
+    }
+
     pub(super) fn traffic(&self) -> &Traffic {
         &self.listener.traffic
     }
@@ -273,11 +294,14 @@ fn overlaps(old: SocketAddr, new: SocketAddr) -> bool {
     old.port() == new.port() && (has_wildcard || old.ip() == new.ip())
 }
 
-/// The accept loop of one socket.
+/// Accepts connections for ever on one listening `socket`, which is bound to `address`, and spawns a task that proxies
+/// each.
 async fn serve(socket: Arc<AsyncFd<Socket>>, address: SocketAddr, listener: Arc<Shared>) {
+    // This socket's HTTP clients share their idle connections to the backends.
     let pool = Arc::new(Pool::default());
+
     loop {
-        let (stream, client, permit) = match accept(&socket).await {
+        let (stream, client_address, permit) = match accept(&socket).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a connection");
@@ -288,14 +312,14 @@ async fn serve(socket: Arc<AsyncFd<Socket>>, address: SocketAddr, listener: Arc<
 
         let selector = Arc::clone(&lock(&listener.selector));
         let settings = selector.settings();
-        let mut client = Client { address: client, destination: address };
+
+        // `address` may be a wildcard. Only a PROXY protocol header needs the exact address that the client has used.
+        let mut client = Client { address: client_address, destination: address };
         if settings.options.proxy_protocol.is_some() {
             client.destination = stream.local_addr().unwrap_or(address);
         }
 
-        listener.traffic.connections.fetch_add(1, Ordering::Relaxed);
-        let session =
-            Session { client, selector, listener: Arc::clone(&listener), _permit: permit };
+        let session = Session::open(client, selector, &listener, permit);
         if settings.mode == Mode::Tcp {
             tokio::spawn(tcp::serve(stream, session, settings));
         } else {
@@ -314,6 +338,7 @@ async fn accept(listener: &AsyncFd<Socket>) -> io::Result<(TcpStream, SocketAddr
         let mut ready = listener.readable().await?;
         let permit = budget::for_connection().await.map_err(io::Error::other)?;
         let Ok(accepted) = ready.try_io(|listener| listener.get_ref().accept4(FLAGS)) else {
+            // The socket would block: no client is waiting after all.
             continue;
         };
 

@@ -48,7 +48,7 @@ pub struct Proxies {
     settings: BTreeMap<String, Arc<Settings>>,
     /// That of a removed load balancer stays until its connections have ended.
     selectors: BTreeMap<String, Arc<Selector>>,
-    groups: Groups,
+    affinity_groups: Groups,
     /// What the previous agent has handed over, until the next [`Self::apply`].
     inherited: Inherited,
     threads: Threads,
@@ -78,10 +78,10 @@ impl Proxies {
     /// assigned, and clients that arrive meanwhile should be served rather than refused.
     pub(crate) fn start_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) -> Vec<String> {
         self.update_selectors(wanted);
-        self.restore_sessions();
-
+        self.restore_session_affinity();
         self.update_listeners(wanted);
-        // A new listener may need a port that an outdated one still has.
+
+        // A new listener may need a port that an outdated one still has, so set `SO_REUSEPORT` on those.
         let old_listener_addresses: Vec<_> =
             self.outdated_listeners.iter().flat_map(Listener::share_ports).collect();
 
@@ -95,6 +95,7 @@ impl Proxies {
                 failures.push(describe_listen_error(&proxy.name, *address, &error));
             }
         }
+
         // Close the sockets that the previous agent has handed over, but that no listener has taken.
         self.inherited.sockets.clear();
         failures
@@ -115,50 +116,67 @@ impl Proxies {
         self.listeners.get(address).map(Listener::traffic)
     }
 
-    /// Brings the selectors, which choose each load balancer's backends, in line with `wanted`. The selector of a
-    /// removed load balancer is drained, and stays until its last connection has ended.
+    /// Creates, updates and removes the selectors, which choose each load balancer's backends, to match `wanted`.
     fn update_selectors(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
-        let by_name: BTreeMap<_, _> = wanted.values().map(|proxy| (&proxy.name, proxy)).collect();
+        let wanted_by_name: BTreeMap<&String, &Proxy> =
+            wanted.values().map(|proxy| (&proxy.name, proxy)).collect();
+        self.move_renamed_selectors(wanted, &wanted_by_name);
+        self.drain_removed_selectors(&wanted_by_name);
 
-        // A new name at the address of a vanished one is a rename. The selector moves to it, so that the connection
-        // counts and session affinity survive.
+        for (name, proxy) in wanted_by_name {
+            // A load balancer that the configuration does not describe gets the defaults of `type: http`.
+            let configured = self.settings.get(name).cloned();
+            let settings = configured.unwrap_or_else(|| Arc::new(Settings::gateway(name)));
+            let selector = self.selectors.entry(name.clone()).or_default();
+            selector.update(proxy, settings, &mut self.affinity_groups);
+        }
+        self.affinity_groups.remove_unused();
+    }
+
+    /// Moves the backend selector of each renamed load balancer to its new name, so that its connection counts and
+    /// session affinity survive.
+    ///
+    /// A load balancer counts as renamed if its name is no longer wanted, and a new name has its listener's address.
+    fn move_renamed_selectors(
+        &mut self,
+        wanted: &BTreeMap<SocketAddr, Proxy>,
+        wanted_by_name: &BTreeMap<&String, &Proxy>,
+    ) {
         for (address, listener) in &self.listeners {
+            let Some(proxy) = wanted.get(address) else { continue };
             let old_name = listener.name();
-            if !by_name.contains_key(&old_name)
-                && let Some(proxy) = wanted.get(address)
-                && !self.selectors.contains_key(&proxy.name)
-                && let Some(selector) = self.selectors.remove(&old_name)
-            {
-                self.selectors.insert(proxy.name.clone(), selector);
+            let new_name = &proxy.name;
+
+            let is_renamed =
+                !wanted_by_name.contains_key(&old_name) && !self.selectors.contains_key(new_name);
+            if is_renamed && let Some(selector) = self.selectors.remove(&old_name) {
+                self.selectors.insert(new_name.clone(), selector);
             }
         }
+    }
 
+    /// Drains the backend selectors of the load balancers that are no longer wanted, and removes each once its last
+    /// connection has ended.
+    fn drain_removed_selectors(&mut self, wanted_by_name: &BTreeMap<&String, &Proxy>) {
         self.selectors.retain(|name, selector| {
-            if by_name.contains_key(name) {
+            if wanted_by_name.contains_key(name) {
                 return true;
             }
+
             selector.drain();
             // Each open connection holds a reference.
             Arc::strong_count(selector) > 1
         });
-
-        for (name, proxy) in by_name {
-            let configured = self.settings.get(name).cloned();
-            let settings = configured.unwrap_or_else(|| Arc::new(Settings::gateway(name)));
-            let selector = self.selectors.entry(name.clone()).or_default();
-            selector.update(proxy, settings, &mut self.groups);
-        }
-        self.groups.remove_unused();
     }
 
     /// Gives each running listener its load balancer's current selector of backends. A listener that is no longer
     /// wanted on this host, or needs different sockets, moves to `outdated_listeners` to be closed later.
     fn update_listeners(&mut self, wanted: &BTreeMap<SocketAddr, Proxy>) {
         for (address, listener) in std::mem::take(&mut self.listeners) {
-            let proxy = wanted.get(&address).filter(|proxy| proxy.here);
-            let selector = proxy.and_then(|proxy| self.selectors.get(&proxy.name));
-            if let Some(selector) = selector
-                && listener.switch_to(selector)
+            if let Some(proxy) = wanted.get(&address)
+                && proxy.here
+                && let Some(selector) = self.selectors.get(&proxy.name)
+                && listener.try_switch_to(selector)
             {
                 self.listeners.insert(address, listener);
                 continue;

@@ -41,27 +41,31 @@ impl Settings {
     /// Returns the settings of all load balancers that run through the user-space proxy, by name.
     pub(super) fn of_all(config: &Config) -> BTreeMap<String, Arc<Self>> {
         let mut all = Vec::new();
+
+        // Load balancers of `type: http` always use the proxy.
         for balancer in &config.http_balancers {
             let options = config.options_of(&balancer.name).clone();
             all.push(Self { options, ..Self::gateway(&balancer.name) });
         }
 
+        // The others use it only if they are configured to, or have listen addresses of their own.
         for balancer in &config.load_balancers {
             let options = config.options_of(&balancer.name);
             if !options.is_proxied && options.listen.is_empty() {
                 continue;
             }
 
+            let has_affinity = balancer.affinity != Affinity::None;
             all.push(Self {
                 name: balancer.name.to_string(),
                 mode: if options.proxy.is_http { Mode::Http } else { Mode::Tcp },
                 options: options.clone(),
-                affinity: (balancer.affinity != Affinity::None)
-                    .then_some(balancer.affinity_timeout),
+                affinity: has_affinity.then_some(balancer.affinity_timeout),
                 drain_timeout: config.drain_timeout,
                 sources: balancer.source_ranges.clone(),
             });
         }
+
         all.into_iter().map(|settings| (settings.name.clone(), Arc::new(settings))).collect()
     }
 

@@ -21,7 +21,8 @@ pub(super) struct Client {
     pub(super) destination: SocketAddr,
 }
 
-/// Connects to a server on behalf of a client, and sends the PROXY header if there is one.
+/// Connects to a server on behalf of a client, and marks the server as responsive. If the PROXY protocol is configured,
+/// it sends that header first.
 pub(super) async fn connect(
     server: &Server,
     client: Client,
@@ -29,7 +30,7 @@ pub(super) async fn connect(
 ) -> io::Result<TcpStream> {
     let address = server.address_for(client, settings);
     let mut stream = open(address)?.connect(address).await?;
-    server.set_silent(false);
+    server.mark_responsive();
 
     // If nothing listens on a local port, the kernel may pick it as the source port, and the socket connects to itself.
     if server.is_local && stream.local_addr()? == address {

@@ -80,7 +80,7 @@ impl Proxies {
     }
 
     /// Gives each load balancer the session affinity entries that the previous agent has handed over for it.
-    pub(super) fn restore_sessions(&mut self) {
+    pub(super) fn restore_session_affinity(&mut self) {
         for (name, sessions) in std::mem::take(&mut self.inherited.sessions) {
             if let Some(selector) = self.selectors.get(&name) {
                 selector.restore(sessions);

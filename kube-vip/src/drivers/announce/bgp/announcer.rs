@@ -5,14 +5,15 @@ use std::sync::Arc;
 use futures_util::future::{BoxFuture, join_all};
 use kube_vip_bgp::State;
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use super::bfd::Bfd;
 use super::listener::Listeners;
 use super::peering::{DRAIN_DELAY, DesiredRoutes, Handle, SessionReport, Shared, ShutdownReason};
-use crate::config::{Config, FeatureOptions, Peering, Router, Speaker};
+use crate::config::{Config, FeatureOptions, Peering, Router, RouterAddress, Speaker};
 use crate::drivers::announce::Announcer;
-use crate::plan::Announcements;
+use crate::plan::{Announcements, Routing};
 
 /// The BGP speaker.
 pub struct BgpAnnouncer {
@@ -41,37 +42,27 @@ impl BgpAnnouncer {
         }
     }
 
-    /// Starts, updates and stops sessions to match `peerings`.
-    fn peer_with(&mut self, peerings: &[Peering]) {
+    /// Starts, updates and stops BGP sessions to match `peerings`, the configured routers. Then it listens for the
+    /// routers that open the connection themselves (passive sessions).
+    fn reconcile_sessions(&mut self, peerings: &[Peering]) {
         if self.sessions.iter().map(|session| &session.peering).eq(peerings) {
             return;
         }
 
-        // Stop the sessions that are no longer configured, or that need a new connection.
-        let mut old = std::mem::take(&mut self.sessions);
-        let is_obsolete = |session: &mut Handle| {
-            !peerings.iter().any(|new| is_same_session(&session.peering, new))
-        };
-        let mut stopping = Vec::new();
-        for session in old.extract_if(.., is_obsolete) {
-            let address = session.peering.router.address.clone();
-            let task = tokio::spawn(session.stop(ShutdownReason::Deconfigured));
-            stopping.push((address, task));
-        }
+        let mut old_sessions = std::mem::take(&mut self.sessions);
+        let mut stopping = stop_obsolete_sessions(&mut old_sessions, peerings);
 
-        // Update the remaining sessions, and start the missing ones.
         for peering in peerings {
             let running =
-                old.extract_if(.., |session| is_same_session(&session.peering, peering)).next();
+                take_first(&mut old_sessions, |old| is_same_session(&old.peering, peering));
             if let Some(session) = running {
                 self.sessions.push(session.update(peering));
                 continue;
             }
 
             // A new session waits until the old one with the same router has ended.
-            let replaced =
-                stopping.extract_if(.., |(address, _)| *address == peering.router.address).next();
-            let predecessor = replaced.map(|(_, task)| task);
+            let predecessor = take_first(&mut stopping, |old| old.router == peering.router.address);
+            let predecessor = predecessor.map(|session| session.task);
             let shared = Arc::clone(&self.shared);
             let routes = self.desired_routes.subscribe();
             self.sessions.push(Handle::start(peering.clone(), shared, routes, predecessor));
@@ -80,6 +71,62 @@ impl BgpAnnouncer {
         let passive_sessions = self.sessions.iter().filter_map(Handle::passive).collect();
         self.listeners.serve(passive_sessions);
     }
+
+    /// Updates the routes that the sessions should announce to match the plan, `routing`.
+    ///
+    /// A drained host starts to withdraw its routes gracefully. Any other host announces the plan's routes while the
+    /// agent's state has converged, and none otherwise.
+    fn update_routes(&self, desired_routes: &mut DesiredRoutes, routing: &Routing) {
+        if routing.drained {
+            desired_routes.drain();
+            return;
+        }
+
+        // Before the first convergence the routes stay unknown (`None`) instead of empty, so that routers keep those of
+        // a graceful restart.
+        if !routing.converged && desired_routes.routes.is_none() {
+            return;
+        }
+
+        let routes = if routing.converged { Arc::clone(&routing.bgp) } else { Arc::default() };
+        *desired_routes = DesiredRoutes {
+            routes: Some(routes),
+            rules: self.options.rules.clone(),
+            reaches: self.options.reaches(),
+            drained_at: None,
+        };
+    }
+}
+
+/// A session that is being closed in the background.
+struct StoppingSession {
+    router: RouterAddress,
+    task: JoinHandle<()>,
+}
+
+/// Removes the sessions that are not in `peerings` any more, or that need a new connection, and stops them in the
+/// background.
+fn stop_obsolete_sessions(
+    sessions: &mut Vec<Handle>,
+    peerings: &[Peering],
+) -> Vec<StoppingSession> {
+    let obsolete = sessions.extract_if(.., |session| {
+        !peerings.iter().any(|peering| is_same_session(&session.peering, peering))
+    });
+
+    let mut stopping = Vec::new();
+    for session in obsolete {
+        let router = session.peering.router.address.clone();
+        let task = tokio::spawn(session.stop(ShutdownReason::Deconfigured));
+        stopping.push(StoppingSession { router, task });
+    }
+    stopping
+}
+
+/// Removes and returns the first item that matches.
+fn take_first<T>(items: &mut Vec<T>, is_match: impl Fn(&T) -> bool) -> Option<T> {
+    let index = items.iter().position(is_match)?;
+    Some(items.remove(index))
 }
 
 /// Whether a session that runs with `old` can switch to `new` without reconnecting.
@@ -99,39 +146,24 @@ impl Announcer for BgpAnnouncer {
         self.options = Arc::clone(&config.features);
     }
 
-    /// Publishes the routes to the session tasks, and matches the sessions to the configured routers.
-    ///
-    /// A drained host starts a graceful withdrawal of its routes instead. Otherwise routes are announced only while the
-    /// agent's state has converged.
+    /// Publishes the routes to the session tasks if they have changed, and matches the sessions to the configured
+    /// routers. Does nothing once the agent is shutting down.
     fn apply(&mut self, desired: &Announcements) {
         if self.shutdown_reason.is_some() {
             return;
         }
         let Some(routing) = &desired.routing else {
-            self.peer_with(&[]);
+            self.reconcile_sessions(&[]);
             return;
         };
 
         self.desired_routes.send_if_modified(|desired_routes| {
             let before = desired_routes.clone();
-            if routing.drained {
-                desired_routes.drain();
-            } else if routing.converged || desired_routes.routes.is_some() {
-                // Before the first convergence the routes stay unknown, so that routers keep those of a graceful
-                // restart. Losing convergence later withdraws them.
-                let routes =
-                    if routing.converged { Arc::clone(&routing.bgp) } else { Arc::default() };
-                *desired_routes = DesiredRoutes {
-                    routes: Some(routes),
-                    rules: self.options.rules.clone(),
-                    reaches: self.options.reaches(),
-                    drained_at: None,
-                };
-            }
+            self.update_routes(desired_routes, routing);
             *desired_routes != before
         });
 
-        self.peer_with(&routing.peerings);
+        self.reconcile_sessions(&routing.peerings);
     }
 
     /// Explains why no route can be announced. Returns `None` if a session is established, or if none is needed.
@@ -159,11 +191,16 @@ impl Announcer for BgpAnnouncer {
         self.sessions.iter().map(Handle::report).collect()
     }
 
-    /// Keeps the routes for the next agent if graceful restart allows it; otherwise starts to drain them.
+    /// Starts the agent's shutdown, and decides what becomes of its routes.
+    ///
+    /// They are left to the next agent by BGP graceful restart if a session is configured for that, the host goes on
+    /// forwarding packets (`keeps_data_plane`), and it is not drained. Otherwise their graceful withdrawal begins.
     fn leave(&mut self, keeps_data_plane: bool) {
-        let is_graceful = |session: &Handle| session.peering.speaker.restart_time.is_some();
+        let has_graceful_restart =
+            self.sessions.iter().any(|session| session.peering.speaker.restart_time.is_some());
         let is_drained = self.desired_routes.borrow().drained_at.is_some();
-        if keeps_data_plane && !is_drained && self.sessions.iter().any(is_graceful) {
+
+        if has_graceful_restart && keeps_data_plane && !is_drained {
             self.shutdown_reason = Some(ShutdownReason::Restart);
         } else {
             self.shutdown_reason = Some(ShutdownReason::Shutdown);

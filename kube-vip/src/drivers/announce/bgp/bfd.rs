@@ -17,7 +17,7 @@ use tokio::sync::{broadcast, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::socket::{NETWORK_CONTROL, set_ttl};
+use super::socket::{set_network_control_dscp, set_ttl};
 
 /// Capacity of the received-packet queue, which the sessions of one local address share.
 const QUEUE_CAPACITY: usize = 64;
@@ -30,7 +30,9 @@ const FIRST_PACKET_DELAY: Duration = Duration::from_millis(100);
 
 /// The BFD thread, started with the first session.
 #[derive(Default)]
-pub(super) struct Bfd(Mutex<Option<Thread>>);
+pub(super) struct Bfd {
+    thread: Mutex<Option<Thread>>,
+}
 
 struct Thread {
     runtime: Handle,
@@ -50,7 +52,8 @@ pub(super) struct Health {
 
 /// Handle of a running BFD session. Dropping it sends `AdminDown`.
 pub(super) struct Monitor {
-    ends: [IpAddr; 2],
+    /// The local and the remote address.
+    endpoints: [IpAddr; 2],
     health: watch::Receiver<Health>,
     task: JoinHandle<()>,
 }
@@ -70,29 +73,50 @@ impl Bfd {
         remote.set_port(PORT);
 
         // All sessions run on one dedicated thread, which the first session starts.
-        let mut thread = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
         let thread = match &mut *thread {
             Some(thread) => thread,
-            none => none.insert(Thread::start()?),
+            empty_slot => empty_slot.insert(Thread::start()?),
         };
-        let _context = thread.runtime.enter();
+        let _in_runtime = thread.runtime.enter();
 
-        // Sessions from one local address share a receiver, because only one socket can bind its port.
-        let receiver = match thread.receivers.get(&local).and_then(Weak::upgrade) {
-            Some(receiver) => receiver,
-            None => Arc::new(Receiver::open(local)?),
-        };
-        thread.receivers.retain(|_, receiver| receiver.strong_count() > 0);
-        thread.receivers.insert(local, Arc::downgrade(&receiver));
+        let receiver = get_or_open_receiver(&mut thread.receivers, local)?;
+        let session = Session::new(timers, random_discriminator(remote));
+        let send_socket = open_send_socket(local)?;
 
-        let random = RandomState::new().hash_one(remote) as u32;
-        let discriminator = NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN);
-        let session = Session::new(timers, discriminator);
-        let sender = open_sender(local)?;
         let (health_sender, health) = watch::channel(Health::default());
-        let task = thread.runtime.spawn(run(session, sender, receiver, remote, health_sender));
-        Ok(Monitor { ends: [local.ip(), remote.ip()], health, task })
+        let task = thread.runtime.spawn(run_session(
+            session,
+            send_socket,
+            receiver,
+            remote,
+            health_sender,
+        ));
+        Ok(Monitor { endpoints: [local.ip(), remote.ip()], health, task })
     }
+}
+
+/// Returns the receiver of BFD packets for the address `local`, and opens it if no session is using one. Sessions from
+/// one local address share a receiver, because only one socket can bind the port.
+fn get_or_open_receiver(
+    receivers: &mut HashMap<SocketAddr, Weak<Receiver>>,
+    local: SocketAddr,
+) -> io::Result<Arc<Receiver>> {
+    let receiver = match receivers.get(&local).and_then(Weak::upgrade) {
+        Some(receiver) => receiver,
+        None => Arc::new(Receiver::open(local)?),
+    };
+
+    // Forget the receivers whose last session has ended.
+    receivers.retain(|_, receiver| receiver.strong_count() > 0);
+    receivers.insert(local, Arc::downgrade(&receiver));
+    Ok(receiver)
+}
+
+/// Returns a random discriminator, the nonzero number that identifies a session in BFD packets.
+fn random_discriminator(remote: SocketAddr) -> NonZeroU32 {
+    let random = RandomState::new().hash_one(remote) as u32;
+    NonZeroU32::new(random).unwrap_or(NonZeroU32::MIN)
 }
 
 impl Thread {
@@ -110,7 +134,7 @@ impl Thread {
 
 impl Monitor {
     pub(super) fn is_between(&self, local: SocketAddr, remote: SocketAddr) -> bool {
-        self.ends == [local.ip(), remote.ip()]
+        self.endpoints == [local.ip(), remote.ip()]
     }
 
     pub(super) fn health(&self) -> Health {
@@ -137,10 +161,11 @@ impl Monitor {
     }
 }
 
-/// Drives one BFD session and publishes its health. Once nobody watches that, it sends `AdminDown` and returns.
-async fn run(
+/// Drives one BFD session, and publishes its state on `health`. Once nobody watches that channel, it tells the router
+/// that the session is shut down (`AdminDown`), and returns.
+async fn run_session(
     mut session: Session,
-    sender: std::net::UdpSocket,
+    send_socket: std::net::UdpSocket,
     receiver: Arc<Receiver>,
     remote: SocketAddr,
     health: watch::Sender<Health>,
@@ -152,23 +177,26 @@ async fn run(
         let now = Instant::now().into_std();
         while let Some(packet) = session.tick(now) {
             // A send error is packet loss, which the router is supposed to detect.
-            let _ = sender.send_to(&packet.encode(), remote);
+            let _ = send_socket.send_to(&packet.encode(), remote);
         }
         if session.state() == State::AdminDown {
             return;
         }
 
-        let new = Health { state: session.state(), failures: session.failures() };
-        health.send_if_modified(|old| std::mem::replace(old, new) != new);
+        let current = Health { state: session.state(), failures: session.failures() };
+        health.send_if_modified(|published| std::mem::replace(published, current) != current);
 
-        let deadline = session.deadline(now).map(|time| sleep_until(time.into()));
+        // Wait for the order to shut down, a packet from the router, or the session's next deadline, if it has one.
+        let timer = session.deadline(now).map(|deadline| sleep_until(deadline.into()));
         tokio::select! {
             biased;
             () = health.closed() => session.shut_down(),
-            received = packets.recv() => if let Ok((from, packet)) = received && from == remote.ip() {
-                session.receive(packet, Instant::now().into_std());
-            },
-            Some(()) = OptionFuture::from(deadline) => {}
+            received = packets.recv() => {
+                if let Ok((source, packet)) = received && source == remote.ip() {
+                    session.receive(packet, Instant::now().into_std());
+                }
+            }
+            Some(()) = OptionFuture::from(timer) => {}
         }
     }
 }
@@ -215,37 +243,40 @@ impl Drop for Receiver {
     }
 }
 
-/// A socket filter for packets that no router has forwarded (RFC 5881 §5).
+/// Returns a classic BPF socket filter that accepts only packets whose TTL is still the initial [`TTL`], which shows
+/// that no router has forwarded them (RFC 5881 §5).
 fn single_hop_filter(local: IpAddr) -> [SockFilter; 4] {
     use libc::{BPF_ABS, BPF_B, BPF_JEQ, BPF_JMP, BPF_K, BPF_LD, BPF_RET, SKF_NET_OFF};
+    const LOAD_BYTE: u16 = (BPF_LD | BPF_B | BPF_ABS) as u16;
+    const JUMP_IF_EQUAL: u16 = (BPF_JMP | BPF_JEQ | BPF_K) as u16;
+    const RETURN: u16 = (BPF_RET | BPF_K) as u16;
+    const ACCEPT: u32 = u32::MAX;
+    const DROP: u32 = 0;
+
     // The offset of the TTL in an IPv4 header, or of the hop limit in an IPv6 header.
     let ttl_offset = SKF_NET_OFF + if local.is_ipv4() { 8 } else { 7 };
 
-    // Load that byte; accept the whole packet if it equals `TTL`, and drop it otherwise.
+    // The arguments are the opcode, how many instructions to skip if true and if false, and the operand.
     [
-        SockFilter::new((BPF_LD | BPF_B | BPF_ABS) as u16, 0, 0, ttl_offset.cast_unsigned()),
-        SockFilter::new((BPF_JMP | BPF_JEQ | BPF_K) as u16, 0, 1, TTL.into()),
-        SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, u32::MAX),
-        SockFilter::new((BPF_RET | BPF_K) as u16, 0, 0, 0),
+        SockFilter::new(LOAD_BYTE, 0, 0, ttl_offset.cast_unsigned()),
+        SockFilter::new(JUMP_IF_EQUAL, 0, 1, TTL.into()),
+        SockFilter::new(RETURN, 0, 0, ACCEPT),
+        SockFilter::new(RETURN, 0, 0, DROP),
     ]
 }
 
-/// Opens a session's sending socket on the first free port in `SOURCE_PORTS`.
-fn open_sender(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
+/// Opens the socket from which a BFD session sends, on the first free port in [`SOURCE_PORTS`].
+fn open_send_socket(mut local: SocketAddr) -> io::Result<std::net::UdpSocket> {
     let socket = udp_socket(local)?;
     set_ttl(&SockRef::from(&socket), local.ip(), TTL)?;
-
-    if local.is_ipv4() {
-        socket.set_tos_v4(NETWORK_CONTROL)?;
-    } else {
-        socket.set_tclass_v6(NETWORK_CONTROL)?;
-    }
+    set_network_control_dscp(&SockRef::from(&socket), local.ip())?;
 
     for port in SOURCE_PORTS {
         local.set_port(port);
         match socket.bind(&local.into()) {
+            Ok(()) => return Ok(socket.into()),
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
-            bound => return bound.map(|()| socket.into()),
+            Err(error) => return Err(error),
         }
     }
     Err(io::ErrorKind::AddrInUse.into())

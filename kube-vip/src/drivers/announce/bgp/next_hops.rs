@@ -22,8 +22,8 @@ const MAX_TIMES_MISSING: u32 = 2;
 /// Follows the host's addresses for one connection.
 pub(super) struct Tracker {
     local: IpAddr,
-    /// The next hop of the other family.
-    other: Option<IpAddr>,
+    /// The next hop for the IP version that the connection does not use.
+    other_family_next_hop: Option<IpAddr>,
     /// Consecutive refreshes without `local`; `None` if it was never an interface's address.
     times_local_missing: Option<u32>,
     /// Address changes since the last successful refresh. They avoid listing thousands of VIPs at rest.
@@ -32,7 +32,7 @@ pub(super) struct Tracker {
 
 impl Tracker {
     pub(super) fn new(local: IpAddr) -> Self {
-        Self { local, other: None, times_local_missing: None, events: None }
+        Self { local, other_family_next_hop: None, times_local_missing: None, events: None }
     }
 
     /// Rereads the host's addresses if they may have changed. A failure keeps the previous next hops. Cancel safe.
@@ -49,9 +49,9 @@ impl Tracker {
         self.events = None;
         let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
         let events = Events::open(&groups, EVENT_BUFFER).ok();
-        match addresses().await {
+        match list_addresses().await {
             Ok(addresses) => {
-                self.select(&addresses);
+                self.update(&addresses);
                 self.events = events;
             }
             Err(error) => debug!(%error, "failed to refresh the BGP next hops"),
@@ -68,10 +68,11 @@ impl Tracker {
     /// Returns the IPv4 and IPv6 next hops to announce to `router`.
     ///
     /// For the IP version of the BGP connection, that is the connection's local address. For the other version, it is
-    /// the configured next hop, or else an address found on the same interface.
+    /// the configured next hop, or else an address found on the same interface. A link-local connection has its own
+    /// address as the link-local next hop, and otherwise only the configured ones.
     pub(super) fn next_hops(&self, router: &Router) -> NextHops {
         let Router { next_hop4: configured4, next_hop6: configured6, .. } = *router;
-        let (found4, found6) = match self.other {
+        let (found4, found6) = match self.other_family_next_hop {
             Some(IpAddr::V4(other)) => (Some(other), None),
             Some(IpAddr::V6(other)) => (None, Some(other)),
             None => (None, None),
@@ -81,7 +82,8 @@ impl Tracker {
             IpAddr::V4(own) => {
                 NextHops { v4: Some(own), v6: configured6.or(found6), link_local: None }
             }
-            // On an unnumbered link the router has no subnet in which to resolve any other next hop.
+            // A link-local connection means an unnumbered link. The router has no subnet there in which to resolve an
+            // address that was merely found on the interface.
             IpAddr::V6(own) if own.is_unicast_link_local() => {
                 NextHops { v4: configured4, v6: configured6, link_local: Some(own) }
             }
@@ -91,43 +93,66 @@ impl Tracker {
         }
     }
 
-    /// Picks the next hop for the IP version that the BGP connection does not use, and stores it in `self.other`. It is
-    /// a global address on the same interface as the connection's local address.
+    /// Updates the tracker from a fresh list of the host's `addresses`.
     ///
-    /// If the local address is not among the host's `addresses`, this only counts how often it has been missing.
-    fn select(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
-        let Some((own, _)) = addresses.iter().find(|(_, address)| *address == self.local) else {
-            self.times_local_missing =
-                self.times_local_missing.map(|times| times.saturating_add(1));
+    /// If the BGP connection's local address is among them, this picks the next hop for the other IP version from the
+    /// same interface. Otherwise it only counts how often the local address has been missing.
+    fn update(&mut self, addresses: &[(AddressHeader, IpAddr)]) {
+        let local_entry = addresses.iter().find(|(_, address)| *address == self.local);
+        let Some((local_header, _)) = local_entry else {
+            if let Some(times) = &mut self.times_local_missing {
+                *times = times.saturating_add(1);
+            }
             return;
         };
-        self.times_local_missing = Some(0);
 
+        self.times_local_missing = Some(0);
+        self.other_family_next_hop =
+            self.choose_other_family_next_hop(addresses, local_header.index);
+    }
+
+    /// Chooses the next hop for the IP version that the BGP connection does not use, among the global `addresses` on
+    /// `interface`.
+    ///
+    /// The current next hop is preferred, because a new one makes the router rehash connections. If it has become
+    /// unsuitable, as by deprecation, it is kept only while there is no suitable address.
+    fn choose_other_family_next_hop(
+        &self,
+        addresses: &[(AddressHeader, IpAddr)],
+        interface: u32,
+    ) -> Option<IpAddr> {
         // Ruling out deprecated addresses rules out VIPs, including those that the Go kube-vip has added.
-        let unfit = AddressHeaderFlags::Deprecated
+        let unsuitable_flags = AddressHeaderFlags::Deprecated
             | AddressHeaderFlags::Tentative
             | AddressHeaderFlags::Secondary;
-        let mut candidates = Vec::new();
+        let mut first_suitable = None;
+        let mut unsuitable_current = None;
+
         for (header, address) in addresses {
             let is_global_on_interface =
-                header.index == own.index && header.scope == AddressScope::Universe;
+                header.index == interface && header.scope == AddressScope::Universe;
             let is_other_family = address.is_ipv4() != self.local.is_ipv4();
-            let is_fit = !header.flags.intersects(unfit);
-            let is_current = Some(*address) == self.other;
-            if is_global_on_interface && is_other_family && (is_fit || is_current) {
-                // The lowest rank wins: a fit address first, and then the current one, because a new next hop makes the
-                // router rehash connections.
-                let rank = (!is_fit, !is_current);
-                candidates.push((rank, *address));
+            if !is_global_on_interface || !is_other_family {
+                continue;
+            }
+
+            let is_suitable = !header.flags.intersects(unsuitable_flags);
+            let is_current = Some(*address) == self.other_family_next_hop;
+            if is_suitable && is_current {
+                return Some(*address);
+            }
+            if is_suitable {
+                first_suitable.get_or_insert(*address);
+            } else if is_current {
+                unsuitable_current = Some(*address);
             }
         }
-
-        let best = candidates.into_iter().min_by_key(|(rank, _)| *rank);
-        self.other = best.map(|(_, address)| address);
+        first_suitable.or(unsuitable_current)
     }
 }
 
-async fn addresses() -> Result<Vec<(AddressHeader, IpAddr)>, NetlinkError> {
+/// Lists the IP addresses of all interfaces, each with its netlink header.
+async fn list_addresses() -> Result<Vec<(AddressHeader, IpAddr)>, NetlinkError> {
     let query = RouteNetlinkMessage::GetAddress(AddressMessage::default());
     let answers = Requests::open()?.dump("list the addresses", query).await?;
 
@@ -153,8 +178,8 @@ mod tests {
             header.flags.set(AddressHeaderFlags::Deprecated, text.starts_with('!'));
             (header, text.trim_start_matches('!').parse().unwrap())
         };
-        tracker.select(&addresses.split(' ').map(parse).collect::<Vec<_>>());
-        tracker.other.map(|address| address.to_string()).unwrap_or_default()
+        tracker.update(&addresses.split(' ').map(parse).collect::<Vec<_>>());
+        tracker.other_family_next_hop.map(|address| address.to_string()).unwrap_or_default()
     }
 
     #[test]

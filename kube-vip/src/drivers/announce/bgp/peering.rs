@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,8 +40,8 @@ const STABLE_UPTIME: Duration = Duration::from_secs(5);
 /// Delay before announcing after a partition: the host needs two peer probes to rebuild the same forwarding tables.
 const HOLD_DOWN: Duration = Duration::from_secs(2);
 
-/// How long a new connection's routes wait for BFD, without which the router would keep a dead host's for the hold time.
-/// It is not longer, because the router may have no BFD.
+/// How long a new connection's routes wait for BFD, without which the router would keep a dead host's for the hold
+/// time. It is not longer, because the router may have no BFD.
 const BFD_WAIT: Duration = Duration::from_secs(2);
 
 /// Interval between checks of the agent's heartbeat and the host's addresses.
@@ -85,7 +86,7 @@ impl DesiredRoutes {
         Some(RouterRoutes {
             routes: routes_for(router, all, &self.rules),
             aggregates: Arc::new(aggregates_for(router, all, &self.reaches)),
-            withdrawal: self.drained_at.map(|time| time + DRAIN_DELAY),
+            withdraw_at: self.drained_at.map(|time| time + DRAIN_DELAY),
         })
     }
 }
@@ -94,7 +95,8 @@ impl DesiredRoutes {
 struct RouterRoutes {
     routes: Arc<Routes>,
     aggregates: Arc<Aggregates>,
-    withdrawal: Option<Instant>,
+    /// When a drain withdraws the routes; `None` unless the host is being drained.
+    withdraw_at: Option<Instant>,
 }
 
 impl RouterRoutes {
@@ -103,15 +105,15 @@ impl RouterRoutes {
     ///
     /// Returns the time at which they must be withdrawn, if that is still to come.
     fn offer(&self, session: &mut Session, is_stalled: bool, now: Instant) -> Option<Instant> {
-        if is_stalled || self.withdrawal.is_some_and(|time| time <= now) {
+        if is_stalled || self.withdraw_at.is_some_and(|time| time <= now) {
             session.offer(Offer::default());
             return None;
         }
 
         let offer =
-            Offer { routes: Arc::clone(&self.routes), shutting_down: self.withdrawal.is_some() };
+            Offer { routes: Arc::clone(&self.routes), shutting_down: self.withdraw_at.is_some() };
         session.offer_with(offer, Arc::clone(&self.aggregates));
-        self.withdrawal
+        self.withdraw_at
     }
 }
 
@@ -238,7 +240,7 @@ impl Handle {
         router.passive.then(|| Passive {
             address,
             peering: self.peering.clone(),
-            arrivals: self.connection_sender.clone(),
+            connection_sender: self.connection_sender.clone(),
         })
     }
 
@@ -261,15 +263,25 @@ struct Task {
     has_been_established: bool,
     /// The last NOTIFICATION since a session was established.
     last_end: Option<End>,
+    /// How long the next session waits before it announces routes.
     hold_down: Duration,
 }
 
-/// What one connection has seen of BFD.
-struct BfdProgress {
-    /// When the routes stop waiting for BFD to come up; `None` once they have.
-    deadline: Option<Instant>,
-    /// The monitor's count of path failures at the last check; `None` without a monitor.
-    failures: Option<u64>,
+/// What the event loop of one BGP connection keeps between its iterations.
+struct ConnectionState {
+    local: SocketAddr,
+    remote: SocketAddr,
+    /// When the next periodic check is due.
+    next_check: Instant,
+    /// The last event was data from the router.
+    was_woken_by_input: bool,
+    host_addresses: Tracker,
+    /// `None` while the routes are not known yet.
+    routes: Option<RouterRoutes>,
+    /// When the routes stop waiting for BFD to come up; `None` once the wait is over.
+    bfd_deadline: Option<Instant>,
+    /// The BFD monitor's count of path failures in the last iteration; `None` without a monitor.
+    bfd_failures: Option<u64>,
 }
 
 /// Why a connection ended.
@@ -308,23 +320,40 @@ fn close_session(session: &mut Session, reason: ShutdownReason) {
     }
 }
 
+/// Sends a session's last messages (`output`), closes the sending side, and discards input until the router closes too.
+///
+/// Closing the socket with unread input would send a TCP reset, which may overtake the final NOTIFICATION.
+async fn close_stream(stream: &mut TcpStream, output: &[u8]) -> io::Result<()> {
+    stream.write_all(output).await?;
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink()).await?;
+    Ok(())
+}
+
+/// Returns the delay before the next connection attempt. It doubles, unless the session that has just ended was stable.
+fn next_backoff(backoff: Duration, was_stable: bool) -> Duration {
+    if was_stable { Duration::ZERO } else { (backoff * 2).clamp(MIN_BACKOFF, MAX_BACKOFF) }
+}
+
 impl Task {
-    /// Connects and runs sessions, with backoff between them, until a stop is requested.
+    /// Connects to the router and runs BGP sessions, with backoff between them, until a stop is requested.
+    ///
+    /// `predecessor` is a task that is still closing an earlier session with the same router.
     async fn run(
         mut self,
         mut stop_request: ShutdownReceiver,
         predecessor: Option<JoinHandle<()>>,
     ) {
-        let mut pause = Duration::ZERO;
-        // If the two connections overlap, FRR stops sending BFD packets for the new one.
+        let mut backoff = Duration::ZERO;
+        // If the old and the new connection overlap, the routing daemon FRR stops sending BFD packets for the new one.
         if let Some(predecessor) = predecessor {
             let _ = predecessor.await;
-            pause = 2 * MIN_BACKOFF;
+            backoff = 2 * MIN_BACKOFF;
         }
 
         loop {
             let connected = tokio::select! {
-                connected = self.connect(pause) => connected,
+                connected = self.connect(backoff) => connected,
                 _ = stop_requested(&mut stop_request) => break,
             };
             let outcome = match connected {
@@ -332,19 +361,20 @@ impl Task {
                 Err(error) => Outcome::Broken(error),
             };
 
-            if matches!(outcome, Outcome::Ended(End::Received(COLLISION))) {
+            let router_has_other_session =
+                matches!(outcome, Outcome::Ended(End::Received(COLLISION)));
+            if router_has_other_session {
                 self.end_orphaned_session().await;
             }
 
             let SessionReport { state, since, .. } = *self.report_sender.borrow();
-            let Some(error) = self.record_outcome(outcome, state) else { break };
-            let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
-            pause = if was_stable {
-                Duration::ZERO
-            } else {
-                (pause * 2).clamp(MIN_BACKOFF, MAX_BACKOFF)
+            let Some(error) = self.record_outcome(outcome, state) else {
+                // A stop was requested during the session.
+                break;
             };
-            self.fail(error);
+            let was_stable = state == State::Established && since.elapsed() >= STABLE_UPTIME;
+            backoff = next_backoff(backoff, was_stable);
+            self.report_failure(error);
         }
 
         if let Some(monitor) = self.bfd_monitor {
@@ -352,22 +382,24 @@ impl Task {
         }
     }
 
-    /// Makes the router drop a session from before a crash of this host, by letting BFD fail.
+    /// Makes the router drop a BGP session from before a crash of this host, by no longer sending BFD packets.
     ///
-    /// The router refuses new sessions until that one's hold time ends, and our BFD packets make it look alive. A
-    /// rebooted kernel cannot reset the connection if it has a password (RFC 2385 §4.1). The session of another BGP
-    /// speaker on this host is left alone.
+    /// The router refuses new sessions until the old one's hold time ends, and our BFD packets make it look alive. A
+    /// rebooted kernel cannot reset the old connection if it has a password (RFC 2385 §4.1).
     async fn end_orphaned_session(&mut self) {
         let (Some(router), port) = self.report_sender.borrow().address else { return };
-        let is_bfd_up = self.bfd_monitor.is_some() && !self.lacks_bfd();
+        let is_bfd_up = self.bfd_monitor.is_some() && !self.is_waiting_for_bfd();
         if !is_bfd_up {
             return;
         }
 
-        let has_other_speaker = spawn_blocking(move || socket_table::is_connected(router, port));
-        if has_other_speaker.await.unwrap_or(true) {
+        // If this host has a connection to the router, the session belongs to another BGP speaker and must stay.
+        let lookup = spawn_blocking(move || socket_table::is_connected(router, port));
+        let may_have_other_speaker = lookup.await.unwrap_or(true);
+        if may_have_other_speaker {
             return;
         }
+
         if let Some(monitor) = self.bfd_monitor.take() {
             monitor.fall_silent().await;
         }
@@ -376,21 +408,19 @@ impl Task {
     /// Records how a connection has ended while the BGP session was in `state`, and returns the error message for the
     /// status. Returns `None` if this host stopped the session.
     fn record_outcome(&mut self, outcome: Outcome, state: State) -> Option<String> {
-        // Unless the router has sent a deliberate Cease, this host may have been cut off from the network. The next
-        // session then delays its routes (`hold_down`), so that the host can first rebuild its forwarding tables.
-        let is_deliberate = match outcome {
-            Outcome::Ended(End::Received(cease @ Notification(CEASE, _))) => {
-                cease != Notification::BFD_DOWN
-            }
-            _ => false,
-        };
-        if state == State::Established && !is_deliberate {
+        // Unless the router has ended the session on purpose, this host may have been cut off from the network. The
+        // next session then delays its routes (`hold_down`), so that the host can first rebuild its forwarding tables.
+        if state == State::Established && !outcome.is_deliberate_cease() {
             self.hold_down = HOLD_DOWN;
         }
 
         let message = match (outcome, state) {
             (Outcome::Stopped(_), _) => return None,
-            (Outcome::Ended(end), _) => self.last_end.insert(end).to_string(),
+            (Outcome::Ended(end), _) => {
+                let message = end.to_string();
+                self.last_end = Some(end);
+                message
+            }
             (Outcome::Closed, State::Established) => "the router closed the connection".to_owned(),
             // Routers refuse connections for a while after an error, so report that error.
             (Outcome::Closed, _) => match &self.last_end {
@@ -405,16 +435,20 @@ impl Task {
         Some(message)
     }
 
-    /// Waits for a passive router to connect; dials any other after `pause`.
-    async fn connect(&mut self, pause: Duration) -> Result<TcpStream, String> {
+    /// Returns a TCP connection with the router, and reports the progress in the session's status.
+    ///
+    /// In a passive session, it waits for the router to connect. Otherwise it dials after `backoff`; an unnumbered
+    /// router's address is first discovered on its interface.
+    async fn connect(&mut self, backoff: Duration) -> Result<TcpStream, String> {
         if self.peering.router.passive {
-            self.enter(State::Active);
-            let arrival = self.incoming_connections.recv().await;
-            return arrival.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
+            self.report_state(State::Active);
+            let accepted = self.incoming_connections.recv().await;
+            return accepted.unwrap_or_else(|| Err("the BGP listener has stopped".to_owned()));
         }
 
-        sleep(pause).await;
-        self.enter(State::Connect);
+        sleep(backoff).await;
+        self.report_state(State::Connect);
+
         let port = self.peering.router.port;
         let remote = match &self.peering.router.address {
             RouterAddress::Numbered(address) => SocketAddr::new(*address, port),
@@ -428,15 +462,18 @@ impl Task {
         socket::dial(&self.peering, remote).await
     }
 
-    /// Runs a session to its end.
+    /// Runs a BGP session on `stream` until it ends or a stop is requested, and then closes the connection.
     async fn run_session(
         &mut self,
         mut stream: TcpStream,
         stop_request: &mut ShutdownReceiver,
     ) -> Outcome {
-        let ends = stream.local_addr().and_then(|local| Ok((local, stream.peer_addr()?)));
-        let (local, remote) = match ends {
-            Ok(ends) => ends,
+        let local = match stream.local_addr() {
+            Ok(local) => local,
+            Err(error) => return Outcome::from_io_error(&error),
+        };
+        let remote = match stream.peer_addr() {
+            Ok(remote) => remote,
             Err(error) => return Outcome::from_io_error(&error),
         };
 
@@ -445,146 +482,203 @@ impl Task {
             Session::new(self.settings(local), NextHops::default(), Instant::now().into_std());
 
         let outcome = tokio::select! {
-            outcome = self.exchange(&mut session, &mut stream, (local, remote)) => outcome,
+            outcome = self.run_event_loop(&mut session, &mut stream, local, remote) => outcome,
             shutdown_reason = stop_requested(stop_request) => Outcome::Stopped(shutdown_reason),
         };
 
         if let Outcome::Stopped(reason) = outcome {
             close_session(&mut session, reason);
         }
-
-        // Closing with unread input would send a reset, which may overtake the NOTIFICATION.
-        let close = async {
-            stream.write_all(session.output()).await?;
-            stream.shutdown().await?;
-            tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
-        };
-        let _ = timeout(CLOSE_TIMEOUT, close).await;
+        let _ = timeout(CLOSE_TIMEOUT, close_stream(&mut stream, session.output())).await;
         outcome
     }
 
     /// Runs the event loop of one BGP connection until it ends. Cancel safe.
     ///
     /// `session` is the protocol's state machine, which does no I/O. Each iteration gives it the current routes and
-    /// time, and then waits for socket I/O, a change of the routes or the configuration, or the next deadline.
-    async fn exchange(
+    /// time, and then handles one event, such as socket I/O.
+    async fn run_event_loop(
         &mut self,
         session: &mut Session,
         stream: &mut TcpStream,
-        (local, remote): (SocketAddr, SocketAddr),
+        local: SocketAddr,
+        remote: SocketAddr,
     ) -> Outcome {
-        let (mut reader, mut writer) = stream.split();
         let mut buffer = vec![0; READ_BUFFER_SIZE];
-        let mut next_check = Instant::now();
-        let mut was_woken_by_input = false;
-        let mut addresses = Tracker::new(local.ip());
-        let mut routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
-        let mut bfd = BfdProgress { deadline: Some(Instant::now() + BFD_WAIT), failures: None };
+        let mut connection = ConnectionState {
+            local,
+            remote,
+            next_check: Instant::now(),
+            was_woken_by_input: false,
+            host_addresses: Tracker::new(local.ip()),
+            routes: self.latest_routes(),
+            bfd_deadline: Some(Instant::now() + BFD_WAIT),
+            bfd_failures: None,
+        };
 
         loop {
-            let now = Instant::now();
-            // Periodically make sure that BFD runs, and that the local address still exists.
-            let is_check_due = next_check <= now;
-            if is_check_due {
-                next_check = now + CHECK_INTERVAL;
-                self.ensure_bfd(local, remote);
-                addresses.refresh().await;
-                if addresses.is_local_removed() {
-                    return Outcome::Broken(format!("local address {} was removed", local.ip()));
-                }
-            }
+            let deadline = match self.advance_session(session, &mut connection).await {
+                ControlFlow::Continue(deadline) => deadline,
+                ControlFlow::Break(outcome) => return outcome,
+            };
 
-            session.set_next_hops(addresses.next_hops(&self.peering.router));
-            let routes_change_at = self.offer_routes(session, routes.as_ref(), &mut bfd, now);
-            if let Some(outcome) = self.check_bfd_and_timers(session, &mut bfd, now) {
+            let event =
+                self.handle_next_event(session, &mut connection, stream, &mut buffer, deadline);
+            if let ControlFlow::Break(outcome) = event.await {
                 return outcome;
-            }
-
-            // The router may send a full routing table, which is ignored. So after input, update the status only if
-            // the session's state has changed.
-            let may_skip_status = was_woken_by_input && !is_check_due;
-            if !may_skip_status || session.state() != self.report_sender.borrow().state {
-                self.publish(session);
-            }
-            was_woken_by_input = false;
-
-            let deadlines = [session.deadline().map(Instant::from_std), routes_change_at];
-            let earliest_deadline = deadlines.into_iter().flatten().fold(next_check, Instant::min);
-            tokio::select! {
-                read = reader.read(&mut buffer) => match read {
-                    Ok(0) => return Outcome::Closed,
-                    Ok(count) => {
-                        session.receive(&buffer[..count], Instant::now().into_std());
-                        was_woken_by_input = true;
-                    }
-                    Err(error) => return Outcome::from_io_error(&error),
-                },
-                written = writer.write(session.output()), if !session.output().is_empty() => match written {
-                    Ok(count) => session.sent(count, Instant::now().into_std()),
-                    Err(error) => return Outcome::from_io_error(&error),
-                },
-                Ok(()) = self.desired_routes.changed() => {
-                    routes = self.desired_routes.borrow_and_update().for_router(&self.peering.router);
-                }
-                Ok(()) = self.peering_updates.changed() => {
-                    self.peering = self.peering_updates.borrow_and_update().clone();
-                    session.set_attributes(&self.peering.router.attributes);
-                }
-                // The next iteration acts on the new BFD state.
-                Some(()) = OptionFuture::from(self.bfd_monitor.as_mut().map(Monitor::changed)) => {}
-                // A second connection is refused while this one lives (RFC 4271 §6.8).
-                Some(_) = self.incoming_connections.recv() => {}
-                () = sleep_until(earliest_deadline) => {}
             }
         }
     }
 
-    /// Gives the session its routes, and returns when to call this again, if at all.
+    /// Gives the BGP state machine, `session`, the current next hops, routes and time, and reports its status.
     ///
-    /// A new connection first waits for BFD to come up, until `bfd.deadline`. Without BFD, the router would keep a dead
-    /// host's routes for the whole hold time.
+    /// Continues with the time at which this must be called again at the latest, or breaks if the session has ended.
+    async fn advance_session(
+        &mut self,
+        session: &mut Session,
+        connection: &mut ConnectionState,
+    ) -> ControlFlow<Outcome, Instant> {
+        let now = Instant::now();
+        let is_check_due = connection.next_check <= now;
+        if is_check_due {
+            connection.next_check = now + CHECK_INTERVAL;
+            self.run_periodic_check(connection).await?;
+        }
+
+        session.set_next_hops(connection.host_addresses.next_hops(&self.peering.router));
+        let routes_change_at = self.offer_routes(session, connection, now);
+
+        self.end_session_if_path_failed(session, connection)?;
+        session.tick(now.into_std());
+        if let Some(end) = session.end() {
+            return ControlFlow::Break(Outcome::Ended(end.clone()));
+        }
+
+        // The router may send a full routing table, which is ignored. So after input, update the status only if the
+        // session's state has changed.
+        let may_skip_status = connection.was_woken_by_input && !is_check_due;
+        if !may_skip_status || session.state() != self.report_sender.borrow().state {
+            self.report_session(session);
+        }
+        connection.was_woken_by_input = false;
+
+        let deadlines = [session.deadline().map(Instant::from_std), routes_change_at];
+        let earliest = deadlines.into_iter().flatten().fold(connection.next_check, Instant::min);
+        ControlFlow::Continue(earliest)
+    }
+
+    /// Makes sure that BFD runs if it is configured, and rereads the host's addresses. Breaks if the connection's local
+    /// address was removed.
+    async fn run_periodic_check(
+        &mut self,
+        connection: &mut ConnectionState,
+    ) -> ControlFlow<Outcome> {
+        self.ensure_bfd(connection.local, connection.remote);
+
+        connection.host_addresses.refresh().await;
+        if connection.host_addresses.is_local_removed() {
+            let error = format!("local address {} was removed", connection.local.ip());
+            return ControlFlow::Break(Outcome::Broken(error));
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Waits for one event of a BGP connection and handles it: socket I/O, a change of the routes, the configuration or
+    /// the BFD state, or the `deadline`. Breaks if the connection has closed or failed.
+    async fn handle_next_event(
+        &mut self,
+        session: &mut Session,
+        connection: &mut ConnectionState,
+        stream: &mut TcpStream,
+        buffer: &mut [u8],
+        deadline: Instant,
+    ) -> ControlFlow<Outcome> {
+        let (mut reader, mut writer) = stream.split();
+        let has_output = !session.output().is_empty();
+
+        tokio::select! {
+            read = reader.read(buffer) => match read {
+                Ok(0) => return ControlFlow::Break(Outcome::Closed),
+                Ok(count) => {
+                    session.receive(&buffer[..count], Instant::now().into_std());
+                    connection.was_woken_by_input = true;
+                }
+                Err(error) => return ControlFlow::Break(Outcome::from_io_error(&error)),
+            },
+            written = writer.write(session.output()), if has_output => match written {
+                Ok(count) => session.sent(count, Instant::now().into_std()),
+                Err(error) => return ControlFlow::Break(Outcome::from_io_error(&error)),
+            },
+            Ok(()) = self.desired_routes.changed() => connection.routes = self.latest_routes(),
+            Ok(()) = self.peering_updates.changed() => {
+                self.peering = self.peering_updates.borrow_and_update().clone();
+                session.set_attributes(&self.peering.router.attributes);
+            }
+            // The caller's next iteration acts on the new BFD state.
+            Some(()) = OptionFuture::from(self.bfd_monitor.as_mut().map(Monitor::changed)) => {}
+            // A second connection from the router is closed while this one lives (RFC 4271 §6.8).
+            Some(_) = self.incoming_connections.recv() => {}
+            () = sleep_until(deadline) => {}
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Returns the routes that this router should get, and marks them as seen. `None` while they are not known yet.
+    fn latest_routes(&mut self) -> Option<RouterRoutes> {
+        self.desired_routes.borrow_and_update().for_router(&self.peering.router)
+    }
+
+    /// Gives the BGP session the routes to announce, once they are known. Returns when to call this again, if at all.
+    ///
+    /// A new connection first waits for BFD to come up, until its `bfd_deadline`. Without BFD, the router would keep a
+    /// dead host's routes for the whole hold time.
     fn offer_routes(
         &self,
         session: &mut Session,
-        routes: Option<&RouterRoutes>,
-        bfd: &mut BfdProgress,
+        connection: &mut ConnectionState,
         now: Instant,
     ) -> Option<Instant> {
-        let is_stalled = (self.shared.is_stalled)();
-        if let Some(deadline) = bfd.deadline
+        let is_agent_stalled = (self.shared.is_stalled)();
+
+        if let Some(deadline) = connection.bfd_deadline
             && now < deadline
-            && self.lacks_bfd()
+            && self.is_waiting_for_bfd()
         {
             return Some(deadline);
         }
+        connection.bfd_deadline = None;
 
-        bfd.deadline = None;
-        routes?.offer(session, is_stalled, now)
+        let routes = connection.routes.as_ref()?;
+        routes.offer(session, is_agent_stalled, now)
     }
 
-    /// Checks the path with BFD and runs the session's timers. Returns the outcome if the session has ended.
-    fn check_bfd_and_timers(
+    /// Closes the BGP session and breaks if BFD has counted a path failure since the last call for this connection.
+    /// Failures from before the connection do not count.
+    fn end_session_if_path_failed(
         &self,
         session: &mut Session,
-        bfd: &mut BfdProgress,
-        now: Instant,
-    ) -> Option<Outcome> {
-        let earlier_failures = bfd.failures;
-        bfd.failures = self.bfd_monitor.as_ref().map(|monitor| monitor.health().failures);
-        // Only a failure during this connection ends it.
-        let has_path_failed = earlier_failures.is_some() && earlier_failures < bfd.failures;
-        if has_path_failed {
-            session.close(Notification::BFD_DOWN);
-            return Some(Outcome::Broken("BFD detected a path failure".to_owned()));
-        }
+        connection: &mut ConnectionState,
+    ) -> ControlFlow<Outcome> {
+        let previous_failures = connection.bfd_failures;
+        connection.bfd_failures =
+            self.bfd_monitor.as_ref().map(|monitor| monitor.health().failures);
 
-        session.tick(now.into_std());
-        session.end().map(|end| Outcome::Ended(end.clone()))
+        if let Some(previous) = previous_failures
+            && let Some(current) = connection.bfd_failures
+            && current > previous
+        {
+            session.close(Notification::BFD_DOWN);
+            return ControlFlow::Break(Outcome::Broken("BFD detected a path failure".to_owned()));
+        }
+        ControlFlow::Continue(())
     }
 
     /// Builds the protocol settings for a BGP session on a connection from the address `local`.
     fn settings(&self, local: SocketAddr) -> Settings {
         let Peering { speaker, router } = &self.peering;
+        // For graceful restart, only the first session of this process tells the router that it has restarted.
+        let restarted = !self.has_been_established;
+
         Settings {
             local_as: speaker.local_as,
             router_id: speaker.router_id,
@@ -592,50 +686,55 @@ impl Task {
             hold_time: speaker.hold_time,
             keepalive: speaker.keepalive,
             over_ipv6: local.is_ipv6(),
-            restart: speaker
-                .restart_time
-                .map(|time| Restart { time, restarted: !self.has_been_established }),
+            restart: speaker.restart_time.map(|time| Restart { time, restarted }),
             attributes: router.attributes.clone(),
             hold_down: self.hold_down,
         }
     }
 
     /// Whether BFD is running, but is not up.
-    fn lacks_bfd(&self) -> bool {
+    fn is_waiting_for_bfd(&self) -> bool {
         self.bfd_monitor.as_ref().is_some_and(|monitor| monitor.health().state != bfd::State::Up)
     }
 
-    /// Ensures that BFD runs between the connection's endpoints. BGP continues if BFD fails to start.
+    /// Starts BFD between the connection's endpoints, if it is configured and does not run there yet.
+    ///
+    /// BGP continues if BFD fails to start. The error is kept for the status, and logged if it is new.
     fn ensure_bfd(&mut self, local: SocketAddr, remote: SocketAddr) {
         let Some(timers) = self.peering.router.bfd else { return };
         if self.bfd_monitor.as_ref().is_some_and(|monitor| monitor.is_between(local, remote)) {
             return;
         }
 
-        let started = self.shared.bfd.monitor(local, remote, timers);
-        let error = started.as_ref().err().map(|error| format!("failed to start BFD: {error}"));
-        if error != self.bfd_error
-            && let Some(error) = &error
-        {
-            warn!(router = %self.peering.router.address, "{error}");
+        match self.shared.bfd.monitor(local, remote, timers) {
+            Ok(monitor) => {
+                self.bfd_monitor = Some(monitor);
+                self.bfd_error = None;
+            }
+            Err(error) => {
+                let error = format!("failed to start BFD: {error}");
+                if self.bfd_error.as_ref() != Some(&error) {
+                    warn!(router = %self.peering.router.address, "{error}");
+                }
+                self.bfd_monitor = None;
+                self.bfd_error = Some(error);
+            }
         }
-        self.bfd_monitor = started.ok();
-        self.bfd_error = error;
     }
 
-    /// Copies the session's state to the report. A newly established session also clears the memory of earlier
-    /// failures.
-    fn publish(&mut self, session: &Session) {
-        if session.state() == State::Established
-            && self.report_sender.borrow().state != State::Established
-        {
+    /// Copies the BGP session's state to the status report. If the session has just been established, this also logs
+    /// that, and forgets how earlier sessions have failed.
+    fn report_session(&mut self, session: &Session) {
+        let is_newly_established = session.state() == State::Established
+            && self.report_sender.borrow().state != State::Established;
+        if is_newly_established {
             info!(router = %self.peering.router.address, "BGP session established");
             self.has_been_established = true;
             self.hold_down = Duration::ZERO;
             self.last_end = None;
         }
 
-        self.enter(session.state());
+        self.report_state(session.state());
         self.report_sender.send_modify(|report| {
             report.remote_as = session.remote_as().or(report.remote_as);
             report.announced = session.announced();
@@ -645,7 +744,7 @@ impl Task {
     }
 
     /// Reports that there is no session, and logs `error` unless it repeats the last one.
-    fn fail(&self, error: String) {
+    fn report_failure(&self, error: String) {
         let is_repeat = {
             let report = self.report_sender.borrow();
             report.state != State::Established && report.error.as_ref() == Some(&error)
@@ -659,12 +758,12 @@ impl Task {
             report.announced = 0;
             report.obstacles = Vec::new();
         });
-        self.enter(State::Idle);
+        self.report_state(State::Idle);
     }
 
     /// Reports the session's new FSM `state`, along with the current BFD state. The report's `since` changes only when
     /// the session enters or leaves `Established`.
-    fn enter(&self, state: State) {
+    fn report_state(&self, state: State) {
         self.report_sender.send_modify(|report| {
             let was_established = report.state == State::Established;
             let is_established = state == State::Established;
@@ -680,6 +779,13 @@ impl Task {
 }
 
 impl Outcome {
+    /// Whether the router has ended the session on purpose: with a Cease NOTIFICATION that reports no BFD failure.
+    fn is_deliberate_cease(&self) -> bool {
+        let Self::Ended(End::Received(notification)) = self else { return false };
+        let Notification(code, _subcode) = *notification;
+        code == CEASE && *notification != Notification::BFD_DOWN
+    }
+
     fn from_io_error(error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::ConnectionReset

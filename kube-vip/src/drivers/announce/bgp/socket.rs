@@ -15,7 +15,7 @@ use crate::linux::tcp::sign_with_md5;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// DSCP CS6, for network control (RFC 4594 §3.2).
-pub(super) const NETWORK_CONTROL: u32 = 0xc0;
+const NETWORK_CONTROL: u32 = 0xc0;
 
 /// Connects to a router. The error message includes likely causes.
 pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStream, String> {
@@ -24,15 +24,16 @@ pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStr
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(stream)) => Ok(stream),
         Ok(Err(error)) => Err(format!("cannot connect to {remote}: {error}")),
-        // The kernel drops a segment with a wrong, missing or unexpected signature silently (RFC 2385 §2).
-        Err(_) => {
-            let password = match peering.router.password {
+        Err(_elapsed) => {
+            // A password mismatch shows as a timeout too, because a segment with a wrong, missing or unexpected TCP MD5
+            // signature is dropped silently (RFC 2385 §2).
+            let password_hint = match peering.router.password {
                 Some(_) => "the password is wrong",
                 None => "it requires a password",
             };
             Err(format!(
                 "timeout connecting to {remote}: it is down or filtered, more than a hop \
-                 away, or {password}"
+                 away, or {password_hint}"
             ))
         }
     }
@@ -43,10 +44,12 @@ pub(super) async fn dial(peering: &Peering, remote: SocketAddr) -> Result<TcpStr
 fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
     let router = &peering.router;
     let socket = open(remote.ip())?;
-    tune(&SockRef::from(&socket), peering, remote.ip())?;
+    set_options(&SockRef::from(&socket), peering, remote.ip())?;
     if let Some(password) = &router.password {
         sign_with_md5(&socket, remote, password.bytes())?;
     }
+
+    // The source settings do not apply to an unnumbered router, which is configured by its interface alone.
     if let RouterAddress::Numbered(_) = router.address {
         let any_port = 0;
         bind(&socket, peering, remote.ip(), any_port)?;
@@ -54,39 +57,48 @@ fn prepare(peering: &Peering, remote: SocketAddr) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Opens a listener for routers that share an address family, port and source address.
+/// Opens a listener for BGP connections from several routers, each given by its address and settings. They must share
+/// an address family, port and source address, so those are taken from the first.
 pub(super) fn listen(peerings: &[(IpAddr, &Peering)]) -> io::Result<TcpListener> {
     const BACKLOG: i32 = 16;
+    const ANY_PORT: u16 = 0;
 
-    let (first, peering) = peerings.first().ok_or(io::ErrorKind::InvalidInput)?;
-    let socket = open(*first)?;
+    let &(first_address, first_peering) = peerings.first().ok_or(io::ErrorKind::InvalidInput)?;
+    let socket = open(first_address)?;
     socket.set_reuse_address(true)?;
 
     // The SYN-ACK must reach every router and pass a TTL check (RFC 5082). The per-router TTL is set after accept.
-    set_ttl(&SockRef::from(&socket), *first, u8::MAX)?;
+    set_ttl(&SockRef::from(&socket), first_address, u8::MAX)?;
+
     for (address, peering) in peerings {
         if let Some(password) = &peering.router.password {
-            sign_with_md5(&socket, SocketAddr::new(*address, 0), password.bytes())?;
+            sign_with_md5(&socket, SocketAddr::new(*address, ANY_PORT), password.bytes())?;
         }
     }
 
-    bind(&socket, peering, *first, peering.router.port)?;
+    bind(&socket, first_peering, first_address, first_peering.router.port)?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
 }
 
-/// Sets TTL, `TCP_NODELAY` and DSCP on an outgoing or accepted connection.
-pub(super) fn tune(
+/// Sets TTL, `TCP_NODELAY` and DSCP on an outgoing or accepted BGP connection.
+pub(super) fn set_options(
     socket: &SockRef<'_>,
     Peering { speaker, router }: &Peering,
     remote: IpAddr,
 ) -> io::Result<()> {
-    let is_internal = router.remote_as == Some(speaker.local_as);
-    let default_ttl = if is_internal { u8::MAX } else { 1 };
+    // By default, a router in another AS must be directly connected, whereas one in our own may be any distance away.
+    let is_same_as = router.remote_as == Some(speaker.local_as);
+    let default_ttl = if is_same_as { u8::MAX } else { 1 };
     set_ttl(socket, remote, router.ttl.unwrap_or(default_ttl))?;
 
     socket.set_tcp_nodelay(true)?;
-    if remote.is_ipv4() {
+    set_network_control_dscp(socket, remote)
+}
+
+/// Marks the socket's packets as network control traffic. `address` only selects the IP version.
+pub(super) fn set_network_control_dscp(socket: &SockRef<'_>, address: IpAddr) -> io::Result<()> {
+    if address.is_ipv4() {
         socket.set_tos_v4(NETWORK_CONTROL)
     } else {
         socket.set_tclass_v6(NETWORK_CONTROL)

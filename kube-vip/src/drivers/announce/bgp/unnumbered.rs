@@ -40,38 +40,57 @@ pub(super) async fn find(interface: &str, port: u16) -> Result<SocketAddr, Strin
 /// Prompts the routers on `interface` to reply. Returns the first one's link-local address, and the interface's index.
 async fn solicit(interface: &str) -> io::Result<(Ipv6Addr, u32)> {
     let index = if_nametoindex(interface)?;
+    let socket = open_icmpv6_socket(interface)?;
 
-    // The kernel fills the checksum in (RFC 3542 §3.1).
+    send_probes(&socket, index).await?;
+    let router = receive_reply(&socket).await?;
+    Ok((router, index))
+}
+
+/// Opens a raw ICMPv6 socket on `interface`. The kernel fills in the checksums of its messages (RFC 3542 §3.1).
+fn open_icmpv6_socket(interface: &str) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
     socket.bind_device(Some(interface.as_bytes()))?;
     // Neighbour discovery messages with any other hop limit are discarded (RFC 4861 §6.1).
     socket.set_multicast_hops_v6(255)?;
     socket.set_multicast_loop_v6(false)?;
     socket.set_nonblocking(true)?;
-    let socket = UdpSocket::from_std(socket.into())?;
+    UdpSocket::from_std(socket.into())
+}
 
-    // FRR accepts a session only after a router advertisement; a lifetime of 0 keeps this host from becoming a
-    // default router. Routers that send no advertisements still answer a ping.
-    let messages = [
+/// Sends the ICMPv6 messages that make the routers on the interface `index` reply and accept a BGP session.
+async fn send_probes(socket: &UdpSocket, index: u32) -> io::Result<()> {
+    // Each message has the minimum length for its type, and all its fields but the type are zero.
+    let probes = [
+        // FRR accepts a session only after a router advertisement. Its lifetime of 0 keeps this host from becoming a
+        // default router.
         (ROUTER_ADVERTISEMENT, 16, ALL_NODES),
         (ROUTER_SOLICITATION, 8, ALL_ROUTERS),
+        // Routers that send no advertisements still answer a ping.
         (ECHO_REQUEST, 8, ALL_ROUTERS),
     ];
-    for (kind, length, group) in messages {
-        // Each message has the minimum length for its type, and all its fields but the type are zero.
-        let mut message = vec![0; length];
-        message[0] = kind;
-        socket.send_to(&message, SocketAddrV6::new(group, 0, 0, index)).await?;
-    }
 
+    for (icmp_type, length, multicast_group) in probes {
+        let mut message = vec![0; length];
+        message[0] = icmp_type;
+        socket.send_to(&message, SocketAddrV6::new(multicast_group, 0, 0, index)).await?;
+    }
+    Ok(())
+}
+
+/// Waits for a router advertisement or an echo reply from a link-local address, and returns that address.
+async fn receive_reply(socket: &UdpSocket) -> io::Result<Ipv6Addr> {
     loop {
         // Only the first byte of a message is read: its ICMPv6 type.
-        let mut kind = [0];
-        if let (1, SocketAddr::V6(from)) = socket.recv_from(&mut kind).await?
-            && matches!(kind, [ROUTER_ADVERTISEMENT | ECHO_REPLY])
-            && from.ip().is_unicast_link_local()
+        let mut icmp_type = [0];
+        let (length, source) = socket.recv_from(&mut icmp_type).await?;
+
+        let is_reply = length == 1 && matches!(icmp_type, [ROUTER_ADVERTISEMENT | ECHO_REPLY]);
+        if is_reply
+            && let SocketAddr::V6(source) = source
+            && source.ip().is_unicast_link_local()
         {
-            return Ok((*from.ip(), index));
+            return Ok(*source.ip());
         }
     }
 }

@@ -77,8 +77,8 @@ impl Schedule {
         Self { started: now, serial, round: 0, failures: 0, sends_all_forms: false }
     }
 
-    /// Whether the burst is over.
-    pub(super) fn settled(&self) -> bool {
+    /// Whether the initial burst is over, and no retry is pending.
+    pub(super) fn is_periodic(&self) -> bool {
         self.round >= BURST.len() && self.failures == 0
     }
 
@@ -86,8 +86,8 @@ impl Schedule {
     ///
     /// All are sent during the initial burst, after a failure, and to defend the address. Otherwise they take turns, as
     /// with Go kube-vip.
-    pub(super) fn select<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
-        if !self.settled() || self.sends_all_forms {
+    pub(super) fn select_frames<'a, T>(&self, forms: &'a [T]) -> &'a [T] {
+        if !self.is_periodic() || self.sends_all_forms {
             return forms;
         }
         let index = self.round % forms.len();
@@ -102,9 +102,9 @@ impl Schedule {
 
     /// Records that the address was announced, and returns when to announce it again.
     ///
-    /// The first rounds follow the times in [`BURST`], and later ones come at a fixed period. Rounds missed by a
-    /// suspended or busy host are skipped.
-    pub(super) fn sent(&mut self, now: Instant, cadence: Cadence) -> Instant {
+    /// A new address is repeated quickly at first, at the times in [`BURST`], and then at a fixed period. Rounds missed
+    /// by a suspended or busy host are skipped.
+    pub(super) fn record_success(&mut self, now: Instant, cadence: Cadence) -> Instant {
         // The link was down for a while, so restart the burst for the neighbours that missed it.
         let has_failed_repeatedly = self.failures > 1;
         if has_failed_repeatedly {
@@ -119,32 +119,37 @@ impl Schedule {
             return now + cadence.period();
         }
 
+        // The next round of the burst must leave time to announce the host's other addresses.
         let earliest = now + cadence.burst_gap();
         if let Some(round) = self.next_burst_round(earliest, cadence) {
             self.round = round;
             return (self.started + BURST[round]).max(earliest);
         }
 
-        // The burst ends here. Each group of addresses starts its periodic rounds in a different interval.
+        // The burst ends here. To limit broadcasts, many addresses are divided into groups that take turns, so each
+        // group starts its periodic rounds in a different interval.
         self.round = BURST.len();
         let group = self.serial % cadence.groups;
         now + cadence.interval * (1 + group)
     }
 
-    /// The next round of the initial burst that is due after `earliest`; `None` if the burst has no more.
+    /// Returns the next round of a new address's quick repetitions, as an index into [`BURST`]: the first that is due
+    /// after `earliest`. Returns `None` if the burst is over.
     fn next_burst_round(&self, earliest: Instant, cadence: Cadence) -> Option<usize> {
-        let last = BURST.len() - 1;
-        let upcoming =
-            (self.round + 1..=last).find(|round| self.started + BURST[*round] > earliest);
+        let last_round = BURST.len() - 1;
+        let mut later_rounds = self.round + 1..=last_round;
+        if let Some(round) = later_rounds.find(|round| self.started + BURST[*round] > earliest) {
+            return Some(round);
+        }
 
-        // With several groups of addresses, the wait for the others may outlast the burst. Its last round is sent late
-        // rather than skipped, so that the address is repeated at least once.
-        let must_send_last = self.round < last && cadence.groups > 1;
-        upcoming.or(must_send_last.then_some(last))
+        // Many addresses are announced in groups, and the wait for the other groups may outlast the burst. Its last
+        // round is then sent late rather than skipped, so that the address is repeated at least once.
+        let must_send_last_round = cadence.groups > 1 && self.round < last_round;
+        must_send_last_round.then_some(last_round)
     }
 
     /// Records a failed round and returns when to retry.
-    pub(super) fn failed(&mut self, now: Instant) -> Instant {
+    pub(super) fn record_failure(&mut self, now: Instant) -> Instant {
         self.failures = self.failures.saturating_add(1);
         now + RETRY
     }
@@ -162,7 +167,7 @@ mod tests {
         let mut times = Vec::new();
         for _ in 0..count {
             times.push((at - first).as_millis());
-            at = pace.sent(at, FEW);
+            at = pace.record_success(at, FEW);
         }
         times
     }
@@ -178,24 +183,24 @@ mod tests {
     async fn missed_rounds_are_skipped() {
         let start = Instant::now();
         let mut pace = Schedule::new(start, 0);
-        pace.sent(start, FEW);
+        pace.record_success(start, FEW);
         let late = start + Duration::from_millis(500);
-        assert_eq!(pace.sent(late, FEW), start + Duration::from_millis(900));
+        assert_eq!(pace.record_success(late, FEW), start + Duration::from_millis(900));
         let later = start + Duration::from_secs(60);
-        assert_eq!(pace.sent(later, FEW), later + INTERVAL);
-        assert!(pace.settled());
+        assert_eq!(pace.record_success(later, FEW), later + INTERVAL);
+        assert!(pace.is_periodic());
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_failure_delays_the_burst_and_more_restart_it() {
         let start = Instant::now();
         let mut pace = Schedule::new(start, 0);
-        assert_eq!(pace.failed(start), start + RETRY);
+        assert_eq!(pace.record_failure(start), start + RETRY);
         let second = start + RETRY;
-        assert_eq!(pace.sent(second, FEW), start + Duration::from_millis(900));
+        assert_eq!(pace.record_success(second, FEW), start + Duration::from_millis(900));
 
-        pace.failed(second);
-        pace.failed(second);
+        pace.record_failure(second);
+        pace.record_failure(second);
         let back = start + Duration::from_secs(30);
         let times = rounds(&mut pace, back, 8);
         assert_eq!(times, [0, 50, 150, 400, 900, 1200, 2000, 5000]);
@@ -205,6 +210,6 @@ mod tests {
     async fn an_interval_of_zero_does_not_spin() {
         let now = Instant::now();
         let mut pace = Schedule::new(now - Duration::from_secs(60), 0);
-        assert_eq!(pace.sent(now, Cadence::new(Duration::ZERO, 1)), now + MIN_INTERVAL);
+        assert_eq!(pace.record_success(now, Cadence::new(Duration::ZERO, 1)), now + MIN_INTERVAL);
     }
 }

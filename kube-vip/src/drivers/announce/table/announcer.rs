@@ -39,20 +39,26 @@ const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// `RTPROT_BOOT`, the protocol of manually added routes and those of old Go kube-vip versions.
 const BOOT: u8 = 3;
 
+/// The two realms between which rewritten routes alternate.
+const FIRST_REALM: u16 = 1;
+const SECOND_REALM: u16 = 2;
+
 /// Announces VIPs by writing host routes to a kernel routing table.
 pub struct TableAnnouncer {
     /// Dropping the sender makes the task remove its routes and exit.
     desired: Option<watch::Sender<Routing>>,
-    trouble: watch::Receiver<Option<String>>,
+    error: watch::Receiver<Option<String>>,
     task: Option<JoinHandle<()>>,
 }
 
 impl TableAnnouncer {
-    /// Starts the route writer. Fails if it cannot subscribe to netlink events.
+    /// Spawns the task that keeps the VIPs' routes in `table`. Fails if it cannot subscribe to netlink events.
+    ///
+    /// `run_dir` and `instance` locate the file in which this agent records its routes.
     pub fn new(table: RoutingTable, run_dir: &Path, instance: &str) -> Result<Self, NetlinkError> {
         use MulticastGroup::{Ipv4Ifaddr, Ipv4Route, Ipv6Route, Link};
         let events = Events::open(&[Ipv4Route, Ipv6Route, Link, Ipv4Ifaddr], EVENT_BUFFER)?;
-        let (desired, updates) = watch::channel(Routing::default());
+        let (desired, desired_receiver) = watch::channel(Routing::default());
         let (error_sender, error) = watch::channel(None);
 
         // The ledger is a file that lists the routes that this instance has added, also before a restart.
@@ -62,13 +68,13 @@ impl TableAnnouncer {
             ledger,
             is_cleanup_pending: table.cleans,
             table,
-            realm: 1,
+            realm: FIRST_REALM,
         };
 
         Ok(Self {
             desired: Some(desired),
-            trouble: error,
-            task: Some(tokio::spawn(writer.run(updates, events, error_sender))),
+            error,
+            task: Some(tokio::spawn(writer.run(desired_receiver, events, error_sender))),
         })
     }
 }
@@ -84,11 +90,11 @@ impl Announcer for TableAnnouncer {
     }
 
     fn trouble(&self) -> Option<String> {
-        self.trouble.borrow().clone()
+        self.error.borrow().clone()
     }
 
     fn is_heard(&self) -> bool {
-        self.trouble.borrow().is_none()
+        self.error.borrow().is_none()
     }
 
     fn leave(&mut self, _keeps_data_plane: bool) {
@@ -108,7 +114,7 @@ impl Announcer for TableAnnouncer {
 
 /// Removes the routes that a killed agent left behind, and returns a description of each.
 pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, NetlinkError> {
-    let removed = clear(&mut Ledger::open(run_dir, instance)).await?;
+    let removed = remove_recorded_routes(&mut Ledger::open(run_dir, instance)).await?;
     Ok(removed
         .iter()
         .map(|key| format!("route to {} in table {}", key.address, key.table))
@@ -117,7 +123,7 @@ pub async fn remove_left(run_dir: &Path, instance: &str) -> Result<Vec<String>, 
 
 /// Removes all routes that `ledger`, the file of this instance's routes, lists, and then empties it. Returns the routes
 /// that were still in the kernel.
-async fn clear(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
+async fn remove_recorded_routes(ledger: &mut Ledger) -> Result<Vec<Key>, NetlinkError> {
     let mut removed = Vec::new();
     if !ledger.keys().is_empty() {
         let requests = Requests::open()?;
@@ -139,33 +145,26 @@ struct Writer {
     previous_agents_routes: BTreeSet<Key>,
     /// Whether the one-time cleanup of [`RoutingTable::cleans`] is still pending.
     is_cleanup_pending: bool,
-    /// The realm with which the routes were last rewritten: 1 or 2.
+    /// The realm with which the routes were last rewritten.
     realm: u16,
-}
-
-/// How the kernel's routes differ from the wanted ones.
-struct Difference {
-    missing: Vec<Route>,
-    stale: Vec<Route>,
-    /// A message for each wanted route whose place another protocol has taken.
-    conflicts: Vec<String>,
 }
 
 impl Writer {
     /// Keeps the kernel's routes in line with `desired` until its sender is dropped, and then removes them.
     ///
-    /// It begins only once the host is ready for traffic (`converged`) or drained. Errors are published on `trouble`.
+    /// It begins only once the host is ready for traffic (`converged`) or drained. Errors are published on
+    /// `error_sender`.
     async fn run(
         mut self,
         mut desired: watch::Receiver<Routing>,
         mut events: Events,
-        trouble: watch::Sender<Option<String>>,
+        error_sender: watch::Sender<Option<String>>,
     ) {
         if desired.wait_for(|routing| routing.converged || routing.drained).await.is_ok() {
-            self.follow(&mut desired, &mut events, &trouble).await;
+            self.reconcile_continuously(&mut desired, &mut events, &error_sender).await;
         }
 
-        match clear(&mut self.ledger).await {
+        match remove_recorded_routes(&mut self.ledger).await {
             Ok(removed) if removed.is_empty() => {}
             // Give the routing daemon and its routers time to follow the withdrawal.
             Ok(_) => sleep(WITHDRAWAL_DELAY).await,
@@ -177,53 +176,55 @@ impl Writer {
     ///
     /// It reconciles after each change of the plan or of a route, and periodically. If the `reassert` option is set, it
     /// also rewrites all routes at that interval, so that a routing daemon sees them again.
-    async fn follow(
+    async fn reconcile_continuously(
         &mut self,
         desired: &mut watch::Receiver<Routing>,
         events: &mut Events,
-        trouble: &watch::Sender<Option<String>>,
+        error_sender: &watch::Sender<Option<String>>,
     ) {
-        // A previous agent's routes stay until then, since this agent may be about to want them too.
+        // A previous agent's routes stay for a grace period, since this agent may be about to want them too.
         let grace_ends = Instant::now() + GRACE;
         let mut next_rewrite = self.table.reassert.map(|period| Instant::now() + period);
 
         loop {
             let now = Instant::now();
-            let wanted = self.wanted(&desired.borrow_and_update());
+            let wanted = self.wanted_routes(&desired.borrow_and_update());
+            let is_grace_over = now >= grace_ends;
             let rewrites_all = next_rewrite.is_some_and(|time| time <= now);
             if rewrites_all {
                 next_rewrite = self.table.reassert.map(|period| now + period);
-                // The kernel tells daemons of a replaced route only if it differs. So each rewrite changes the route's
-                // realm, a tag that does not affect forwarding.
-                self.realm = if self.realm == 1 { 2 } else { 1 };
+                self.switch_realm();
             }
 
-            let is_grace_over = now >= grace_ends;
-            let error = self.write(&wanted, is_grace_over, rewrites_all).await.err();
-            let has_error_changed = error != *trouble.borrow();
-            if has_error_changed && let Some(error) = &error {
-                warn!(%error, "failed to update the routing table");
-            }
-            let pause = if error.is_some() { RETRY } else { RESYNC };
-            let resync = now + pause;
-            trouble.send_replace(error);
+            let result = self.reconcile(&wanted, is_grace_over, rewrites_all).await;
+            let pause = if result.is_ok() { RESYNC } else { RETRY };
+            publish_error(error_sender, result.err());
 
-            // Wake at the earliest of the next resync, the next rewrite and the end of the grace period.
-            let mut wake = next_rewrite.map_or(resync, |time| time.min(resync));
+            let mut wake_at = now + pause;
+            if let Some(next_rewrite) = next_rewrite {
+                wake_at = wake_at.min(next_rewrite);
+            }
             if !is_grace_over {
-                wake = wake.min(grace_ends);
+                wake_at = wake_at.min(grace_ends);
             }
+
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { break },
                 () = route_changed(events, &wanted) => sleep_until(now + MIN_INTERVAL).await,
-                () = sleep_until(wake) => {}
+                () = sleep_until(wake_at) => {}
             }
         }
     }
 
+    /// Changes the realm with which routes are rewritten. The realm is a tag that does not affect forwarding, but the
+    /// kernel tells routing daemons of a replaced route only if it differs.
+    fn switch_realm(&mut self) {
+        self.realm = if self.realm == FIRST_REALM { SECOND_REALM } else { FIRST_REALM };
+    }
+
     /// Returns the host routes that the table should have for the VIPs. There are none while this host is drained, or
     /// not yet ready for traffic (`converged`).
-    fn wanted(&self, routing: &Routing) -> BTreeMap<Key, Route> {
+    fn wanted_routes(&self, routing: &Routing) -> BTreeMap<Key, Route> {
         let mut routes = BTreeMap::new();
         if !routing.converged || routing.drained {
             return routes;
@@ -237,11 +238,12 @@ impl Writer {
         routes
     }
 
-    /// Adds missing routes, then removes stale ones. Continues after errors and returns the first.
+    /// Adds the `wanted` routes that the kernel lacks, and then removes stale ones. Continues after errors, and returns
+    /// the first.
     ///
     /// A previous agent's routes are kept until `is_grace_over`. With `rewrites_all`, correct routes are written again
     /// too.
-    async fn write(
+    async fn reconcile(
         &mut self,
         wanted: &BTreeMap<Key, Route>,
         is_grace_over: bool,
@@ -250,18 +252,14 @@ impl Writer {
         let requests = Requests::open().map_err(|error| error.to_string())?;
         let present = routes::list(&requests).await.map_err(|error| error.to_string())?;
 
-        // A previous agent's route loses its protection when the grace period ends, or when this agent adopts it.
-        if is_grace_over {
-            self.previous_agents_routes.clear();
-        } else {
-            self.previous_agents_routes.retain(|key| !wanted.contains_key(key));
-        }
+        let (missing, mut errors) = self.find_missing(&present, wanted, rewrites_all);
+
+        self.release_previous_agents_routes(wanted, is_grace_over);
         // If configured, leftover routes of other programs are removed too, but only once, after the grace period.
         let removes_unrecorded = is_grace_over && std::mem::take(&mut self.is_cleanup_pending);
-        let Difference { missing, stale, conflicts: mut errors } =
-            self.compare(present, wanted, removes_unrecorded, rewrites_all);
+        let stale = self.find_stale(present, wanted, removes_unrecorded);
 
-        // The ledger is a file that lists our routes, for the cleanup after a crash. It must have each route before
+        // The ledger is a file that lists our routes, for the cleanup after a crash. It must list each route before
         // that is added, and until it is removed.
         let mut remaining: BTreeSet<Key> =
             wanted.keys().chain(&self.previous_agents_routes).copied().collect();
@@ -286,52 +284,80 @@ impl Writer {
         }
     }
 
-    /// Compares the kernel's routes (`present`) with the `wanted` ones. Returns the routes to add, those to remove, and
-    /// an error message for each wanted route that would replace another program's.
-    ///
-    /// An unwanted route is removed if this instance has recorded it as its own in the ledger file, or with
-    /// `removes_unrecorded` if it has our table and protocol. With `rewrites_all`, correct routes count as missing.
-    fn compare(
-        &self,
-        present: Vec<Route>,
+    /// Stops protecting a previous agent's routes from removal: those that this agent adopts because it wants them too,
+    /// and all of them once the grace period after the start is over.
+    fn release_previous_agents_routes(
+        &mut self,
         wanted: &BTreeMap<Key, Route>,
-        removes_unrecorded: bool,
+        is_grace_over: bool,
+    ) {
+        if is_grace_over {
+            self.previous_agents_routes.clear();
+        } else {
+            self.previous_agents_routes.retain(|key| !wanted.contains_key(key));
+        }
+    }
+
+    /// Returns the `wanted` routes that are not among the kernel's (`present`), or all of them with `rewrites_all`.
+    ///
+    /// A route that would replace another program's is left out. The second result has an error message for each.
+    fn find_missing(
+        &self,
+        present: &[Route],
+        wanted: &BTreeMap<Key, Route>,
         rewrites_all: bool,
-    ) -> Difference {
+    ) -> (Vec<Route>, Vec<String>) {
         let mut missing = wanted.clone();
-        let mut stale = Vec::new();
         let mut conflicts = Vec::new();
 
         for route in present {
-            let Key { table, address, protocol } = route.key;
-            let has_our_protocol = protocol == self.table.protocol;
-            // Writing our route to the same address would replace this one. That is acceptable for a route that was
-            // added by hand or by Go kube-vip (`BOOT`), but not for one of another protocol.
-            let is_foreign = !has_our_protocol && protocol != BOOT;
-            let replacing_key = Key { protocol: self.table.protocol, ..route.key };
-
-            let is_correct = wanted.get(&route.key) == Some(&route);
+            let is_correct = wanted.get(&route.key) == Some(route);
             if is_correct && !rewrites_all {
                 missing.remove(&route.key);
-            } else if is_foreign && missing.contains_key(&replacing_key) {
-                missing.remove(&replacing_key);
+                continue;
+            }
+
+            // Writing our route to the same address would replace this one. That is acceptable for a route that was
+            // added by hand or by Go kube-vip (`BOOT`), but not for one of another protocol.
+            let Key { table, address, protocol } = route.key;
+            let is_foreign = protocol != self.table.protocol && protocol != BOOT;
+            let our_key = Key { table, address, protocol: self.table.protocol };
+            if is_foreign && missing.contains_key(&our_key) {
+                missing.remove(&our_key);
                 conflicts.push(format!(
                     "table {table} has a route to {address} of protocol {protocol}; not \
                      replacing it"
                 ));
             }
+        }
 
-            let is_in_our_table = table == self.table.id && has_our_protocol;
-            let may_remove =
-                self.ledger.keys().contains(&route.key) || (removes_unrecorded && is_in_our_table);
-            let is_needed =
-                wanted.contains_key(&route.key) || self.previous_agents_routes.contains(&route.key);
+        (missing.into_values().collect(), conflicts)
+    }
+
+    /// Selects the kernel's routes (`present`) that are neither `wanted` nor kept for a previous agent, for removal.
+    ///
+    /// Only the routes that this instance has recorded in its ledger file count. With `removes_unrecorded`, so do all
+    /// others that have our table and protocol.
+    fn find_stale(
+        &self,
+        present: Vec<Route>,
+        wanted: &BTreeMap<Key, Route>,
+        removes_unrecorded: bool,
+    ) -> Vec<Route> {
+        let mut stale = Vec::new();
+        for route in present {
+            let key = route.key;
+            let is_recorded = self.ledger.keys().contains(&key);
+            let has_our_table_and_protocol =
+                key.table == self.table.id && key.protocol == self.table.protocol;
+            let may_remove = is_recorded || (removes_unrecorded && has_our_table_and_protocol);
+
+            let is_needed = wanted.contains_key(&key) || self.previous_agents_routes.contains(&key);
             if may_remove && !is_needed {
                 stale.push(route);
             }
         }
-
-        Difference { missing: missing.into_values().collect(), stale, conflicts }
+        stale
     }
 }
 
@@ -347,27 +373,48 @@ async fn add_routes(requests: &Requests, routes: &[Route], realm: Option<u16>) -
     errors
 }
 
-/// Waits until a wanted route may be gone or different. The kernel drops the IPv4 routes of an interface that goes down,
-/// or loses its last address, without an event for them.
+/// Publishes the error of the last reconciliation, or `None` after a success. An error is logged unless it repeats the
+/// previous one.
+fn publish_error(sender: &watch::Sender<Option<String>>, error: Option<String>) {
+    let has_changed = error != *sender.borrow();
+    if has_changed && let Some(error) = &error {
+        warn!(%error, "failed to update the routing table");
+    }
+    sender.send_replace(error);
+}
+
+/// Waits for a netlink event after which one of the `wanted` routes may be gone or different. Lost events count too.
 async fn route_changed(events: &mut Events, wanted: &BTreeMap<Key, Route>) {
     let interfaces: BTreeSet<u32> = wanted.values().filter_map(|route| route.interface).collect();
     while let Some(event) = events.next().await {
         let Event::Message(message) = event else { return };
-        let is_relevant = match &message {
-            RouteNetlinkMessage::DelRoute(route) => {
-                Route::read(route).is_some_and(|deleted| wanted.contains_key(&deleted.key))
-            }
-            RouteNetlinkMessage::NewRoute(route) => Route::read(route)
-                .is_some_and(|new| wanted.get(&new.key).is_some_and(|expected| *expected != new)),
-            RouteNetlinkMessage::NewLink(link) => interfaces.contains(&link.header.index),
-            RouteNetlinkMessage::DelAddress(address) => interfaces.contains(&address.header.index),
-            _ => false,
-        };
-        if is_relevant {
+        if may_affect_routes(&message, wanted, &interfaces) {
             return;
         }
     }
 
     // The event stream has ended, so fall back to polling.
     sleep(RETRY).await;
+}
+
+/// Whether a netlink event may mean that one of the `wanted` routes is gone or different. `interfaces` are their output
+/// interfaces.
+fn may_affect_routes(
+    event: &RouteNetlinkMessage,
+    wanted: &BTreeMap<Key, Route>,
+    interfaces: &BTreeSet<u32>,
+) -> bool {
+    match event {
+        RouteNetlinkMessage::DelRoute(message) => {
+            Route::read(message).is_some_and(|deleted| wanted.contains_key(&deleted.key))
+        }
+        RouteNetlinkMessage::NewRoute(message) => {
+            let Some(written) = Route::read(message) else { return false };
+            wanted.get(&written.key).is_some_and(|expected| *expected != written)
+        }
+        // When an interface goes down or loses its last address, the kernel drops its IPv4 routes without an event.
+        RouteNetlinkMessage::NewLink(link) => interfaces.contains(&link.header.index),
+        RouteNetlinkMessage::DelAddress(address) => interfaces.contains(&address.header.index),
+        _ => false,
+    }
 }

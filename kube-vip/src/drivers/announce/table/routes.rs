@@ -35,7 +35,7 @@ impl Route {
         Self { key, kind, interface: has_interface.then_some(interface) }
     }
 
-    /// Parses a host route; `None` for any other prefix length.
+    /// Parses a netlink message of a host route, which is a /32 or /128. Returns `None` for any other prefix length.
     pub(super) fn read(message: &RouteMessage) -> Option<Self> {
         let header = &message.header;
         let mut table = header.table.into();
@@ -59,7 +59,9 @@ impl Route {
         Some(Self::new(key, header.kind.into(), interface))
     }
 
-    /// Adds the route, replacing any to the same address in its table. `realm` applies only to IPv4.
+    /// Adds the route, replacing any to the same address in its table.
+    ///
+    /// An IPv4 route is tagged with `realm`, if one is given. That tag does not affect forwarding.
     pub(super) async fn write(
         &self,
         requests: &Requests,
@@ -69,10 +71,12 @@ impl Route {
         if self.kind == u8::from(RouteType::Local) {
             message.header.scope = RouteScope::Host;
         }
-        if let Some(destination) = realm
+        if let Some(destination_realm) = realm
             && self.key.address.is_ipv4()
         {
-            message.attributes.push(RouteAttribute::Realm(RouteRealm::new(0, destination)));
+            let no_source_realm = 0;
+            let realms = RouteRealm::new(no_source_realm, destination_realm);
+            message.attributes.push(RouteAttribute::Realm(realms));
         }
 
         let action = format!("add a route to {} to table {}", self.key.address, self.key.table);
@@ -81,6 +85,7 @@ impl Route {
             .await
     }
 
+    /// Removes the route from the kernel. A route that is already gone is no error.
     pub(super) async fn remove(&self, requests: &Requests) -> Result<(), NetlinkError> {
         let mut message = self.message();
         // `Nowhere` matches any scope (`fib_table_delete`, net/ipv4/fib_trie.c).
@@ -88,12 +93,14 @@ impl Route {
 
         let action =
             format!("remove the route to {} from table {}", self.key.address, self.key.table);
-        match requests.change(&action, RouteNetlinkMessage::DelRoute(message), 0).await {
+        let no_flags = 0;
+        match requests.change(&action, RouteNetlinkMessage::DelRoute(message), no_flags).await {
             Err(error) if error.errno() == Some(libc::ESRCH) => Ok(()),
             result => result,
         }
     }
 
+    /// Builds the netlink message that describes this host route, for adding or removing it.
     fn message(&self) -> RouteMessage {
         let Key { table, address, protocol } = self.key;
         let (family, prefix_length) =
@@ -114,9 +121,9 @@ impl Route {
     }
 }
 
-/// The host routes of all tables.
+/// Lists the kernel's IPv4 and IPv6 host routes, from all tables.
 pub(super) async fn list(requests: &Requests) -> Result<Vec<Route>, NetlinkError> {
-    let mut all = Vec::new();
+    let mut routes = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         let mut query = RouteMessage::default();
         query.header.address_family = family;
@@ -124,12 +131,14 @@ pub(super) async fn list(requests: &Requests) -> Result<Vec<Route>, NetlinkError
             requests.dump("list the routes", RouteNetlinkMessage::GetRoute(query)).await?;
 
         // A kernel without IPv6 answers with the routes of all families.
-        all.extend(answers.iter().filter_map(|answer| match answer {
-            RouteNetlinkMessage::NewRoute(route) if route.header.address_family == family => {
-                Route::read(route)
+        for answer in &answers {
+            if let RouteNetlinkMessage::NewRoute(message) = answer
+                && message.header.address_family == family
+                && let Some(route) = Route::read(message)
+            {
+                routes.push(route);
             }
-            _ => None,
-        }));
+        }
     }
-    Ok(all)
+    Ok(routes)
 }

@@ -20,56 +20,60 @@ struct Line {
 pub(super) fn line(record: &Record, format: LogFormat, now: Timestamp, total: Duration) -> String {
     let mut line = Line { text: String::with_capacity(256), is_json: format == LogFormat::Json };
 
-    line.word("time", format_args!("{now:.3}"));
-    line.quoted("proxy", &record.settings.name);
-    line.word("client", record.client);
+    line.write_plain("time", format_args!("{now:.3}"));
+    line.write_quoted("proxy", &record.settings.name);
+    line.write_plain("client", record.client);
     if let Some(server) = record.server {
-        line.word("server", server);
+        line.write_plain("server", server);
     }
 
     if let Some((method, target)) = record.request.as_deref() {
-        line.quoted("method", method.as_str());
+        line.write_quoted("method", method.as_str());
+        // A target that is only a path can be written without building a string.
         match target.path_and_query() {
-            Some(path) if target.authority().is_none() => line.quoted("target", path.as_str()),
-            _ => line.quoted("target", &target.to_string()),
+            Some(path) if target.authority().is_none() => {
+                line.write_quoted("target", path.as_str());
+            }
+            _ => line.write_quoted("target", &target.to_string()),
         }
     }
     if let Some(status) = record.status {
-        line.number("status", status.as_u16().into());
+        line.write_number("status", status.as_u16().into());
     }
 
-    line.times(record, total);
-    line.number("bytes_in", record.bytes_in);
-    line.number("bytes_out", record.bytes_out);
-    line.number("retries", record.attempts.saturating_sub(1).into());
-    line.word("end", record.end.name());
+    line.write_durations(record, total);
+    line.write_number("bytes_in", record.bytes_in);
+    line.write_number("bytes_out", record.bytes_out);
+    line.write_number("retries", record.attempts.saturating_sub(1).into());
+    line.write_plain("end", record.end.name());
 
     line.text.push_str(if line.is_json { "}\n" } else { "\n" });
     line.text
 }
 
 impl Line {
-    /// Writes the duration of each step that was reached, and the total. Each step counts from the end of the previous
-    /// one.
-    fn times(&mut self, record: &Record, total: Duration) {
+    /// Writes how long the client has waited for a place on a server, for the connection, and for the response, as far
+    /// as it got, and then the `total`.
+    fn write_durations(&mut self, record: &Record, total: Duration) {
         let steps = [
             ("queue_ms", record.assigned_after),
             ("connect_ms", record.connected_after),
             ("response_ms", record.answered_after),
         ];
 
-        let mut previous = Duration::ZERO;
-        for (key, elapsed) in steps {
-            let Some(elapsed) = elapsed else { break };
-            self.number(key, elapsed.saturating_sub(previous).as_millis() as u64);
-            previous = elapsed;
+        // The record's times count from the start, whereas each logged one counts from the end of the previous step.
+        let mut step_start = Duration::ZERO;
+        for (key, step_end) in steps {
+            let Some(step_end) = step_end else { break };
+            self.write_number(key, step_end.saturating_sub(step_start).as_millis() as u64);
+            step_start = step_end;
         }
-        self.number("total_ms", total.as_millis() as u64);
+        self.write_number("total_ms", total.as_millis() as u64);
     }
 
     /// Starts a field: writes the separator from the previous field (or JSON's opening brace), the key, and the `:` or
     /// `=`.
-    fn key(&mut self, key: &str) {
+    fn write_key(&mut self, key: &str) {
         let is_first = self.text.is_empty();
         if self.is_json {
             let separator = if is_first { "{" } else { "," };
@@ -80,27 +84,27 @@ impl Line {
         }
     }
 
-    fn number(&mut self, key: &str, value: u64) {
-        self.key(key);
+    fn write_number(&mut self, key: &str, value: u64) {
+        self.write_key(key);
         let _ = write!(self.text, "{value}");
     }
 
     /// Writes a field whose value needs no escaping. It is quoted only in JSON.
-    fn word(&mut self, key: &str, value: impl Display) {
+    fn write_plain(&mut self, key: &str, value: impl Display) {
         let quote = if self.is_json { "\"" } else { "" };
-        self.key(key);
+        self.write_key(key);
         let _ = write!(self.text, "{quote}{value}{quote}");
     }
 
     /// Writes a text in quotes, cut at [`MAX_TEXT_BYTES`]. Both formats use JSON's escapes, and write only printable
     /// ASCII.
-    fn quoted(&mut self, key: &str, value: &str) {
-        self.key(key);
+    fn write_quoted(&mut self, key: &str, value: &str) {
+        self.write_key(key);
         self.text.push('"');
 
-        let end = self.text.len() + MAX_TEXT_BYTES;
+        let max_length = self.text.len() + MAX_TEXT_BYTES;
         for character in value.chars() {
-            if self.text.len() >= end {
+            if self.text.len() >= max_length {
                 self.text.push_str("...");
                 break;
             }

@@ -20,7 +20,7 @@ const BATCH_TIME: Duration = Duration::from_millis(20);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static QUEUE: Mutex<Queue> =
-    Mutex::new(Queue { pending: Vec::new(), dropped: 0, has_thread: false, is_writing: false });
+    Mutex::new(Queue { pending: Vec::new(), dropped: 0, has_thread: false, is_busy: false });
 
 /// Signalled when there is something to write, and when all is written.
 static CHANGED: Condvar = Condvar::new();
@@ -29,7 +29,8 @@ struct Queue {
     pending: Vec<u8>,
     dropped: u64,
     has_thread: bool,
-    is_writing: bool,
+    /// Lines are pending or being written.
+    is_busy: bool,
 }
 
 /// Queues a line and wakes the writer thread, which starts on first use. A full queue drops the line.
@@ -44,8 +45,8 @@ pub(super) fn submit(line: &str) {
     if !queue.has_thread {
         queue.has_thread = thread::Builder::new().name("access log".to_owned()).spawn(run).is_ok();
     }
-    if !queue.is_writing {
-        queue.is_writing = true;
+    if !queue.is_busy {
+        queue.is_busy = true;
         CHANGED.notify_all();
     }
 }
@@ -57,49 +58,59 @@ pub(crate) fn dropped_lines() -> u64 {
 
 /// Waits briefly until all lines are written. Blocks.
 pub(crate) fn flush_access_log() {
-    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.is_writing));
+    drop(CHANGED.wait_timeout_while(lock(&QUEUE), FLUSH_TIMEOUT, |queue| queue.is_busy));
 }
 
-/// The writer thread: waits for lines, writes them in batches, and warns once if any were lost.
+/// The access log's writer thread: waits for lines, writes them in batches, and warns once if any were lost.
 fn run() {
     let mut has_warned = false;
     loop {
-        // Wait for a first line, and then a little longer for more.
-        let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.is_writing);
-        drop(queue.unwrap_or_else(PoisonError::into_inner));
-        thread::sleep(BATCH_TIME);
+        let batch = wait_for_batch();
+        let unwritten = write_lines(&batch);
+        let total_dropped = finish_batch(unwritten);
 
-        let batch = std::mem::take(&mut lock(&QUEUE).pending);
-        let unwritten = write(&batch);
-
-        let mut queue = lock(&QUEUE);
-        let unwritten_lines = unwritten.iter().filter(|byte| **byte == b'\n').count();
-        queue.dropped += unwritten_lines as u64;
-        let has_dropped = queue.dropped > 0;
-        if queue.pending.is_empty() {
-            queue.is_writing = false;
-            CHANGED.notify_all();
-        }
-        drop(queue);
-
-        if has_dropped && !has_warned {
+        if total_dropped > 0 && !has_warned {
             has_warned = true;
             warn!("the access log has lost lines, because standard output is slow or closed");
         }
     }
 }
 
+/// Waits for a first line, and then a little longer for more. Takes them all out of the queue.
+fn wait_for_batch() -> Vec<u8> {
+    let queue = CHANGED.wait_while(lock(&QUEUE), |queue| !queue.is_busy);
+    drop(queue.unwrap_or_else(PoisonError::into_inner));
+    thread::sleep(BATCH_TIME);
+
+    std::mem::take(&mut lock(&QUEUE).pending)
+}
+
+/// Counts the `unwritten` lines of a batch as dropped, and returns how many lines were dropped since the start.
+///
+/// If no further line is queued, it marks the writer as idle, and wakes those that wait for a flush.
+fn finish_batch(unwritten: &[u8]) -> u64 {
+    let mut queue = lock(&QUEUE);
+    let unwritten_lines = unwritten.iter().filter(|byte| **byte == b'\n').count();
+    queue.dropped += unwritten_lines as u64;
+
+    if queue.pending.is_empty() {
+        queue.is_busy = false;
+        CHANGED.notify_all();
+    }
+    queue.dropped
+}
+
 /// Writes lines to standard output, and returns what could not be written.
 ///
 /// A previous agent that is still draining may share the output. So each write has whole lines, and is small enough to
 /// be atomic (pipe(7)).
-fn write(mut lines: &[u8]) -> &[u8] {
+fn write_lines(mut lines: &[u8]) -> &[u8] {
     while !lines.is_empty() {
         let window = &lines[..lines.len().min(libc::PIPE_BUF)];
         let last_newline = window.iter().rposition(|byte| *byte == b'\n');
         let length = last_newline.map_or(window.len(), |index| index + 1);
 
-        await_room();
+        wait_until_writable();
         if io::stdout().write_all(&lines[..length]).is_err() {
             break;
         }
@@ -113,7 +124,7 @@ fn write(mut lines: &[u8]) -> &[u8] {
 /// Under systemd, standard output and standard error share one Unix socket, and a full buffer would block the agent at
 /// its next log message. Such a socket counts as writable only while three quarters of its buffer are free
 /// (`unix_writable`, `net/unix/af_unix.c`).
-fn await_room() {
+fn wait_until_writable() {
     let output = io::stdout();
     let _ = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLOUT)], PollTimeout::NONE);
 }

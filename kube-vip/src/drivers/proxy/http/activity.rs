@@ -26,7 +26,7 @@ pub(super) struct State {
     phase_started: Instant,
     last_progress: Instant,
     /// The client does not read.
-    is_blocked: bool,
+    is_write_blocked: bool,
     pub(super) upload: Upload,
     /// The timeout that has ended the connection.
     pub(super) timeout: Option<End>,
@@ -62,7 +62,7 @@ impl Activity {
             phase: Phase::New,
             phase_started: now,
             last_progress: now,
-            is_blocked: false,
+            is_write_blocked: false,
             upload: Upload::default(),
             timeout: None,
         })))
@@ -80,10 +80,12 @@ impl Activity {
         let state = self.state();
         let timeouts = settings.timeouts();
 
-        let (since, limit, end) = match state.phase {
+        let (counted_from, limit, timeout_kind) = match state.phase {
             Phase::Tunnel => (state.last_progress, timeouts.idle()?, End::IdleTimeout),
             // The client is not reading what the proxy writes.
-            _ if state.is_blocked => (state.last_progress, timeouts.client?, End::ClientTimeout),
+            _ if state.is_write_blocked => {
+                (state.last_progress, timeouts.client?, End::ClientTimeout)
+            }
             Phase::New | Phase::RequestHead => {
                 (state.phase_started, settings.request_timeout(), End::ClientTimeout)
             }
@@ -93,15 +95,16 @@ impl Activity {
             Phase::Forwarding => return None,
             Phase::Response => (state.last_progress, timeouts.server?, End::ServerTimeout),
         };
-        Some((since + limit, end))
+        Some((counted_from + limit, timeout_kind))
     }
 
-    /// When the backend must have begun its response.
+    /// Returns when the backend must have begun its response, or `None` without a response timeout. The time counts
+    /// from when the request was `sent`, or from any later progress on the client's connection.
     pub(super) fn response_deadline(&self, settings: &Settings, sent: Instant) -> Option<Instant> {
         let state = self.state();
         let mut limit = settings.response_timeout()?;
 
-        // During an upload, either side may be the slow one.
+        // During an upload, either side may be the slow one, so the longer of their timeouts applies.
         if state.upload.is_running {
             limit = limit.max(settings.timeouts().client.unwrap_or_default());
         }
@@ -126,7 +129,8 @@ impl State {
         self.last_progress = self.phase_started;
     }
 
-    /// Notes that the client has sent bytes. Returns whether the bytes begin a request.
+    /// Records that the client has sent bytes. If no request or upload was in progress, they begin a request: the phase
+    /// then changes to `RequestHead`, and the result is true.
     fn note_read(&mut self) -> bool {
         let begins_request =
             matches!(self.phase, Phase::New | Phase::BetweenRequests) && !self.upload.is_running;
@@ -138,15 +142,15 @@ impl State {
         begins_request
     }
 
-    /// Records a write to the client. `is_blocked` means that the socket could take no data.
+    /// Records a write to the client. `is_write_blocked` means that the socket could take no data.
     ///
     /// The first blocked write restarts the timeout, like a successful one. Further blocked writes do not.
-    fn note_write(&mut self, is_blocked: bool) {
-        let stays_blocked = is_blocked && self.is_blocked;
+    fn note_write(&mut self, is_write_blocked: bool) {
+        let stays_blocked = is_write_blocked && self.is_write_blocked;
         if !stays_blocked {
             self.last_progress = Instant::now();
         }
-        self.is_blocked = is_blocked;
+        self.is_write_blocked = is_write_blocked;
     }
 }
 
@@ -154,13 +158,13 @@ impl State {
 pub(super) struct WatchedStream {
     stream: TcpStream,
     activity: Activity,
-    /// The start of a request whose target was escaped.
-    unread: Bytes,
+    /// The start of a request whose target was escaped, as far as hyper has not read it yet.
+    escaped_input: Bytes,
 }
 
 impl WatchedStream {
     pub(super) fn new(stream: TcpStream, activity: Activity) -> Self {
-        Self { stream, activity, unread: Bytes::new() }
+        Self { stream, activity, escaped_input: Bytes::new() }
     }
 }
 
@@ -180,27 +184,30 @@ impl Drop for WatchedStream {
 }
 
 impl AsyncRead for WatchedStream {
-    /// Reads from the client and notes the progress. A request line with characters that hyper refuses is escaped.
+    /// Reads from the client, and records the progress for the timeouts.
+    ///
+    /// If the bytes begin a request whose target has characters that hyper refuses, they are replaced by a
+    /// percent-encoded copy. That copy may not fit into `buffer`, so it is kept in `escaped_input` and delivered first.
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.unread.is_empty() {
-            let before = buffer.filled().len();
+        if self.escaped_input.is_empty() {
+            let filled_before = buffer.filled().len();
             ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
 
-            let read = &buffer.filled()[before..];
-            let begins_request = !read.is_empty() && self.activity.state().note_read();
-            if begins_request && let Some(escaped) = target::escape(read) {
+            let input = &buffer.filled()[filled_before..];
+            let begins_request = !input.is_empty() && self.activity.state().note_read();
+            if begins_request && let Some(escaped) = target::escape(input) {
                 // Take the bytes back out of `buffer`; the escaped ones are delivered below.
-                self.unread = escaped.into();
-                buffer.set_filled(before);
+                self.escaped_input = escaped.into();
+                buffer.set_filled(filled_before);
             }
         }
 
-        let length = self.unread.len().min(buffer.remaining());
-        buffer.put_slice(&self.unread.split_to(length));
+        let length = self.escaped_input.len().min(buffer.remaining());
+        buffer.put_slice(&self.escaped_input.split_to(length));
         Poll::Ready(Ok(()))
     }
 }

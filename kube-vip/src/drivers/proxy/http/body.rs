@@ -70,13 +70,14 @@ impl Body for RequestBody {
 
         let Some((body, activity)) = &mut self.source else { return Poll::Ready(None) };
         let polled = Pin::new(&mut *body).poll_frame(context);
-        let upload = &mut activity.state().upload;
+        let mut state = activity.state();
+        let upload = &mut state.upload;
         upload.awaits_client = polled.is_pending();
 
         let frame = ready!(polled);
         match &frame {
             Some(Ok(frame)) => {
-                upload.bytes += length(frame);
+                upload.bytes += data_length(frame);
                 upload.is_running = frame.is_data() && !body.is_end_stream();
             }
             Some(Err(_)) => upload.is_broken = true,
@@ -133,7 +134,7 @@ impl Body for ResponseBody {
         match &frame {
             Some(Ok(frame)) if frame.is_data() => {
                 if let Some(record) = &mut self.record {
-                    record.bytes_out += length(frame);
+                    record.bytes_out += data_length(frame);
                 }
             }
             // A frame without data has the trailers, which come last.
@@ -153,21 +154,28 @@ impl Body for ResponseBody {
 }
 
 impl Drop for ResponseBody {
-    /// Completes the log record, and returns the backend's connection to its pool if the exchange was complete.
+    /// Ends the exchange of a request and its response: marks the client's connection as idle, and completes the access
+    /// log record. The backend's connection returns to its pool if both bodies were transferred in full.
     fn drop(&mut self) {
         let mut state = self.activity.state();
         state.enter(Phase::BetweenRequests);
         let upload = state.upload;
-        let end_if_cut_short = state.timeout.unwrap_or(End::ClientClosed);
+        let timeout = state.timeout;
         drop(state);
 
+        // If the response has opened a tunnel, the tunnel has the record.
         let Some(record) = &mut self.record else { return };
         record.bytes_in = upload.bytes;
 
         // A response without a backend was made by the proxy itself, which has already set `record.end`.
         let Some((connection, reservation)) = self.upstream.take() else { return };
-        let is_empty = self.content.is_end_stream();
-        record.end = self.end.unwrap_or(if is_empty { End::Done } else { end_if_cut_short });
+        record.end = match self.end {
+            Some(end) => end,
+            // hyper does not poll a body that has nothing left.
+            None if self.content.is_end_stream() => End::Done,
+            // The body was cut short, by a timeout or else by the client.
+            None => timeout.unwrap_or(End::ClientClosed),
+        };
 
         // Return the connection to the pool first. Dropping the reservation frees a place on the server, which may
         // start a queued request that can then reuse the connection.
@@ -188,11 +196,16 @@ pub(super) struct Tunnel {
 }
 
 impl Tunnel {
-    /// Copies bytes both ways until the tunnel closes, fails or is revoked, and records which.
+    /// Waits for hyper to hand over both connections, and then copies bytes both ways.
+    ///
+    /// It ends when the tunnel closes or fails, or the server's connections are ordered to end (revoked), and notes
+    /// which in the access log record.
     pub(super) async fn run(mut self) {
-        let (Ok(client), Ok(server)) = ((&mut self.client).await, (&mut self.server).await) else {
-            return;
-        };
+        let client_upgrade = (&mut self.client).await;
+        let server_upgrade = (&mut self.server).await;
+        let Ok(client) = client_upgrade else { return };
+        let Ok(server) = server_upgrade else { return };
+
         let mut client = TokioIo::new(client);
         let mut server = TokioIo::new(server);
         self.activity.state().enter(Phase::Tunnel);
@@ -213,6 +226,6 @@ impl Tunnel {
     }
 }
 
-fn length(frame: &Frame<Bytes>) -> u64 {
+fn data_length(frame: &Frame<Bytes>) -> u64 {
     frame.data_ref().map_or(0, |data| data.len() as u64)
 }

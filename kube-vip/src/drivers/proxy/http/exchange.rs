@@ -14,6 +14,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Version};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::activity::Activity;
@@ -71,8 +72,28 @@ pub(super) enum ProxyError {
 /// A backend's response, and what stays in use until its end.
 type Forwarded = (Response<Incoming>, Connection, ServerReservation);
 
-/// Why sending has failed, and the request if none of it was sent.
-type SendFailure = (ProxyError, Option<Request<RequestBody>>);
+/// A failure to send a request to a backend, or to get the head of its response.
+struct SendFailure {
+    error: ProxyError,
+    /// The request, if none of it was sent.
+    unsent: Option<Request<RequestBody>>,
+}
+
+impl SendFailure {
+    /// A failure after which the backend may have received some of the request.
+    fn after_sending(error: ProxyError) -> Self {
+        Self { error, unsent: None }
+    }
+
+    /// The server's TCP stack has not acknowledged the request, so the server counts as unreachable.
+    fn ack_timeout() -> Self {
+        Self::after_sending(ProxyError::Unreachable(End::ConnectTimeout))
+    }
+
+    fn is_ack_timeout(&self) -> bool {
+        matches!(self.error, ProxyError::Unreachable(_))
+    }
+}
 
 impl ProxyError {
     fn status(&self, mode: Mode) -> StatusCode {
@@ -144,21 +165,27 @@ impl Exchange {
         let mut record = Record::new(Arc::clone(&settings), self.session.client.address);
         record.set_request(request.method(), request.uri());
 
-        let mut record = Some(record);
-        let mut response = match self.answer(request, &settings, &mut record).await {
+        // A successful answer takes the access log record out of the slot. A failure leaves it for the error page.
+        let mut record_slot = Some(record);
+        let mut response = match self.answer(request, &settings, &mut record_slot).await {
             Ok(response) => response,
-            Err(error) => self.error_response(error, &settings, record)?,
+            Err(error) => self.error_response(error, &settings, record_slot)?,
         };
-
         self.has_answered.store(true, Ordering::Relaxed);
 
-        // After an early response, the rest of the request may never be read.
-        let is_early = self.activity.state().upload.is_running;
-        let should_close = is_early || self.session.is_outdated();
-        if should_close && lock(&self.tunnel).is_none() {
+        if self.should_close_after_response() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response)
+    }
+
+    /// Whether the client's connection must close after the current response. One that becomes a tunnel never does.
+    fn should_close_after_response(&self) -> bool {
+        // If the response comes during the upload, the rest of the request may never be read.
+        let is_uploading = self.activity.state().upload.is_running;
+        // A session is outdated once its listener has stopped, or serves another load balancer.
+        let should_close = is_uploading || self.session.is_outdated();
+        should_close && lock(&self.tunnel).is_none()
     }
 
     /// Builds the proxy's error page for a failed request, and counts and logs the failure.
@@ -172,6 +199,8 @@ impl Exchange {
         mut record: Option<Record>,
     ) -> Result<Response<ResponseBody>, ProxyError> {
         tracing::debug!(client = %self.session.client.address, proxy = %settings.name, %error, "request failed");
+
+        // A malformed request is the client's fault, and does not count as a failure of the load balancer.
         if error.end() != End::BadRequest {
             self.session.traffic().failed.fetch_add(1, Ordering::Relaxed);
         }
@@ -202,7 +231,8 @@ impl Exchange {
         response.map(|body| ResponseBody::new(Either::Right(body), &self.activity, record, None))
     }
 
-    /// Validates, rewrites and forwards a request, and returns the backend's response.
+    /// Validates, rewrites and forwards a request, and returns the backend's response. In gateway mode, the proxy
+    /// itself answers a request whose `Max-Forwards` has run out.
     ///
     /// `record_slot` must hold the request's access log record. On success, the response or its tunnel takes that out.
     /// On failure it stays, for the caller's error page.
@@ -221,69 +251,66 @@ impl Exchange {
             return Ok(self.own_response(response, record_slot.take()));
         }
 
-        let expects_continue =
-            settings.mode == Mode::Http && request.headers().contains_key(header::EXPECT);
-        // The request's body waits for this signal, which the backend's `100 Continue` triggers.
-        let continue_received = expects_continue.then(Arc::default);
-        // Interim responses reach the client for as long as this guard lives.
+        let continue_received = continue_signal(&request, settings.mode);
+        // The backend's interim (1xx) responses reach the client for as long as this guard lives.
         let _interim_guard = self.interim.forward_for(&mut request, continue_received.clone());
 
-        let protocol = headers::upgrade(request.headers());
+        // With an upgrade or CONNECT, the client asks to turn its connection into a tunnel.
+        let upgrade_protocol = headers::upgrade_protocol(request.headers());
         let is_connect = request.method() == Method::CONNECT;
-        let client_upgrade =
-            (protocol.is_some() || is_connect).then(|| hyper::upgrade::on(&mut request));
+        let asks_for_tunnel = upgrade_protocol.is_some() || is_connect;
+        let client_upgrade = asks_for_tunnel.then(|| hyper::upgrade::on(&mut request));
 
         let (mut parts, body) = request.into_parts();
-        self.rewrite_request_headers(&mut parts, protocol, settings);
+        self.rewrite_request_headers(&mut parts, upgrade_protocol, settings);
         let body = RequestBody::new(body, &self.activity, continue_received);
         let (mut response, connection, reservation) =
             self.forward(parts, body, settings, record).await?;
 
-        // The backend may turn the connection into a tunnel only if the client has asked for that.
-        let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-        let is_tunnel = has_switched || (is_connect && response.status().is_success());
-        let is_unrequested_tunnel = is_tunnel && client_upgrade.is_none();
+        let is_tunnel = opens_tunnel(response.status(), is_connect);
+        let is_unrequested_tunnel = is_tunnel && !asks_for_tunnel;
         if is_unrequested_tunnel || !request::has_supported_transfer_coding(response.headers()) {
             return Err(ProxyError::Broken);
         }
         record.answered(response.status());
         rewrite_response(&mut response, settings.mode);
 
-        if is_tunnel {
-            // A response that opens a tunnel must not have this header (RFC 9110 §8.6), and hyper enforces that.
-            response.headers_mut().remove(header::CONTENT_LENGTH);
+        if is_tunnel && let Some(client_upgrade) = client_upgrade {
+            // A tunnel's connection never returns to the pool.
+            drop(connection);
+            return Ok(self.open_tunnel(response, client_upgrade, reservation, record_slot.take()));
         }
 
-        let tunnel_client = if is_tunnel { client_upgrade } else { None };
-        Ok(self.client_response((response, connection, reservation), tunnel_client, record_slot))
+        // The body keeps the record, the backend's connection and the reserved place on the server until it ends.
+        let record = record_slot.take();
+        let upstream = Some((connection, reservation));
+        let (head, body) = response.into_parts();
+        let body = ResponseBody::new(Content::Left(body), &self.activity, record, upstream);
+        Ok(Response::from_parts(head, body))
     }
 
-    /// Wraps a backend's response for the client, and starts a tunnel if there is a `tunnel_client`.
+    /// Prepares the tunnel that a backend's `response` opens, and returns that response for the client.
     ///
-    /// The access log record and the reserved place on the server must live until the exchange ends. So they pass to
-    /// the tunnel if there is one, and otherwise to the response's body.
-    fn client_response(
+    /// The tunnel waits in `self.tunnel` until hyper has sent the response. It keeps the access log `record` and the
+    /// reserved place on the server until it ends.
+    fn open_tunnel(
         &self,
-        (mut response, connection, reservation): Forwarded,
-        tunnel_client: Option<OnUpgrade>,
-        record_slot: &mut Option<Record>,
+        mut response: Response<Incoming>,
+        client: OnUpgrade,
+        reservation: ServerReservation,
+        record: Option<Record>,
     ) -> Response<ResponseBody> {
-        let Some(client) = tunnel_client else {
-            let record = record_slot.take();
-            let upstream = Some((connection, reservation));
-            return response.map(|body| {
-                ResponseBody::new(Content::Left(body), &self.activity, record, upstream)
-            });
-        };
+        // A response that opens a tunnel must not have this header (RFC 9110 §8.6), and hyper enforces that.
+        response.headers_mut().remove(header::CONTENT_LENGTH);
 
-        // A tunnel's connection never returns to the pool.
-        drop(connection);
-        if let Some(record) = record_slot.take() {
+        if let Some(record) = record {
             let server = hyper::upgrade::on(&mut response);
             let activity = self.activity.clone();
-            *lock(&self.tunnel) =
-                Some(Box::new(Tunnel { client, server, activity, reservation, record }));
+            let tunnel = Tunnel { client, server, activity, reservation, record };
+            *lock(&self.tunnel) = Some(Box::new(tunnel));
         }
+
+        // The response's own body holds neither the record nor the backend's connection.
         response.map(|body| ResponseBody::new(Content::Left(body), &self.activity, None, None))
     }
 
@@ -302,7 +329,8 @@ impl Exchange {
 
         let client = self.session.client.address.ip().to_canonical();
         if settings.mode == Mode::Gateway {
-            return gateway::rewrite_headers(parts, client, protocol);
+            gateway::rewrite_headers(parts, client, protocol);
+            return;
         }
 
         // Hop-by-hop headers are not forwarded, unless they ask for an upgrade, which the server must agree to.
@@ -331,7 +359,7 @@ impl Exchange {
     ) -> Result<Forwarded, ProxyError> {
         // Only a request with a safe method and no body can be sent twice, so keep a copy of its head.
         let is_repeatable = parts.method.is_safe() && body.is_end_stream();
-        let repeatable = is_repeatable.then(|| parts.clone());
+        let repeatable_head = is_repeatable.then(|| parts.clone());
         let mut policy = self.first_connection_policy(&parts, settings.mode);
         let mut request = Request::from_parts(parts, body);
         let mut attempts = Attempts::new(&self.session, settings);
@@ -339,46 +367,49 @@ impl Exchange {
         loop {
             let (mut connection, reservation) =
                 self.connect(&mut attempts, policy, settings, record).await?;
+            let server = Arc::clone(&connection.server);
             if settings.mode == Mode::Gateway {
-                gateway::address_to(&mut request, &connection.server.target)?;
+                gateway::address_to(&mut request, &server.target)?;
             }
 
-            // The server behind an idle connection may have died unnoticed. Give up on it early if it does not
-            // acknowledge the request, provided that the request can be repeated on another connection.
-            let uses_ack_timeout = connection.is_reused
-                && is_repeatable
-                && !self.has_connection_auth.load(Ordering::Relaxed);
-            let server = Arc::clone(&connection.server);
+            let uses_ack_timeout = self.needs_ack_timeout(&connection, is_repeatable);
             let ack_timeout =
                 acknowledgement_timeout(connection.socket, &server, &attempts, settings);
-            let sent = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                sent = self.send(&mut connection, request, settings) => sent,
-                () = ack_timeout, if uses_ack_timeout => Err((ProxyError::Unreachable(End::ConnectTimeout), None)),
+                result = self.send(&mut connection, request, settings) => result,
+                () = ack_timeout, if uses_ack_timeout => Err(SendFailure::ack_timeout()),
             };
-            let (error, unsent) = match sent {
+            let failure = match result {
                 Ok(response) => return Ok((response, connection, reservation)),
                 Err(failure) => failure,
             };
             drop(reservation);
 
-            let has_timed_out = matches!(error, ProxyError::Unreachable(_));
+            let server_failure = failure_of_server(&failure, &connection);
             request =
-                request_to_retry((error, unsent), repeatable.as_ref(), &connection, settings.mode)?;
+                request_to_retry(failure, repeatable_head.as_ref(), &connection, settings.mode)?;
 
             // Other idle connections may be just as dead.
             if policy == ConnectionPolicy::IdleOrNew {
                 policy = ConnectionPolicy::New;
             }
-            // An idle connection that was merely closed does not count against its server.
-            if has_timed_out || !connection.is_reused {
-                let end = if has_timed_out { End::ConnectTimeout } else { End::ConnectFailed };
-                Box::pin(attempts.prepare_retry(server, end, Instant::now())).await?;
+            if let Some(server_failure) = server_failure {
+                Box::pin(attempts.prepare_retry(server, server_failure, Instant::now())).await?;
             }
         }
     }
 
-    /// Whether a request's first attempt may use an idle connection, or needs a new one.
+    /// Whether to give up on a request early if the server's TCP stack does not acknowledge it.
+    ///
+    /// That applies to a reused connection, whose server may have died unnoticed while it was idle. The request must be
+    /// repeatable on another connection, which rules out authentication that is bound to this one.
+    fn needs_ack_timeout(&self, connection: &Connection, is_repeatable: bool) -> bool {
+        connection.is_reused && is_repeatable && !self.has_connection_auth.load(Ordering::Relaxed)
+    }
+
+    /// Decides whether a request's first attempt may use an idle connection to a backend, or needs a new one. A request
+    /// for a tunnel always gets a new one.
     fn first_connection_policy(&self, parts: &Parts, mode: Mode) -> ConnectionPolicy {
         if parts.method == Method::CONNECT || parts.headers.contains_key(header::UPGRADE) {
             return ConnectionPolicy::NewForTunnel;
@@ -420,19 +451,15 @@ impl Exchange {
             return Ok((connection, reservation));
         }
 
-        let open = |server| async move {
-            if policy == ConnectionPolicy::IdleOrNew
-                && let Some(connection) = pool.take(Some(&server)).await
-            {
-                return Ok(connection);
-            }
-            Box::pin(pool.open(server, self.session.client, policy, settings)).await
-        };
-        attempts.connect(record, open).await
+        attempts
+            .connect(record, |server| {
+                pool.take_or_open(server, self.session.client, policy, settings)
+            })
+            .await
     }
 
-    /// Sends the request and waits for the head of the response. The error comes with the request if none of it was
-    /// sent.
+    /// Sends the request and waits for the head of the response, up to the response timeout. The failure comes with the
+    /// request if none of it was sent.
     #[expect(clippy::result_large_err, reason = "it returns the request, for a retry")]
     async fn send(
         &self,
@@ -440,28 +467,35 @@ impl Exchange {
         request: Request<RequestBody>,
         settings: &Settings,
     ) -> Result<Response<Incoming>, SendFailure> {
-        let answer = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answer = connection.sender.try_send_request(request) => answer,
-            error = self.response_timeout(settings) => return Err((error, None)),
+            result = connection.sender.try_send_request(request) => result,
+            error = self.response_timeout(settings) => return Err(SendFailure::after_sending(error)),
+            // This never completes. It wakes the task, so that interim (1xx) responses reach the client meanwhile.
             never = self.interim.wake_on_queued() => match never {},
         };
 
-        match answer {
+        match result {
             Ok(response) => Ok(response),
+            // The client is to blame if its body was malformed, or it has left.
             Err(_) if self.activity.state().upload.is_broken => {
-                Err((ProxyError::Refused("failed to read the request body"), None))
+                let error = ProxyError::Refused("failed to read the request body");
+                Err(SendFailure::after_sending(error))
             }
-            Err(mut error) => Err((ProxyError::Broken, error.take_message())),
+            Err(mut error) => {
+                Err(SendFailure { error: ProxyError::Broken, unsent: error.take_message() })
+            }
         }
     }
 
-    /// Completes when the response is overdue, with an error that blames the client if its upload has stalled.
+    /// Completes when the backend's response is overdue, with an error that blames the client if its upload has
+    /// stalled. Never completes if no response timeout is configured.
     async fn response_timeout(&self, settings: &Settings) -> ProxyError {
         let sent = Instant::now();
         let Some(limit) = settings.response_timeout() else { return pending().await };
         let mut timer = pin!(sleep_until(sent + limit));
 
+        // The deadline moves whenever the upload makes progress, so it is read anew at each poll.
         poll_fn(|context| match self.activity.response_deadline(settings, sent) {
             Some(deadline) => poll_deadline(timer.as_mut(), context, deadline),
             None => Poll::Pending,
@@ -476,25 +510,51 @@ impl Exchange {
     }
 }
 
-/// The request to send again after a failure on `connection`, or else the error to report. `repeatable` is the head of
-/// a request that is safe to send twice.
+/// Returns the signal that holds back a request's body until the backend has sent `100 Continue`. There is one only if
+/// the request has an `Expect` header, and the mode passes that on.
+fn continue_signal(request: &Request<Incoming>, mode: Mode) -> Option<Arc<Notify>> {
+    let expects_continue = mode == Mode::Http && request.headers().contains_key(header::EXPECT);
+    expects_continue.then(Arc::default)
+}
+
+/// Whether a response with `status` turns the connection into a tunnel. `is_connect` means that it answers a CONNECT.
+fn opens_tunnel(status: StatusCode, is_connect: bool) -> bool {
+    status == StatusCode::SWITCHING_PROTOCOLS || (is_connect && status.is_success())
+}
+
+/// Returns how a `failure` on `connection` counts against its server when the request is retried.
+///
+/// Returns `None` if a reused connection was merely closed, which servers do to idle connections.
+fn failure_of_server(failure: &SendFailure, connection: &Connection) -> Option<End> {
+    if failure.is_ack_timeout() {
+        Some(End::ConnectTimeout)
+    } else if connection.is_reused {
+        None
+    } else {
+        Some(End::ConnectFailed)
+    }
+}
+
+/// Returns the request to send again after a `failure` on `connection`, or else the error to report.
+///
+/// `repeatable_head` is the head of the request if that is safe to send twice. It is sent again if the server has
+/// closed the connection while it was idle, or has not acknowledged the request in time.
 fn request_to_retry(
-    (error, unsent): SendFailure,
-    repeatable: Option<&Parts>,
+    failure: SendFailure,
+    repeatable_head: Option<&Parts>,
     connection: &Connection,
     mode: Mode,
 ) -> Result<Request<RequestBody>, ProxyError> {
     // A request of which nothing was sent can always be tried again.
-    if let Some(request) = unsent {
+    if let Some(request) = failure.unsent {
         return Ok(request);
     }
 
-    let was_not_acknowledged = matches!(error, ProxyError::Unreachable(_));
-    let was_closed_while_idle = connection.is_reused && matches!(error, ProxyError::Broken);
-    if let Some(parts) = repeatable
-        && (was_closed_while_idle || was_not_acknowledged)
+    let was_closed_while_idle = connection.is_reused && matches!(failure.error, ProxyError::Broken);
+    if let Some(head) = repeatable_head
+        && (was_closed_while_idle || failure.is_ack_timeout())
     {
-        return Ok(Request::from_parts(parts.clone(), RequestBody::EMPTY));
+        return Ok(Request::from_parts(head.clone(), RequestBody::EMPTY));
     }
 
     // `Stale` closes the client's connection without an answer, which leaves the retry to the client. Gateway mode
@@ -502,7 +562,7 @@ fn request_to_retry(
     if was_closed_while_idle && mode != Mode::Gateway {
         return Err(ProxyError::Stale);
     }
-    Err(error)
+    Err(failure.error)
 }
 
 /// Completes if the server's TCP stack has not acknowledged the request within the connect timeout, and either another
@@ -516,20 +576,21 @@ async fn acknowledgement_timeout(
     sleep(settings.connect_timeout()).await;
 
     // Without another server to try, a lost packet is no reason to give up.
-    let gives_up =
-        tcp::awaits_acknowledgement(socket) && (attempts.would_leave(server) || server.is_silent());
+    let gives_up = tcp::awaits_acknowledgement(socket)
+        && (attempts.would_retry_elsewhere(server) || server.is_unresponsive());
     if !gives_up {
         pending::<()>().await;
     }
 }
 
-/// Removes the headers of the backend's connection from a response, except those of an upgrade.
+/// Adapts a backend's response for the client: removes the hop-by-hop headers, except those of a protocol upgrade, and
+/// sets the version to HTTP/1.1.
 fn rewrite_response(response: &mut Response<Incoming>, mode: Mode) {
-    let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-    let protocol = if switches { headers::upgrade(response.headers()) } else { None };
+    let is_upgrade = response.status() == StatusCode::SWITCHING_PROTOCOLS;
+    let protocol = if is_upgrade { headers::upgrade_protocol(response.headers()) } else { None };
 
     if mode == Mode::Gateway {
-        headers::strip(response.headers_mut());
+        headers::strip_hop_by_hop(response.headers_mut());
     } else {
         headers::strip_connection(response.headers_mut());
         // hyper chooses the framing that this client understands.

@@ -14,34 +14,46 @@ const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 ///
 /// The input has the method and target on its first line, and then one header per line.
 pub fn http(bytes: &[u8]) {
-    let Some(mut request) = read(bytes) else { return };
+    let Some(mut request) = parse_request(bytes) else { return };
     if request::check(&request, Mode::Gateway).is_err()
         || request::handle_max_forwards(&mut request).is_some()
     {
         return;
     }
 
-    let protocol = headers::upgrade(request.headers());
+    let protocol = headers::upgrade_protocol(request.headers());
     let (mut parts, ()) = request.into_parts();
     let original = parts.headers.clone();
     gateway::rewrite_headers(&mut parts, CLIENT, protocol.clone());
 
-    // No hop-by-hop header may reach the backend, except those of an upgrade.
-    let forwarded = &parts.headers;
-    let is_upgrade_header =
-        |name: &HeaderName| [header::CONNECTION, header::UPGRADE].contains(name);
+    assert_no_hop_by_hop_headers(&original, &parts.headers, protocol.as_ref());
+    assert_forwarded_for_ends_with_client(&parts.headers);
+}
+
+/// Asserts that no hop-by-hop header of the `original` request is `forwarded` to the backend, except those of an
+/// upgrade to `protocol`.
+fn assert_no_hop_by_hop_headers(
+    original: &HeaderMap,
+    forwarded: &HeaderMap,
+    protocol: Option<&HeaderValue>,
+) {
     for name in [header::TE, header::TRANSFER_ENCODING, header::PROXY_AUTHORIZATION] {
         assert!(!forwarded.contains_key(name));
     }
-    for name in connection_header_names(&original) {
-        if !is_upgrade_header(&name) && !is_forwarded_header(&name) {
+
+    for name in connection_header_names(original) {
+        let is_upgrade_header = [header::CONNECTION, header::UPGRADE].contains(&name);
+        if !is_upgrade_header && !is_forwarded_header(&name) {
             assert!(!forwarded.contains_key(&name), "{name}");
         }
     }
-    assert_eq!(forwarded.get(header::UPGRADE), protocol.as_ref());
-    assert_eq!(forwarded.get(header::CONNECTION).is_some(), protocol.is_some());
 
-    // There must be exactly one `X-Forwarded-For` line, which ends with the client's address.
+    assert_eq!(forwarded.get(header::UPGRADE), protocol);
+    assert_eq!(forwarded.get(header::CONNECTION).is_some(), protocol.is_some());
+}
+
+/// Asserts that there is exactly one `X-Forwarded-For` line, which ends with the client's address.
+fn assert_forwarded_for_ends_with_client(forwarded: &HeaderMap) {
     let mut forwarded_for = forwarded.get_all("x-forwarded-for").iter();
     let chain = forwarded_for.next_back();
     assert!(chain.is_some_and(|chain| chain.as_bytes().ends_with(b"192.0.2.1")));
@@ -61,11 +73,14 @@ fn connection_header_names(headers: &HeaderMap) -> impl Iterator<Item = HeaderNa
 }
 
 /// Parses fuzzer input as a request: a line with the method and the target, and then one `name: value` header per line.
-fn read(bytes: &[u8]) -> Option<Request<()>> {
+fn parse_request(bytes: &[u8]) -> Option<Request<()>> {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let mut words = lines.next()?.splitn(2, |byte| *byte == b' ');
-    let request = Request::builder().method(words.next()?).uri(words.next()?);
-    let mut request = request.version(Version::HTTP_11).body(()).ok()?;
+    let method = words.next()?;
+    let target = words.next()?;
+    let builder = Request::builder().method(method).uri(target).version(Version::HTTP_11);
+    let mut request = builder.body(()).ok()?;
+
     for line in lines {
         let colon = line.iter().position(|byte| *byte == b':')?;
         let name = HeaderName::from_bytes(&line[..colon]).ok()?;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 /// Headers that concern only one connection, even if `Connection` does not list them (RFC 9110 §7.6.1).
-const OF_CONNECTION: [HeaderName; 4] = [
+const CONNECTION_HEADERS: [HeaderName; 4] = [
     header::CONNECTION,
     HeaderName::from_static("keep-alive"),
     HeaderName::from_static("proxy-connection"),
@@ -13,7 +13,7 @@ const OF_CONNECTION: [HeaderName; 4] = [
 ];
 
 /// Further hop-by-hop headers, which a backend that is itself a proxy needs.
-const OF_HOP: [HeaderName; 4] = [
+const OTHER_HOP_BY_HOP_HEADERS: [HeaderName; 4] = [
     header::PROXY_AUTHENTICATE,
     header::PROXY_AUTHORIZATION,
     header::TE,
@@ -25,25 +25,32 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// The `Upgrade` header, if `Connection` lists it.
-pub(super) fn upgrade(headers: &HeaderMap) -> Option<HeaderValue> {
-    let asked = listed(headers).any(|name| name.eq_ignore_ascii_case(b"upgrade"));
-    headers.get(header::UPGRADE).filter(|_| asked).cloned()
+pub(super) fn upgrade_protocol(headers: &HeaderMap) -> Option<HeaderValue> {
+    let is_listed = connection_tokens(headers).any(|name| name.eq_ignore_ascii_case(b"upgrade"));
+    if is_listed { headers.get(header::UPGRADE).cloned() } else { None }
 }
 
 /// Removes all hop-by-hop headers.
-pub(super) fn strip(headers: &mut HeaderMap) {
+pub(super) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     strip_connection(headers);
-    for name in OF_HOP {
+    for name in OTHER_HOP_BY_HOP_HEADERS {
         headers.remove(name);
     }
 }
 
 /// Removes the headers that concern only one connection: the standard ones, and any that `Connection` lists.
 pub(super) fn strip_connection(headers: &mut HeaderMap) {
-    let tokens = listed(headers).filter(|name| !name.eq_ignore_ascii_case(b"keep-alive"));
-    let listed_names: Vec<_> =
-        tokens.filter_map(|name| HeaderName::from_bytes(name).ok()).collect();
-    for name in listed_names.iter().chain(&OF_CONNECTION) {
+    let mut listed_names = Vec::new();
+    for token in connection_tokens(headers) {
+        // `keep-alive` is the usual token and is removed anyway, so skipping it saves an allocation.
+        if !token.eq_ignore_ascii_case(b"keep-alive")
+            && let Ok(name) = HeaderName::from_bytes(token)
+        {
+            listed_names.push(name);
+        }
+    }
+
+    for name in listed_names.iter().chain(&CONNECTION_HEADERS) {
         headers.remove(name);
     }
 }
@@ -69,7 +76,7 @@ pub(super) fn add_forwarded_for(headers: &mut HeaderMap, client: IpAddr) {
     }
 }
 
-/// Restores the upgrade headers after [`strip`].
+/// Restores the upgrade headers after [`strip_hop_by_hop`].
 pub(super) fn set_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, protocol);
@@ -95,7 +102,7 @@ pub(super) fn set_forwarded(headers: &mut HeaderMap, client: IpAddr, host: Optio
 }
 
 /// The tokens of the `Connection` header, as bytes so that a non-ASCII token does not hide the others.
-fn listed(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
+fn connection_tokens(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     let values = headers.get_all(header::CONNECTION).into_iter();
     values.flat_map(|value| value.as_bytes().split(|byte| *byte == b',').map(<[u8]>::trim_ascii))
 }
@@ -124,8 +131,8 @@ mod tests {
             ("content-length", "3"),
             ("trailer", "x-sum"),
         ]);
-        assert_eq!(upgrade(&all), None, "Connection does not list it");
-        strip(&mut all);
+        assert_eq!(upgrade_protocol(&all), None, "Connection does not list it");
+        strip_hop_by_hop(&mut all);
         assert_eq!(all, headers(&[("content-length", "3"), ("trailer", "x-sum")]));
     }
 
@@ -134,16 +141,16 @@ mod tests {
         let mut all = headers(&[("x-mine", "1"), ("upgrade", "websocket")]);
         let listed = HeaderValue::from_bytes(b"\x80, X-Mine, Upgrade").unwrap();
         all.insert(header::CONNECTION, listed);
-        assert_eq!(upgrade(&all).unwrap(), "websocket");
-        strip(&mut all);
+        assert_eq!(upgrade_protocol(&all).unwrap(), "websocket");
+        strip_hop_by_hop(&mut all);
         assert!(all.is_empty(), "{all:?}");
     }
 
     #[test]
     fn the_upgrade_header_is_forwarded() {
         let mut all = headers(&[("connection", "keep-alive, Upgrade"), ("upgrade", "websocket")]);
-        let protocol = upgrade(&all).unwrap();
-        strip(&mut all);
+        let protocol = upgrade_protocol(&all).unwrap();
+        strip_hop_by_hop(&mut all);
         assert!(all.is_empty());
         set_upgrade(&mut all, protocol);
         assert_eq!(all, headers(&[("connection", "upgrade"), ("upgrade", "websocket")]));

@@ -22,13 +22,15 @@ const MAX_QUEUED_BYTES: usize = 64 << 10;
 
 /// The queue of interim responses for one client connection.
 #[derive(Clone, Default)]
-pub(super) struct Interim(Arc<Shared>);
+pub(super) struct Interim {
+    shared: Arc<Shared>,
+}
 
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
     /// Wakes the connection's task when a response is queued.
-    more: Notify,
+    response_queued: Notify,
 }
 
 #[derive(Default)]
@@ -83,36 +85,43 @@ impl Interim {
     /// Never returns. Poll it alongside the response, so that the connection's task wakes up to flush the queue.
     pub(super) async fn wake_on_queued(&self) -> Infallible {
         loop {
-            self.0.more.notified().await;
+            self.shared.response_queued.notified().await;
         }
     }
 
-    /// Serializes and queues an interim response, unless its request is over or the queue is full.
+    /// Queues a backend's interim (1xx) response for the client, and wakes the connection's task to send it. The
+    /// response is dropped if its request, `request_id`, is over, or if the queue is full.
     fn enqueue(&self, request_id: u64, status: StatusCode, headers: &HeaderMap) {
         let mut headers = headers.clone();
-        headers::strip(&mut headers);
-
-        let mut head = BytesMut::new();
-        let reason = status.canonical_reason().unwrap_or_default();
-        head.extend_from_slice(format!("HTTP/1.1 {} {reason}\r\n", status.as_str()).as_bytes());
-        for (name, value) in &headers {
-            for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
-                head.extend_from_slice(part);
-            }
-        }
-        head.extend_from_slice(b"\r\n");
+        headers::strip_hop_by_hop(&mut headers);
+        let head = serialize_head(status, &headers);
 
         let mut queue = self.queue();
         let has_room = queue.bytes.len() + head.len() <= MAX_QUEUED_BYTES;
         if queue.current_request_id == request_id && has_room {
             queue.bytes.extend_from_slice(&head);
-            self.0.more.notify_one();
+            self.shared.response_queued.notify_one();
         }
     }
 
     fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Serializes the status line and the headers of an HTTP/1.1 response.
+fn serialize_head(status: StatusCode, headers: &HeaderMap) -> BytesMut {
+    let mut head = BytesMut::new();
+    let reason = status.canonical_reason().unwrap_or_default();
+    head.extend_from_slice(format!("HTTP/1.1 {} {reason}\r\n", status.as_str()).as_bytes());
+
+    for (name, value) in headers {
+        for part in [name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"] {
+            head.extend_from_slice(part);
+        }
+    }
+    head.extend_from_slice(b"\r\n");
+    head
 }
 
 /// Wraps a client's stream to inject interim responses.
@@ -128,8 +137,9 @@ impl<S: Write + Unpin> Connection<S> {
         Self { stream, interim, is_mid_message: false }
     }
 
-    /// Writes the queued interim responses, or discards them in the middle of a message.
-    fn poll_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    /// Writes the queued interim (1xx) responses to the client. They are discarded instead if hyper is in the middle of
+    /// writing a message.
+    fn poll_write_interim(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut queue = self.interim.queue();
         if self.is_mid_message {
             // The final response has already started.
@@ -164,7 +174,7 @@ impl<S: Write + Unpin> Write for Connection<S> {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_interim(cx))?;
+        ready!(self.poll_write_interim(cx))?;
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
         self.is_mid_message = true;
         Poll::Ready(Ok(written))
@@ -177,7 +187,7 @@ impl<S: Write + Unpin> Write for Connection<S> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_interim(cx))?;
+        ready!(self.poll_write_interim(cx))?;
         let written = ready!(Pin::new(&mut self.stream).poll_write_vectored(cx, parts))?;
         self.is_mid_message = true;
         Poll::Ready(Ok(written))
@@ -193,7 +203,7 @@ impl<S: Write + Unpin> Write for Connection<S> {
     /// written.
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.is_mid_message = false;
-        ready!(self.poll_interim(cx))?;
+        ready!(self.poll_write_interim(cx))?;
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 

@@ -14,16 +14,16 @@ mod server_stream;
 mod target;
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Poll, ready};
+use std::task::{Context, Poll, ready};
 
 use hyper::StatusCode;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use self::activity::{Activity, Phase, WatchedStream};
 use self::exchange::Exchange;
@@ -38,7 +38,15 @@ use super::timer::poll_deadline;
 /// Enough for every browser's cookies.
 const MAX_HEADER_BYTES: usize = 64 << 10;
 
-/// Serves a client's connection until it ends or times out.
+/// How a request has failed before its head was complete.
+struct HeadFailure {
+    end: End,
+    /// The status that the client gets.
+    status: StatusCode,
+}
+
+/// Serves a client's HTTP connection until it ends or times out. A client outside the allowed source ranges is reset at
+/// once.
 pub(super) async fn serve(
     stream: TcpStream,
     session: Session,
@@ -57,31 +65,42 @@ pub(super) async fn serve(
 
     let activity = Activity::new();
     let exchange = Exchange::new(session, pool, activity.clone());
-    let mut served = pin!(serve_requests(stream, &exchange, &settings));
+    let mut serving = pin!(serve_requests(stream, &exchange, &settings));
     let mut timer = pin!(sleep_until(Instant::now() + settings.request_timeout()));
 
-    // Serve the connection until it ends or times out. This is polled by hand because the deadline depends on the
-    // connection's progress, and must be read anew after each poll.
-    let failure_to_log = poll_fn(|context| {
-        if let Poll::Ready(failure) = served.as_mut().poll(context) {
-            return Poll::Ready(failure);
-        }
-
-        let Some((deadline, timeout_kind)) = activity.deadline(&settings) else {
-            return Poll::Pending;
-        };
-        ready!(poll_deadline(timer.as_mut(), context, deadline));
-        let timeout_in_request_head = activity.time_out(timeout_kind);
-        Poll::Ready(timeout_in_request_head.map(|kind| (kind, StatusCode::REQUEST_TIMEOUT)))
+    // This is polled by hand because the deadline depends on the connection's progress, and must be read anew after
+    // each poll.
+    let head_failure = poll_fn(|context| match serving.as_mut().poll(context) {
+        Poll::Ready(head_failure) => Poll::Ready(head_failure),
+        Poll::Pending => poll_timeout(timer.as_mut(), context, &activity, &settings),
     })
     .await;
 
-    // A request that failed before its head was complete has no access log record yet. This one is written as it drops.
-    if let Some((end, status)) = failure_to_log {
+    // A request that failed before its head was complete has no access log record yet.
+    if let Some(HeadFailure { end, status }) = head_failure {
         let mut record = Record::new(Arc::clone(&settings), client);
         record.answered(status);
         record.end = end;
+        drop(record);
     }
+}
+
+/// Polls for the timeout that applies to a client's connection in its current phase, and records it in `activity` once
+/// it has passed.
+///
+/// The result is `Some` if the timeout has struck in the middle of a request's head, which the caller must log.
+fn poll_timeout(
+    timer: Pin<&mut Sleep>,
+    context: &mut Context<'_>,
+    activity: &Activity,
+    settings: &Settings,
+) -> Poll<Option<HeadFailure>> {
+    let Some((deadline, timeout_kind)) = activity.deadline(settings) else { return Poll::Pending };
+    ready!(poll_deadline(timer, context, deadline));
+
+    let timeout_in_request_head = activity.time_out(timeout_kind);
+    let status = StatusCode::REQUEST_TIMEOUT;
+    Poll::Ready(timeout_in_request_head.map(|end| HeadFailure { end, status }))
 }
 
 /// Serves the connection's requests, and then its tunnel, if any.
@@ -92,7 +111,8 @@ async fn serve_requests(
     stream: TcpStream,
     exchange: &Exchange,
     settings: &Settings,
-) -> Option<(End, StatusCode)> {
+) -> Option<HeadFailure> {
+    // The inner wrapper tracks progress for the timeouts. The outer one injects the backends' interim (1xx) responses.
     let stream = TokioIo::new(WatchedStream::new(stream, exchange.activity.clone()));
     let stream = Connection::new(stream, exchange.interim.clone());
 
@@ -110,17 +130,25 @@ async fn serve_requests(
         .await;
     if let Err(error) = result {
         tracing::debug!(%error, "client connection failed");
-        let is_too_large = error.is_parse_too_large();
-        let status = if is_too_large {
-            StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
-        } else {
-            StatusCode::BAD_REQUEST
-        };
-        return error.is_parse().then_some((End::BadRequest, status));
+        return parse_failure(&error);
     }
 
     if let Some(tunnel) = exchange.take_tunnel() {
         Box::pin(tunnel.run()).await;
     }
     None
+}
+
+/// Describes a request that hyper could not parse, for the access log. Returns `None` for any other `error`.
+fn parse_failure(error: &hyper::Error) -> Option<HeadFailure> {
+    if !error.is_parse() {
+        return None;
+    }
+
+    let status = if error.is_parse_too_large() {
+        StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE
+    } else {
+        StatusCode::BAD_REQUEST
+    };
+    Some(HeadFailure { end: End::BadRequest, status })
 }

@@ -10,6 +10,7 @@ use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -69,22 +70,41 @@ impl Pool {
     /// Connections that turn out to be expired or closed are discarded on the way.
     pub(super) async fn take(&self, server: Option<&Arc<Server>>) -> Option<Connection> {
         loop {
-            let (since, mut connection) = {
-                let idle = &mut lock(&self.idle).connections;
-                let index = idle.iter().rposition(|(_, connection)| {
-                    server.is_none_or(|server| Arc::ptr_eq(server, &connection.server))
-                })?;
-                idle.remove(index)
-            };
-
-            if since.elapsed() < IDLE_TIMEOUT && connection.sender.ready().await.is_ok() {
+            let (idle_since, mut connection) = self.remove_newest(server)?;
+            if idle_since.elapsed() < IDLE_TIMEOUT && connection.sender.ready().await.is_ok() {
                 return Some(connection);
             }
         }
     }
 
-    /// Connects to `server`, with TLS if its URL asks for that.
-    pub(super) async fn open(
+    /// Removes the most recently used idle connection to `server`, or to any server if that is `None`. Returns it with
+    /// the time at which it became idle.
+    fn remove_newest(&self, server: Option<&Arc<Server>>) -> Option<(Instant, Connection)> {
+        let mut idle = lock(&self.idle);
+        let index = idle.connections.iter().rposition(|(_, connection)| {
+            server.is_none_or(|server| Arc::ptr_eq(server, &connection.server))
+        })?;
+        Some(idle.connections.remove(index))
+    }
+
+    /// Returns an idle connection to `server` if `policy` allows that and there is one, and otherwise opens a new one.
+    pub(super) async fn take_or_open(
+        self: &Arc<Self>,
+        server: Arc<Server>,
+        client: Client,
+        policy: ConnectionPolicy,
+        settings: &Settings,
+    ) -> io::Result<Connection> {
+        if policy == ConnectionPolicy::IdleOrNew
+            && let Some(connection) = self.take(Some(&server)).await
+        {
+            return Ok(connection);
+        }
+        Box::pin(self.open(server, client, policy, settings)).await
+    }
+
+    /// Opens a new HTTP connection to `server` on behalf of `client`, with TLS if the server's URL asks for that.
+    async fn open(
         self: &Arc<Self>,
         server: Arc<Server>,
         client: Client,
@@ -93,28 +113,20 @@ impl Pool {
     ) -> io::Result<Connection> {
         let is_for_tunnel = policy == ConnectionPolicy::NewForTunnel;
         let stream = socket::connect(&server, client, settings).await?;
-        let options = SockRef::from(&stream);
-        socket::enable_keepalive(&options);
-        if settings.mode == Mode::Gateway {
-            options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
-        } else if !is_for_tunnel {
-            // Close with a reset, because each client opens a connection, and TIME-WAIT would use up the ports. A
-            // tunnel (CONNECT or an upgrade) is exempt, since a reset would discard data that it has yet to send.
-            socket::reset_on_close(&stream);
-        }
-
+        set_socket_options(&stream, settings.mode, is_for_tunnel)?;
         let socket = stream.as_raw_fd();
+
         let tls_trust = if server.target.tls { server.trust.as_ref() } else { None };
         let sender = match tls_trust {
+            Some(trust) => {
+                let tls_stream = self.connector(trust)?.connect(tls_name(&server), stream).await?;
+                handshake(tls_stream, &server).await?
+            }
             None if is_for_tunnel => handshake(stream, &server).await?,
             // The wrapper hides write errors, so that hyper still reads a response that the server has sent early.
             None => handshake(ServerStream(stream), &server).await?,
-            Some(trust) => {
-                let name = ServerName::try_from(server.target.host().to_owned());
-                let name = name.unwrap_or_else(|_| ServerName::from(server.target.address.ip()));
-                handshake(self.connector(trust)?.connect(name, stream).await?, &server).await?
-            }
         };
+
         Ok(Connection { sender, server, is_reused: false, socket, pool: Arc::downgrade(self) })
     }
 
@@ -128,7 +140,10 @@ impl Pool {
 }
 
 impl Connection {
-    /// Returns the connection to its pool. Its last exchange must be complete.
+    /// Returns the connection to its pool, and starts the task that closes expired ones if that is not running. Its
+    /// last response must be complete.
+    ///
+    /// The connection is dropped instead if it is closed, or the pool is full or gone.
     pub(super) fn release(mut self) {
         let Some(pool) = self.pool.upgrade() else { return };
         let mut idle = lock(&pool.idle);
@@ -145,14 +160,37 @@ impl Connection {
     }
 }
 
-/// Closes expired connections until none is left.
+/// Sets the TCP options of a new connection to a backend: keepalives, and either a timeout for unacknowledged data (in
+/// gateway mode) or a reset on close.
+fn set_socket_options(stream: &TcpStream, mode: Mode, is_for_tunnel: bool) -> io::Result<()> {
+    let options = SockRef::from(stream);
+    socket::enable_keepalive(&options);
+
+    if mode == Mode::Gateway {
+        options.set_tcp_user_timeout(Some(ACK_TIMEOUT))?;
+    } else if !is_for_tunnel {
+        // Close with a reset, because each client opens a connection, and TIME-WAIT would use up the ports. A tunnel
+        // (CONNECT or an upgrade) is exempt, since a reset would discard data that it has yet to send.
+        socket::reset_on_close(stream);
+    }
+    Ok(())
+}
+
+/// The name that the server's TLS certificate must have: the host of its URL if that is valid, or else its IP address.
+fn tls_name(server: &Server) -> ServerName<'static> {
+    ServerName::try_from(server.target.host().to_owned())
+        .unwrap_or_else(|_| ServerName::from(server.target.address.ip()))
+}
+
+/// Periodically closes the pool's connections that have been idle for too long. It ends once the pool is empty or
+/// dropped.
 async fn sweep(pool: Weak<Pool>) {
     loop {
         sleep(IDLE_TIMEOUT / 4).await;
         let Some(pool) = pool.upgrade() else { return };
 
         let mut idle = lock(&pool.idle);
-        idle.connections.retain(|(since, _)| since.elapsed() < IDLE_TIMEOUT);
+        idle.connections.retain(|(idle_since, _)| idle_since.elapsed() < IDLE_TIMEOUT);
         if idle.connections.is_empty() {
             idle.has_sweeper = false;
             return;
@@ -160,7 +198,9 @@ async fn sweep(pool: Weak<Pool>) {
     }
 }
 
-/// Starts HTTP/1 on `stream`, with a task that drives the connection until it ends or the server is revoked.
+/// Starts an HTTP/1 client on `stream`, and returns the handle for sending requests.
+///
+/// A spawned task drives the connection until it ends, or until the server's connections are ordered to end (revoked).
 async fn handshake<S>(stream: S, server: &Server) -> io::Result<SendRequest<RequestBody>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -9,26 +9,29 @@ use hyper::{Method, Request, Response, Version};
 use super::exchange::ProxyError;
 use crate::drivers::proxy::settings::Mode;
 
-/// Requires at most one `Host` (RFC 9112 §3.2) and no transfer coding other than chunked (§6.1). A gateway also needs
-/// that header to be valid, and rejects CONNECT. hyper has already resolved conflicting lengths (§6.3).
+/// Rejects a request with several `Host` headers (RFC 9112 §3.2), or with a transfer coding other than chunked (§6.1).
+/// hyper has already resolved conflicting lengths (§6.3).
+///
+/// In gateway mode, where the proxy addresses each request to a backend's URL, it also rejects an invalid or missing
+/// `Host` header, and CONNECT.
 pub(super) fn check<B>(request: &Request<B>, mode: Mode) -> Result<(), ProxyError> {
     const NOT_ONE_HOST: ProxyError = ProxyError::Refused("expected exactly one Host header");
 
     let headers = request.headers();
     let mut hosts = headers.get_all(header::HOST).iter();
     let host = hosts.next();
-    if hosts.next().is_some() {
+    let has_second_host = hosts.next().is_some();
+    if has_second_host {
         return Err(NOT_ONE_HOST);
     }
 
     if mode == Mode::Gateway {
-        match host {
-            Some(host) if !is_valid_host(host) => {
-                return Err(ProxyError::Refused("invalid Host header"));
-            }
-            // HTTP/1.0 has no mandatory `Host` header.
-            None if request.version() == Version::HTTP_11 => return Err(NOT_ONE_HOST),
-            _ => {}
+        if host.is_some_and(|host| !is_valid_host(host)) {
+            return Err(ProxyError::Refused("invalid Host header"));
+        }
+        // HTTP/1.0 has no mandatory `Host` header.
+        if host.is_none() && request.version() == Version::HTTP_11 {
+            return Err(NOT_ONE_HOST);
         }
         if request.method() == Method::CONNECT {
             return Err(ProxyError::Refused("CONNECT is not supported"));
@@ -52,7 +55,10 @@ fn is_valid_host(host: &HeaderValue) -> bool {
     host.is_empty() || authority.is_ok_and(|authority| !authority.as_str().contains('@'))
 }
 
-/// Decrements `Max-Forwards` on TRACE and OPTIONS, or returns the proxy's own response at zero (RFC 9110 §7.6.2).
+/// Applies the `Max-Forwards` header of a TRACE or OPTIONS request (RFC 9110 §7.6.2).
+///
+/// At zero, it returns the proxy's own response. Otherwise it decrements any valid header and returns `None`, which
+/// means that the request is to be forwarded.
 pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<Response<Full<Bytes>>> {
     if !matches!(*request.method(), Method::TRACE | Method::OPTIONS) {
         return None;
@@ -60,31 +66,34 @@ pub(super) fn handle_max_forwards<B>(request: &mut Request<B>) -> Option<Respons
 
     let value = request.headers().get(header::MAX_FORWARDS)?;
     let max_forwards: u32 = value.to_str().ok()?.parse().ok()?;
-    let Some(remaining) = max_forwards.checked_sub(1) else {
-        return Some(match *request.method() {
-            Method::TRACE => trace_response(request),
-            _ => Response::new(Full::default()),
-        });
-    };
+    if max_forwards > 0 {
+        request.headers_mut().insert(header::MAX_FORWARDS, (max_forwards - 1).into());
+        return None;
+    }
 
-    request.headers_mut().insert(header::MAX_FORWARDS, remaining.into());
-    None
+    if request.method() == Method::TRACE {
+        Some(trace_response(request))
+    } else {
+        Some(Response::new(Full::default()))
+    }
 }
 
 /// Echoes a TRACE request without its credentials (RFC 9110 §9.3.8).
 fn trace_response<B>(request: &Request<B>) -> Response<Full<Bytes>> {
-    const SECRET: [header::HeaderName; 3] =
+    const CREDENTIAL_HEADERS: [header::HeaderName; 3] =
         [header::AUTHORIZATION, header::COOKIE, header::PROXY_AUTHORIZATION];
 
     let mut text = format!("TRACE {} {:?}\r\n", request.uri(), request.version()).into_bytes();
-    for (name, value) in request.headers().iter().filter(|(name, _)| !SECRET.contains(name)) {
+    for (name, value) in
+        request.headers().iter().filter(|(name, _)| !CREDENTIAL_HEADERS.contains(name))
+    {
         text.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
     }
     text.extend(b"\r\n");
 
     let mut response = Response::new(Full::new(Bytes::from(text)));
-    let kind = HeaderValue::from_static("message/http");
-    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    let content_type = HeaderValue::from_static("message/http");
+    response.headers_mut().insert(header::CONTENT_TYPE, content_type);
     response
 }
 

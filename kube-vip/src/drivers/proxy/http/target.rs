@@ -9,13 +9,16 @@ pub(super) fn escape(bytes: &[u8]) -> Option<Vec<u8>> {
     let rest = words.next()?;
 
     let is_request_line = method.iter().all(u8::is_ascii_uppercase) && rest.starts_with(b"HTTP/1.");
-    if !is_request_line || !target.iter().any(|byte| escaped(*byte).is_some()) {
+    if !is_request_line || !target.iter().any(|byte| percent_encoding(*byte).is_some()) {
         return None;
     }
 
     let mut line = [method, b" "].concat();
-    for byte in target {
-        line.extend(escaped(*byte).unwrap_or(&[*byte]));
+    for &byte in target {
+        match percent_encoding(byte) {
+            Some(encoded) => line.extend_from_slice(encoded),
+            None => line.push(byte),
+        }
     }
     line.push(b' ');
     line.extend(rest);
@@ -23,7 +26,7 @@ pub(super) fn escape(bytes: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns the percent-encoding of a character that hyper refuses in a request target, or `None` for any other.
-fn escaped(byte: u8) -> Option<&'static [u8]> {
+fn percent_encoding(byte: u8) -> Option<&'static [u8]> {
     match byte {
         b'"' => Some(b"%22"),
         b'<' => Some(b"%3C"),

@@ -11,18 +11,20 @@ const MAX_CLIENTS: usize = 65_536;
 pub(super) type ServerId = (IpAddr, u16);
 
 #[derive(Default)]
-pub(super) struct Clients(HashMap<IpAddr, Entry>);
+pub(super) struct Clients {
+    by_address: HashMap<IpAddr, Entry>,
+}
 
 struct Entry {
     server: ServerId,
-    until: Instant,
+    expires_at: Instant,
     /// The client has reached this server. Until then it may go to any other.
     is_confirmed: bool,
 }
 
 impl Clients {
     pub(super) fn get(&self, client: IpAddr) -> Option<ServerId> {
-        self.0.get(&client).map(|entry| entry.server)
+        self.by_address.get(&client).map(|entry| entry.server)
     }
 
     /// Remembers `server` as the client's server for `lifetime`, for session affinity. A new client is ignored if the
@@ -30,18 +32,18 @@ impl Clients {
     ///
     /// An entry is confirmed once the client has reached its server. It stays so only if the server is unchanged.
     pub(super) fn insert(&mut self, client: IpAddr, server: ServerId, lifetime: Duration) {
-        let old = self.0.get(&client);
+        let old = self.by_address.get(&client);
         let is_confirmed = old.is_some_and(|old| old.server == server && old.is_confirmed);
 
-        if old.is_some() || self.0.len() < MAX_CLIENTS {
-            let until = Instant::now() + lifetime;
-            self.0.insert(client, Entry { server, until, is_confirmed });
+        if old.is_some() || self.by_address.len() < MAX_CLIENTS {
+            let expires_at = Instant::now() + lifetime;
+            self.by_address.insert(client, Entry { server, expires_at, is_confirmed });
         }
     }
 
     /// Records that `client` has connected to `server`, which binds it to that server if it is still the assigned one.
     pub(super) fn confirm(&mut self, client: IpAddr, server: ServerId) {
-        if let Some(entry) = self.0.get_mut(&client)
+        if let Some(entry) = self.by_address.get_mut(&client)
             && entry.server == server
         {
             entry.is_confirmed = true;
@@ -53,9 +55,9 @@ impl Clients {
     /// If the table is full, a client without an entry also counts as bound. No other choice could be stored for it, so
     /// it stays with the server that its hash selects.
     pub(super) fn is_confirmed(&self, client: IpAddr) -> bool {
-        match self.0.get(&client) {
+        match self.by_address.get(&client) {
             Some(entry) => entry.is_confirmed,
-            None => self.0.len() >= MAX_CLIENTS,
+            None => self.by_address.len() >= MAX_CLIENTS,
         }
     }
 
@@ -64,14 +66,14 @@ impl Clients {
     pub(super) fn entries(&self) -> Vec<(IpAddr, ServerId, Duration)> {
         let now = Instant::now();
         let mut entries = Vec::new();
-        for (client, entry) in self.0.iter().filter(|(_, entry)| entry.is_confirmed) {
-            entries.push((*client, entry.server, entry.until.saturating_duration_since(now)));
+        for (client, entry) in self.by_address.iter().filter(|(_, entry)| entry.is_confirmed) {
+            entries.push((*client, entry.server, entry.expires_at.saturating_duration_since(now)));
         }
         entries
     }
 
     pub(super) fn remove_expired(&mut self, now: Instant) {
-        self.0.retain(|_, entry| entry.until > now);
+        self.by_address.retain(|_, entry| entry.expires_at > now);
     }
 }
 

@@ -21,9 +21,9 @@ pub(in crate::drivers::proxy) struct Server {
     /// The address may be this host's.
     pub(in crate::drivers::proxy) is_local: bool,
     /// Connections, or requests in progress.
-    pub(super) open: AtomicU32,
+    pub(super) open_connections: AtomicU32,
     /// A connection attempt has timed out, and none has succeeded since.
-    is_silent: AtomicBool,
+    is_unresponsive: AtomicBool,
     /// Each connection holds a receiver, and ends at a message.
     revocation: watch::Sender<()>,
 }
@@ -31,11 +31,12 @@ pub(in crate::drivers::proxy) struct Server {
 pub(super) struct Backend {
     pub(super) server: Arc<Server>,
     pub(super) id: ServerId,
-    pub(super) share: u16,
-    pub(super) limit: Option<u32>,
-    /// It has no share, but clients with session affinity still get it.
+    /// The effective weight: 0 while the backend is drained or fails its health check.
+    pub(super) weight: u16,
+    pub(super) max_connections: Option<u32>,
+    /// It has no weight, but clients with session affinity still get it.
     pub(super) keeps_clients: bool,
-    /// It has no share until its first check has passed.
+    /// It has no weight until its first check has passed.
     pub(super) is_pending: bool,
     /// Its connections are being ended.
     pub(super) is_revoked: bool,
@@ -59,12 +60,16 @@ impl Server {
         address
     }
 
-    pub(in crate::drivers::proxy) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Relaxed)
+    pub(in crate::drivers::proxy) fn is_unresponsive(&self) -> bool {
+        self.is_unresponsive.load(Ordering::Relaxed)
     }
 
-    pub(in crate::drivers::proxy) fn set_silent(&self, is_silent: bool) {
-        self.is_silent.store(is_silent, Ordering::Relaxed);
+    pub(in crate::drivers::proxy) fn mark_unresponsive(&self) {
+        self.is_unresponsive.store(true, Ordering::Relaxed);
+    }
+
+    pub(in crate::drivers::proxy) fn mark_responsive(&self) {
+        self.is_unresponsive.store(false, Ordering::Relaxed);
     }
 
     /// Returns a future that completes at the server's next revocation, which orders its open connections to end. It
@@ -80,6 +85,8 @@ impl Server {
 }
 
 impl Backend {
+    /// Creates the selector's state for the server `target`, whose TLS certificate is verified with `trust`. Its weight
+    /// is 0, so it gets no connections yet.
     pub(super) fn new(target: HttpBackend, trust: Option<Trust>) -> Self {
         let address = target.address;
         // Binding normally succeeds only for this host's own addresses.
@@ -88,16 +95,16 @@ impl Backend {
             target,
             trust,
             is_local,
-            open: AtomicU32::new(0),
-            is_silent: AtomicBool::new(false),
+            open_connections: AtomicU32::new(0),
+            is_unresponsive: AtomicBool::new(false),
             revocation: watch::Sender::new(()),
         };
 
         Self {
             server: Arc::new(server),
             id: (address.ip(), address.port()),
-            share: 0,
-            limit: None,
+            weight: 0,
+            max_connections: None,
             keeps_clients: false,
             is_pending: false,
             is_revoked: false,
@@ -110,19 +117,19 @@ impl Backend {
         self.server.target.address
     }
 
-    pub(super) fn open(&self) -> u32 {
-        self.server.open.load(Ordering::Relaxed)
+    pub(super) fn open_connections(&self) -> u32 {
+        self.server.open_connections.load(Ordering::Relaxed)
     }
 
     pub(super) fn has_room(&self) -> bool {
-        self.limit.is_none_or(|limit| self.open() < limit)
+        self.max_connections.is_none_or(|limit| self.open_connections() < limit)
     }
 
     /// Sets the backend's effective weight. A change resets its credit in the smooth weighted round robin.
-    pub(super) fn set_share(&mut self, share: u16) {
+    pub(super) fn set_weight(&mut self, weight: u16) {
         // Credit that was earned with the old weight could make one backend win many times in a row.
-        if self.share != share {
-            self.share = share;
+        if self.weight != weight {
+            self.weight = weight;
             self.credit = 0;
         }
     }
@@ -132,9 +139,9 @@ impl Backend {
         self.server.revocation.send_replace(());
     }
 
-    /// Open connections per unit of share, in fixed point.
+    /// Open connections per unit of weight, in fixed point.
     fn load(&self) -> u64 {
-        (u64::from(self.open()) << 16) / u64::from(self.share)
+        (u64::from(self.open_connections()) << 16) / u64::from(self.weight)
     }
 
     /// The backend's score for a client in weighted rendezvous hashing. The backend with the lowest score wins, so
@@ -144,13 +151,13 @@ impl Backend {
         let hash = plan::seed(format!("{client} {}", SocketAddr::from(self.id)).as_bytes());
         let uniform = hash as f64 / u64::MAX as f64;
         // With -ln(uniform) / weight, each backend wins in proportion to its weight.
-        let score = uniform.ln().abs() / f64::from(self.share);
+        let score = uniform.ln().abs() / f64::from(self.weight);
         // Positive floats are ordered like their bits, which, unlike floats, are `Ord`.
         score.to_bits()
     }
 }
 
-/// Chooses one of the `candidates` by the configured algorithm. They must all have a weight (`share`) above zero.
+/// Chooses one of the `candidates` by the configured algorithm. They must all have a weight above zero.
 ///
 /// Backends at their connection limit are skipped, except by the algorithms `source` and `single`, for which the client
 /// has to wait for one particular backend.
@@ -167,10 +174,12 @@ pub(super) fn choose<'a>(
     match algorithm {
         Algorithm::Single | Algorithm::First => candidates.into_iter().next(),
         Algorithm::LeastConnections => {
-            let least = candidates.iter().map(|backend| backend.load()).min()?;
-            candidates.retain(|backend| backend.load() <= least);
+            // The backends with the fewest connections for their weight take turns.
+            let lowest_load = candidates.iter().map(|backend| backend.load()).min()?;
+            candidates.retain(|backend| backend.load() <= lowest_load);
             round_robin(candidates)
         }
+        // With the algorithm `source` or session affinity, a hash of the client's address decides.
         _ if settings.is_sticky() => {
             candidates.into_iter().min_by_key(|backend| backend.rendezvous_score(client))
         }
@@ -180,16 +189,17 @@ pub(super) fn choose<'a>(
 
 /// Picks a backend by smooth weighted round robin.
 ///
-/// Each candidate's credit grows by its weight (`share`). The first one with the most credit wins, and its credit is
+/// Each candidate's credit grows by its weight. The first one with the most credit wins, and its credit is
 /// reduced by the sum of all weights.
 fn round_robin(mut candidates: Vec<&mut Backend>) -> Option<&mut Backend> {
-    let mut total = 0;
+    let mut total_weight = 0;
     for backend in &mut candidates {
-        backend.credit += i64::from(backend.share);
-        total += i64::from(backend.share);
+        backend.credit += i64::from(backend.weight);
+        total_weight += i64::from(backend.weight);
     }
 
+    // Unlike `max_by_key`, `min_by_key` returns the first of several equals.
     let chosen = candidates.into_iter().min_by_key(|backend| -backend.credit)?;
-    chosen.credit -= total;
+    chosen.credit -= total_weight;
     Some(chosen)
 }

@@ -28,7 +28,9 @@ use crate::config::HttpBackend;
 use crate::plan::Proxy;
 
 #[derive(Default)]
-pub(super) struct Selector(Mutex<State>);
+pub(super) struct Selector {
+    state: Mutex<State>,
+}
 
 /// Counts as a connection of its server until it is dropped.
 pub(super) struct ServerReservation {
@@ -64,7 +66,7 @@ pub(crate) struct Verdict {
 
 impl Selector {
     pub(super) fn settings(&self) -> Arc<Settings> {
-        Arc::clone(&lock(&self.0).settings)
+        Arc::clone(&lock(&self.state).settings)
     }
 
     /// Applies a load balancer's new backends and settings, and then serves the queued clients for which there is room
@@ -75,7 +77,7 @@ impl Selector {
         settings: Arc<Settings>,
         groups: &mut Groups,
     ) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         state.update(proxy, settings, groups, Instant::now());
 
         let freed_server = None;
@@ -85,12 +87,12 @@ impl Selector {
     /// Drains all backends of a load balancer that was removed. The first call starts the `drainTimeout`, and a call
     /// after it has passed ends the remaining connections.
     pub(super) fn drain(&self) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let now = Instant::now();
         for backend in &mut state.backends {
             backend.draining_since.get_or_insert(now);
         }
-        state.end_drains(now);
+        state.end_expired_drains(now);
     }
 
     /// Reserves a place for `client` on a server other than the `avoided` ones.
@@ -101,12 +103,14 @@ impl Selector {
         client: IpAddr,
         avoided: &[Arc<Server>],
     ) -> Result<ServerReservation, End> {
+        // The lock must be released before the wait.
         let (receiver, queue_timeout) = {
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
+            // `awaited` is the one server that the client must wait for, if it cannot take any other.
             let awaited = match state.choose(client, avoided) {
                 Choice::Server(server) => return Ok(self.reservation(server)),
-                Choice::Nobody => return Err(End::NoServer),
-                Choice::Full(awaited) => awaited,
+                Choice::NoServer => return Err(End::NoServer),
+                Choice::Full { awaited } => awaited,
             };
 
             let (sender, receiver) = oneshot::channel();
@@ -117,31 +121,31 @@ impl Selector {
         match timeout(queue_timeout, receiver).await {
             Ok(Ok(reservation)) => Ok(reservation),
             // The queue drops a waiter for which no server is left.
-            Ok(Err(_)) => Err(End::NoServer),
-            Err(_) => Err(End::QueueTimeout),
+            Ok(Err(_sender_dropped)) => Err(End::NoServer),
+            Err(_elapsed) => Err(End::QueueTimeout),
         }
     }
 
     /// Whether a server other than the `avoided` ones could take a connection.
     pub(super) fn has_other_server(&self, avoided: &[Arc<Server>]) -> bool {
-        lock(&self.0).backends.iter().any(|backend| state::is_candidate(backend, avoided))
+        lock(&self.state).backends.iter().any(|backend| state::is_candidate(backend, avoided))
     }
 
     /// Whether a client with session affinity has not yet connected successfully to the server that was chosen for it.
     /// Until it has, it may be moved to another.
     pub(super) fn is_new_client(&self, client: IpAddr) -> bool {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         // The table has a lock of its own, because the load balancers of an affinity group share it.
-        let affinity_table = lock(&state.clients);
+        let affinity_table = lock(&state.affinity_table);
         !affinity_table.is_confirmed(client)
     }
 
     /// Notes that a client with session affinity has reached a server.
     pub(super) fn confirm(&self, client: IpAddr, server: &Arc<Server>) {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         let mut backends = state.backends.iter();
         if let Some(backend) = backends.find(|backend| Arc::ptr_eq(&backend.server, server)) {
-            lock(&state.clients).confirm(client, backend.id);
+            lock(&state.affinity_table).confirm(client, backend.id);
         }
     }
 
@@ -150,12 +154,12 @@ impl Selector {
     ///
     /// Without this, the client's hash would select the failed server again.
     pub(super) fn move_new_client(&self, client: IpAddr, failed: &Arc<Server>) {
-        lock(&self.0).move_new_client(client, failed);
+        lock(&self.state).move_new_client(client, failed);
     }
 
     /// Counts a request that must use this server, whatever its state.
     pub(super) fn assign_to(self: &Arc<Self>, server: &Arc<Server>) -> ServerReservation {
-        server.open.fetch_add(1, Ordering::Relaxed);
+        server.open_connections.fetch_add(1, Ordering::Relaxed);
         self.reservation(Arc::clone(server))
     }
 
@@ -177,30 +181,31 @@ impl Selector {
 
     /// Returns the number of open connections of each server, and the number of queued clients.
     pub(super) fn load(&self) -> Load {
-        let state = lock(&self.0);
+        let state = lock(&self.state);
         let mut load = Load { queued: state.queued() as u64, ..Load::default() };
         for backend in &state.backends {
-            *load.open.entry(backend.address()).or_default() += u64::from(backend.open());
+            *load.open.entry(backend.address()).or_default() +=
+                u64::from(backend.open_connections());
         }
         load
     }
 
     /// Exports which clients are bound to which server, for the agent that replaces this one.
     pub(super) fn sessions(&self) -> Sessions {
-        let state = lock(&self.0);
-        let clients = lock(&state.clients).entries();
-        Sessions { clients, last: state.last }
+        let state = lock(&self.state);
+        let clients = lock(&state.affinity_table).entries();
+        Sessions { clients, last: state.last_server }
     }
 
     /// Imports which clients are bound to which server, as the previous agent has exported it with [`Self::sessions`].
     pub(super) fn restore(&self, sessions: Sessions) {
-        let mut state = lock(&self.0);
-        state.last = sessions.last;
+        let mut state = lock(&self.state);
+        state.last_server = sessions.last;
 
-        let mut clients = lock(&state.clients);
+        let mut affinity_table = lock(&state.affinity_table);
         for (client, server, lifetime) in sessions.clients {
-            clients.insert(client, server, lifetime);
-            clients.confirm(client, server);
+            affinity_table.insert(client, server, lifetime);
+            affinity_table.confirm(client, server);
         }
     }
 
@@ -208,39 +213,32 @@ impl Selector {
     /// applies them with [`Self::follow`], because it runs no health checks of its own.
     pub(super) fn verdicts(&self) -> BTreeMap<SocketAddr, Verdict> {
         let mut verdicts = BTreeMap::new();
-        for backend in &lock(&self.0).backends {
+        for backend in &lock(&self.state).backends {
             let HttpBackend { authority, prefix, tls, .. } = backend.server.target.clone();
-            let Backend { share, is_revoked, is_pending, .. } = *backend;
-            let verdict = Verdict { share, is_revoked, is_pending, authority, prefix, tls };
+            let Backend { weight, is_revoked, is_pending, .. } = *backend;
+            let verdict = Verdict { share: weight, is_revoked, is_pending, authority, prefix, tls };
             verdicts.insert(backend.address(), verdict);
         }
         verdicts
     }
 
-    /// Adopts the servers, weights and health that another selector has, as exported by [`Self::verdicts`].
+    /// Adopts the servers, weights and health that another selector has exported with [`Self::verdicts`], and then
+    /// serves the queued clients for which there is room.
     ///
     /// After an upgrade, the old agent runs no health checks of its own, and follows its successor this way.
     pub(super) fn follow(self: &Arc<Self>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
-        let mut state = lock(&self.0);
-        // Add the servers that are new. They use the same TLS trust settings as the existing ones.
-        let trust = state.backends.first().and_then(|backend| backend.server.trust.clone());
-        for (&address, verdict) in verdicts {
-            if !state.backends.iter().any(|backend| backend.address() == address) {
-                let Verdict { authority, prefix, tls, .. } = verdict.clone();
-                let target = HttpBackend { address, authority, tls, prefix, weight: 0 };
-                state.backends.push(Backend::new(target, trust.clone()));
-            }
-        }
+        let mut state = lock(&self.state);
+        add_missing_backends(&mut state.backends, verdicts);
 
         for backend in &mut state.backends {
             // A server that the other selector no longer has gets no new connections.
             let Some(verdict) = verdicts.get(&backend.address()) else {
-                backend.set_share(0);
+                backend.set_weight(0);
                 backend.is_pending = false;
                 continue;
             };
 
-            backend.set_share(verdict.share);
+            backend.set_weight(verdict.share);
             backend.is_pending = verdict.is_pending;
             if verdict.is_revoked {
                 // End its open connections.
@@ -248,17 +246,32 @@ impl Selector {
             }
         }
 
-        // Any server may now have room for queued clients.
+        // Any server may have gained room, not one in particular.
         let freed_server = None;
         self.serve_queue(state, freed_server);
+    }
+}
+
+/// Adds a backend for each server that another selector lists in `verdicts`, but that is not among `backends`. It gets
+/// the same TLS trust settings as the existing ones.
+fn add_missing_backends(backends: &mut Vec<Backend>, verdicts: &BTreeMap<SocketAddr, Verdict>) {
+    let trust = backends.first().and_then(|backend| backend.server.trust.clone());
+    for (&address, verdict) in verdicts {
+        if backends.iter().any(|backend| backend.address() == address) {
+            continue;
+        }
+
+        let Verdict { authority, prefix, tls, .. } = verdict.clone();
+        let target = HttpBackend { address, authority, tls, prefix, weight: 0 };
+        backends.push(Backend::new(target, trust.clone()));
     }
 }
 
 impl Drop for ServerReservation {
     /// Frees the place on the server, and offers it to the queued clients.
     fn drop(&mut self) {
-        let state = lock(&self.selector.0);
-        self.server.open.fetch_sub(1, Ordering::Relaxed);
+        let state = lock(&self.selector.state);
+        self.server.open_connections.fetch_sub(1, Ordering::Relaxed);
         self.selector.serve_queue(state, Some(&self.server));
     }
 }

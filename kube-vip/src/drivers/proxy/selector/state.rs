@@ -22,17 +22,20 @@ pub(super) struct State {
     pub(super) settings: Arc<Settings>,
     /// In the file's order, followed by removed ones that still have connections.
     pub(super) backends: Vec<Backend>,
-    pub(super) clients: Arc<Mutex<Clients>>,
-    pub(super) last: Option<ServerId>,
+    pub(super) affinity_table: Arc<Mutex<Clients>>,
+    /// The server of the last connection of any client.
+    pub(super) last_server: Option<ServerId>,
     queue: VecDeque<Waiter>,
 }
 
 pub(super) enum Choice {
     /// It already counts the connection.
     Server(Arc<Server>),
-    /// There is no room yet, on the given server if the client belongs to one.
-    Full(Option<SocketAddr>),
-    Nobody,
+    /// There is no room yet, on the `awaited` server if the client belongs to one.
+    Full {
+        awaited: Option<SocketAddr>,
+    },
+    NoServer,
 }
 
 pub(super) struct Waiter {
@@ -46,6 +49,15 @@ pub(super) struct Waiter {
 impl Waiter {
     fn takes_any_server(&self) -> bool {
         self.awaited.is_none() && self.avoided.is_empty()
+    }
+
+    /// Whether the client waits for one particular server, which is not `server`.
+    fn awaits_other_than(&self, server: &Server) -> bool {
+        self.awaited.is_some_and(|awaited| awaited != server.target.address)
+    }
+
+    fn has_stopped_waiting(&self) -> bool {
+        self.sender.is_closed()
     }
 }
 
@@ -61,9 +73,10 @@ struct Eligible<'a> {
 
 impl<'a> Eligible<'a> {
     /// Sorts out which of the `backends`, other than the `avoided` ones, a client may get: its previous backend
-    /// (`previous_id`) if that is still usable, and the candidates with a weight (`share`) above zero.
+    /// (`previous_id`) if that is still usable, and the other backends with a weight above zero.
     ///
-    /// A backend without weight stays usable for its previous clients if it is configured to keep them.
+    /// A backend without weight stays usable for its previous clients if it is configured to keep them, unless its
+    /// connections are being ended (revoked) or the algorithm is `single`.
     fn among(
         backends: &'a mut [Backend],
         previous_id: Option<ServerId>,
@@ -73,15 +86,21 @@ impl<'a> Eligible<'a> {
         let is_single = settings.options.algorithm == Algorithm::Single;
         let mut eligible = Self { previous: None, candidates: Vec::new(), has_pending: false };
 
-        for backend in backends.iter_mut().filter(|backend| !is_avoided(backend, avoided)) {
-            let keeps_client = backend.keeps_clients && !backend.is_revoked && !is_single;
+        for backend in backends {
+            if is_avoided(backend, avoided) {
+                continue;
+            }
+
             let is_previous = Some(backend.id) == previous_id && eligible.previous.is_none();
-            if is_previous && (backend.share > 0 || keeps_client) {
+            let takes_new_clients = backend.weight > 0;
+            let keeps_clients = backend.keeps_clients && !backend.is_revoked && !is_single;
+            if is_previous && (takes_new_clients || keeps_clients) {
                 eligible.previous = Some(backend);
-            } else if backend.share > 0 {
+            } else if takes_new_clients {
                 eligible.candidates.push(backend);
-            } else {
-                eligible.has_pending |= backend.is_pending;
+            } else if backend.is_pending {
+                // It has no weight only because it awaits its first health check.
+                eligible.has_pending = true;
             }
         }
         eligible
@@ -89,7 +108,7 @@ impl<'a> Eligible<'a> {
 }
 
 pub(super) fn is_candidate(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
-    backend.share > 0 && !is_avoided(backend, avoided)
+    backend.weight > 0 && !is_avoided(backend, avoided)
 }
 
 fn is_avoided(backend: &Backend, avoided: &[Arc<Server>]) -> bool {
@@ -109,51 +128,44 @@ impl State {
         // The load balancers of an affinity group share one table of clients. Without a group, the table is private.
         let group = &settings.options.affinity_group;
         if self.settings.options.affinity_group != *group {
-            self.clients = group.as_ref().map(|name| groups.join(name)).unwrap_or_default();
+            self.affinity_table = match group {
+                Some(name) => groups.join(name),
+                None => Arc::default(),
+            };
         }
-        lock(&self.clients).remove_expired(now);
+        lock(&self.affinity_table).remove_expired(now);
 
         self.settings = settings;
         self.set_backends(proxy, now);
-        self.end_drains(now);
+        self.end_expired_drains(now);
     }
 
-    /// Replaces the backends with the proxy's upstreams. Known ones keep their state, and removed ones drain while they
-    /// have connections.
+    /// Replaces the backends with those that the plan lists for `proxy`. Known ones keep their state, and removed ones
+    /// stay to drain while they have connections.
     fn set_backends(&mut self, proxy: &Proxy, now: Instant) {
-        let mut old = BTreeMap::new();
+        let mut old_backends = BTreeMap::new();
         for backend in self.backends.drain(..) {
-            old.insert((backend.server.target.clone(), backend.server.trust.clone()), backend);
+            let key = (backend.server.target.clone(), backend.server.trust.clone());
+            old_backends.insert(key, backend);
         }
 
-        // A backend's id selects it for sticky clients. In an affinity group, or with the algorithm `source`, load
-        // balancers with different ports must agree on the ids. So instead of the port, the id then has the backend's
-        // position among those with the same IP address.
-        let options = &self.settings.options;
-        let ids_use_position =
-            options.affinity_group.is_some() || options.algorithm == Algorithm::Source;
-        let mut backends_per_ip = BTreeMap::new();
-
         for upstream in &proxy.upstreams {
-            // A change of weight does not make it another backend.
+            // The key omits the weight, because a change of weight does not make it another backend.
             let target = HttpBackend { weight: 0, ..upstream.backend.clone() };
             let key = (target, proxy.trust.clone());
-            let known = old.remove(&key);
+            let known = old_backends.remove(&key);
+
             let (target, trust) = key;
             let mut backend = known.unwrap_or_else(|| Backend::new(target, trust));
-
-            let address = backend.address();
-            let position: &mut u16 = backends_per_ip.entry(address.ip()).or_default();
-            *position = position.saturating_add(1);
-            let port_or_position = if ids_use_position { *position } else { address.port() };
-            backend.id = (address.ip(), port_or_position);
-
             update_backend(&mut backend, upstream, &self.settings, now);
             self.backends.push(backend);
         }
+        assign_ids(&mut self.backends, &self.settings);
 
-        for mut removed in old.into_values().filter(|backend| backend.open() > 0) {
-            removed.set_share(0);
+        for mut removed in
+            old_backends.into_values().filter(|backend| backend.open_connections() > 0)
+        {
+            removed.set_weight(0);
             removed.keeps_clients = false;
             removed.is_pending = false;
             removed.draining_since.get_or_insert(now);
@@ -163,7 +175,7 @@ impl State {
 
     /// Ends the open connections of each backend that has been draining for longer than the drain timeout, if one is
     /// set.
-    pub(super) fn end_drains(&mut self, now: Instant) {
+    pub(super) fn end_expired_drains(&mut self, now: Instant) {
         let Some(limit) = self.settings.drain_timeout else { return };
         for backend in &mut self.backends {
             if backend.draining_since.is_some_and(|since| now >= since + limit) {
@@ -172,44 +184,44 @@ impl State {
         }
     }
 
-    /// Picks a server for `client`, other than the `avoided` ones, and counts the connection. The client's previous
-    /// server wins while it is usable. With the algorithm `single`, that is the server of the last connection of any
-    /// client.
+    /// Picks a server for `client`, other than the `avoided` ones, counts the connection, and remembers the choice. The
+    /// client's previous server wins while it is usable.
     ///
     /// Returns `Full` if the client should queue, with the address of the server if it must wait for a particular one,
-    /// and `Nobody` if no server is usable.
+    /// and `NoServer` if no server is usable.
     pub(super) fn choose(&mut self, client: IpAddr, avoided: &[Arc<Server>]) -> Choice {
         let settings = &*self.settings;
-        let is_single = settings.options.algorithm == Algorithm::Single;
-        let mut clients = settings.affinity.map(|_| lock(&self.clients));
-        let previous_id = if is_single {
-            self.last
+        // The table of each client's server is used only with session affinity.
+        let mut affinity_table = settings.affinity.map(|_| lock(&self.affinity_table));
+        let previous_id = if settings.options.algorithm == Algorithm::Single {
+            // With this algorithm, all clients stay on the server of the last connection.
+            self.last_server
         } else {
-            clients.as_ref().and_then(|clients| clients.get(client))
+            affinity_table.as_ref().and_then(|table| table.get(client))
         };
 
-        let Eligible { previous, candidates, has_pending } =
-            Eligible::among(&mut self.backends, previous_id, avoided, settings);
-        if previous.is_none() && candidates.is_empty() {
-            // A backend that awaits its first check is worth queueing for.
-            return if has_pending { Choice::Full(None) } else { Choice::Nobody };
-        }
-
-        let Some(backend) = previous.or_else(|| backend::choose(candidates, settings, client))
-        else {
-            return Choice::Full(None);
+        let eligible = Eligible::among(&mut self.backends, previous_id, avoided, settings);
+        let backend = if let Some(previous) = eligible.previous {
+            previous
+        } else if eligible.candidates.is_empty() && !eligible.has_pending {
+            return Choice::NoServer;
+        } else if let Some(chosen) = backend::choose(eligible.candidates, settings, client) {
+            chosen
+        } else {
+            // All candidates are at their limit, or a backend still awaits its first health check.
+            return Choice::Full { awaited: None };
         };
         if !backend.has_room() {
-            return Choice::Full(Some(backend.address()));
+            return Choice::Full { awaited: Some(backend.address()) };
         }
 
-        self.last = Some(backend.id);
-        if let Some(clients) = &mut clients
+        self.last_server = Some(backend.id);
+        if let Some(table) = &mut affinity_table
             && let Some(lifetime) = settings.affinity
         {
-            clients.insert(client, backend.id, lifetime);
+            table.insert(client, backend.id, lifetime);
         }
-        backend.server.open.fetch_add(1, Ordering::Relaxed);
+        backend.server.open_connections.fetch_add(1, Ordering::Relaxed);
         Choice::Server(Arc::clone(&backend.server))
     }
 
@@ -217,111 +229,139 @@ impl State {
     /// Does nothing if the client has connected to its server before, and so is bound to it.
     pub(super) fn move_new_client(&mut self, client: IpAddr, failed: &Arc<Server>) {
         let Some(lifetime) = self.settings.affinity else { return };
-        let is_failed = |backend: &Backend| Arc::ptr_eq(&backend.server, failed);
-        let Some(position) = self.backends.iter().position(is_failed) else { return };
+        let Some(position) = self.position_of(failed) else { return };
+        let failed_id = self.backends[position].id;
 
-        // Another connection of the client may have moved or confirmed it meanwhile.
-        let mut clients = lock(&self.clients);
-        if clients.is_confirmed(client) || clients.get(client) != Some(self.backends[position].id) {
+        // Another connection of the client may have reached the server, or moved the client, meanwhile.
+        let mut table = lock(&self.affinity_table);
+        if table.is_confirmed(client) || table.get(client) != Some(failed_id) {
             return;
         }
 
-        let mut others = self.backends[position + 1..].iter().chain(&self.backends[..position]);
-        if let Some(next) = others.find(|backend| backend.share > 0) {
-            clients.insert(client, next.id, lifetime);
+        let after_failed = &self.backends[position + 1..];
+        let before_failed = &self.backends[..position];
+        if let Some(next) =
+            after_failed.iter().chain(before_failed).find(|backend| backend.weight > 0)
+        {
+            table.insert(client, next.id, lifetime);
         }
+    }
+
+    /// The index of `server` in `backends`.
+    fn position_of(&self, server: &Arc<Server>) -> Option<usize> {
+        self.backends.iter().position(|backend| Arc::ptr_eq(&backend.server, server))
     }
 
     /// Appends a client to the queue, after removing those at its front that have stopped waiting.
     pub(super) fn enqueue(&mut self, waiter: Waiter) {
         // Clients that have timed out are the oldest, so they are at the front.
-        while self.queue.pop_front_if(|first| first.sender.is_closed()).is_some() {}
+        while self.queue.pop_front_if(|first| first.has_stopped_waiting()).is_some() {}
         self.queue.push_back(waiter);
     }
 
     pub(super) fn queued(&self) -> usize {
-        self.queue.iter().filter(|waiter| !waiter.sender.is_closed()).count()
+        self.queue.iter().filter(|waiter| !waiter.has_stopped_waiting()).count()
     }
 
-    /// Finds servers for the queued clients, in their order, and removes and returns those that get one.
+    /// Finds servers for the queued clients, in their order, and removes and returns those that get one. Clients that
+    /// have stopped waiting are discarded on the way.
     ///
     /// `freed` is the server that has room for one more connection. With `None`, any server may have room.
-    ///
-    /// If no server is usable at all, a waiter that takes any server stays queued until one returns, as in HAProxy. One
-    /// that waits for a particular server, or avoids some, is dropped.
     pub(super) fn take_served(&mut self, freed: Option<&Server>) -> Vec<(Waiter, Arc<Server>)> {
-        let freed = freed.map(|server| server.target.address);
+        let has_room_for_only_one = freed.is_some();
         let mut served = Vec::new();
         let mut index = 0;
 
         while let Some(waiter) = self.queue.get(index) {
-            let awaits_other_server = match (freed, waiter.awaited) {
-                (Some(freed), Some(awaited)) => freed != awaited,
-                _ => false,
-            };
-            if awaits_other_server {
+            if freed.is_some_and(|freed| waiter.awaits_other_than(freed)) {
                 index += 1;
                 continue;
             }
 
             // Take the waiter out, since `choose` needs `self`. If it must go on waiting, it returns to the same place.
             let Some(mut waiter) = self.queue.remove(index) else { break };
-            if waiter.sender.is_closed() {
+            if waiter.has_stopped_waiting() {
                 continue;
             }
 
-            let is_no_room_left = match self.choose(waiter.client, &waiter.avoided) {
+            match self.choose(waiter.client, &waiter.avoided) {
                 Choice::Server(server) => {
                     served.push((waiter, server));
-                    true
-                }
-                Choice::Nobody => {
-                    // A waiter that is not put back is dropped, which fails its request.
-                    if waiter.takes_any_server() {
-                        self.queue.insert(index, waiter);
-                        index += 1;
+                    if has_room_for_only_one {
+                        break;
                     }
-                    false
                 }
-                Choice::Full(awaited) => {
+                Choice::Full { awaited } => {
                     waiter.awaited = awaited;
                     // If a waiter that takes any server finds no room, those behind it will find none either.
                     let are_all_servers_full = waiter.takes_any_server();
                     self.queue.insert(index, waiter);
                     index += 1;
-                    are_all_servers_full
+                    if has_room_for_only_one && are_all_servers_full {
+                        break;
+                    }
                 }
-            };
-
-            // A single freed place serves at most one waiter.
-            if freed.is_some() && is_no_room_left {
-                break;
+                // No server is usable at all. A waiter that takes any stays queued until one returns, as in HAProxy.
+                Choice::NoServer if waiter.takes_any_server() => {
+                    self.queue.insert(index, waiter);
+                    index += 1;
+                }
+                // Dropping a waiter that awaits or avoids particular servers fails its request.
+                Choice::NoServer => drop(waiter),
             }
         }
         served
     }
 }
 
-/// Applies the plan's weight and health and the configured options to a backend, and ends its connections if an option
-/// asks for that.
+/// Gives each backend its id, by which session affinity and the algorithm `source` assign clients to it.
+///
+/// The id is normally the backend's IP address and port. But in an affinity group, or with `source`, load balancers
+/// with different ports must agree on the ids. The port is then replaced by the backend's position, from 1, among those
+/// with the same IP address.
+fn assign_ids(backends: &mut [Backend], settings: &Settings) {
+    let options = &settings.options;
+    let uses_position = options.affinity_group.is_some() || options.algorithm == Algorithm::Source;
+
+    let mut backends_per_ip = BTreeMap::new();
+    for backend in backends {
+        let address = backend.address();
+        let position: &mut u16 = backends_per_ip.entry(address.ip()).or_default();
+        *position = position.saturating_add(1);
+
+        let port_or_position = if uses_position { *position } else { address.port() };
+        backend.id = (address.ip(), port_or_position);
+    }
+}
+
+/// Applies the plan's weight and health (`upstream`) and the configured options to a backend. Ends its open connections
+/// if it has failed or is an unused backup, and an option asks for that.
 fn update_backend(backend: &mut Backend, upstream: &Upstream, settings: &Settings, now: Instant) {
     let options = &settings.options;
     let own_options = options.backends.get(&backend.address());
-
-    backend.set_share(upstream.share());
-    backend.limit =
-        own_options.and_then(|own| own.max_connections).or(options.proxy.max_connections);
-    backend.keeps_clients = own_options.is_some_and(|own| own.keeps_clients) && !upstream.excluded;
-
+    let fails_health_check = upstream.excluded;
     let is_drained = upstream.backend.weight == 0;
-    backend.is_pending = !is_drained && upstream.health.as_ref().is_some_and(Health::is_pending);
-    backend.draining_since = is_drained.then(|| backend.draining_since.unwrap_or(now));
+
+    backend.set_weight(upstream.share());
+    backend.max_connections =
+        own_options.and_then(|own| own.max_connections).or(options.proxy.max_connections);
+    backend.keeps_clients = own_options.is_some_and(|own| own.keeps_clients) && !fails_health_check;
+
+    if is_drained {
+        backend.is_pending = false;
+        backend.draining_since.get_or_insert(now);
+    } else {
+        // A pending backend awaits its first health check.
+        backend.is_pending = upstream.health.as_ref().is_some_and(Health::is_pending);
+        backend.draining_since = None;
+    }
 
     let is_backup = own_options.is_some_and(|own| own.backup_rank.is_some());
-    let closes_as_failed = options.closes_failed && upstream.excluded;
+    let closes_as_failed = options.closes_failed && fails_health_check;
     let closes_as_unused_backup = options.closes_backups && is_backup && is_drained;
-    backend.is_revoked = false;
     if closes_as_failed || closes_as_unused_backup {
         backend.revoke();
+    } else {
+        backend.is_revoked = false;
     }
 }

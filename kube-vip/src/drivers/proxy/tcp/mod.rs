@@ -15,7 +15,10 @@ use super::selector::ServerReservation;
 use super::settings::Settings;
 use super::socket;
 
-/// Connects a client to a backend, and relays bytes until the connection ends or the backend is revoked.
+/// Connects a client to a backend, and relays bytes until the connection ends or the backend's connections are ordered
+/// to end (revoked). A client that gets no backend is reset.
+///
+/// The outcome goes into an access log record, which is written when it is dropped.
 pub(super) async fn serve(client: TcpStream, session: Session, settings: Arc<Settings>) {
     session.traffic().requests.fetch_add(1, Ordering::Relaxed);
     let mut record = Record::new(Arc::clone(&settings), session.client.address);

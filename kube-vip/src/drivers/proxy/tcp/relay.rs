@@ -29,8 +29,8 @@ thread_local! {
 pub(super) struct Relay {
     client: TcpStream,
     server: TcpStream,
-    request: Direction,
-    response: Direction,
+    to_server: Direction,
+    to_client: Direction,
     /// Which side has closed first.
     first_close: Option<End>,
     closes_gracefully: bool,
@@ -41,19 +41,19 @@ impl Relay {
         Self {
             client,
             server,
-            request: Direction::default(),
-            response: Direction::default(),
+            to_server: Direction::default(),
+            to_client: Direction::default(),
             first_close: None,
             closes_gracefully: false,
         }
     }
 
     pub(super) fn bytes_from_client(&self) -> u64 {
-        self.request.bytes
+        self.to_server.bytes_read
     }
 
     pub(super) fn bytes_from_server(&self) -> u64 {
-        self.response.bytes
+        self.to_client.bytes_read
     }
 
     /// Copies bytes both ways until both sides have closed, one has failed, or both were idle for too long. A
@@ -67,27 +67,27 @@ impl Relay {
         let mut timer = pin!(sleep_until(last_activity + KEEPALIVE_DELAY));
 
         poll_fn(|context| {
-            let before = self.progress();
+            let progress_before = self.progress();
             if let Poll::Ready(end) = self.poll_copy(context) {
                 return Poll::Ready(end);
             }
-            if self.progress() != before {
+            if self.progress() != progress_before {
                 last_activity = Instant::now();
             }
 
-            let expiry = self.idle_limit(timeouts).map(|limit| last_activity + limit);
             // One timer serves both deadlines: first the start of keepalives, if that comes earlier, then the idle
             // timeout.
-            if let Some(time) = keepalive_at
-                && expiry.is_none_or(|expiry| time < expiry)
+            let idle_deadline = self.idle_limit(timeouts).map(|limit| last_activity + limit);
+            if let Some(keepalive_deadline) = keepalive_at
+                && idle_deadline.is_none_or(|idle_deadline| keepalive_deadline < idle_deadline)
             {
-                ready!(poll_deadline(timer.as_mut(), context, time));
+                ready!(poll_deadline(timer.as_mut(), context, keepalive_deadline));
                 socket::enable_keepalive(&SockRef::from(&self.server));
                 keepalive_at = None;
             }
 
-            let Some(expiry) = expiry else { return Poll::Pending };
-            ready!(poll_deadline(timer.as_mut(), context, expiry));
+            let Some(idle_deadline) = idle_deadline else { return Poll::Pending };
+            ready!(poll_deadline(timer.as_mut(), context, idle_deadline));
             Poll::Ready(self.time_out())
         })
         .await
@@ -96,23 +96,24 @@ impl Relay {
     /// Copies in both directions. Ready once one side has failed, or both have closed; the result then names the first
     /// to close.
     fn poll_copy(&mut self, context: &mut Context<'_>) -> Poll<End> {
-        let Self { client, server, request, response, .. } = self;
+        let Self { client, server, to_server, to_client, .. } = self;
 
-        if let Poll::Ready(Err(_)) = request.poll(context, client, server, response) {
+        if let Poll::Ready(Err(_)) = to_server.poll_copy(context, client, server, to_client) {
             return Poll::Ready(End::ClientReset);
         }
-        if request.is_closed {
+        if to_server.is_closed {
             self.first_close.get_or_insert(End::ClientClosed);
         }
 
-        if let Poll::Ready(Err(_)) = response.poll(context, server, client, request) {
+        if let Poll::Ready(Err(_)) = to_client.poll_copy(context, server, client, to_server) {
             return Poll::Ready(End::ServerReset);
         }
-        if response.is_closed {
+        if to_client.is_closed {
             self.first_close.get_or_insert(End::ServerClosed);
         }
 
-        self.closes_gracefully = request.is_closed && response.is_closed;
+        // Unless both sides have closed, dropping the relay resets both connections.
+        self.closes_gracefully = to_server.is_closed && to_client.is_closed;
         match self.first_close {
             Some(end) if self.closes_gracefully => Poll::Ready(end),
             _ => Poll::Pending,
@@ -121,19 +122,19 @@ impl Relay {
 
     /// Changes whenever a side sends, receives or closes.
     fn progress(&self) -> [(u64, usize, bool); 2] {
-        [&self.request, &self.response]
-            .map(|direction| (direction.bytes, direction.unsent.len(), direction.is_closed))
+        [&self.to_server, &self.to_client]
+            .map(|direction| (direction.bytes_read, direction.unsent.len(), direction.is_closed))
     }
 
     /// Returns how long the connection may be idle. Once one side has closed, the FIN timeout of the other side
     /// applies, if it is configured.
     fn idle_limit(&self, timeouts: &Timeouts) -> Option<Duration> {
-        let half_closed = match self.first_close {
+        let fin_timeout = match self.first_close {
             Some(End::ServerClosed) => timeouts.client_fin,
             Some(_) => timeouts.server_fin,
             None => None,
         };
-        half_closed.or(timeouts.idle())
+        fin_timeout.or(timeouts.idle())
     }
 
     /// Ends the relay after the idle timeout, and returns the cause.
@@ -141,10 +142,10 @@ impl Relay {
     /// If data is still undelivered, the side that does not read is to blame, and both sockets will be reset. Otherwise
     /// they are closed normally.
     fn time_out(&mut self) -> End {
-        if !self.response.unsent.is_empty() {
+        if !self.to_client.unsent.is_empty() {
             return End::ClientTimeout;
         }
-        if !self.request.unsent.is_empty() {
+        if !self.to_server.unsent.is_empty() {
             return End::ServerTimeout;
         }
 
@@ -168,15 +169,18 @@ impl Drop for Relay {
 struct Direction {
     /// What the receiver's socket has not taken yet.
     unsent: Bytes,
-    bytes: u64,
+    bytes_read: u64,
     is_closed: bool,
     /// A write has consumed the receiver's error, so reading from it will show a plain end (`sock_error`).
-    error: Option<io::ErrorKind>,
+    write_error: Option<io::ErrorKind>,
 }
 
 impl Direction {
     /// Copies from `from` to `to` until this direction is closed. `opposite` is the other direction of the connection.
-    fn poll(
+    ///
+    /// Data passes through a buffer that all connections of the thread share. Whatever `to` does not take at once is
+    /// copied to `self.unsent`, and is written before anything more is read.
+    fn poll_copy(
         &mut self,
         context: &mut Context<'_>,
         from: &mut TcpStream,
@@ -190,15 +194,15 @@ impl Direction {
                     continue;
                 }
 
-                let mut read = ReadBuf::new(buffer);
-                ready!(Pin::new(&mut *from).poll_read(context, &mut read))?;
-                let data = read.filled();
+                let mut read_buffer = ReadBuf::new(buffer);
+                ready!(Pin::new(&mut *from).poll_read(context, &mut read_buffer))?;
+                let data = read_buffer.filled();
                 if data.is_empty() {
                     return Poll::Ready(self.pass_on_close(context, to, opposite));
                 }
 
-                self.bytes += data.len() as u64;
-                let written = self.note_write(to.try_write(data), data.len());
+                self.bytes_read += data.len() as u64;
+                let written = self.handle_write_result(to.try_write(data), data.len());
                 self.unsent = Bytes::copy_from_slice(&data[written..]);
             }
             Poll::Ready(Ok(()))
@@ -208,7 +212,7 @@ impl Direction {
     /// Writes as much of the unsent data as `to` takes at once, and frees its memory when none is left.
     fn poll_write_unsent(&mut self, context: &mut Context<'_>, to: &mut TcpStream) -> Poll<()> {
         let result = ready!(Pin::new(to).poll_write(context, &self.unsent));
-        let written = self.note_write(result, self.unsent.len());
+        let written = self.handle_write_result(result, self.unsent.len());
         if written < self.unsent.len() {
             self.unsent.advance(written);
         } else {
@@ -230,7 +234,7 @@ impl Direction {
 
         // The kernel reports a reset only once. If the opposite direction got that error when it wrote to the sender's
         // socket, this direction's read shows a plain end of stream.
-        if let Some(error) = opposite.error {
+        if let Some(error) = opposite.write_error {
             return Err(error.into());
         }
         // Once both directions are closed, closing the socket sends the FIN.
@@ -244,14 +248,14 @@ impl Direction {
     ///
     /// After an error that is all of them, because they are discarded. The error closes only this direction, so that
     /// the other one can still deliver what the failed peer has sent.
-    fn note_write(&mut self, written: io::Result<usize>, length: usize) -> usize {
+    fn handle_write_result(&mut self, written: io::Result<usize>, length: usize) -> usize {
         match written.map_err(|error| error.kind()) {
             Ok(count) => count,
             Err(io::ErrorKind::WouldBlock) => 0,
             Err(kind) => {
                 // `EPIPE` means that the peer sent a FIN before its reset (`tcp_reset` in Linux). Its own stream is
                 // then complete, so the other direction need not fail.
-                self.error = (kind != io::ErrorKind::BrokenPipe).then_some(kind);
+                self.write_error = (kind != io::ErrorKind::BrokenPipe).then_some(kind);
                 self.is_closed = true;
                 length
             }

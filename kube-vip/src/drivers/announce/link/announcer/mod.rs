@@ -38,23 +38,29 @@ struct Shared {
 
 /// Frames are sent under this state's lock, so none is sent for a removed VIP after `apply` returns.
 struct State {
-    wire: Box<dyn Wire>,
-    /// Whether an address may be announced at this moment.
-    allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
+    transmitter: Transmitter,
     cadence: Cadence,
     desired: CowSet<Announcement>,
     /// The schedule of each announcement.
-    running: BTreeMap<Announcement, Running>,
+    scheduled: BTreeMap<Announcement, Scheduled>,
     /// Announcements ordered by due time.
     queue: BTreeSet<(Instant, Announcement)>,
-    sent: Option<BTreeMap<IpAddr, u64>>,
     /// Send errors by interface index, so that each failure is logged only once.
     send_errors: BTreeMap<u32, io::Error>,
 }
 
-struct Running {
+struct Scheduled {
     schedule: Schedule,
     due: Instant,
+}
+
+/// Puts the frames of announcements on the wire.
+struct Transmitter {
+    wire: Box<dyn Wire>,
+    /// Whether an address may be announced at this moment.
+    is_allowed: Box<dyn Fn(&IpAddr) -> bool + Send>,
+    /// The number of frames sent for each VIP; `None` if they are not counted.
+    frame_counts: Option<BTreeMap<IpAddr, u64>>,
 }
 
 impl LinkAnnouncer {
@@ -69,19 +75,20 @@ impl LinkAnnouncer {
     ) -> Self {
         // The first call of `apply` replaces this.
         let placeholder_cadence = Cadence::new(Duration::from_secs(3), 0);
-        let shared = Arc::new(Shared {
-            state: Mutex::new(State {
+        let state = State {
+            transmitter: Transmitter {
                 wire: Box::new(wire),
-                allowed: Box::new(allowed),
-                cadence: placeholder_cadence,
-                desired: CowSet::new(),
-                running: BTreeMap::new(),
-                queue: BTreeSet::new(),
-                sent: Some(BTreeMap::new()),
-                send_errors: BTreeMap::new(),
-            }),
-            changed: Notify::new(),
-        });
+                is_allowed: Box::new(allowed),
+                frame_counts: Some(BTreeMap::new()),
+            },
+            cadence: placeholder_cadence,
+            desired: CowSet::new(),
+            scheduled: BTreeMap::new(),
+            queue: BTreeSet::new(),
+            send_errors: BTreeMap::new(),
+        };
+
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Notify::new() });
         let task = tokio::spawn(run(Arc::clone(&shared)));
         Self { shared, task }
     }
@@ -95,12 +102,12 @@ impl LinkAnnouncer {
 
     /// Frames sent for each VIP since the start.
     pub fn sent(&self) -> BTreeMap<IpAddr, u64> {
-        self.shared.lock().sent.clone().unwrap_or_default()
+        self.shared.lock().transmitter.frame_counts.clone().unwrap_or_default()
     }
 
     /// Turns [`sent`](Self::sent) off, because it remembers every VIP that was ever announced.
     pub(crate) fn without_counts(self) -> Self {
-        self.shared.lock().sent = None;
+        self.shared.lock().transmitter.frame_counts = None;
         self
     }
 }
@@ -117,7 +124,7 @@ impl Announcer for LinkAnnouncer {
     }
 
     fn defend(&self, address: IpAddr) {
-        self.shared.lock().schedule_now(address, Instant::now());
+        self.shared.lock().schedule_defence(address, Instant::now());
         self.shared.changed.notify_one();
     }
 
@@ -167,41 +174,52 @@ impl State {
     /// Also recomputes how often they repeat (the cadence) from the configured `interval` and their number.
     fn apply(&mut self, desired: &CowSet<Announcement>, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut self.desired, desired.clone());
-        let Self { running, queue, send_errors, .. } = self;
 
-        for announcement in before.difference(desired) {
-            if let Some(entry) = running.remove(announcement) {
-                queue.remove(&(entry.due, announcement.clone()));
-            }
+        for removed in before.difference(desired) {
+            self.unschedule(removed);
         }
-        send_errors.retain(|interface, _| {
+        // Forget the errors of the interfaces on which nothing is announced any more.
+        self.send_errors.retain(|interface, _| {
             desired.iter().any(|announcement| announcement.interface == *interface)
         });
 
-        for announcement in desired.difference(&before) {
-            queue.insert((now, announcement.clone()));
-            let serial_number = running.len() as u32;
-            let schedule = Schedule::new(now, serial_number);
-            running.insert(announcement.clone(), Running { schedule, due: now });
+        for added in desired.difference(&before) {
+            self.schedule_new(added, now);
+        }
+        // Inserting many keys in order leaves the nodes of a B-tree half empty, so rebuild it to save memory.
+        let has_grown_much = desired.len() > before.len() + BATCH;
+        if has_grown_much {
+            pack(&mut self.scheduled);
         }
 
-        // Save memory: inserting many keys in order leaves the nodes of a B-tree half empty.
-        if desired.len() > before.len() + BATCH {
-            pack(running);
-        }
-
-        let cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
-        let previous = std::mem::replace(&mut self.cadence, cadence);
-        if previous.period() > cadence.period() {
-            self.reschedule_for_interval(now);
+        let old_cadence = self.cadence;
+        self.cadence = Cadence::new(interval.min(MAX_INTERVAL), desired.len());
+        if self.cadence.period() < old_cadence.period() {
+            self.reschedule_for_shorter_period(now);
         }
     }
 
-    /// Reschedules announcements that are due later than the new interval allows.
-    fn reschedule_for_interval(&mut self, now: Instant) {
+    /// Starts the schedule of a new announcement, whose first round is due at `now`.
+    fn schedule_new(&mut self, announcement: &Announcement, now: Instant) {
+        self.queue.insert((now, announcement.clone()));
+
+        let serial_number = self.scheduled.len() as u32;
+        let schedule = Schedule::new(now, serial_number);
+        self.scheduled.insert(announcement.clone(), Scheduled { schedule, due: now });
+    }
+
+    fn unschedule(&mut self, announcement: &Announcement) {
+        if let Some(entry) = self.scheduled.remove(announcement) {
+            self.queue.remove(&(entry.due, announcement.clone()));
+        }
+    }
+
+    /// Brings forward the periodic announcements that are due more than one period from `now`. Those in their initial
+    /// burst, or waiting for a retry, keep their time.
+    fn reschedule_for_shorter_period(&mut self, now: Instant) {
         let latest = now + self.cadence.period();
-        for (announcement, entry) in &mut self.running {
-            if entry.schedule.settled() && entry.due > latest {
+        for (announcement, entry) in &mut self.scheduled {
+            if entry.schedule.is_periodic() && entry.due > latest {
                 self.queue.remove(&(entry.due, announcement.clone()));
                 self.queue.insert((latest, announcement.clone()));
                 entry.due = latest;
@@ -209,9 +227,10 @@ impl State {
         }
     }
 
-    /// Makes the announcements of `address` due now, without restarting their burst.
-    fn schedule_now(&mut self, address: IpAddr, now: Instant) {
-        for (announcement, entry) in &mut self.running {
+    /// Defends `address` against another host's claim: makes its announcements due now, in all their forms, without
+    /// restarting their initial burst.
+    fn schedule_defence(&mut self, address: IpAddr, now: Instant) {
+        for (announcement, entry) in &mut self.scheduled {
             if announcement.address == address && entry.due > now {
                 self.queue.remove(&(entry.due, announcement.clone()));
                 self.queue.insert((now, announcement.clone()));
@@ -234,45 +253,56 @@ impl State {
         self.queue.first().map(|(due, _)| *due)
     }
 
-    /// Sends the gratuitous ARP or neighbour advertisement frames of one announcement, and queues its next repetition.
-    /// After a failure, it queues a retry instead, and warns once for each interface.
+    /// Sends one gratuitous ARP or neighbour advertisement, and queues its next repetition. After a failure, it queues
+    /// a retry instead, and warns once for each interface.
     fn send(&mut self, announcement: Announcement, now: Instant) {
-        let Self { wire, allowed, cadence, running, queue, sent, send_errors, .. } = self;
-        let Some(entry) = running.get_mut(&announcement) else { return };
+        let Some(entry) = self.scheduled.get_mut(&announcement) else { return };
         let Announcement { interface, address, .. } = announcement;
 
-        let mut result = Ok(());
-        let all_frames = frames::announcement(announcement.mac, address);
-        for frame in entry.schedule.select(&all_frames) {
-            if !allowed(&address) {
-                result = Err(io::Error::other("this host does not currently own the VIP"));
-                break;
-            }
-            if let Err(error) = wire.send(interface, frame) {
-                result = Err(error);
-            } else if let Some(sent) = sent {
-                *sent.entry(address).or_default() += 1;
-            }
-        }
-
-        entry.due = match result {
+        match self.transmitter.send_frames(&announcement, &entry.schedule) {
             Ok(()) => {
-                if send_errors.remove(&interface).is_some() {
+                if self.send_errors.remove(&interface).is_some() {
                     info!(interface, "announcements resumed");
                 }
-                entry.schedule.sent(now, *cadence)
+                entry.due = entry.schedule.record_success(now, self.cadence);
             }
             Err(error) => {
                 // With thousands of VIPs the transmit queue fills briefly, which is not worth a warning.
                 let is_queue_full = error.raw_os_error() == Some(libc::ENOBUFS);
-                if !is_queue_full && !send_errors.contains_key(&interface) {
+                if !is_queue_full && !self.send_errors.contains_key(&interface) {
                     warn!(interface, %address, %error, "failed to announce the VIP; retrying");
-                    send_errors.insert(interface, error);
+                    self.send_errors.insert(interface, error);
                 }
-                entry.schedule.failed(now)
+                entry.due = entry.schedule.record_failure(now);
             }
-        };
-        queue.insert((entry.due, announcement));
+        }
+
+        self.queue.insert((entry.due, announcement));
+    }
+}
+
+impl Transmitter {
+    /// Sends and counts the frames of `announcement` that its `schedule` selects for this round.
+    ///
+    /// A frame that fails does not stop the others, and the last error is returned. Sending stops at once if this host
+    /// may no longer announce the address.
+    fn send_frames(&mut self, announcement: &Announcement, schedule: &Schedule) -> io::Result<()> {
+        let Announcement { interface, mac, address } = *announcement;
+        let all_frames = frames::announcement(mac, address);
+
+        let mut result = Ok(());
+        for frame in schedule.select_frames(&all_frames) {
+            if !(self.is_allowed)(&address) {
+                return Err(io::Error::other("this host does not currently own the VIP"));
+            }
+
+            if let Err(error) = self.wire.send(interface, frame) {
+                result = Err(error);
+            } else if let Some(frame_counts) = &mut self.frame_counts {
+                *frame_counts.entry(address).or_default() += 1;
+            }
+        }
+        result
     }
 }
 

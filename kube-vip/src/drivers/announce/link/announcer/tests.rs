@@ -136,7 +136,7 @@ async fn a_changed_interval_applies_immediately() {
     bench.apply(&["2001:db8::1"]);
     bench.pass(2_100).await;
     bench.times();
-    let desired: CowSet<_> = bench.announcer.shared.lock().running.keys().cloned().collect();
+    let desired: CowSet<_> = bench.announcer.shared.lock().scheduled.keys().cloned().collect();
     bench.announcer.announce(&desired, Duration::from_millis(200));
     bench.pass(1_000).await;
     assert!((4..=5).contains(&bench.times().len()));
