@@ -22,6 +22,7 @@ pub mod kind {
 /// The first word of `struct btf_header`: magic, version and flags.
 pub const MAGIC: u32 = 0x0001_eb9f;
 
+const WORD_SIZE: usize = size_of::<u32>();
 /// The size of `struct btf_header`.
 const HEADER_LENGTH: u32 = 24;
 /// Offsets of `e_shoff`, `e_shentsize`, `e_shnum` and `e_shstrndx` in `Elf64_Ehdr` (elf(5)).
@@ -30,8 +31,8 @@ const E_SHENTSIZE: usize = 0x3a;
 const E_SHNUM: usize = 0x3c;
 const E_SHSTRNDX: usize = 0x3e;
 /// Offsets of `sh_offset` and `sh_size` in `Elf64_Shdr` (elf(5)).
-const SECTION_OFFSET: usize = 0x18;
-const SECTION_SIZE: usize = 0x20;
+const SH_OFFSET: usize = 0x18;
+const SH_SIZE: usize = 0x20;
 
 /// The two parts of a `.BTF` section.
 pub struct Btf<'a> {
@@ -56,28 +57,26 @@ pub struct Record {
 impl Record {
     /// Parses the `struct btf_type` at offset `at` of the type section. Returns `None` if it is truncated.
     fn read(types: &[u8], at: usize) -> Option<Self> {
-        // The struct has three 32-bit words: name, info, and size or type. `info` packs the count (bits 0 to 15), the
-        // kind (bits 24 to 28) and the kind flag (bit 31).
-        let info = word(types, at + 4)?;
-        Some(Self {
-            name: word(types, at)?,
-            kind: info >> 24 & 0x1f,
-            count: (info & 0xffff) as usize,
-            kind_flag: info >> 31 == 1,
-            size_or_type: word(types, at + 8)?,
-            data: at + 12,
-        })
+        // The struct consists of three 32-bit words.
+        let name = read_u32(types, at)?;
+        let info = read_u32(types, at + WORD_SIZE)?;
+        let size_or_type = read_u32(types, at + 2 * WORD_SIZE)?;
+        let data = at + 3 * WORD_SIZE;
+
+        // `info` packs the count (bits 0 to 15), the kind (bits 24 to 28) and the kind flag (bit 31).
+        let count = (info & 0xffff) as usize;
+        let kind = (info >> 24) & 0x1f;
+        let kind_flag = (info >> 31) == 1;
+        Some(Self { name, kind, count, kind_flag, size_or_type, data })
     }
 
     /// Returns the size in bytes of the kind-specific data that follows this record, such as the members of a struct.
     fn data_length(&self) -> usize {
-        const WORD: usize = size_of::<u32>();
-
         match self.kind {
-            kind::INT | kind::VAR | kind::DECL_TAG => WORD,
-            kind::ARRAY => 3 * WORD,
-            kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 3 * WORD * self.count,
-            kind::ENUM | kind::FUNC_PROTO => 2 * WORD * self.count,
+            kind::INT | kind::VAR | kind::DECL_TAG => WORD_SIZE,
+            kind::ARRAY => 3 * WORD_SIZE,
+            kind::STRUCT | kind::UNION | kind::DATASEC | kind::ENUM64 => 3 * WORD_SIZE * self.count,
+            kind::ENUM | kind::FUNC_PROTO => 2 * WORD_SIZE * self.count,
             _ => 0,
         }
     }
@@ -86,15 +85,18 @@ impl Record {
 impl<'a> Btf<'a> {
     /// Returns `None` if the ELF object has no valid BTF.
     pub fn of(object: &'a [u8]) -> Option<Self> {
-        let header = section_header(object)?;
-        Self::read(content(object, header)?)
+        let header = find_btf_section_header(object)?;
+        Self::read(section_content(object, header)?)
     }
 
     /// Parses the content of a `.BTF` section; `None` if it is invalid.
     pub fn read(section: &'a [u8]) -> Option<Self> {
-        // `struct btf_header` has six words. The flags in the first are ignored.
-        let header_word = |index: usize| word(section, 4 * index);
-        if header_word(0)? & 0x00ff_ffff != MAGIC {
+        /// Selects the magic number and the version from the header's first word, and leaves out the flags.
+        const MAGIC_MASK: u32 = 0x00ff_ffff;
+
+        // `struct btf_header` consists of six 32-bit words.
+        let header_word = |index: usize| read_u32(section, index * WORD_SIZE);
+        if header_word(0)? & MAGIC_MASK != MAGIC {
             return None;
         }
         let header_length = header_word(1)? as usize;
@@ -103,18 +105,11 @@ impl<'a> Btf<'a> {
         let names_offset = header_word(4)? as usize;
         let names_length = header_word(5)? as usize;
 
+        // The offsets count from the end of the header.
         let body = section.get(header_length..)?;
         let types = slice(body, types_offset, types_length)?;
         let names = slice(body, names_offset, names_length)?;
-
-        let mut records = Vec::new();
-        let mut at = 0;
-        while at < types.len() {
-            let record = Record::read(types, at)?;
-            at = record.data + record.data_length();
-            records.push(record);
-        }
-        Some(Self { types, names, records })
+        Some(Self { types, names, records: read_records(types)? })
     }
 
     /// Id 0 is `void`, which has no record.
@@ -124,7 +119,7 @@ impl<'a> Btf<'a> {
 
     /// The word at an offset in `types`.
     pub fn word(&self, at: usize) -> Option<u32> {
-        word(self.types, at)
+        read_u32(self.types, at)
     }
 
     pub fn name(&self, at: u32) -> Option<&'a str> {
@@ -132,46 +127,67 @@ impl<'a> Btf<'a> {
     }
 }
 
+/// Parses all records of the type section, skipping the data that follows each. Returns `None` if one is truncated.
+fn read_records(types: &[u8]) -> Option<Vec<Record>> {
+    let mut records = Vec::new();
+    let mut offset = 0;
+    while offset < types.len() {
+        let record = Record::read(types, offset)?;
+        offset = record.data + record.data_length();
+        records.push(record);
+    }
+    Some(records)
+}
+
 /// Returns a copy of the ELF `object` whose `.BTF` section consists of `types` and `names`, or `None` if it has no such
 /// section. The new section is appended, so that nothing else moves.
 pub fn replace(object: &[u8], types: &[u8], names: &[u8]) -> Option<Vec<u8>> {
-    let header = section_header(object)?;
-    let mut new = object.to_vec();
-    new.resize(object.len().next_multiple_of(8), 0);
+    const ALIGNMENT: usize = 8;
 
-    let start = new.len();
-    let types_length = types.len() as u32;
-    let types_offset = 0;
-    let names_offset = types_length;
-    let btf_header =
-        [MAGIC, HEADER_LENGTH, types_offset, types_length, names_offset, names.len() as u32];
-    new.extend(btf_header.map(u32::to_ne_bytes).concat());
-    new.extend([types, names].concat());
+    let section_header = find_btf_section_header(object)?;
+    let mut patched = object.to_vec();
+    patched.resize(object.len().next_multiple_of(ALIGNMENT), 0);
+
+    let section_start = patched.len();
+    append_section(&mut patched, types, names);
+    let section_size = patched.len() - section_start;
 
     // Point the ELF section header at the appended data.
-    let size = new.len() - start;
-    for (field, value) in [(SECTION_OFFSET, start), (SECTION_SIZE, size)] {
-        let bytes = new.get_mut(header + field..)?.first_chunk_mut()?;
-        *bytes = (value as u64).to_ne_bytes();
-    }
-    Some(new)
+    write_u64(&mut patched, section_header + SH_OFFSET, section_start)?;
+    write_u64(&mut patched, section_header + SH_SIZE, section_size)?;
+    Some(patched)
 }
 
-/// Finds the `.BTF` section of an ELF object by name, and returns the offset of its section header (`Elf64_Ehdr`,
-/// elf(5)).
-fn section_header(object: &[u8]) -> Option<usize> {
-    let first_header = read_u64(object, E_SHOFF)?;
+/// Appends the content of a `.BTF` section: a `struct btf_header`, the types and the names.
+fn append_section(out: &mut Vec<u8>, types: &[u8], names: &[u8]) {
+    let types_offset = 0;
+    let types_length = types.len() as u32;
+    let names_offset = types_length;
+    let names_length = names.len() as u32;
+    for word in [MAGIC, HEADER_LENGTH, types_offset, types_length, names_offset, names_length] {
+        out.extend(word.to_ne_bytes());
+    }
+
+    out.extend_from_slice(types);
+    out.extend_from_slice(names);
+}
+
+/// Finds the `.BTF` section of an ELF object by name, and returns the offset of its section header (elf(5)).
+fn find_btf_section_header(object: &[u8]) -> Option<usize> {
+    // The ELF header says where the table of section headers is, and which section holds the sections' names.
+    let table_offset = read_u64(object, E_SHOFF)?;
     let header_size = read_u16(object, E_SHENTSIZE)?;
     let section_count = read_u16(object, E_SHNUM)?;
     let names_index = read_u16(object, E_SHSTRNDX)?;
 
-    let header_at = |index: usize| {
-        first_header.checked_add(index * header_size).filter(|at| *at < object.len())
+    let header_offset = |index: usize| {
+        table_offset.checked_add(index * header_size).filter(|offset| *offset < object.len())
     };
-    let names = content(object, header_at(names_index)?)?;
+    let names = section_content(object, header_offset(names_index)?)?;
 
-    for header in (1..section_count).filter_map(header_at) {
-        let name = word(object, header).and_then(|at| nul_terminated(names, at));
+    // Section 0 is reserved. The first word of a section header is the offset of the section's name.
+    for header in (1..section_count).filter_map(header_offset) {
+        let name = read_u32(object, header).and_then(|offset| nul_terminated(names, offset));
         if name == Some(b".BTF") {
             return Some(header);
         }
@@ -180,9 +196,9 @@ fn section_header(object: &[u8]) -> Option<usize> {
 }
 
 /// Returns the bytes of the ELF section whose section header is at offset `header`.
-fn content(object: &[u8], header: usize) -> Option<&[u8]> {
-    let offset = read_u64(object, header + SECTION_OFFSET)?;
-    let size = read_u64(object, header + SECTION_SIZE)?;
+fn section_content(object: &[u8], header: usize) -> Option<&[u8]> {
+    let offset = read_u64(object, header + SH_OFFSET)?;
+    let size = read_u64(object, header + SH_SIZE)?;
     slice(object, offset, size)
 }
 
@@ -198,10 +214,17 @@ fn read_u16(bytes: &[u8], at: usize) -> Option<usize> {
     Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).into())
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
 fn read_u64(bytes: &[u8], at: usize) -> Option<usize> {
     u64::from_ne_bytes(*bytes.get(at..)?.first_chunk()?).try_into().ok()
+}
+
+/// Overwrites the 64-bit field at offset `at`. Returns `None` if it lies outside `bytes`.
+fn write_u64(bytes: &mut [u8], at: usize, value: usize) -> Option<()> {
+    let field: &mut [u8; 8] = bytes.get_mut(at..)?.first_chunk_mut()?;
+    *field = (value as u64).to_ne_bytes();
+    Some(())
 }

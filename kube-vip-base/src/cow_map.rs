@@ -10,7 +10,7 @@ use std::sync::Arc;
 /// Entries per page. A page splits at twice this size.
 const PAGE_SIZE: usize = 64;
 
-/// Capacity added to a full page. Doubling would leave the map half empty.
+/// Capacity added to a full page.
 const GROWTH: usize = 8;
 
 type Page<K, V> = Arc<Vec<(K, V)>>;
@@ -91,11 +91,13 @@ impl<K: Ord, V> CowMap<K, V> {
         entries(self.pages.get(page..).unwrap_or_default()).skip(index)
     }
 
-    /// All differences to a later map, in order. Pages that both have in common are skipped.
+    /// The entries that a `later` map has added, removed or changed, in key order. Pages (chunks of entries) that both
+    /// maps share are skipped without comparing their entries.
     pub fn changes<'a>(&'a self, later: &'a Self) -> impl Iterator<Item = Change<'a, K, V>>
     where
         V: PartialEq,
     {
+        // Unmodified clones have no changes, so their cursors get no pages.
         let is_same = self.ptr_eq(later);
         let mut old = Cursor::new(if is_same { &[] } else { &self.pages[..] });
         let mut new = Cursor::new(if is_same { &[] } else { &later.pages[..] });
@@ -103,23 +105,7 @@ impl<K: Ord, V> CowMap<K, V> {
         std::iter::from_fn(move || {
             loop {
                 old.skip_shared_pages(&mut new);
-                // Merge the two sorted sequences: the smaller key advances, and equal keys advance
-                // together.
-                let order = match (old.key(), new.key()) {
-                    (Some(old), Some(new)) => old.cmp(new),
-                    (Some(_), None) => Ordering::Less,
-                    (None, Some(_)) => Ordering::Greater,
-                    (None, None) => return None,
-                };
-
-                let old_entry = if order.is_le() { old.next() } else { None };
-                let new_entry = if order.is_ge() { new.next() } else { None };
-                let (key, _) = old_entry.or(new_entry)?;
-                let change = Change {
-                    key,
-                    old: old_entry.map(|(_, value)| value),
-                    new: new_entry.map(|(_, value)| value),
-                };
+                let change = take_smallest_key(&mut old, &mut new)?;
                 if change.old != change.new {
                     return Some(change);
                 }
@@ -127,20 +113,25 @@ impl<K: Ord, V> CowMap<K, V> {
         })
     }
 
-    /// The index of the page for `key`, and the result of a binary search in that page.
+    /// Finds the page (a sorted chunk of entries) to which `key` belongs. Returns its index, and the key's position in
+    /// it as [`slice::binary_search`] would: `Ok` if the key is there, and otherwise `Err` with where to insert it.
     fn search(&self, key: &K) -> (usize, Result<usize, usize>) {
-        // Maps are often filled in key order.
-        if let Some(page) = self.pages.last()
-            && page.last().is_some_and(|(last, _)| last < key)
+        // Maps are often filled in key order, so first check whether the key comes after all others.
+        if let Some(last_page) = self.pages.last()
+            && last_page.last().is_some_and(|(last_key, _)| last_key < key)
         {
-            return (self.pages.len() - 1, Err(page.len()));
+            return (self.pages.len() - 1, Err(last_page.len()));
         }
 
         // The key belongs to the last page that starts at or before it.
-        let next_page =
-            self.pages.partition_point(|page| page.first().is_some_and(|(first, _)| first <= key));
-        let Some(page) = next_page.checked_sub(1) else { return (0, Err(0)) };
-        (page, self.pages[page].binary_search_by(|(other, _)| other.cmp(key)))
+        let next_page_index = self
+            .pages
+            .partition_point(|page| page.first().is_some_and(|(first_key, _)| first_key <= key));
+        let Some(page_index) = next_page_index.checked_sub(1) else {
+            // The key comes before all others, or the map is empty.
+            return (0, Err(0));
+        };
+        (page_index, self.pages[page_index].binary_search_by(|(entry_key, _)| entry_key.cmp(key)))
     }
 }
 
@@ -156,7 +147,8 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         Arc::make_mut(&mut self.pages).iter_mut().flat_map(Arc::make_mut).map(|(_, value)| value)
     }
 
-    /// Inserts or replaces an entry. A shared page is copied first, and a full one is split.
+    /// Inserts or replaces an entry. Entries are stored in sorted pages: a page that another map shares is copied
+    /// first, and one that grows too large is split in two.
     pub fn insert(&mut self, key: K, value: V) {
         let (page_index, position) = self.search(&key);
         let pages = Arc::make_mut(&mut self.pages);
@@ -170,10 +162,15 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
             pages.push(Arc::new(vec![(key, value)]));
             return;
         };
+
         let page = Arc::make_mut(page);
         match position {
-            Ok(index) => page[index].1 = value,
+            Ok(index) => {
+                let (_, stored_value) = &mut page[index];
+                *stored_value = value;
+            }
             Err(index) => {
+                // Grow in small steps, because doubling would leave the map half empty.
                 if page.len() == page.capacity() {
                     page.reserve_exact(GROWTH);
                 }
@@ -182,12 +179,14 @@ impl<K: Ord + Clone, V: Clone> CowMap<K, V> {
         }
 
         if page.len() == 2 * PAGE_SIZE {
-            let second = page.split_off(PAGE_SIZE);
+            let upper_half = page.split_off(PAGE_SIZE);
             page.shrink_to_fit();
-            pages.insert(page_index + 1, Arc::new(second));
+            pages.insert(page_index + 1, Arc::new(upper_half));
         }
     }
 
+    /// Removes the entry for `key`, if there is one. Its page is copied first if another map shares it, and dropped if
+    /// it becomes empty.
     pub fn remove(&mut self, key: &K) {
         let (page_index, Ok(index)) = self.search(key) else { return };
 
@@ -247,7 +246,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         }
     }
 
-    fn key(&self) -> Option<&'a K> {
+    fn peek_key(&self) -> Option<&'a K> {
         self.entries.first().or_else(|| self.pages.first()?.first()).map(|(key, _)| key)
     }
 
@@ -260,20 +259,42 @@ impl<'a, K, V> Cursor<'a, K, V> {
     }
 }
 
+/// One step in merging two maps: consumes the smallest key at either cursor, and returns it with its value in each map.
+/// The two values may be equal. Returns `None` when both maps are exhausted.
+fn take_smallest_key<'a, K: Ord, V>(
+    old: &mut Cursor<'a, K, V>,
+    new: &mut Cursor<'a, K, V>,
+) -> Option<Change<'a, K, V>> {
+    let order = match (old.peek_key(), new.peek_key()) {
+        (Some(old_key), Some(new_key)) => old_key.cmp(new_key),
+        (Some(_), None) => Ordering::Less,
+        (None, Some(_)) => Ordering::Greater,
+        (None, None) => return None,
+    };
+
+    match order {
+        Ordering::Less => {
+            let (key, removed) = old.next()?;
+            Some(Change { key, old: Some(removed), new: None })
+        }
+        Ordering::Greater => {
+            let (key, added) = new.next()?;
+            Some(Change { key, old: None, new: Some(added) })
+        }
+        Ordering::Equal => {
+            let (key, old_value) = old.next()?;
+            let (_, new_value) = new.next()?;
+            Some(Change { key, old: Some(old_value), new: Some(new_value) })
+        }
+    }
+}
+
 /// For duplicate keys, the last entry wins.
 impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
     /// Builds a map from entries in any order. Of entries with equal keys, the last one wins.
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
         let mut entries: Vec<_> = entries.into_iter().collect();
-        entries.sort_by(|(one, _), (other, _)| one.cmp(other));
-        // `dedup_by` keeps the first of equal entries, so the swap puts the later one there.
-        entries.dedup_by(|next, kept| {
-            let is_same = next.0 == kept.0;
-            if is_same {
-                std::mem::swap(next, kept);
-            }
-            is_same
-        });
+        sort_and_keep_last(&mut entries);
 
         let len = entries.len();
         let mut entries = entries.into_iter();
@@ -284,6 +305,22 @@ impl<K: Ord, V> FromIterator<(K, V)> for CowMap<K, V> {
         }
         Self { pages: Arc::new(pages), len }
     }
+}
+
+/// Sorts entries by key. Of entries with equal keys, only the last one is kept.
+fn sort_and_keep_last<K: Ord, V>(entries: &mut Vec<(K, V)>) {
+    entries.sort_by(|(key, _), (other_key, _)| key.cmp(other_key));
+
+    // `dedup_by` keeps the earlier of two equal entries, so the swap puts the later one in its place.
+    entries.dedup_by(|later, earlier| {
+        let (later_key, _) = &*later;
+        let (earlier_key, _) = &*earlier;
+        let is_duplicate = later_key == earlier_key;
+        if is_duplicate {
+            std::mem::swap(later, earlier);
+        }
+        is_duplicate
+    });
 }
 
 impl<K: Ord + Clone, V: Clone> Extend<(K, V)> for CowMap<K, V> {

@@ -7,7 +7,9 @@ use std::collections::HashMap;
 
 use object::elf::SHT_REL;
 use object::read::elf::{ElfFile64, SectionHeader as _};
-use object::{NativeEndian, Object as _, ObjectSection as _, ObjectSymbol as _, SymbolKind};
+use object::{
+    NativeEndian, Object as _, ObjectSection as _, ObjectSymbol as _, SymbolIndex, SymbolKind,
+};
 
 /// The size of an `Elf64_Rel` (elf(5)).
 const RELOCATION_SIZE: usize = 16;
@@ -15,8 +17,9 @@ const RELOCATION_SIZE: usize = 16;
 /// Where a little-endian `Elf64_Rel` has the index of its symbol: in the upper half of its second word.
 const SYMBOL_OFFSET: usize = 12;
 
-/// Returns a copy of the ELF `object` in which each call of an IPv6 stage, such as `nat6`, names its IPv4 twin instead.
-/// The loader then does not link the former. Returns `None` if the object is invalid.
+/// Returns a copy of the eBPF `object` in which each call of an IPv6 function, such as `nat6`, names its IPv4 twin
+/// (`nat4`) instead, so that the loader does not link the IPv6 functions. Returns `None` if the object is not valid
+/// ELF.
 ///
 /// The programs must be loaded with `HAS_IPV6` set to 0, so that none of these calls can run.
 pub fn unlink(object: &[u8]) -> Option<Vec<u8>> {
@@ -25,21 +28,31 @@ pub fn unlink(object: &[u8]) -> Option<Vec<u8>> {
 
     let mut patched = object.to_vec();
     for section in file.sections() {
-        if section.elf_section_header().sh_type(NativeEndian) != SHT_REL {
+        // A relocation names the function that a call goes to.
+        let has_relocations = section.elf_section_header().sh_type(NativeEndian) == SHT_REL;
+        if !has_relocations {
             continue;
         }
 
         let (start, size) = section.file_range()?;
         let content = patched.get_mut(start as usize..)?.get_mut(..size as usize)?;
-        let (relocations, _) = content.as_chunks_mut::<RELOCATION_SIZE>();
-        for relocation in relocations {
-            let symbol = relocation[SYMBOL_OFFSET..].first_chunk_mut()?;
-            if let Some(twin) = twins.get(&u32::from_le_bytes(*symbol)) {
-                *symbol = twin.to_le_bytes();
-            }
-        }
+        redirect_relocations(content, &twins)?;
     }
     Some(patched)
+}
+
+/// Rewrites the content of an ELF relocation section: each relocation whose symbol index is a key of `replacements`
+/// gets that key's value instead.
+fn redirect_relocations(section: &mut [u8], replacements: &HashMap<u32, u32>) -> Option<()> {
+    let (relocations, _) = section.as_chunks_mut::<RELOCATION_SIZE>();
+    for relocation in relocations {
+        let symbol_field = relocation[SYMBOL_OFFSET..].first_chunk_mut()?;
+        let symbol_index = u32::from_le_bytes(*symbol_field);
+        if let Some(replacement) = replacements.get(&symbol_index) {
+            *symbol_field = replacement.to_le_bytes();
+        }
+    }
+    Some(())
 }
 
 /// Maps the symbol index of each global function whose name ends in 6 to that of the function with a 4 instead.
@@ -50,16 +63,17 @@ fn ipv4_twins(file: &ElfFile64<'_, NativeEndian>) -> HashMap<u32, u32> {
             && symbol.is_global()
             && let Ok(name) = symbol.name()
         {
-            functions.insert(name, symbol.index().0 as u32);
+            let SymbolIndex(index) = symbol.index();
+            functions.insert(name, index as u32);
         }
     }
 
     let mut twins = HashMap::new();
-    for (name, index) in &functions {
+    for (name, ipv6_index) in &functions {
         if let Some(stem) = name.strip_suffix('6')
-            && let Some(twin) = functions.get(format!("{stem}4").as_str())
+            && let Some(ipv4_index) = functions.get(format!("{stem}4").as_str())
         {
-            twins.insert(*index, *twin);
+            twins.insert(*ipv6_index, *ipv4_index);
         }
     }
     twins

@@ -28,7 +28,7 @@ pub fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
     }
 
     // This static program cannot load NSS modules. If `/etc/nsswitch.conf` names one, the host's `getent` asks it.
-    let sources = sources("hosts");
+    let sources = configured_sources("hosts");
     if !needs_shared_library(&sources) {
         return built_in_addresses(name);
     }
@@ -37,8 +37,11 @@ pub fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
     match getent("ahosts", name) {
         Ok(Some(text)) => Ok(parse_addresses(&text)),
         Ok(None) => Err(io::Error::other(format!("no address found in {sources}"))),
-        Err(cause) => built_in_addresses(name).map_err(|error| {
-            io::Error::other(format!("{error}; asking all of {sources} needs getent: {cause}"))
+        // If `getent` is missing or fails, the sources that glibc has built in may still know the name.
+        Err(getent_error) => built_in_addresses(name).map_err(|error| {
+            io::Error::other(format!(
+                "{error}; asking all of {sources} needs getent: {getent_error}"
+            ))
         }),
     }
 }
@@ -46,13 +49,15 @@ pub fn host_addresses(name: &str) -> io::Result<Vec<IpAddr>> {
 /// Looks up the primary group ID of a user whom only an NSS module such as LDAP knows. Returns `None` if the host uses
 /// no such module, or the lookup fails.
 pub fn group_from_modules(user: &str) -> Option<u32> {
-    if !needs_shared_library(&sources("passwd")) {
+    const GID_FIELD: usize = 3;
+
+    if !needs_shared_library(&configured_sources("passwd")) {
         return None;
     }
 
     // An entry has the form `name:password:UID:GID:...`.
-    let entry = getent("passwd", user).ok()??;
-    let group = entry.split(':').nth(3)?;
+    let Ok(Some(entry)) = getent("passwd", user) else { return None };
+    let group = entry.split(':').nth(GID_FIELD)?;
     group.parse().ok()
 }
 
@@ -61,7 +66,7 @@ pub fn group_from_modules(user: &str) -> Option<u32> {
 /// These are the sources in `/etc/nsswitch.conf`, in its order, if glibc has all of them built in. If it lists none, or
 /// one that is a shared library, they are all built-in sources.
 pub fn built_in_sources(database: &str) -> Vec<String> {
-    let mut sources = sources(database);
+    let mut sources = configured_sources(database);
     if sources.is_empty() || needs_shared_library(&sources) {
         sources = BUILT_IN.map(String::from).into();
     }
@@ -76,7 +81,7 @@ fn needs_shared_library(sources: &[String]) -> bool {
     sources.iter().any(|source| !BUILT_IN.contains(&source.as_str()))
 }
 
-fn sources(database: &str) -> Vec<String> {
+fn configured_sources(database: &str) -> Vec<String> {
     let bytes = std::fs::read("/etc/nsswitch.conf").unwrap_or_default();
     parse_sources(&String::from_utf8_lossy(&bytes), database)
 }
@@ -90,6 +95,7 @@ fn parse_sources(text: &str, database: &str) -> Vec<String> {
         return Vec::new();
     };
 
+    // After splitting at both brackets, every second piece lies outside them.
     let outside_brackets = entry.split(['[', ']']).step_by(2);
     outside_brackets.flat_map(str::split_whitespace).map(String::from).collect()
 }
@@ -110,8 +116,8 @@ fn getent(database: &str, key: &str) -> io::Result<Option<String>> {
     run_lookup(&mut command, GETENT_TIMEOUT)
 }
 
-/// Runs a `getent` command, and kills it after `timeout`. Returns its output; `None` if the key is
-/// unknown.
+/// Runs a `getent` command, and kills it after `timeout`. Returns its output, or `None` if its exit status says that
+/// the key is unknown.
 fn run_lookup(command: &mut Command, timeout: Duration) -> io::Result<Option<String>> {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn()?;

@@ -32,6 +32,22 @@ struct NamespaceQuota {
     node_count_at_cleanup: usize,
 }
 
+impl NamespaceQuota {
+    fn is_full(&self) -> bool {
+        self.symbols.len() >= MAX_PER_NAMESPACE
+    }
+
+    /// Stops charging this quota for the names of `nodes`. Node names are exempt, but a name may have been charged
+    /// before its Node was known.
+    fn refund_node_names(&mut self, nodes: &HashSet<Symbol>) {
+        // The set of Nodes only grows, so there is nothing to find unless it has grown since the last time.
+        if self.node_count_at_cleanup < nodes.len() {
+            self.symbols.retain(|symbol| !nodes.contains(symbol));
+            self.node_count_at_cleanup = nodes.len();
+        }
+    }
+}
+
 impl Interner {
     /// Returns the symbol for `text`. A new string is leaked, and gets the next number, counting from 1.
     fn add(&mut self, text: &str) -> Symbol {
@@ -39,7 +55,9 @@ impl Interner {
         if let Some(known) = self.known.get(text) {
             return *known;
         }
-        let symbol = Symbol(NonZeroU32::MIN.saturating_add(self.all.len() as u32));
+
+        let index = self.all.len() as u32;
+        let symbol = Symbol(NonZeroU32::MIN.saturating_add(index));
         let text: &'static str = Box::leak(text.into());
         self.all.push(text);
         self.known.insert(text, symbol);
@@ -72,7 +90,7 @@ impl Symbol {
         symbol
     }
 
-    /// Interns untrusted text that comes from an object in `namespace`.
+    /// Interns untrusted text that comes from a Kubernetes object in `namespace`.
     ///
     /// Interned strings are never freed, so each namespace may add only a limited number. Returns `None` if the text is
     /// new and that quota is used up.
@@ -81,21 +99,20 @@ impl Symbol {
             return Some(*known);
         }
 
+        // The quota is taken out of its map for a while, so that the interner can be changed too.
         let mut interner = interner_mut();
         let mut quota = interner.quotas.remove(namespace).unwrap_or_default();
-
-        // Node names are exempt, but a string may have been counted before its Node was known. Remove those from a
-        // full quota. The set of Nodes only grows, so that can help only if it has grown since the last time.
-        let is_full = quota.symbols.len() >= MAX_PER_NAMESPACE;
-        let has_new_nodes = quota.node_count_at_cleanup < interner.nodes.len();
-        if is_full && has_new_nodes {
-            quota.symbols.retain(|symbol| !interner.nodes.contains(symbol));
-            quota.node_count_at_cleanup = interner.nodes.len();
+        if quota.is_full() {
+            quota.refund_node_names(&interner.nodes);
         }
 
-        let has_room = quota.symbols.len() < MAX_PER_NAMESPACE;
-        let symbol = has_room.then(|| interner.add(text));
-        quota.symbols.extend(symbol);
+        let symbol = if quota.is_full() {
+            None
+        } else {
+            let symbol = interner.add(text);
+            quota.symbols.push(symbol);
+            Some(symbol)
+        };
         interner.quotas.insert(namespace.into(), quota);
         symbol
     }

@@ -54,17 +54,22 @@ impl Community {
     /// Maximum communities per list. Two full lists leave space for routes in a 4096-byte message.
     pub const MOST: usize = 64;
 
-    /// Parses a comma- or whitespace-separated list.
+    /// Parses a comma- or whitespace-separated list of communities, and returns it sorted and without duplicates. Fails
+    /// if one is invalid, or if there are more than [`Self::MOST`].
     pub fn list(text: &str) -> Result<Vec<Self>, String> {
         let words =
             text.split(|c: char| c == ',' || c.is_whitespace()).filter(|word| !word.is_empty());
         let parsed = words.map(str::parse).collect::<Result<Vec<Self>, String>>()?;
 
-        let all = sorted(parsed);
-        if all.len() > Self::MOST {
-            return Err(format!("too many communities: {} (maximum {})", all.len(), Self::MOST));
+        let communities = sorted(parsed);
+        if communities.len() > Self::MOST {
+            return Err(format!(
+                "too many communities: {} (maximum {})",
+                communities.len(),
+                Self::MOST
+            ));
         }
-        Ok(all)
+        Ok(communities)
     }
 }
 
@@ -78,14 +83,17 @@ fn sorted(mut communities: Vec<Community>) -> Vec<Community> {
 impl FromStr for Community {
     type Err = String;
 
+    /// Parses a well-known name such as `no-export`, in any case and with `-` or `_`, or a numeric community.
     fn from_str(text: &str) -> Result<Self, String> {
-        let name = text.to_ascii_lowercase().replace('_', "-");
-        if let Some((_, known)) = WELL_KNOWN.iter().find(|(known, _)| *known == name) {
-            return Ok(*known);
+        const MAX_QUOTED_CHARS: usize = 40;
+
+        let normalized = text.to_ascii_lowercase().replace('_', "-");
+        if let Some((_, community)) = WELL_KNOWN.iter().find(|(name, _)| *name == normalized) {
+            return Ok(*community);
         }
 
-        parse_numeric(&name).ok_or_else(|| {
-            let shown: String = text.chars().take(40).collect();
+        parse_numeric(&normalized).ok_or_else(|| {
+            let shown: String = text.chars().take(MAX_QUOTED_CHARS).collect();
             format!(
                 "invalid BGP community {shown:?}: expected e.g. 65000:100 (each part up to \
                  65535), 65000:1:100 or no-export"

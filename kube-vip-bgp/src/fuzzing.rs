@@ -22,7 +22,8 @@ pub(crate) fn settings() -> Settings {
     }
 }
 
-/// Feeds `bytes` to a BGP session, and checks that it replies with complete messages.
+/// Feeds `bytes` to a BGP session that offers an IPv4 and an IPv6 route. Checks that it replies with complete messages,
+/// and that it accounts for each route at most once.
 pub fn bgp(bytes: &[u8]) {
     /// Short pieces split most messages across several reads.
     const PIECE_LENGTH: usize = 23;
@@ -39,14 +40,19 @@ pub fn bgp(bytes: &[u8]) {
         now += Duration::from_millis(100);
         session.receive(piece, now);
         session.tick(now);
-        while !session.output().is_empty() {
-            let decoded = message::decode(session.output());
-            let (_, length) = decoded.ok().flatten().expect("a whole message");
-            session.sent(length, now);
-        }
+        drain_output(&mut session, now);
 
         // A route is either announced or has a reason why it is not, but never both.
         assert!(session.announced() + session.obstacles().len() <= addresses.len());
+    }
+}
+
+/// Marks all of a session's output as sent. Panics unless it consists of complete, valid messages.
+fn drain_output(session: &mut Session, now: Instant) {
+    while !session.output().is_empty() {
+        let decoded = message::decode(session.output());
+        let (_, length) = decoded.ok().flatten().expect("a whole message");
+        session.sent(length, now);
     }
 }
 

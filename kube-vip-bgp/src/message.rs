@@ -1,6 +1,7 @@
 //! Framing, and all messages but UPDATE (RFC 4271 §4).
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::RangeInclusive;
 
 use crate::{Notification, Restart};
 
@@ -15,6 +16,12 @@ const KEEPALIVE: u8 = 4;
 /// RFC 2918.
 const ROUTE_REFRESH: u8 = 5;
 
+/// The bytes of the fixed fields that follow the header in each type of message.
+const OPEN_FIXED_LENGTH: usize = 10;
+const UPDATE_FIXED_LENGTH: usize = 4;
+const NOTIFICATION_FIXED_LENGTH: usize = 2;
+const ROUTE_REFRESH_FIXED_LENGTH: usize = 4;
+
 const VERSION: u8 = 4;
 pub(crate) const UNICAST: u8 = 1;
 
@@ -24,7 +31,7 @@ const AS_TRANS: u16 = 23456;
 /// The optional parameter that holds capabilities (RFC 5492), and their codes in IANA's registry.
 const CAPABILITIES: u8 = 2;
 const MULTIPROTOCOL: u8 = 1;
-const REFRESHES: u8 = 2;
+const ROUTE_REFRESH_CAPABILITY: u8 = 2;
 const EXTENDED_NEXT_HOP: u8 = 5;
 const GRACEFUL_RESTART: u8 = 64;
 const FOUR_OCTET_AS: u8 = 65;
@@ -80,37 +87,55 @@ pub(crate) enum Message {
 /// The NOTIFICATION and its data field, sent in reply to a malformed message.
 pub(crate) type Malformed = (Notification, Vec<u8>);
 
-/// Decodes the first message in `bytes`, and returns it with its length. `None` if it is incomplete.
+/// Decodes the first BGP message in `bytes`, and returns it with its length; `None` if it is incomplete. For a
+/// malformed message, the error is the NOTIFICATION to send in reply, with its data.
 pub(crate) fn decode(bytes: &[u8]) -> Result<Option<(Message, usize)>, Malformed> {
-    let Some(&[ref marker @ .., high, low, kind]) = bytes.first_chunk::<HEADER>() else {
-        return Ok(None);
-    };
-    if *marker != MARKER {
+    let Some(header) = bytes.first_chunk::<HEADER>() else { return Ok(None) };
+    let [marker @ .., length_high, length_low, kind] = *header;
+    if marker != MARKER {
         return Err((Notification::NOT_SYNCHRONIZED, Vec::new()));
     }
 
-    let length = usize::from(u16::from_be_bytes([high, low]));
-    // Each minimum is the header plus the fixed fields of that type of message.
-    let allowed_lengths = match kind {
-        OPEN => HEADER + 10..=MAX_LENGTH,
-        UPDATE | ROUTE_REFRESH => HEADER + 4..=MAX_LENGTH,
-        NOTIFICATION => HEADER + 2..=MAX_LENGTH,
-        KEEPALIVE => HEADER..=HEADER,
-        _ => return Err((Notification::BAD_TYPE, vec![kind])),
+    let length = usize::from(u16::from_be_bytes([length_high, length_low]));
+    let Some(allowed_lengths) = allowed_lengths(kind) else {
+        return Err((Notification::BAD_TYPE, vec![kind]));
     };
     if !allowed_lengths.contains(&length) {
-        return Err((Notification::BAD_LENGTH, vec![high, low]));
+        return Err((Notification::BAD_LENGTH, vec![length_high, length_low]));
     }
 
     let Some(body) = bytes.get(HEADER..length) else { return Ok(None) };
-    let message = match kind {
+    Ok(Some((decode_body(kind, body)?, length)))
+}
+
+/// The lengths that a BGP message of type `kind` may have, header included; `None` for an unknown type.
+fn allowed_lengths(kind: u8) -> Option<RangeInclusive<usize>> {
+    let fixed_fields_length = match kind {
+        OPEN => OPEN_FIXED_LENGTH,
+        UPDATE => UPDATE_FIXED_LENGTH,
+        NOTIFICATION => NOTIFICATION_FIXED_LENGTH,
+        ROUTE_REFRESH => ROUTE_REFRESH_FIXED_LENGTH,
+        KEEPALIVE => return Some(HEADER..=HEADER),
+        _ => return None,
+    };
+    Some(HEADER + fixed_fields_length..=MAX_LENGTH)
+}
+
+/// Decodes what follows the header of a BGP message. The caller has checked that the type `kind` is known, and that
+/// `body` is long enough for its fixed fields.
+fn decode_body(kind: u8, body: &[u8]) -> Result<Message, Malformed> {
+    Ok(match kind {
         OPEN => Message::Open(Open::decode(body)?),
         UPDATE => Message::Update,
-        NOTIFICATION => Message::Notification(Notification(body[0], body[1])),
+        NOTIFICATION => {
+            let code = body[0];
+            let subcode = body[1];
+            Message::Notification(Notification(code, subcode))
+        }
         KEEPALIVE => Message::Keepalive,
-        _ => Message::RouteRefresh(Family::read(&body[..4])),
-    };
-    Ok(Some((message, length)))
+        // ROUTE-REFRESH is the only type left.
+        _ => Message::RouteRefresh(Family::read(&body[..ROUTE_REFRESH_FIXED_LENGTH])),
+    })
 }
 
 /// Appends a BGP message of type `kind` to `out`: the header, followed by the concatenated `parts`.
@@ -139,12 +164,14 @@ pub(crate) fn two_octet_as(asn: u32) -> [u8; 2] {
 }
 
 impl Open {
-    /// Appends the OPEN message, with all capabilities in one optional parameter.
+    /// Appends the OPEN message (RFC 4271 §4.2), with all capabilities in one optional parameter. With `restart`, they
+    /// include graceful restart.
     pub(crate) fn encode(&self, out: &mut Vec<u8>, restart: Option<Restart>) {
         let capabilities = self.encode_capabilities(restart);
-        let length = capabilities.len() as u8;
-        let parameter_header = [CAPABILITIES, length];
-        let parameters_length = length + parameter_header.len() as u8;
+        let capabilities_length = capabilities.len() as u8;
+        let parameter_header = [CAPABILITIES, capabilities_length];
+        let parameters_length = capabilities_length + parameter_header.len() as u8;
+
         let parts: [&[u8]; 7] = [
             &[VERSION],
             &two_octet_as(self.asn),
@@ -161,96 +188,78 @@ impl Open {
     fn encode_capabilities(&self, restart: Option<Restart>) -> Vec<u8> {
         let mut out = Vec::new();
         for family in &self.families {
-            // The value is a two-byte AFI, a reserved byte and the SAFI.
-            capability(&mut out, MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]);
+            // The value is a two-byte address family (AFI), a reserved byte and the subsequent family (SAFI).
+            append_capability(&mut out, MULTIPROTOCOL, &[0, *family as u8, 0, UNICAST]);
         }
-        capability(&mut out, REFRESHES, &[]);
+        append_capability(&mut out, ROUTE_REFRESH_CAPABILITY, &[]);
 
         if self.four_octet_as {
-            capability(&mut out, FOUR_OCTET_AS, &self.asn.to_be_bytes());
+            append_capability(&mut out, FOUR_OCTET_AS, &self.asn.to_be_bytes());
         }
         if self.extended_next_hop {
-            capability(&mut out, EXTENDED_NEXT_HOP, &IPV4_BY_IPV6);
+            append_capability(&mut out, EXTENDED_NEXT_HOP, &IPV4_WITH_IPV6_NEXT_HOP);
         }
         if let Some(restart) = restart {
-            capability(&mut out, GRACEFUL_RESTART, &self.encode_restart(restart));
+            append_capability(&mut out, GRACEFUL_RESTART, &self.encode_restart(restart));
         }
         out
     }
 
     /// The value of the graceful restart capability: flags and restart time, then an entry per family.
-    fn encode_restart(&self, Restart { time, restarted }: Restart) -> Vec<u8> {
+    fn encode_restart(&self, restart: Restart) -> Vec<u8> {
         /// Flags of RFC 4724 §3.
         const RESTARTED: u16 = 0x8000;
         const FORWARDING_PRESERVED: u8 = 0x80;
         /// The restart time has 12 bits.
         const MAX_SECONDS: u64 = 0xfff;
 
-        let seconds = time.as_secs().min(MAX_SECONDS) as u16;
-        let flags = if restarted { RESTARTED } else { 0 };
+        let seconds = restart.time.as_secs().min(MAX_SECONDS) as u16;
+        let flags = if restart.restarted { RESTARTED } else { 0 };
         let mut value = (flags | seconds).to_be_bytes().to_vec();
         for family in &self.families {
+            // An entry is a two-byte address family (AFI), the subsequent family (SAFI) and flags.
             value.extend([0, *family as u8, UNICAST, FORWARDING_PRESERVED]);
         }
         value
     }
 
-    /// Parses the body of an OPEN message.
+    /// Parses the body of an OPEN message (RFC 4271 §4.2): its fixed fields, and then the capabilities in its optional
+    /// parameters.
     fn decode(body: &[u8]) -> Result<Self, Malformed> {
-        const FIXED_FIELDS_LENGTH: usize = 10;
-
         let (fixed_fields, rest) =
-            body.split_first_chunk::<FIXED_FIELDS_LENGTH>().ok_or_else(bad_open)?;
-        let [version, as0, as1, hold0, hold1, id @ .., length] = *fixed_fields;
+            body.split_first_chunk::<OPEN_FIXED_LENGTH>().ok_or_else(bad_open)?;
+        let [version, asn_high, asn_low, hold_high, hold_low, router_id @ .., parameters_length] =
+            *fixed_fields;
         if version != VERSION {
+            // The error's data is the supported version, in two bytes.
             return Err((Notification::BAD_VERSION, vec![0, VERSION]));
         }
 
         let mut open = Self {
-            asn: u16::from_be_bytes([as0, as1]).into(),
-            hold_time: u16::from_be_bytes([hold0, hold1]),
-            router_id: id.into(),
+            asn: u16::from_be_bytes([asn_high, asn_low]).into(),
+            hold_time: u16::from_be_bytes([hold_high, hold_low]),
+            router_id: router_id.into(),
             families: Vec::new(),
             four_octet_as: false,
             extended_next_hop: false,
         };
 
-        // In the extended format (RFC 9072 §2), the total length and each parameter's length have two bytes.
-        let (length, parameters, length_width) = match rest {
-            [EXTENDED_LENGTHS, high, low, parameters @ ..] if length != 0 => {
-                (u16::from_be_bytes([*high, *low]), parameters, 2)
-            }
-            _ => (length.into(), rest, 1),
-        };
-        if usize::from(length) != parameters.len() {
-            return Err(bad_open());
-        }
-
-        open.decode_parameters(parameters, length_width)?;
+        let parameters = split_parameters(parameters_length, rest).ok_or_else(bad_open)?;
+        open.decode_parameters(&parameters)?;
         Ok(open)
     }
 
-    /// Reads the capabilities from optional parameters whose length fields have `width` bytes.
-    fn decode_parameters(&mut self, parameters: &[u8], width: usize) -> Result<(), Malformed> {
+    /// Stores the capabilities in an OPEN message's optional `parameters`, each given as its type and its value. Fails
+    /// if a parameter is of another type, or is malformed.
+    fn decode_parameters(&mut self, parameters: &[(u8, &[u8])]) -> Result<(), Malformed> {
         let mut is_multiprotocol = false;
-        for (kind, capabilities) in split_tlvs(parameters, width).ok_or_else(bad_open)? {
-            if kind != CAPABILITIES {
+        for &(parameter_type, capabilities) in parameters {
+            if parameter_type != CAPABILITIES {
                 return Err((Notification::BAD_PARAMETER, Vec::new()));
             }
-            for (code, value) in split_tlvs(capabilities, 1).ok_or_else(bad_open)? {
+            for (code, value) in split_tlvs(capabilities, size_of::<u8>()).ok_or_else(bad_open)? {
                 is_multiprotocol |= code == MULTIPROTOCOL;
-                match code {
-                    MULTIPROTOCOL => self.families.extend(Family::read(value)),
-                    FOUR_OCTET_AS => {
-                        self.asn = u32::from_be_bytes(value.try_into().map_err(|_| bad_open())?);
-                        self.four_octet_as = true;
-                    }
-                    EXTENDED_NEXT_HOP => {
-                        self.extended_next_hop |=
-                            value.chunks(IPV4_BY_IPV6.len()).any(|entry| entry == IPV4_BY_IPV6);
-                    }
-                    _ => {}
-                }
+                self.decode_capability(code, value)?;
             }
         }
 
@@ -260,29 +269,67 @@ impl Open {
         }
         Ok(())
     }
+
+    /// Stores one capability of the router's OPEN message. Unknown capabilities are ignored.
+    fn decode_capability(&mut self, code: u8, value: &[u8]) -> Result<(), Malformed> {
+        match code {
+            MULTIPROTOCOL => self.families.extend(Family::read(value)),
+            FOUR_OCTET_AS => {
+                let asn: [u8; 4] = value.try_into().map_err(|_| bad_open())?;
+                self.asn = u32::from_be_bytes(asn);
+                self.four_octet_as = true;
+            }
+            EXTENDED_NEXT_HOP => {
+                // Each entry pairs a family of routes with a family of next hops. Only one such pair is of use.
+                let mut entries = value.chunks(IPV4_WITH_IPV6_NEXT_HOP.len());
+                self.extended_next_hop |= entries.any(|entry| entry == IPV4_WITH_IPV6_NEXT_HOP);
+            }
+            _ => {}
+        }
+        Ok(())
+    }
 }
 
 fn bad_open() -> Malformed {
     (Notification::BAD_OPEN, Vec::new())
 }
 
-fn capability(out: &mut Vec<u8>, code: u8, value: &[u8]) {
+fn append_capability(out: &mut Vec<u8>, code: u8, value: &[u8]) {
     out.extend([code, value.len() as u8]);
     out.extend_from_slice(value);
 }
 
 /// AFI and SAFI of the routes, AFI of their next hops (RFC 8950 §4).
-const IPV4_BY_IPV6: [u8; 6] = [0, Family::V4 as u8, 0, UNICAST, 0, Family::V6 as u8];
+const IPV4_WITH_IPV6_NEXT_HOP: [u8; 6] = [0, Family::V4 as u8, 0, UNICAST, 0, Family::V6 as u8];
 
-/// Splits TLVs whose length field has `width` bytes into types and values. `None` if the last is truncated.
-fn split_tlvs(mut bytes: &[u8], width: usize) -> Option<Vec<(u8, &[u8])>> {
-    let mut all = Vec::new();
+/// Splits the optional parameters of an OPEN message into their types and values. `length_field` is the one-byte total
+/// length that precedes `bytes`. Returns `None` if a length does not match.
+fn split_parameters(length_field: u8, bytes: &[u8]) -> Option<Vec<(u8, &[u8])>> {
+    // In the extended format (RFC 9072 §2), a marker is followed by the real total length. That and each parameter's
+    // length have two bytes.
+    let (total_length, parameters, length_width) = match bytes {
+        [EXTENDED_LENGTHS, high, low, parameters @ ..] if length_field != 0 => {
+            (u16::from_be_bytes([*high, *low]), parameters, size_of::<u16>())
+        }
+        _ => (u16::from(length_field), bytes, size_of::<u8>()),
+    };
+
+    if usize::from(total_length) != parameters.len() {
+        return None;
+    }
+    split_tlvs(parameters, length_width)
+}
+
+/// Splits a series of type-length-value entries into their types and values. The type has one byte, and the big-endian
+/// length has `length_width` bytes. Returns `None` if the last entry is truncated.
+fn split_tlvs(mut bytes: &[u8], length_width: usize) -> Option<Vec<(u8, &[u8])>> {
+    let mut entries = Vec::new();
     while let Some((kind, rest)) = bytes.split_first() {
-        let (length, rest) = rest.split_at_checked(width)?;
-        let length = length.iter().fold(0, |sum, byte| sum << 8 | usize::from(*byte));
+        let (length_bytes, rest) = rest.split_at_checked(length_width)?;
+        let length = length_bytes.iter().fold(0, |length, byte| (length << 8) | usize::from(*byte));
         let (value, rest) = rest.split_at_checked(length)?;
-        all.push((*kind, value));
+        entries.push((*kind, value));
         bytes = rest;
     }
-    Some(all)
+    Some(entries)
 }

@@ -26,16 +26,17 @@ impl Notification {
     /// Cease: BFD has found the path dead (RFC 9384).
     pub const BFD_DOWN: Self = Self(6, 10);
 
-    /// A message that the state does not allow; `state` as in RFC 6608 §3.
-    pub(crate) const fn unexpected(state: u8) -> Self {
-        Self(5, state)
-    }
+    /// A message that the session's state does not allow. The subcode names the state (RFC 6608 §3).
+    pub(crate) const UNEXPECTED_IN_OPEN_SENT: Self = Self(5, 1);
+    pub(crate) const UNEXPECTED_IN_OPEN_CONFIRM: Self = Self(5, 2);
+    pub(crate) const UNEXPECTED_IN_ESTABLISHED: Self = Self(5, 3);
 }
 
 impl fmt::Display for Notification {
+    /// Writes the meaning of a BGP NOTIFICATION, followed by its error code and subcode.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(code, subcode) = *self;
-        let words = match (code, subcode) {
+        let meaning = match (code, subcode) {
             (1, 1) => "not a BGP message",
             (1, 2) => "bad message length",
             (1, 3) => "bad message type",
@@ -65,6 +66,6 @@ impl fmt::Display for Notification {
             (8, _) => "send hold timer expired",
             _ => "unknown error",
         };
-        write!(f, "{words} ({code}/{subcode})")
+        write!(f, "{meaning} ({code}/{subcode})")
     }
 }

@@ -31,7 +31,8 @@ const AS_SEQUENCE: u8 = 2;
 /// The usual default of routers, which Go kube-vip sends too.
 const DEFAULT_LOCAL_PREF: u32 = 100;
 
-/// Bytes of an UPDATE besides routes and [`Path::attributes`]: two lengths, and `MP_REACH_NLRI` with two addresses.
+/// Bytes of an UPDATE besides routes and [`Path::encode_attributes`]: two lengths, and `MP_REACH_NLRI` with two
+/// addresses.
 const OVERHEAD: usize = HEADER + 4 + 4 + 5 + 32;
 
 /// This host's addresses that a router can send packets to.
@@ -54,17 +55,21 @@ pub(crate) enum NextHop {
 }
 
 impl NextHops {
-    /// The next hop for routes of `family`. With `extended`, IPv4 routes may use an IPv6 one (RFC 8950).
-    pub(crate) fn of(&self, family: Family, extended: bool) -> Option<NextHop> {
-        // Without a global address, send the link-local address twice, as FRR does.
-        let v6 = self.v6.or(self.link_local).map(|first| NextHop::V6(first, self.link_local));
+    /// The next hop for routes of `family`, if this host has a suitable address. With `allows_ipv6_for_ipv4`, IPv4
+    /// routes use the IPv6 next hop when there is no IPv4 one (RFC 8950).
+    pub(crate) fn for_family(&self, family: Family, allows_ipv6_for_ipv4: bool) -> Option<NextHop> {
+        // An IPv6 next hop is a global address, optionally followed by a link-local one. Without a global address, send
+        // the link-local address twice, as FRR does.
+        let first_address = self.v6.or(self.link_local);
+        let ipv6_next_hop = first_address.map(|address| NextHop::V6(address, self.link_local));
+
         match family {
             Family::V4 => match self.v4 {
                 Some(address) => Some(NextHop::V4(address)),
-                None if extended => v6,
+                None if allows_ipv6_for_ipv4 => ipv6_next_hop,
                 None => None,
             },
-            Family::V6 => v6,
+            Family::V6 => ipv6_next_hop,
         }
     }
 }
@@ -80,39 +85,53 @@ pub(crate) struct Path {
 }
 
 impl Path {
-    /// Appends as few UPDATEs as possible for `networks`, which must be of the path's family.
+    /// Appends as few UPDATEs as possible that announce `networks` with the `configured` attributes. The networks must
+    /// be of the path's family.
     pub(crate) fn announce(&self, out: &mut Vec<u8>, configured: &Attributes, networks: &[IpNet]) {
-        let attributes = self.attributes(configured);
-        for routes in encode_prefixes(networks, MAX_LENGTH - OVERHEAD - attributes.len()) {
-            // An IPv4 next hop is among `attributes`. An IPv6 one goes into `MP_REACH_NLRI`, with the routes.
-            let NextHop::V6(global, link_local) = self.next_hop else {
-                append_update(out, &[], &attributes, &routes);
-                continue;
-            };
+        let attributes = self.encode_attributes(configured);
+        let room_for_routes = MAX_LENGTH - OVERHEAD - attributes.len();
+        let no_withdrawals: &[u8] = &[];
 
-            let mut next_hops = global.octets().to_vec();
-            if let Some(link_local) = link_local {
-                next_hops.extend(link_local.octets());
+        for routes in encode_prefixes(networks, room_for_routes) {
+            match self.next_hop {
+                // An IPv4 next hop is among `attributes`, and its routes have their own field in the message.
+                NextHop::V4(_) => append_update(out, no_withdrawals, &attributes, &routes),
+                // An IPv6 next hop and its routes go into `MP_REACH_NLRI`, which must be the first attribute (RFC 7606
+                // §5.1).
+                NextHop::V6(global, link_local) => {
+                    let mut all_attributes = self.encode_mp_reach(global, link_local, &routes);
+                    all_attributes.extend_from_slice(&attributes);
+                    append_update(out, no_withdrawals, &all_attributes, &[]);
+                }
             }
-            // The attribute starts with a two-byte AFI, the SAFI and the length of the next hops (RFC 4760 §3).
-            let head = [0, self.family as u8, UNICAST, next_hops.len() as u8];
-            let reserved = [0];
-
-            // `MP_REACH_NLRI` must be the first attribute (RFC 7606 §5.1).
-            let mut all_attributes = Vec::new();
-            append_attribute(
-                &mut all_attributes,
-                MP_REACH_NLRI,
-                &[&head[..], &next_hops, &reserved, &routes].concat(),
-            );
-            all_attributes.extend_from_slice(&attributes);
-            append_update(out, &[], &all_attributes, &[]);
         }
+    }
+
+    /// Encodes the attribute `MP_REACH_NLRI`, which carries encoded `routes` and their IPv6 next hop (RFC 4760 §3).
+    fn encode_mp_reach(
+        &self,
+        global: Ipv6Addr,
+        link_local: Option<Ipv6Addr>,
+        routes: &[u8],
+    ) -> Vec<u8> {
+        let mut next_hop = global.octets().to_vec();
+        if let Some(link_local) = link_local {
+            next_hop.extend(link_local.octets());
+        }
+
+        // The value starts with a two-byte address family (AFI), the subsequent family (SAFI) and the next hop's size.
+        let head = [0, self.family as u8, UNICAST, next_hop.len() as u8];
+        let reserved = [0];
+        let value = [&head[..], &next_hop, &reserved, routes].concat();
+
+        let mut attribute = Vec::new();
+        append_attribute(&mut attribute, MP_REACH_NLRI, &value);
+        attribute
     }
 
     /// Encodes the path attributes other than `MP_REACH_NLRI`, in the order of their type codes. Defaults to origin IGP
     /// and no MED like Go kube-vip, because ECMP requires equal attributes.
-    fn attributes(&self, configured: &Attributes) -> Vec<u8> {
+    fn encode_attributes(&self, configured: &Attributes) -> Vec<u8> {
         let mut out = Vec::new();
         append_attribute(&mut out, ORIGIN, &[IGP]);
         append_attribute(&mut out, AS_PATH, &self.as_path());
@@ -122,6 +141,7 @@ impl Path {
         if let Some(med) = configured.med {
             append_attribute(&mut out, MULTI_EXIT_DISC, &med.to_be_bytes());
         }
+        // Only a router in our own AS gets a local preference (RFC 4271 §5.1.5).
         if self.internal {
             let preference = configured.local_pref.unwrap_or(DEFAULT_LOCAL_PREF);
             append_attribute(&mut out, LOCAL_PREF, &preference.to_be_bytes());
@@ -131,14 +151,19 @@ impl Path {
         if !standard.is_empty() {
             append_attribute(&mut out, COMMUNITIES, &standard);
         }
-        // `AS_PATH` holds only a placeholder if the number is too large for this router (RFC 6793 §4.2.2).
-        if !self.internal && !self.four_octet_as && self.local_as > u16::MAX.into() {
+        if self.needs_as4_path() {
             append_attribute(&mut out, AS4_PATH, &as_sequence(&self.local_as.to_be_bytes()));
         }
         if !large.is_empty() {
             append_attribute(&mut out, LARGE_COMMUNITY, &large);
         }
         out
+    }
+
+    /// Whether our AS number is too large for this router's two-byte `AS_PATH`. That then holds a placeholder, and
+    /// `AS4_PATH` the real number (RFC 6793 §4.2.2).
+    fn needs_as4_path(&self) -> bool {
+        !self.internal && !self.four_octet_as && self.local_as > u32::from(u16::MAX)
     }
 
     /// The value of `AS_PATH`, which is empty within an AS.
@@ -166,8 +191,12 @@ impl CommunityValues {
         let mut large = Vec::new();
         for community in &attributes.communities {
             match *community {
-                Community::Standard(a, b) => standard.extend([a, b].map(u16::to_be_bytes).concat()),
-                Community::Large(a, b, c) => large.extend([a, b, c].map(u32::to_be_bytes).concat()),
+                Community::Standard(high, low) => {
+                    standard.extend([high, low].map(u16::to_be_bytes).concat());
+                }
+                Community::Large(global, first, second) => {
+                    large.extend([global, first, second].map(u32::to_be_bytes).concat());
+                }
             }
         }
         Self { standard, large }
@@ -197,12 +226,12 @@ fn append_withdrawal(out: &mut Vec<u8>, family: Family, routes: &[u8]) {
     if family == Family::V4 {
         return append_update(out, routes, &[], &[]);
     }
+
+    // The value starts with a two-byte address family (AFI) and the subsequent family (SAFI).
+    let head = [0, family as u8, UNICAST];
+    let value = [&head[..], routes].concat();
     let mut attributes = Vec::new();
-    append_attribute(
-        &mut attributes,
-        MP_UNREACH_NLRI,
-        &[&[0, family as u8, UNICAST], routes].concat(),
-    );
+    append_attribute(&mut attributes, MP_UNREACH_NLRI, &value);
     append_update(out, &[], &attributes, &[]);
 }
 

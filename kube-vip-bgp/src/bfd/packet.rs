@@ -64,41 +64,63 @@ impl Packet {
             to_micros(self.required_rx),
             required_echo_rx,
         ];
-        head.into_iter().chain(words.into_iter().flat_map(u32::to_be_bytes)).collect()
+
+        let mut bytes = Vec::with_capacity(LENGTH);
+        bytes.extend(head);
+        for word in words {
+            bytes.extend(word.to_be_bytes());
+        }
+        bytes
     }
 
-    /// Parses a UDP payload. `None` if the datagram fails the session-independent checks of RFC 5880 §6.8.6.
+    /// Parses a BFD control packet from a UDP payload. Returns `None` if it fails the checks of RFC 5880 §6.8.6 that
+    /// need no session.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
+        /// Indexed by the two state bits.
         const STATES: [State; 4] = [State::AdminDown, State::Down, State::Init, State::Up];
 
+        // The packet has six 32-bit words.
         let (words, _) = datagram.as_chunks::<4>();
-        let &[head, my_discriminator, your_discriminator, tx, rx, _, ..] = words else {
+        let &[
+            head,
+            my_discriminator,
+            your_discriminator,
+            desired_tx,
+            required_rx,
+            _required_echo_rx,
+            ..,
+        ] = words
+        else {
             return None;
         };
-        let [version_and_diagnostic, flags, multiplier, length] = head;
+        let [version_and_diagnostic, state_and_flags, multiplier, length] = head;
+
+        let version = version_and_diagnostic >> VERSION_SHIFT;
+        let has_unsupported_flags = state_and_flags & (AUTHENTICATED | MULTIPOINT) != 0;
+        let has_valid_length = (LENGTH..=datagram.len()).contains(&usize::from(length));
+        if version != VERSION || has_unsupported_flags || !has_valid_length || multiplier == 0 {
+            return None;
+        }
 
         let packet = Self {
             diagnostic: version_and_diagnostic & DIAGNOSTIC_MASK,
-            state: STATES[usize::from(flags >> STATE_SHIFT)],
-            poll: flags & POLL != 0,
-            is_final: flags & FINAL != 0,
+            state: STATES[usize::from(state_and_flags >> STATE_SHIFT)],
+            poll: state_and_flags & POLL != 0,
+            is_final: state_and_flags & FINAL != 0,
             multiplier,
             my_discriminator: u32::from_be_bytes(my_discriminator),
             your_discriminator: u32::from_be_bytes(your_discriminator),
-            desired_tx: from_micros(tx),
-            required_rx: from_micros(rx),
+            desired_tx: from_micros(desired_tx),
+            required_rx: from_micros(required_rx),
         };
+        packet.has_valid_discriminators().then_some(packet)
+    }
 
-        // Only a sender that is down may leave out our discriminator, which it may not know yet.
-        let is_down = matches!(packet.state, State::Down | State::AdminDown);
-        let has_discriminators =
-            packet.my_discriminator != 0 && (packet.your_discriminator != 0 || is_down);
-        let is_supported = version_and_diagnostic >> VERSION_SHIFT == VERSION
-            && flags & (AUTHENTICATED | MULTIPOINT) == 0;
-        let has_valid_length = (LENGTH..=datagram.len()).contains(&usize::from(length));
-
-        let is_valid = is_supported && has_valid_length && multiplier != 0 && has_discriminators;
-        is_valid.then_some(packet)
+    /// Whether the packet names both ends of its session. Only a sender that is down may leave out the receiver's
+    /// discriminator, which it may not know yet.
+    fn has_valid_discriminators(&self) -> bool {
+        let is_sender_down = matches!(self.state, State::Down | State::AdminDown);
+        self.my_discriminator != 0 && (self.your_discriminator != 0 || is_sender_down)
     }
 }
 

@@ -9,7 +9,7 @@ use super::{Packet, State};
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Diagnostic codes (§4.1).
-const NONE: u8 = 0;
+const NO_DIAGNOSTIC: u8 = 0;
 const DETECTION_TIME_EXPIRED: u8 = 1;
 const NEIGHBOUR_DOWN: u8 = 3;
 const ADMINISTRATIVELY_DOWN: u8 = 7;
@@ -60,7 +60,7 @@ impl Session {
             timers,
             discriminator: discriminator.get(),
             state: State::Down,
-            diagnostic: NONE,
+            diagnostic: NO_DIAGNOSTIC,
             last_received: None,
             last_sent: None,
             polling: true,
@@ -79,7 +79,8 @@ impl Session {
         self.failures
     }
 
-    /// Advances the BFD state machine by a control packet from the peer's address (RFC 5880 §6.8.6).
+    /// Advances the BFD state machine by a control packet from the peer's address (RFC 5880 §6.8.6). The packet is
+    /// ignored if its discriminator (session ID) names another session, or if this one has been shut down.
     pub fn receive(&mut self, packet: Packet, now: Instant) {
         // The peer sends 0 until it has learnt our discriminator.
         let is_for_this_session = [0, self.discriminator].contains(&packet.your_discriminator);
@@ -89,25 +90,38 @@ impl Session {
 
         // If the peer's discriminator is new, our next packet differs from the last one and is due at once (§6.8.7).
         // FRR changes its discriminator at the start.
-        let known_discriminator = self.last_received.map(|(last, _)| last.my_discriminator);
-        if known_discriminator != Some(packet.my_discriminator) {
+        if self.peer_discriminator() != Some(packet.my_discriminator) {
             self.last_sent = None;
         }
-
         self.last_received = Some((packet, now));
-        // A Final bit ends our poll sequence, and a Poll bit must be answered with a Final bit (§6.5).
-        self.polling &= !packet.is_final;
-        self.owes_final |= packet.poll;
 
-        match (self.state, packet.state) {
+        // A Final bit ends our poll sequence, and a Poll bit must be answered with a Final bit (§6.5).
+        if packet.is_final {
+            self.polling = false;
+        }
+        if packet.poll {
+            self.owes_final = true;
+        }
+
+        self.follow_peer_state(packet.state);
+    }
+
+    /// Makes the state transition that the peer's reported state calls for, if any (RFC 5880 §6.8.6).
+    fn follow_peer_state(&mut self, peer_state: State) {
+        match (self.state, peer_state) {
+            // The peer has shut the session down on purpose, which is no failure of the path.
             (State::Init | State::Up, State::AdminDown) => self.enter(State::Down, NEIGHBOUR_DOWN),
             (State::Down, State::Down) => self.enter(State::Init, self.diagnostic),
             (State::Down, State::Init) | (State::Init, State::Init | State::Up) => {
-                self.enter(State::Up, NONE);
+                self.enter(State::Up, NO_DIAGNOSTIC);
             }
             (State::Up, State::Down) => self.fail(NEIGHBOUR_DOWN),
             _ => {}
         }
+    }
+
+    fn peer_discriminator(&self) -> Option<u32> {
+        self.last_received.map(|(packet, _)| packet.my_discriminator)
     }
 
     /// Enters `AdminDown`, so that the peer does not treat the shutdown as a path failure.
@@ -115,7 +129,8 @@ impl Session {
         self.enter(State::AdminDown, ADMINISTRATIVELY_DOWN);
     }
 
-    /// Runs the timers; returns the packet to send, if one is due.
+    /// Runs the BFD timers: takes the session down if the peer has been silent for too long, and returns the packet to
+    /// send, if one is due.
     pub fn tick(&mut self, now: Instant) -> Option<Packet> {
         let peer_timed_out = self.detection_deadline().is_some_and(|deadline| deadline <= now);
         if peer_timed_out {
@@ -125,28 +140,34 @@ impl Session {
             }
         }
 
-        // The reply to a poll is sent at once, and leaves the periodic schedule alone (§6.8.7).
-        let is_final = std::mem::take(&mut self.owes_final);
-        if !is_final {
-            let is_due = self.transmit_deadline(now).is_some_and(|deadline| deadline <= now);
-            if !is_due {
-                return None;
-            }
-            self.last_sent = Some(now);
-            self.advance_jitter();
+        // The peer's poll is answered at once with the Final bit, outside the periodic schedule (RFC 5880 §6.8.7).
+        if self.owes_final {
+            self.owes_final = false;
+            return Some(Packet { poll: false, is_final: true, ..self.periodic_packet() });
         }
 
-        Some(Packet {
+        let is_due = self.transmit_deadline(now).is_some_and(|deadline| deadline <= now);
+        if !is_due {
+            return None;
+        }
+        self.last_sent = Some(now);
+        self.advance_jitter();
+        Some(self.periodic_packet())
+    }
+
+    /// Builds the control packet that reports this session's state and timers to the peer.
+    fn periodic_packet(&self) -> Packet {
+        Packet {
             diagnostic: self.diagnostic,
             state: self.state,
-            poll: self.polling && !is_final,
-            is_final,
+            poll: self.polling,
+            is_final: false,
             multiplier: self.timers.multiplier,
             my_discriminator: self.discriminator,
-            your_discriminator: self.last_received.map_or(0, |(packet, _)| packet.my_discriminator),
+            your_discriminator: self.peer_discriminator().unwrap_or(0),
             desired_tx: self.desired_tx(),
             required_rx: self.timers.receive,
-        })
+        }
     }
 
     /// When the next [`Self::tick`] is due.
@@ -191,15 +212,16 @@ impl Session {
     /// Returns when the next periodic packet is due, or `None` if the peer wants no packets. The interval is the longer
     /// of both ends' intervals, minus 10 to 25% jitter (RFC 5880 §6.8.7).
     fn transmit_deadline(&self, now: Instant) -> Option<Instant> {
-        let Some(last) = self.last_sent else { return Some(now) };
+        let Some(last_sent) = self.last_sent else { return Some(now) };
         let interval = match self.last_received {
             Some((packet, _)) if packet.required_rx.is_zero() => return None,
             Some((packet, _)) => packet.required_rx.max(self.desired_tx()),
             None => self.desired_tx(),
         };
-        // The generator's top four bits give 0 to 15.
-        let percent = 75 + (self.jitter_state >> 28);
-        Some(last + interval * percent / 100)
+
+        // The top four bits of the random state give 0 to 15, so 75 to 90% of the interval remain.
+        let percent = 75 + (self.jitter_state >> (u32::BITS - 4));
+        Some(last_sent + interval * percent / 100)
     }
 
     /// When the detection time expires (§6.8.4).

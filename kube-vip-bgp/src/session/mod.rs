@@ -18,7 +18,7 @@ use crate::{Attributes, Community, Notification};
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The session closes if the router reads nothing for this long, since it would keep stale routes (RFC 9687).
-const SEND_HOLD: Duration = Duration::from_secs(120);
+const SEND_HOLD_TIME: Duration = Duration::from_secs(120);
 
 /// Host routes, by address.
 pub type Routes = BTreeMap<IpAddr, Attributes>;
@@ -123,8 +123,29 @@ struct Advertised {
 struct Comparison<'a> {
     advertised: &'a Advertised,
     offer: &'a Offer,
-    old: BTreeMap<IpNet, &'a Attributes>,
-    new: BTreeMap<IpNet, &'a Attributes>,
+    old_routes: BTreeMap<IpNet, &'a Attributes>,
+    new_routes: BTreeMap<IpNet, &'a Attributes>,
+}
+
+impl<'a> Comparison<'a> {
+    /// Groups the offered routes of `family` by their attributes. A route that the router already has with the same
+    /// attributes is left out, unless `includes_unchanged` is set.
+    fn routes_to_announce(
+        &self,
+        family: Family,
+        includes_unchanged: bool,
+    ) -> BTreeMap<&'a Attributes, Vec<IpNet>> {
+        let mut groups: BTreeMap<&'a Attributes, Vec<IpNet>> = BTreeMap::new();
+        for (prefix, attributes) in &self.new_routes {
+            if Family::of(&prefix.addr()) != family {
+                continue;
+            }
+            if includes_unchanged || self.old_routes.get(prefix) != Some(attributes) {
+                groups.entry(*attributes).or_default().push(*prefix);
+            }
+        }
+        groups
+    }
 }
 
 /// The state machine. After each call, send [`Self::output`]; call [`Self::tick`] at [`Self::deadline`].
@@ -142,7 +163,7 @@ pub struct Session {
     /// When the output was last empty, or became shorter.
     last_progress: Instant,
     /// End of the hold-down period, during which no routes are sent.
-    held_until: Option<Instant>,
+    hold_down_until: Option<Instant>,
     input: Vec<u8>,
     output: Vec<u8>,
     /// `None` until the routes are known. An early End-of-RIB would flush routes retained by graceful restart.
@@ -153,7 +174,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Begins a session over a connection that has just been made.
+    /// Begins a BGP session over a TCP connection that has just been made, and queues its OPEN message.
     pub fn new(settings: Settings, next_hops: NextHops, now: Instant) -> Self {
         let mut output = Vec::new();
         let open = Open {
@@ -167,6 +188,7 @@ impl Session {
         open.encode(&mut output, settings.restart);
 
         Self {
+            // Until the hold time is negotiated, it limits the wait for the router's OPEN.
             hold_time: settings.hold_time.max(OPEN_TIMEOUT),
             settings,
             state: State::OpenSent,
@@ -175,7 +197,7 @@ impl Session {
             last_received: now,
             last_keepalive: now,
             last_progress: now,
-            held_until: None,
+            hold_down_until: None,
             input: Vec::new(),
             output,
             offer: None,
@@ -221,7 +243,8 @@ impl Session {
         self.settings.attributes.clone_from(attributes);
     }
 
-    /// Takes bytes from the router, in pieces of any size.
+    /// Takes bytes from the router, in pieces of any size, and handles each complete message. An incomplete message is
+    /// kept for the next call, and a malformed one ends the session with a NOTIFICATION.
     pub fn receive(&mut self, bytes: &[u8], now: Instant) {
         let mut input = std::mem::take(&mut self.input);
         input.extend_from_slice(bytes);
@@ -245,7 +268,8 @@ impl Session {
         }
     }
 
-    /// Runs the timers, and queues the messages that are due.
+    /// Runs the timers. Ends the session if the router has been silent, or has not read our output, for too long.
+    /// Otherwise queues a KEEPALIVE and UPDATEs if they are due.
     pub fn tick(&mut self, now: Instant) {
         if self.end.is_some() {
             return;
@@ -256,7 +280,7 @@ impl Session {
 
         // Nothing new is queued until the router has read the earlier messages.
         if !self.output.is_empty() {
-            let is_stalled = self.last_progress + SEND_HOLD <= now;
+            let is_stalled = self.last_progress + SEND_HOLD_TIME <= now;
             if is_stalled {
                 self.close(Notification::SEND_HOLD_TIMER_EXPIRED);
             }
@@ -270,21 +294,23 @@ impl Session {
         }
 
         // No routes are sent during the hold-down period that follows establishment.
-        self.held_until = self.held_until.filter(|until| now < *until);
-        if self.state == State::Established && self.held_until.is_none() {
-            self.update();
+        if self.hold_down_until.is_some_and(|until| until <= now) {
+            self.hold_down_until = None;
+        }
+        if self.state == State::Established && self.hold_down_until.is_none() {
+            self.queue_updates();
         }
     }
 
     /// Returns when [`Self::tick`] must be called next: at the earliest of the running timers.
     pub fn deadline(&self) -> Option<Instant> {
-        // While output is waiting, nothing new is queued, so only the timeout for a stalled send matters.
-        let send_deadlines = if self.output.is_empty() {
-            [self.keepalive_deadline(), self.held_until]
+        let send_deadline = if self.output.is_empty() {
+            earliest(self.keepalive_deadline(), self.hold_down_until)
         } else {
-            [Some(self.last_progress + SEND_HOLD), None]
+            // While output is waiting, nothing new is queued, so only the timeout for a stalled send matters.
+            Some(self.last_progress + SEND_HOLD_TIME)
         };
-        send_deadlines.into_iter().chain([self.hold_deadline()]).flatten().min()
+        earliest(send_deadline, self.hold_deadline())
     }
 
     /// The bytes that wait to be sent.
@@ -312,38 +338,50 @@ impl Session {
         }
         let Some(advertised) = &self.advertised else { return 0 };
 
+        // The routes of an address family are sent only if it has a next hop.
         let sends_v4 = self.next_hop(&advertised.next_hops, Family::V4).is_some();
         let sends_v6 = self.next_hop(&advertised.next_hops, Family::V6).is_some();
-        let all = prefixes(&advertised.offer, &advertised.aggregates);
-        all.filter(|(prefix, _)| if prefix.addr().is_ipv4() { sends_v4 } else { sends_v6 }).count()
+        prefixes(&advertised.offer, &advertised.aggregates)
+            .filter(|(prefix, _)| if prefix.addr().is_ipv4() { sends_v4 } else { sends_v6 })
+            .count()
     }
 
     /// Returns a message for each address family whose routes should be announced but cannot be, with the reason.
     pub fn obstacles(&self) -> Vec<String> {
-        let (Some(remote), Some(offer)) = (&self.remote, &self.offer) else { return Vec::new() };
+        let Some(router_open) = &self.remote else { return Vec::new() };
+        let Some(offer) = &self.offer else { return Vec::new() };
 
-        let families = [(Family::V4, "IPv4", "mpbgp_ipv4"), (Family::V6, "IPv6", "mpbgp_ipv6")];
         let mut obstacles = Vec::new();
-        for (family, name, setting) in families {
-            let is_offered = prefixes(offer, &self.aggregates)
+        for family in Family::BOTH {
+            let has_routes = prefixes(offer, &self.aggregates)
                 .any(|(prefix, _)| Family::of(&prefix.addr()) == family);
-            if !is_offered {
-                continue;
-            }
-
-            if !remote.families.contains(&family) {
-                obstacles
-                    .push(format!("the router has not activated {name} unicast for this session"));
-            } else if self.next_hop(&self.next_hops, family).is_none() {
-                obstacles.push(format!(
-                    "this host has no {name} address to be the next hop; add one, or set {setting}"
-                ));
+            if has_routes {
+                obstacles.extend(self.describe_obstacle(family, router_open));
             }
         }
         obstacles
     }
 
-    /// Advances the state machine by one message from the router.
+    /// Says why routes of `family` cannot be announced to the router that sent `router_open`; `None` if they can.
+    fn describe_obstacle(&self, family: Family, router_open: &Open) -> Option<String> {
+        let (name, setting) = match family {
+            Family::V4 => ("IPv4", "mpbgp_ipv4"),
+            Family::V6 => ("IPv6", "mpbgp_ipv6"),
+        };
+
+        if !router_open.families.contains(&family) {
+            return Some(format!("the router has not activated {name} unicast for this session"));
+        }
+        if self.next_hop(&self.next_hops, family).is_none() {
+            return Some(format!(
+                "this host has no {name} address to be the next hop; add one, or set {setting}"
+            ));
+        }
+        None
+    }
+
+    /// Advances the BGP state machine by one message from the router. A NOTIFICATION ends the session, and so does a
+    /// message that the current state does not allow.
     fn handle_message(&mut self, message: Message, now: Instant) {
         match (self.state, message) {
             (_, Message::Notification(notification)) => {
@@ -354,36 +392,43 @@ impl Session {
             (State::OpenSent, Message::Open(open)) => self.handle_open(open, now),
             (State::OpenConfirm, Message::Keepalive) => {
                 self.state = State::Established;
-                self.held_until = Some(now + self.settings.hold_down);
+                self.hold_down_until = Some(now + self.settings.hold_down);
             }
+            // This host learns no routes, so an UPDATE only shows that the router is alive.
             (State::Established, Message::Keepalive | Message::Update) => {}
-            (State::Established, Message::RouteRefresh(family)) => {
-                if let Some(advertised) = &mut self.advertised
-                    && let Some(family) = family
-                    && !advertised.refresh.contains(&family)
-                {
-                    advertised.refresh.push(family);
-                }
-            }
-            // Any other message is unexpected. The subcode names the state (RFC 6608 §3).
-            (State::OpenSent, _) => self.close(Notification::unexpected(1)),
-            (State::OpenConfirm, _) => self.close(Notification::unexpected(2)),
-            (_, _) => self.close(Notification::unexpected(3)),
+            (State::Established, Message::RouteRefresh(family)) => self.schedule_refresh(family),
+            (State::OpenSent, _) => self.close(Notification::UNEXPECTED_IN_OPEN_SENT),
+            (State::OpenConfirm, _) => self.close(Notification::UNEXPECTED_IN_OPEN_CONFIRM),
+            (_, _) => self.close(Notification::UNEXPECTED_IN_ESTABLISHED),
+        }
+    }
+
+    /// Notes the router's request to send all routes of `family` again. Does nothing for an unsupported family
+    /// (`None`), or before any routes have been sent.
+    fn schedule_refresh(&mut self, family: Option<Family>) {
+        if let Some(advertised) = &mut self.advertised
+            && let Some(family) = family
+            && !advertised.refresh.contains(&family)
+        {
+            advertised.refresh.push(family);
         }
     }
 
     /// Validates the router's OPEN, and either confirms it with a KEEPALIVE or ends the session.
     fn handle_open(&mut self, open: Open, now: Instant) {
         let Settings { local_as, router_id, remote_as, hold_time, .. } = self.settings;
-        match remote_as {
-            Some(ANY_EXTERNAL_AS) if open.asn == local_as => {
+        let is_in_our_as = open.asn == local_as;
+
+        // The router's AS must be the configured one, or any but ours if an external one is required.
+        if remote_as == Some(ANY_EXTERNAL_AS) {
+            if is_in_our_as {
                 return self.close(Notification::BAD_AS);
             }
-            Some(expected) if expected != ANY_EXTERNAL_AS && expected != open.asn => {
-                let end = End::OtherAs { found: open.asn, expected };
-                return self.fail(end, Notification::BAD_AS, &[]);
-            }
-            _ => {}
+        } else if let Some(expected) = remote_as
+            && expected != open.asn
+        {
+            let end = End::OtherAs { found: open.asn, expected };
+            return self.fail(end, Notification::BAD_AS, &[]);
         }
 
         // AS 0 is reserved (RFC 7607 §2).
@@ -391,7 +436,7 @@ impl Session {
             return self.close(Notification::BAD_AS);
         }
         // A router ID is not zero, and is unique within its AS (RFC 6286 §2.2).
-        let has_our_id = open.asn == local_as && open.router_id == router_id;
+        let has_our_id = is_in_our_as && open.router_id == router_id;
         if open.router_id.is_unspecified() || has_our_id {
             return self.close(Notification::BAD_IDENTIFIER);
         }
@@ -400,6 +445,7 @@ impl Session {
             return self.close(Notification::BAD_HOLD_TIME);
         }
 
+        // The shorter of the two proposed hold times applies.
         self.hold_time = hold_time.min(Duration::from_secs(open.hold_time.into()));
         self.state = State::OpenConfirm;
         self.remote = Some(open);
@@ -427,33 +473,41 @@ impl Session {
         (self.remote.is_some() && !interval.is_zero()).then(|| self.last_keepalive + interval)
     }
 
-    /// `None` if routes of `family` cannot be sent.
+    /// Chooses the next hop for routes of `family` from `next_hops`. Returns `None` if such routes cannot be sent,
+    /// because the router has not activated the family or no address fits.
     fn next_hop(&self, next_hops: &NextHops, family: Family) -> Option<NextHop> {
         let remote = self.remote.as_ref().filter(|open| open.families.contains(&family))?;
-        next_hops.of(family, remote.extended_next_hop && self.settings.over_ipv6)
+        let allows_ipv6_for_ipv4 = remote.extended_next_hop && self.settings.over_ipv6;
+        next_hops.for_family(family, allows_ipv6_for_ipv4)
     }
 
-    /// Queues UPDATEs for the difference between the advertised and the offered routes.
-    fn update(&mut self) {
-        let (Some(offer), Some(remote)) = (&self.offer, &self.remote) else { return };
+    /// Queues UPDATEs for the difference between the routes that the router has (`advertised`) and those that it should
+    /// have (`offer`), and records the latter as advertised. The first UPDATEs of each address family end with an
+    /// End-of-RIB marker.
+    fn queue_updates(&mut self) {
+        let Some(offer) = &self.offer else { return };
+        let Some(router_open) = &self.remote else { return };
         if self.is_advertised(offer) {
             return;
         }
 
-        let is_first = self.advertised.is_none();
+        let is_initial_update = self.advertised.is_none();
         let advertised = self.advertised.take().unwrap_or_default();
         let comparison = Comparison {
             advertised: &advertised,
             offer,
-            old: prefixes(&advertised.offer, &advertised.aggregates).collect(),
-            new: prefixes(offer, &self.aggregates).collect(),
+            old_routes: prefixes(&advertised.offer, &advertised.aggregates).collect(),
+            new_routes: prefixes(offer, &self.aggregates).collect(),
         };
 
         let mut out = Vec::new();
-        for family in Family::BOTH.into_iter().filter(|family| remote.families.contains(family)) {
-            self.announce_changed(&mut out, family, remote, &comparison);
+        for family in Family::BOTH {
+            if !router_open.families.contains(&family) {
+                continue;
+            }
+            self.announce_changed(&mut out, family, router_open, &comparison);
             self.withdraw_removed(&mut out, family, &comparison);
-            if is_first {
+            if is_initial_update {
                 update::end_of_rib(&mut out, family);
             }
         }
@@ -478,15 +532,16 @@ impl Session {
             && advertised.refresh.is_empty()
     }
 
-    /// Appends UPDATEs for the new and changed routes of `family`, grouped by their attributes.
+    /// Appends UPDATEs for the new and changed routes of `family`. Routes with equal attributes share messages. Appends
+    /// nothing if the family has no next hop.
     fn announce_changed(
         &self,
         out: &mut Vec<u8>,
         family: Family,
-        remote: &Open,
+        router_open: &Open,
         comparison: &Comparison<'_>,
     ) {
-        let Comparison { advertised, offer, old, new } = comparison;
+        let Comparison { advertised, offer, .. } = comparison;
         let Some(next_hop) = self.next_hop(&self.next_hops, family) else { return };
 
         // A change that concerns every route, or a ROUTE-REFRESH request, also resends the unchanged routes.
@@ -495,43 +550,33 @@ impl Session {
             || advertised.offer.shutting_down != offer.shutting_down
             || advertised.refresh.contains(&family);
 
-        let mut groups: BTreeMap<&Attributes, Vec<IpNet>> = BTreeMap::new();
-        for (prefix, attributes) in new {
-            if Family::of(&prefix.addr()) != family {
-                continue;
-            }
-            if resends_all || old.get(prefix) != Some(attributes) {
-                groups.entry(attributes).or_default().push(*prefix);
-            }
-        }
-
         let local_as = self.settings.local_as;
         let path = Path {
             family,
             next_hop,
             local_as,
-            internal: remote.asn == local_as,
-            four_octet_as: remote.four_octet_as,
+            internal: router_open.asn == local_as,
+            four_octet_as: router_open.four_octet_as,
         };
-        for (attributes, networks) in groups {
-            path.announce(out, &self.attributes(attributes, offer), &networks);
+        for (attributes, networks) in comparison.routes_to_announce(family, resends_all) {
+            path.announce(out, &self.attributes_to_send(attributes, offer), &networks);
         }
     }
 
     /// Appends withdrawals for the routes of `family` that are no longer offered, or for all if it has lost its next
     /// hop.
     fn withdraw_removed(&self, out: &mut Vec<u8>, family: Family, comparison: &Comparison<'_>) {
-        let Comparison { advertised, old, new, .. } = comparison;
+        let Comparison { advertised, old_routes, new_routes, .. } = comparison;
         // Without a next hop, no route of this family was announced.
         if self.next_hop(&advertised.next_hops, family).is_none() {
             return;
         }
 
         let withdraws_all = self.next_hop(&self.next_hops, family).is_none();
-        let removed: Vec<IpNet> = old
+        let removed: Vec<IpNet> = old_routes
             .keys()
             .filter(|prefix| Family::of(&prefix.addr()) == family)
-            .filter(|prefix| withdraws_all || !new.contains_key(prefix))
+            .filter(|prefix| withdraws_all || !new_routes.contains_key(prefix))
             .copied()
             .collect();
         update::withdraw(out, family, &removed);
@@ -539,7 +584,7 @@ impl Session {
 
     /// Returns the attributes to send with a route: its `own`, merged with those configured for this router. During a
     /// graceful shutdown, a community and a local preference of 0 make routers prefer other paths (RFC 8326).
-    fn attributes(&self, own: &Attributes, offer: &Offer) -> Attributes {
+    fn attributes_to_send(&self, own: &Attributes, offer: &Offer) -> Attributes {
         let merged = own.over(&self.settings.attributes);
         if !offer.shutting_down {
             return merged;
@@ -547,6 +592,10 @@ impl Session {
         let communities = vec![Community::GRACEFUL_SHUTDOWN];
         Attributes { communities, local_pref: Some(0), med: None }.over(&merged)
     }
+}
+
+fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    first.into_iter().chain(second).min()
 }
 
 /// Returns all routes to announce with their attributes: the host routes in `offer`, and then the aggregates.

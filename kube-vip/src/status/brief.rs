@@ -13,8 +13,8 @@ use super::stream::{LongStatus, Parts};
 /// The entries that are kept from the start of a list; enough to have its table summarised.
 const FIRST_ENTRIES: usize = 256;
 
-/// The kind, for [`select`], of the notable entries that need not be told apart.
-const COMMON_KIND: &str = "";
+/// The group, for [`shorten_list`], of the notable entries that need not be told apart.
+const DEFAULT_GROUP: &str = "";
 
 /// Not a variant of [`Request`](super::Request), because released callers match on that exhaustively.
 #[derive(Serialize, Deserialize)]
@@ -43,7 +43,8 @@ impl Brief {
 
     /// Cuts a long status down to what the summarised tables of `kube-vip status` need: all VIPs, the first Services
     /// and frontends, and a few later ones of interest. The others are only counted.
-    pub(super) async fn of(LongStatus { head, vips, services, frontends }: LongStatus) -> Self {
+    pub(super) async fn of(status: LongStatus) -> Self {
+        let LongStatus { head, vips, services, frontends } = status;
         let vips = vips.concat().await;
         let (services, omitted_services) = select_services(services, &vips).await;
         let (frontends, omitted_frontends) = select_frontends(frontends).await;
@@ -55,27 +56,29 @@ impl Brief {
     }
 }
 
-/// Keeps the first Services, one for each of the first VIPs, and a few for each kind of problem. Also returns the
-/// number of table rows that the others would have.
+/// Shortens the list of Services for a summarised table. Also returns the number of table rows that the omitted
+/// Services would have.
+///
+/// Besides the first Services, it keeps one for each of the first `vips`, because `kubectl vip` shows a Service beside
+/// each of those, and a few for each kind of problem.
 async fn select_services(
     services: Parts<ServiceStatus>,
     vips: &[VipStatus],
 ) -> (Vec<ServiceStatus>, RowCount) {
-    // `kubectl vip` shows a Service beside each of the first VIPs.
     let mut vips_without_service: BTreeSet<_> =
         vips.iter().take(SUMMARY_ROWS).map(|vip| vip.address).collect();
 
-    // `select` keeps a limited number of entries of each kind that this closure returns.
-    select(services, service_rows, |service| {
-        let mut is_first_at_a_vip = false;
+    // The closure names a group for each Service that is worth keeping. A few of each group are kept.
+    shorten_list(services, count_service_rows, |service| {
+        let mut is_first_with_vip = false;
         for address in &service.addresses {
-            is_first_at_a_vip |= vips_without_service.remove(address);
+            is_first_with_vip |= vips_without_service.remove(address);
         }
-        if is_first_at_a_vip {
-            return Some(COMMON_KIND.to_owned());
+        if is_first_with_vip {
+            return Some(DEFAULT_GROUP.to_owned());
         }
 
-        // Each reason is a kind of its own, so that a rare problem is kept too.
+        // Each kind of problem is a group of its own, so that a rare problem is kept too.
         let problem = service.troubles.first()?;
         Some(problem.reason.clone())
     })
@@ -85,18 +88,20 @@ async fn select_services(
 /// Keeps the first frontends, and a few later ones that have a problem of any kind. Also returns the number of table
 /// rows that the others would have.
 async fn select_frontends(frontends: Parts<FrontendStatus>) -> (Vec<FrontendStatus>, RowCount) {
-    select(frontends, frontend_rows, |frontend| {
-        has_problem(frontend).then(|| COMMON_KIND.to_owned())
+    shorten_list(frontends, count_frontend_rows, |frontend| {
+        has_problem(frontend).then(|| DEFAULT_GROUP.to_owned())
     })
     .await
 }
 
-fn service_rows(service: &ServiceStatus) -> RowCount {
+/// A Service has a row for each address or each problem, whichever are more, and at least one.
+fn count_service_rows(service: &ServiceStatus) -> RowCount {
     let problems = service.troubles.len();
     RowCount { all: problems.max(service.addresses.len()).max(1), problems }
 }
 
-fn frontend_rows(frontend: &FrontendStatus) -> RowCount {
+/// A frontend has a row of its own, and one for each backend or for the note that it has none.
+fn count_frontend_rows(frontend: &FrontendStatus) -> RowCount {
     let problems = frontend.backends.iter().filter(|backend| is_down(backend)).count();
     RowCount { all: 1 + frontend.backends.len().max(1), problems }
 }
@@ -108,42 +113,43 @@ fn has_problem(frontend: &FrontendStatus) -> bool {
         .any(|backend| backend.connections.problem.is_some() || is_down(backend))
 }
 
+/// Whether a backend is not ready or unhealthy. The hosts' shared verdict (`agreed`) overrides the local health check.
 fn is_down(backend: &BackendStatus) -> bool {
     let is_up = backend.health.as_ref().is_none_or(|health| backend.agreed.unwrap_or(health.up));
     backend.state == BackendState::NotReady || !is_up
 }
 
-/// Shortens a list that arrives in `parts`. It keeps the first [`FIRST_ENTRIES`] entries, and up to [`SUMMARY_ROWS`] of
-/// each notable kind. Also returns how many table `rows` the other entries would have taken.
+/// Shortens a list that arrives in `parts`. It keeps the first [`FIRST_ENTRIES`] entries, and up to [`SUMMARY_ROWS`]
+/// from each group of notable entries. Also returns how many table rows the omitted entries would have taken.
 ///
-/// `kind` names the group of a notable entry, such as its problem, and returns `None` for an ordinary one.
-async fn select<T>(
+/// `group_of` names the group of a notable entry, such as its problem, and returns `None` for an ordinary one.
+async fn shorten_list<T>(
     mut parts: Parts<T>,
-    rows: fn(&T) -> RowCount,
-    mut kind: impl FnMut(&T) -> Option<String>,
+    count_rows: fn(&T) -> RowCount,
+    mut group_of: impl FnMut(&T) -> Option<String>,
 ) -> (Vec<T>, RowCount) {
     let mut kept = Vec::new();
-    let mut omitted = RowCount::default();
-    let mut counts_by_kind = BTreeMap::new();
+    let mut omitted_rows = RowCount::default();
+    let mut group_sizes = BTreeMap::new();
 
     while let Some(part) = parts.next().await {
         for entry in part {
-            let mut is_notable = false;
-            if let Some(kind) = kind(&entry) {
-                let count = counts_by_kind.entry(kind).or_insert(0);
-                *count += 1;
-                is_notable = *count <= SUMMARY_ROWS;
+            let mut fits_in_group = false;
+            if let Some(group) = group_of(&entry) {
+                let size = group_sizes.entry(group).or_insert(0);
+                *size += 1;
+                fits_in_group = *size <= SUMMARY_ROWS;
             }
 
-            if is_notable || kept.len() < FIRST_ENTRIES {
+            if fits_in_group || kept.len() < FIRST_ENTRIES {
                 kept.push(entry);
             } else {
-                omitted += rows(&entry);
+                omitted_rows += count_rows(&entry);
             }
         }
     }
 
-    (kept, omitted)
+    (kept, omitted_rows)
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ const MAX_RESPONSE_BYTES: u64 = 256 << 20;
 pub enum RequestError {
     #[error(
         "no kube-vip agent answers at {}: is it running? (kube-vip start -c FILE){}",
-        path.display(), hint(others)
+        path.display(), other_instances_hint(others)
     )]
     NoAgent {
         path: PathBuf,
@@ -57,7 +57,7 @@ pub enum RequestError {
 
 /// The end of the error message for an agent that does not answer, which names the `others` that have a socket on this
 /// host. It is empty if there are none.
-fn hint(others: &[String]) -> String {
+fn other_instances_hint(others: &[String]) -> String {
     match others {
         [] => String::new(),
         others => format!("; other instances here: {} (--instance NAME)", others.join(", ")),
@@ -81,7 +81,7 @@ pub(crate) fn fetch_brief(dir: &Path, instance: &str) -> Result<Brief, RequestEr
 
 /// Parses the response to a request for the shortened status. Returns `None` if it is valid JSON of another type, such
 /// as a refusal.
-fn parse_brief(answer: AnswerBytes) -> serde_json::Result<Option<Brief>> {
+fn parse_brief(answer: ResponseReader) -> serde_json::Result<Option<Brief>> {
     match parse(answer) {
         Ok(brief) => Ok(Some(brief)),
         Err(error) if error.is_data() => Ok(None),
@@ -101,7 +101,8 @@ pub fn fetch_service(
     }
 }
 
-/// Like [`fetch_service`], but streams the JSON to `out`.
+/// Fetches the status, limited to `service` if given, and streams it to `out` as JSON. Fails if the agent cannot be
+/// reached or refuses the request.
 pub fn copy_json(
     dir: &Path,
     instance: &str,
@@ -109,8 +110,9 @@ pub fn copy_json(
     out: impl Write,
 ) -> Result<(), RequestError> {
     let request = status_request(service);
-    round_trip(dir, instance, &request, IO_TIMEOUT, |answer| super::stream::copy(answer, out))?
-        .map_err(RequestError::Refused)
+    let copied_or_refused =
+        round_trip(dir, instance, &request, IO_TIMEOUT, |answer| super::stream::copy(answer, out))?;
+    copied_or_refused.map_err(RequestError::Refused)
 }
 
 fn status_request(service: Option<&str>) -> Request {
@@ -143,7 +145,8 @@ pub fn fetch_findings(dir: &Path, instance: &str) -> Result<Vec<super::Finding>,
     }
 }
 
-/// Fetches an instance's conditions within `scope`.
+/// Fetches an instance's conditions (its current problems) within `scope`. If an older agent refuses the request for
+/// probed conditions, its `doctor` findings are fetched and converted instead.
 pub(crate) fn fetch_conditions(
     dir: &Path,
     instance: &str,
@@ -152,7 +155,6 @@ pub(crate) fn fetch_conditions(
     let request = ConditionsRequest { conditions: scope };
     match round_trip(dir, instance, &request, DIAGNOSIS_TIMEOUT, parse)? {
         ConditionsResponse::Conditions(conditions) => Ok(conditions),
-        // An older agent has only findings.
         ConditionsResponse::Refused(_) if request.conditions == Scope::Probed => {
             Ok(fetch_findings(dir, instance)?.into_iter().map(Condition::from).collect())
         }
@@ -160,8 +162,8 @@ pub(crate) fn fetch_conditions(
     }
 }
 
-/// Asks a running instance to check each step on the way of the connections to the Service or load balancer `name`, and
-/// returns the result of each.
+/// Asks a running instance to diagnose the Service or load balancer `name`, and returns the result of each step that a
+/// connection to it must pass. If the agent is too old to parse the request, its refusal is reworded.
 pub(crate) fn fetch_steps(
     dir: &Path,
     instance: &str,
@@ -232,47 +234,54 @@ fn send_request(
     round_trip(dir, instance, request, timeout, parse)
 }
 
-fn parse<T: DeserializeOwned>(mut answer: AnswerBytes) -> serde_json::Result<T> {
+fn parse<T: DeserializeOwned>(mut answer: ResponseReader) -> serde_json::Result<T> {
     let mut json = Vec::new();
     answer.read_to_end(&mut json).map_err(serde_json::Error::io)?;
     serde_json::from_slice(&json)
 }
 
-type AnswerBytes = io::BufReader<io::Take<UnixStream>>;
+type ResponseReader = io::BufReader<io::Take<UnixStream>>;
 
-/// Connects to an instance's control socket, sends one request, and parses the response with `read`.
+/// Connects to an instance's control socket, sends one request, and parses the response with `read_response`. Each read
+/// may take up to `timeout`.
 fn round_trip<T>(
     dir: &Path,
     instance: &str,
     request: &impl Serialize,
     timeout: Duration,
-    read: impl FnOnce(AnswerBytes) -> serde_json::Result<T>,
+    read_response: impl FnOnce(ResponseReader) -> serde_json::Result<T>,
 ) -> Result<T, RequestError> {
-    let path = path(dir, instance);
-    let mut stream = match UnixStream::connect(&path) {
-        Ok(stream) => stream,
-        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            return Err(RequestError::Forbidden(path));
-        }
-        Err(_) => {
-            return Err(RequestError::NoAgent { path, others: other_instances(dir, instance) });
-        }
+    let mut stream = connect(dir, instance)?;
+
+    let response = match write_request(&mut stream, request, timeout) {
+        Ok(()) => read_response(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES))),
+        Err(error) => Err(serde_json::Error::io(error)),
     };
 
-    let response = write_request(&mut stream, request, timeout)
-        .map_err(serde_json::Error::io)
-        .and_then(|()| read(io::BufReader::new(stream.take(MAX_RESPONSE_BYTES))));
-
-    let why = match response {
-        Ok(answer) => return Ok(answer),
-        Err(error) if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) => {
+    response.map_err(|error| {
+        // A socket reports an expired timeout as `WouldBlock`.
+        let why = if error.io_error_kind() == Some(io::ErrorKind::WouldBlock) {
             format!("timed out after {} seconds", timeout.as_secs())
-        }
-        Err(error) => error.to_string(),
-    };
-    Err(RequestError::Broken { path, why })
+        } else {
+            error.to_string()
+        };
+        RequestError::Broken { path: path(dir, instance), why }
+    })
 }
 
+/// Connects to an instance's control socket. Any failure but a missing permission is taken to mean that no agent runs.
+fn connect(dir: &Path, instance: &str) -> Result<UnixStream, RequestError> {
+    let path = path(dir, instance);
+    match UnixStream::connect(&path) {
+        Ok(stream) => Ok(stream),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            Err(RequestError::Forbidden(path))
+        }
+        Err(_) => Err(RequestError::NoAgent { path, others: other_instances(dir, instance) }),
+    }
+}
+
+/// Sets the stream's timeouts, and sends `request` as one line of JSON.
 fn write_request(
     stream: &mut UnixStream,
     request: &impl Serialize,

@@ -30,16 +30,16 @@ pub struct Style {
 pub(crate) struct Cell {
     text: String,
     colour: Option<u8>,
-    right: bool,
+    is_right_aligned: bool,
 }
 
 impl Cell {
     pub(crate) fn plain(text: impl AsRef<str>) -> Self {
-        Self { text: printable(text.as_ref()).into_owned(), colour: None, right: false }
+        Self { text: printable(text.as_ref()).into_owned(), colour: None, is_right_aligned: false }
     }
 
     pub(crate) fn right(number: &impl ToString) -> Self {
-        Self { text: number.to_string(), colour: None, right: true }
+        Self { text: number.to_string(), colour: None, is_right_aligned: true }
     }
 
     /// The cell's text, wrapped in ANSI colour codes if it has a colour and the style allows colours.
@@ -95,11 +95,13 @@ impl AddAssign for RowCount {
     }
 }
 
+/// A row that shows a problem. The order of the fields is the sort order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ProblemRow {
-    number_in_kind: usize,
+    /// 1 for the first row with this kind of problem, 2 for the second, and so on.
+    position_in_kind: usize,
     /// The index of the row that names the entry to which this row belongs.
-    entry_start: usize,
+    entry_row: usize,
     index: usize,
 }
 
@@ -133,17 +135,7 @@ impl Table {
 
         let widths: Vec<usize> = (0..self.columns.len()).map(|column| self.width(column)).collect();
         for row in &self.rows {
-            let mut line = String::new();
-            for (cell, width) in row.iter().zip(&widths) {
-                let gap = " ".repeat(width - cell.text.chars().count());
-                let text = cell.paint(style);
-                if cell.right {
-                    let _ = write!(line, "{gap}{text}  ");
-                } else {
-                    let _ = write!(line, "{text}{gap}  ");
-                }
-            }
-            let _ = writeln!(out, "{}", line.trim_end());
+            write_row(out, row, &widths, style);
         }
 
         if let Some(note) = omitted_note {
@@ -156,8 +148,8 @@ impl Table {
     fn heading(&self) -> Vec<Cell> {
         let mut heading = Vec::new();
         for (column, name) in self.columns.iter().enumerate() {
-            let right = self.cells(column).any(|cell| cell.right);
-            heading.push(Cell { text: name.clone(), colour: Some(BOLD), right });
+            let is_right_aligned = self.cells(column).any(|cell| cell.is_right_aligned);
+            heading.push(Cell { text: name.clone(), colour: Some(BOLD), is_right_aligned });
         }
         heading
     }
@@ -186,45 +178,64 @@ impl Table {
         format!("{all} more rows, {problems} with a problem; -o json lists all\n")
     }
 
-    /// The indices of the rows to keep when a long table is summarised, about [`SUMMARY_ROWS`] in all. Rows with a
-    /// problem are chosen first, each with the first row of the entry that it belongs to.
+    /// Chooses the indices of the rows to keep when a long table is summarised, about [`SUMMARY_ROWS`] in all. Rows
+    /// with a problem are chosen first, each with the row that names its entry, such as the frontend above a failing
+    /// backend.
     fn summary_rows(&self) -> BTreeSet<usize> {
         let mut kept = BTreeSet::new();
         for problem in self.problem_rows() {
             if kept.len() < SUMMARY_ROWS {
-                kept.extend([problem.entry_start, problem.index]);
+                kept.extend([problem.entry_row, problem.index]);
             }
         }
 
         // Fill up with the first rows.
-        let mut next = 0;
+        let mut index = 0;
         while kept.len() < SUMMARY_ROWS {
-            kept.insert(next);
-            next += 1;
+            kept.insert(index);
+            index += 1;
         }
         kept
     }
 
-    /// Returns the rows with a problem. The first problem of every kind precedes the second of any.
+    /// Finds the rows that show a problem. They are sorted so that the first row of every kind of problem comes before
+    /// the second row of any kind, which keeps rare problems near the front.
     fn problem_rows(&self) -> Vec<ProblemRow> {
         let mut counts_by_kind = BTreeMap::new();
         let mut problems = Vec::new();
-        let mut entry_start = 0;
+        let mut entry_row = 0;
         for (index, row) in self.rows.iter().enumerate() {
-            // A row that starts with a blank continues the one above.
-            if row.first().is_some_and(|cell| !cell.text.is_empty()) {
-                entry_start = index;
+            // An entry, such as a frontend, can have several rows. Only the first has text in its first cell.
+            let starts_entry = row.first().is_some_and(|cell| !cell.text.is_empty());
+            if starts_entry {
+                entry_row = index;
             }
+
             if has_problem(row) {
                 let count = counts_by_kind.entry(problem_kind(row)).or_insert(0);
                 *count += 1;
-                problems.push(ProblemRow { number_in_kind: *count, entry_start, index });
+                problems.push(ProblemRow { position_in_kind: *count, entry_row, index });
             }
         }
 
         problems.sort_unstable();
         problems
     }
+}
+
+/// Appends a row as one line, with each cell padded to the width of its column and two spaces between columns.
+fn write_row(out: &mut String, row: &[Cell], widths: &[usize], style: Style) {
+    let mut line = String::new();
+    for (cell, width) in row.iter().zip(widths) {
+        let padding = " ".repeat(width - cell.text.chars().count());
+        let text = cell.paint(style);
+        if cell.is_right_aligned {
+            let _ = write!(line, "{padding}{text}  ");
+        } else {
+            let _ = write!(line, "{text}{padding}  ");
+        }
+    }
+    let _ = writeln!(out, "{}", line.trim_end());
 }
 
 fn has_problem(row: &[Cell]) -> bool {

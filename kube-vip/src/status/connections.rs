@@ -10,7 +10,12 @@ use tokio::time::Instant;
 pub(super) struct Connections {
     capacity: usize,
     tasks: JoinSet<()>,
-    open: Vec<(IdleSince, AbortHandle)>,
+    open: Vec<Connection>,
+}
+
+struct Connection {
+    idle_since: IdleSince,
+    task: AbortHandle,
 }
 
 /// When a connection became idle; `None` while it handles a request.
@@ -22,42 +27,43 @@ impl Connections {
         Self { capacity, tasks: JoinSet::new(), open: Vec::new() }
     }
 
-    /// Spawns the task that `serve` returns for a new connection. If the limit of connections is reached, the one that
-    /// has been idle longest is closed first.
+    /// Spawns the task that `serve` returns for a new connection; `serve` gets a handle with which to mark the
+    /// connection as busy. If the limit of connections is reached, the one that has been idle longest is closed first.
     pub(super) fn add<F>(&mut self, serve: impl FnOnce(IdleSince) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
         // Reap the tasks that have finished.
         while self.tasks.try_join_next().is_some() {}
-        self.open.retain(|(_, task)| !task.is_finished());
+        self.open.retain(|connection| !connection.task.is_finished());
+
         if self.open.len() >= self.capacity {
             self.close_longest_idle();
         }
 
-        let idle = IdleSince(Arc::new(Mutex::new(Some(Instant::now()))));
-        let task = self.tasks.spawn(serve(idle.clone()));
-        self.open.push((idle, task));
+        let idle_since = IdleSince(Arc::new(Mutex::new(Some(Instant::now()))));
+        let task = self.tasks.spawn(serve(idle_since.clone()));
+        self.open.push(Connection { idle_since, task });
     }
 
     /// Closes the connection that has been idle longest. A busy one is closed only if none is idle.
     fn close_longest_idle(&mut self) {
-        let longest = self.open.iter().enumerate().min_by_key(|(_, (idle, _))| {
-            let since = idle.since();
-            // `false` sorts first, and so does the earliest time.
-            let is_busy = since.is_none();
-            (is_busy, since)
+        let longest_idle = self.open.iter().enumerate().min_by_key(|(_, connection)| {
+            let idle_since = connection.idle_since.get();
+            let is_busy = idle_since.is_none();
+            // Idle connections sort before busy ones, and among them the earliest time comes first.
+            (is_busy, idle_since)
         });
 
-        if let Some((index, _)) = longest {
-            let (_, task) = self.open.remove(index);
-            task.abort();
+        if let Some((index, _)) = longest_idle {
+            let connection = self.open.remove(index);
+            connection.task.abort();
         }
     }
 }
 
 impl IdleSince {
-    fn since(&self) -> Option<Instant> {
+    fn get(&self) -> Option<Instant> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -66,7 +72,7 @@ impl IdleSince {
     }
 
     /// Marks the connection as busy until `answer` completes.
-    pub(super) async fn interrupted_by<T>(&self, answer: impl Future<Output = T>) -> T {
+    pub(super) async fn busy_during<T>(&self, answer: impl Future<Output = T>) -> T {
         self.set(None);
         let answer = answer.await;
         self.set(Some(Instant::now()));
@@ -95,7 +101,7 @@ mod tests {
                 let _alive = alive;
                 match number {
                     // The oldest one is being answered.
-                    0 => idle.interrupted_by(pending()).await,
+                    0 => idle.busy_during(pending()).await,
                     _ => pending().await,
                 }
             });

@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 
 use super::condition::Effect;
 use super::{
-    BackendState, BackendStatus, Code, Condition, DataPlaneKind, EgressMode, FenceStrength,
-    FrontendStatus, HOST, ProxyStatus, QuorumStatus, ServiceStatus, SessionState, Severity, Status,
-    VipStatus, XdpMode,
+    BackendState, BackendStatus, Code, Condition, ConfigStatus, DataPlaneKind, EgressMode,
+    FenceStrength, FrontendStatus, HOST, ProxyBackendStatus, ProxyStatus, QuorumStatus,
+    ServiceStatus, SessionState, Severity, Status, TableStatus, VipStatus, XdpMode,
 };
 use crate::features;
 
@@ -17,47 +17,53 @@ pub(crate) const TWO_MASTERS: &str = "if that is a VRRP peer, allow IP protocol 
 /// A conflict that has been silent for longer may have been resolved.
 const RECENT_SECONDS: u64 = 60;
 
-/// Finds all problems that a status shows: those of the host, of the optional features, and of each VIP, frontend,
-/// Service and proxy. They are neither sorted nor deduplicated.
+/// Finds all problems that a status shows: those of the host, of the optional features, of the configuration, and of
+/// each VIP, frontend, Service and proxy. They are neither sorted nor deduplicated.
 pub(crate) fn diagnose(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    let host_checks = [
-        diagnose_data_plane,
-        diagnose_interfaces,
-        diagnose_peers,
-        diagnose_quorum,
-        routers,
-        diagnose_api_server,
-    ];
-    for check in host_checks {
-        found.extend(check(status));
-    }
+    found.extend(diagnose_data_plane(status));
+    found.extend(diagnose_interfaces(status));
+    found.extend(diagnose_peers(status));
+    found.extend(diagnose_quorum(status));
+    found.extend(routers(status));
+    found.extend(diagnose_api_server(status));
     for feature in features::ALL {
         found.extend((feature.diagnose)(status));
     }
-
-    if let Some(error) = &status.config.refused {
-        let path = &status.config.path;
-        let message = format!("the last change was rejected, and a restart would fail: {error}");
-        found.push(Code::InvalidConfiguration.condition(
-            path,
-            message,
-            format!("correct it in {path}"),
-        ));
-    }
+    found.extend(rejected_configuration(&status.config));
 
     for vip in &status.vips {
         found.extend(conflicts(status, vip));
         found.extend(no_owner(status, vip));
     }
     for frontend in &status.frontends {
-        found.extend(unhealthy(frontend));
-        for backend in &frontend.backends {
-            found.extend(backend.connections.probed.as_deref().cloned());
+        found.extend(diagnose_frontend(frontend));
+    }
+    for service_status in &status.services {
+        found.extend(service(service_status));
+    }
+    for proxy_status in &status.proxies {
+        found.extend(proxy(status, proxy_status));
+    }
+    found
+}
+
+/// The condition for a configuration whose latest change the agent has rejected, if it has.
+fn rejected_configuration(config: &ConfigStatus) -> Option<Condition> {
+    let error = config.refused.as_ref()?;
+    let path = &config.path;
+    let message = format!("the last change was rejected, and a restart would fail: {error}");
+    Some(Code::InvalidConfiguration.condition(path, message, format!("correct it in {path}")))
+}
+
+/// Finds the backends of a frontend that are unhealthy, and those for which a connection probe has found a problem.
+fn diagnose_frontend(frontend: &FrontendStatus) -> Vec<Condition> {
+    let mut found = unhealthy(frontend);
+    for backend in &frontend.backends {
+        if let Some(condition) = backend.connections.probed.as_deref() {
+            found.push(condition.clone());
         }
     }
-    found.extend(status.services.iter().flat_map(service));
-    found.extend(status.proxies.iter().flat_map(|each| proxy(status, each)));
     found
 }
 
@@ -70,37 +76,41 @@ pub(crate) fn no_ebpf(message: impl Into<String>, remedy: Option<&str>) -> Condi
     }
 }
 
-/// Finds the data plane's problems: eBPF is unavailable, only address lifetimes would take the VIPs from a hung agent,
-/// or an eBPF table is nearly full.
+/// Finds the data plane's problems: eBPF is unavailable, the fence is weak, or a table is nearly full. The fence is
+/// what takes the VIPs from a host whose agent hangs.
 fn diagnose_data_plane(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
-    let Some(plane) = &status.data_plane else { return found };
-    let reason = plane.reason.as_deref().unwrap_or_default();
-    let remedy = plane.remedy.as_deref();
+    let Some(data_plane) = &status.data_plane else { return found };
+    let reason = data_plane.reason.as_deref().unwrap_or_default();
+    let remedy = data_plane.remedy.as_deref();
 
-    if plane.kind == DataPlaneKind::Nftables {
+    if data_plane.kind == DataPlaneKind::Nftables {
         found.push(no_ebpf(format!("nftables balances instead of eBPF: {reason}"), remedy));
-    } else if plane.kind == DataPlaneKind::None && !status.frontends.is_empty() {
+    } else if data_plane.kind == DataPlaneKind::None && !status.frontends.is_empty() {
         let condition = no_ebpf(format!("nothing balances: {reason}"), remedy);
         found.push(condition.with_severity(Severity::Error));
     }
 
+    // The weak fence only waits for the addresses' lifetimes to run out. Enabling eBPF remedies that too.
     if status.fence.as_ref().is_some_and(|fence| fence.strength == FenceStrength::Lifetime) {
         let condition = no_ebpf("a hung agent would keep its VIPs for up to 15 s", remedy);
         found.push(Condition { code: Code::WeakFence, ..condition });
     }
 
-    // A table counts as nearly full from 90%.
-    for table in status.tables.iter().filter(|table| table.used * 10 >= table.capacity * 9) {
-        let name = &table.name;
-        let message = format!("{} of {} {name} are in use", table.used, table.capacity);
-        found.push(Code::TableNearlyFull.condition(
-            name,
-            message,
-            format!("raise `limits.{name}` and restart"),
-        ));
-    }
+    found.extend(status.tables.iter().filter_map(table_nearly_full));
     found
+}
+
+/// The condition for a data plane table that is at least 90% full; `None` if it has more room.
+fn table_nearly_full(table: &TableStatus) -> Option<Condition> {
+    let TableStatus { name, used, capacity } = table;
+    if *used * 10 < *capacity * 9 {
+        return None;
+    }
+
+    let message = format!("{used} of {capacity} {name} are in use");
+    let remedy = format!("raise `limits.{name}` and restart");
+    Some(Code::TableNearlyFull.condition(name, message, remedy))
 }
 
 /// Finds the interfaces that lack an eBPF program: the ingress program that balances, or the egress program that
@@ -115,39 +125,37 @@ fn diagnose_interfaces(status: &Status) -> Vec<Condition> {
         let name = &uplink.name;
         if uplink.xdp == XdpMode::None {
             let reason = uplink.reason.as_deref().unwrap_or("not yet tried");
-            found.push(
-                Code::IngressNotAttached
-                    .about(name, format!("no program is attached to {name}: {reason}")),
-            );
+            let message = format!("no program is attached to {name}: {reason}");
+            found.push(Code::IngressNotAttached.about(name, message));
         }
         if uplink.egress == EgressMode::None
             && let Some(reason) = &uplink.reason
         {
-            found.push(untranslated(name, reason));
+            found.push(replies_not_translated(name, reason));
         }
     }
 
+    // These interfaces only carry replies, so they need no ingress program.
     for device in &status.reply_devices {
         if device.egress == EgressMode::None
             && let Some(reason) = &device.reason
         {
-            found.push(untranslated(&device.name, reason).with_severity(Severity::Warning));
+            let condition = replies_not_translated(&device.name, reason);
+            found.push(condition.with_severity(Severity::Warning));
         }
     }
     found
 }
 
 /// The condition for an interface without the egress program, which restores the VIP as the source of replies.
-fn untranslated(interface: &str, reason: &str) -> Condition {
+fn replies_not_translated(interface: &str, reason: &str) -> Condition {
     let message = format!("replies through {interface} are not translated: {reason}");
-    Code::RepliesNotTranslated.condition(
-        interface,
-        message,
-        format!("tc qdisc show dev {interface}"),
-    )
+    let remedy = format!("tc qdisc show dev {interface}");
+    Code::RepliesNotTranslated.condition(interface, message, remedy)
 }
 
-/// The conditions of the paths to peers, and of the connections to their agents.
+/// Finds the peers to which packets are forwarded by a fallback path or not at all, and the problems of flow
+/// replication to the peers' agents.
 fn diagnose_peers(status: &Status) -> Vec<Condition> {
     let mut found = Vec::new();
     for peer in &status.peers {
@@ -166,26 +174,26 @@ fn diagnose_peers(status: &Status) -> Vec<Condition> {
     found
 }
 
-/// The conditions of the connections to the peers' agents, except for peers whose path is already reported as down.
+/// Finds the problems of flow replication: peers whose agent this host cannot connect to, and a failure of replication
+/// as a whole. A peer is skipped if its path is already reported as down, and all peers are skipped with a Raft quorum.
 fn diagnose_replication(status: &Status) -> Vec<Condition> {
     let Some(replication) = &status.replication else { return Vec::new() };
-    let down = status.peers.iter().filter(|peer| peer.reason.is_some());
-    let already_reported: BTreeSet<_> = down.map(|peer| &peer.id).collect();
+    let peers_without_path = status.peers.iter().filter(|peer| peer.reason.is_some());
+    let already_reported: BTreeSet<_> = peers_without_path.map(|peer| &peer.id).collect();
 
     let mut found = Vec::new();
-    for host in &replication.hosts {
-        let id = &host.id;
-        if !host.reached && !already_reported.contains(id) && status.quorum.is_none() {
-            let message = format!(
-                "no connection to the agent on {id}, so its failing backends are not avoided"
-            );
-            found.push(Code::PeerUnreachable.condition(
-                id,
-                message,
-                "start that agent, or allow TCP to its peer port",
-            ));
+    for peer in &replication.hosts {
+        let id = &peer.id;
+        if peer.reached || already_reported.contains(id) || status.quorum.is_some() {
+            continue;
         }
+
+        let message =
+            format!("no connection to the agent on {id}, so its failing backends are not avoided");
+        let remedy = "start that agent, or allow TCP to its peer port";
+        found.push(Code::PeerUnreachable.condition(id, message, remedy));
     }
+
     if let Some(error) = &replication.trouble {
         found.push(Code::ReplicationFailed.about(HOST, error));
     }
@@ -223,6 +231,7 @@ pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
         let message =
             format!("{} claimed {address} on {} {age} s ago", conflict.mac, conflict.interface);
 
+        // With VRRP, the other host may be a second master that misses this one's advertisements.
         let remedy = if status.vrrp.is_empty() {
             let host = conflict.peer.as_ref().unwrap_or(&conflict.mac);
             format!("on {host}: ip address del {address} dev INTERFACE, or choose another VIP")
@@ -238,31 +247,38 @@ pub(crate) fn conflicts(status: &Status, vip: &VipStatus) -> Vec<Condition> {
     found
 }
 
-/// The condition of a VIP that should have a known owner and has none, or else the lack of a quorum that explains it.
+/// The condition for a VIP whose owner this host should know, but does not. If this host has no working Raft quorum,
+/// the condition for that is returned instead.
 pub(crate) fn no_owner(status: &Status, vip: &VipStatus) -> Option<Condition> {
-    // With `election: file`, hosts do not learn the owner.
-    let is_elected = status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
-    let is_on_every_node = vip.route.as_ref().is_some_and(|route| route.everyone);
-    // A VRRP group in fault does not listen for its master.
-    let is_vrrp_faulty =
-        status.vrrp.iter().any(|group| group.fault.is_some() && group.vips.contains(&vip.address));
-    let should_know_owner = is_elected && !is_on_every_node && !is_vrrp_faulty;
     let knows_owner = vip.owner.is_some() || vip.owned;
-    if !should_know_owner || knows_owner {
+    if !should_know_owner(status, vip) || knows_owner {
         return None;
     }
 
-    // The majority may have an owner that this host cannot learn of.
+    // The other hosts may have elected an owner that this host cannot learn of.
     if let Some(cause) = status.quorum.as_ref().and_then(no_quorum) {
         return Some(cause);
     }
 
-    let remedy = if status.quorum.is_some() || status.routing.is_some() {
+    let hosts_can_be_drained = status.quorum.is_some() || status.routing.is_some();
+    let remedy = if hosts_can_be_drained {
         "run `kube-vip doctor` on the other hosts; `kube-vip drain --undo` restores a drained one"
     } else {
         Code::NoOwner.remedy()
     };
     Some(Code::NoOwner.condition(vip.address, format!("{} has no owner", vip.address), remedy))
+}
+
+/// Whether a VIP is meant to have a single owner, and this host is in a position to learn which host that is.
+fn should_know_owner(status: &Status, vip: &VipStatus) -> bool {
+    // Raft, Leases and VRRP tell every host the owner. `election: file` does not.
+    let is_elected = status.quorum.is_some() || vip.lease_name.is_some() || !status.vrrp.is_empty();
+    let is_on_every_node = vip.route.as_ref().is_some_and(|route| route.everyone);
+    // A VRRP group in the fault state does not listen for its master.
+    let is_vrrp_faulty =
+        status.vrrp.iter().any(|group| group.fault.is_some() && group.vips.contains(&vip.address));
+
+    is_elected && !is_on_every_node && !is_vrrp_faulty
 }
 
 /// A condition for each BGP session that is down, or is established but has a problem.
@@ -297,16 +313,15 @@ fn diagnose_api_server(status: &Status) -> Vec<Condition> {
     if let Some(effect) = outage.effect()
         && let Some(reason) = &outage.reason
     {
-        found.push(
-            Code::OutageProtectionReduced
-                .about(HOST, format!("without the API server, {effect}: {reason}")),
-        );
+        let message = format!("without the API server, {effect}: {reason}");
+        found.push(Code::OutageProtectionReduced.about(HOST, message));
     }
 
-    if let Some(summary) = outage.summary() {
-        found.push(Code::ApiUnreachable.about(HOST, summary));
+    if let Some(current_outage) = outage.summary() {
+        found.push(Code::ApiUnreachable.about(HOST, current_outage));
         return found;
     }
+
     for watch in &kubernetes.watches {
         let Some(error) = &watch.error else { continue };
         let message =
@@ -324,12 +339,13 @@ pub(crate) fn service(service: &ServiceStatus) -> Vec<Condition> {
 
     for problem in &service.troubles {
         let code = Code::from_name(&problem.reason);
-        if matches!(code, Code::ConnectionsFail | Code::ProxyFallback) {
+        let is_covered_by_backends = matches!(code, Code::ConnectionsFail | Code::ProxyFallback);
+        if is_covered_by_backends {
             continue;
         }
         let mut condition = code.about(&name, format!("{name}: {}", problem.text));
 
-        // The condition that ends a Service's evaluation is its last.
+        // Processing of a Service stops at the problem that denies it an address, so that problem is listed last.
         let is_fatal = service.addresses.is_empty() && Some(problem) == service.troubles.last();
         let is_transient =
             matches!(code, Code::AddressPending | Code::LeasePending | Code::NotOnThisNode);
@@ -355,18 +371,20 @@ pub(crate) fn unhealthy(frontend: &FrontendStatus) -> Vec<Condition> {
 /// Why a backend gets no connections or fails its health check, as a condition's code and text. Returns `None` if it
 /// works, or if only a connection probe has found a failure, which is reported separately.
 fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
+    // `cause` is set if the backend is not ready for another reason than a connection probe.
     if let Some(code) = backend.connections.cause
         && let Some(reason) = &backend.reason
     {
         return Some((code, reason));
     }
 
-    // A frontend that fails open keeps its unhealthy backends ready.
+    // A ready backend can be unhealthy too, if its frontend keeps using backends when all are down (fails open).
     let health = backend.health.as_ref()?;
     if !health.up {
         return Some((Code::BackendUnhealthy, health.error.as_deref()?));
     }
 
+    // `agreed` is the health verdict that the hosts share.
     let is_down_elsewhere = backend.agreed == Some(false);
     if is_down_elsewhere && health.error.is_none() {
         return Some((Code::BackendDownElsewhere, "up here, but down on other hosts"));
@@ -378,40 +396,45 @@ fn backend_failure(backend: &BackendStatus) -> Option<(Code, &str)> {
 /// skipped if a frontend of the same name already reports them.
 pub(crate) fn proxy(status: &Status, proxy: &ProxyStatus) -> Vec<Condition> {
     let ProxyStatus { name, port, .. } = proxy;
-    let is_balanced = status.frontends.iter().any(|frontend| frontend.name == *name);
-    let mut found = if is_balanced { Vec::new() } else { proxied_backends(proxy) };
+    let has_frontend = status.frontends.iter().any(|frontend| frontend.name == *name);
+    let mut found = if has_frontend { Vec::new() } else { diagnose_proxy_backends(proxy) };
 
     if !proxy.listening && status.should_listen(proxy) {
-        found.push(
-            Code::ProxyNotListening.about(name, format!("{name} cannot listen on port {port}")),
-        );
+        let message = format!("{name} cannot listen on port {port}");
+        found.push(Code::ProxyNotListening.about(name, message));
     } else if proxy.backends.is_empty() {
-        found.push(Code::NoBackend.condition(
-            name,
-            format!("{name} has no backend"),
-            "add one, or correct its name",
-        ));
+        let message = format!("{name} has no backend");
+        found.push(Code::NoBackend.condition(name, message, "add one, or correct its name"));
     }
     found
 }
 
 /// The conditions of a proxy's backends that fail their health check, or that lead back to the proxy.
-fn proxied_backends(proxy: &ProxyStatus) -> Vec<Condition> {
+fn diagnose_proxy_backends(proxy: &ProxyStatus) -> Vec<Condition> {
     let mut failures = Vec::new();
     for backend in &proxy.backends {
-        if let Some(health) = &backend.health
-            && !health.up
-        {
-            if let Some(error) = health.error.as_deref().or(backend.reason.as_deref()) {
-                failures.push((backend.address, Code::BackendUnhealthy, error));
-            }
-        } else if backend.state == BackendState::NotReady
-            && let Some(reason) = backend.reason.as_deref()
-        {
-            failures.push((backend.address, Code::ProxyLoop, reason));
+        if let Some((code, reason)) = proxy_backend_failure(backend) {
+            failures.push((backend.address, code, reason));
         }
     }
     backends(&proxy.name, &failures, proxy.backends.len())
+}
+
+/// Why a proxy's backend fails, as a condition's code and text. Returns `None` if it works, or if no reason is known.
+fn proxy_backend_failure(backend: &ProxyBackendStatus) -> Option<(Code, &str)> {
+    let reason = backend.reason.as_deref();
+    if let Some(health) = &backend.health
+        && !health.up
+    {
+        let error = health.error.as_deref().or(reason)?;
+        return Some((Code::BackendUnhealthy, error));
+    }
+
+    // A backend that is not ready although it fails no health check is one that leads back to the proxy.
+    if backend.state == BackendState::NotReady {
+        return Some((Code::ProxyLoop, reason?));
+    }
+    None
 }
 
 /// Turns the `failures` among the `total` backends of the load balancer `name` into conditions. They are only warnings
@@ -421,10 +444,12 @@ pub(crate) fn backends(
     failures: &[(SocketAddr, Code, &str)],
     total: usize,
 ) -> Vec<Condition> {
+    let has_working_backend = failures.len() < total;
+
     let mut found = Vec::new();
     for (address, code, error) in failures {
         let mut condition = code.about(address, format!("{address} of {name}: {error}"));
-        if failures.len() < total {
+        if has_working_backend {
             condition.severity = Severity::Warning;
             condition.effect = Effect::Degraded;
         }

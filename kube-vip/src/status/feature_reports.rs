@@ -22,17 +22,19 @@ pub(crate) trait Report: Default + Serialize + DeserializeOwned {
     }
 
     /// Stores this report as JSON in the status's Kubernetes part, under [`Self::FIELD`]. Does nothing outside
-    /// Kubernetes.
+    /// Kubernetes, and only logs a failure to serialize.
     fn add_to(&self, status: &mut super::Status) {
-        match (serde_json::to_value(self), &mut status.kubernetes) {
-            (Ok(value), Some(kubernetes)) => {
-                let FeatureReports(fields) = &mut kubernetes.features;
-                fields.insert(Self::FIELD.to_owned(), value);
-            }
-            (Ok(_), None) => {}
-            (Err(error), _) => {
+        let value = match serde_json::to_value(self) {
+            Ok(value) => value,
+            Err(error) => {
                 tracing::warn!(%error, field = Self::FIELD, "failed to add a feature's report to the status");
+                return;
             }
+        };
+
+        if let Some(kubernetes) = &mut status.kubernetes {
+            let FeatureReports(fields) = &mut kubernetes.features;
+            fields.insert(Self::FIELD.to_owned(), value);
         }
     }
 }

@@ -84,12 +84,21 @@ pub(super) fn render(out: &mut String, frontends: &[FrontendStatus], style: Styl
             // Several frontends can share a backend.
             let is_new = listed.insert(name.clone());
             if is_new {
-                let mut row = vec![Cell::plain(name)];
-                row.extend(counts.outcomes().map(|(_, count)| Cell::right(&count)));
-                row.push(Cell::right(&counts.withheld));
-                table.row(row);
+                table.row(handshake_row(&name, counts));
             }
         }
     }
     table.print(out, style);
+}
+
+/// A backend's row in the table of handshakes.
+fn handshake_row(backend: &str, counts: HandshakeStatus) -> [Cell; 6] {
+    [
+        Cell::plain(backend),
+        Cell::right(&counts.accepted),
+        Cell::right(&counts.refused),
+        Cell::right(&counts.unanswered),
+        Cell::right(&counts.incomplete),
+        Cell::right(&counts.withheld),
+    ]
 }

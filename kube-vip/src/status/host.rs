@@ -137,6 +137,7 @@ impl ServerReport {
         self.servers.iter().find(|server| server.address == address && server.balancer == balancer)
     }
 
+    /// Formats the table of backend servers, with the state and the open connections of each.
     pub(crate) fn render(&self, style: Style) -> String {
         let mut table = Table::new(&["BALANCER", "SERVER", "STATE", "OPEN", ""]);
         for server in &self.servers {

@@ -78,11 +78,18 @@ enum Endpoints {
     Health,
 }
 
-/// The handlers' access to the agent.
+/// What a health endpoint checks.
+#[derive(Clone, Copy)]
+enum HealthCheck {
+    Liveness,
+    Readiness,
+}
+
+/// Answers HTTP requests by querying the agent.
 #[derive(Clone)]
-struct Source {
+struct Handler {
     queries: mpsc::Sender<HttpQuery>,
-    beat: watch::Receiver<Instant>,
+    heartbeat: watch::Receiver<Instant>,
     stall_timeout: Duration,
 }
 
@@ -94,9 +101,17 @@ struct Listener {
 }
 
 impl Listener {
-    fn start(socket: Arc<TcpListener>, endpoints: Endpoints, source: &Source) -> Self {
-        let task = tokio::spawn(serve(Arc::clone(&socket), endpoints, source.clone()));
+    fn start(socket: Arc<TcpListener>, endpoints: Endpoints, handler: &Handler) -> Self {
+        let task = tokio::spawn(serve(Arc::clone(&socket), endpoints, handler.clone()));
         Self { socket, endpoints, task: task.abort_handle() }
+    }
+
+    /// Restarts the listener's task with `endpoints`, unless it serves those already.
+    fn set_endpoints(&mut self, endpoints: Endpoints, handler: &Handler) {
+        if self.endpoints != endpoints {
+            // The socket is reused, because a new one could not be bound until the old task has stopped.
+            *self = Self::start(Arc::clone(&self.socket), endpoints, handler);
+        }
     }
 }
 
@@ -108,22 +123,22 @@ impl Drop for Listener {
 
 /// The HTTP listeners. Dropping this closes them.
 pub struct HttpServer {
-    source: Source,
+    handler: Handler,
     listeners: BTreeMap<SocketAddr, Listener>,
     /// Bind errors by address.
     failed: BTreeMap<SocketAddr, String>,
 }
 
 impl HttpServer {
-    /// Creates a server without listeners. The main loop counts as stalled once its heartbeat, `beat`, is older than
+    /// Creates a server without listeners. The main loop counts as stalled once its `heartbeat` is older than
     /// `stall_timeout`.
     pub fn new(
         queries: mpsc::Sender<HttpQuery>,
-        beat: watch::Receiver<Instant>,
+        heartbeat: watch::Receiver<Instant>,
         stall_timeout: Duration,
     ) -> Self {
-        let source = Source { queries, beat, stall_timeout };
-        Self { source, listeners: BTreeMap::new(), failed: BTreeMap::new() }
+        let handler = Handler { queries, heartbeat, stall_timeout };
+        Self { handler, listeners: BTreeMap::new(), failed: BTreeMap::new() }
     }
 
     /// Opens and closes listeners to match the configuration. Returns the bind errors; the next call retries those
@@ -132,73 +147,71 @@ impl HttpServer {
         self.listen(config.health_check_port, config.prometheus_server, config.prometheus_details)
     }
 
-    /// Opens and closes listeners so that the health endpoints are served on the port `health`, and the metrics at the
-    /// address `metrics`. With `details`, remote clients get all metrics and the status page.
+    /// Opens and closes listeners so that the health endpoints are served on `health_port`, and the metrics at
+    /// `metrics_address`. With `shares_details`, remote clients get all metrics and the status page.
     ///
     /// Returns an error message for each address on which listening has failed.
     pub(crate) fn listen(
         &mut self,
-        health: Option<u16>,
-        metrics: Option<SocketAddr>,
-        details: bool,
+        health_port: Option<u16>,
+        metrics_address: Option<SocketAddr>,
+        shares_details: bool,
     ) -> Vec<String> {
+        // Each address comes with the name of the setting that configures it, for messages.
         let mut wanted = BTreeMap::new();
-        if let Some(port) = health {
+        if let Some(port) = health_port {
             let address = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port);
             wanted.insert(address, (Endpoints::Health, "healthCheckPort"));
         }
-        if let Some(address) = metrics {
-            let endpoints = if details { Endpoints::All } else { Endpoints::Public };
+        if let Some(address) = metrics_address {
+            let endpoints = if shares_details { Endpoints::All } else { Endpoints::Public };
             wanted.insert(address, (endpoints, "prometheusServer"));
         }
 
+        // Dropping a listener closes it.
         self.listeners.retain(|address, _| wanted.contains_key(address));
         self.failed.retain(|address, _| wanted.contains_key(address));
 
-        for (address, (endpoints, key)) in wanted {
+        for (address, (endpoints, setting)) in wanted {
             match self.listeners.get_mut(&address) {
-                None => self.open_listener(address, endpoints, key),
-                // The socket is reused, because a new one could not be bound until the old task has stopped.
-                Some(listener) if listener.endpoints != endpoints => {
-                    *listener =
-                        Listener::start(Arc::clone(&listener.socket), endpoints, &self.source);
-                }
-                Some(_) => {}
+                Some(listener) => listener.set_endpoints(endpoints, &self.handler),
+                None => self.open_listener(address, endpoints, setting),
             }
         }
         self.failed.values().cloned().collect()
     }
 
     /// Starts to serve `endpoints` at `address`. A failure is remembered, and logged unless it is the same as the last.
-    /// `key` is the name of the setting that has the address, for the messages.
-    fn open_listener(&mut self, address: SocketAddr, endpoints: Endpoints, key: &str) {
+    /// `setting` is the name of the setting that configures the address, for the messages.
+    fn open_listener(&mut self, address: SocketAddr, endpoints: Endpoints, setting: &str) {
         match tcp::bind(address) {
             Ok(socket) => {
-                tracing::info!(%address, "{key}: listening");
-                let listener = Listener::start(Arc::new(socket), endpoints, &self.source);
+                tracing::info!(%address, "{setting}: listening");
+                let listener = Listener::start(Arc::new(socket), endpoints, &self.handler);
                 self.listeners.insert(address, listener);
                 self.failed.remove(&address);
             }
             Err(error) => {
-                let line =
-                    format!("{key}: failed to listen on {address}: {error}; continuing without it");
-                if self.failed.get(&address) != Some(&line) {
-                    tracing::warn!("{line}");
+                let message = format!(
+                    "{setting}: failed to listen on {address}: {error}; continuing without it"
+                );
+                if self.failed.get(&address) != Some(&message) {
+                    tracing::warn!("{message}");
                 }
-                self.failed.insert(address, line);
+                self.failed.insert(address, message);
             }
         }
     }
 }
 
 /// Accepts HTTP connections for ever, and serves each in its own task.
-async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
+async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, handler: Handler) {
     let mut connections = Connections::new(MAX_CONNECTIONS);
     loop {
         match socket.accept().await {
             Ok((stream, _)) => {
-                let source = source.clone();
-                connections.add(|idle| connection(stream, endpoints, source, idle));
+                let handler = handler.clone();
+                connections.add(|idle| serve_connection(stream, endpoints, handler, idle));
             }
             Err(error) => {
                 tracing::debug!(%error, "failed to accept an HTTP connection");
@@ -210,41 +223,48 @@ async fn serve(socket: Arc<TcpListener>, endpoints: Endpoints, source: Source) {
 
 /// Serves one HTTP connection, and closes it if its first request does not come in time. A client on this host gets all
 /// endpoints, even if the listener offers only the public ones.
-async fn connection(stream: TcpStream, endpoints: Endpoints, source: Source, idle: IdleSince) {
-    let endpoints = match endpoints {
-        Endpoints::Public if local_and_peer_ip(&stream).is_some_and(is_local_client) => {
-            Endpoints::All
-        }
-        endpoints => endpoints,
-    };
+///
+/// `idle` records when the connection has no request in progress, so that the listener can evict idle connections.
+async fn serve_connection(
+    stream: TcpStream,
+    mut endpoints: Endpoints,
+    handler: Handler,
+    idle: IdleSince,
+) {
+    if endpoints == Endpoints::Public && local_and_peer_ip(&stream).is_some_and(is_local_client) {
+        endpoints = Endpoints::All;
+    }
 
-    let first_request = Arc::new(Notify::new());
-    let notifier = Arc::clone(&first_request);
-    let handle = service_fn(move |request: Request<Incoming>| {
+    let request_arrived = Arc::new(Notify::new());
+    let notifier = Arc::clone(&request_arrived);
+    let service = service_fn(move |request: Request<Incoming>| {
         notifier.notify_one();
-        let source = source.clone();
+        let handler = handler.clone();
         let idle = idle.clone();
         async move {
-            let answer = source.answer(endpoints, &request);
-            Ok::<_, Infallible>(idle.interrupted_by(answer).await)
+            let answer = handler.answer(endpoints, &request);
+            Ok::<_, Infallible>(idle.busy_during(answer).await)
         }
     });
-    let served = http1::Builder::new()
+
+    let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), handle);
+        .serve_connection(TokioIo::new(stream), service);
 
-    // This completes only if no request has arrived in time.
-    let first_request_timeout = async {
-        if timeout(FIRST_REQUEST_TIMEOUT, first_request.notified()).await.is_ok() {
-            std::future::pending::<()>().await;
-        }
-    };
     tokio::select! {
-        served = served => if let Err(error) = served {
+        result = connection => if let Err(error) = result {
             tracing::debug!(%error, "HTTP connection failed");
         },
-        () = first_request_timeout => tracing::debug!("timed out waiting for an HTTP request"),
+        () = first_request_timeout(&request_arrived) => tracing::debug!("timed out waiting for an HTTP request"),
+    }
+}
+
+/// Completes after [`FIRST_REQUEST_TIMEOUT`] if no request has arrived by then, and otherwise never.
+async fn first_request_timeout(request_arrived: &Notify) {
+    let is_in_time = timeout(FIRST_REQUEST_TIMEOUT, request_arrived.notified()).await.is_ok();
+    if is_in_time {
+        std::future::pending::<()>().await;
     }
 }
 
@@ -258,9 +278,7 @@ fn is_local_client(ends: [IpAddr; 2]) -> bool {
     own == other || other.is_loopback()
 }
 
-type Page = Response<Full<Bytes>>;
-
-const UNAVAILABLE: &str = "the agent is starting or busy; see /readyz\n";
+type HttpResponse = Response<Full<Bytes>>;
 
 const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>\
     <li><a href=\"/ui/\">/ui/</a> status page\
@@ -268,29 +286,30 @@ const INDEX: &str = "<!doctype html><title>kube-vip</title><h1>kube-vip</h1><ul>
     <li><a href=\"/healthz\">/healthz</a> liveness\
     <li><a href=\"/readyz\">/readyz</a> readiness</ul>\n";
 
-impl Source {
-    /// Routes a request to the page for its path, if the listener serves that.
-    async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> Page {
+impl Handler {
+    /// Routes a GET or HEAD request by its path. `endpoints` says which paths this client may use.
+    async fn answer<B>(&self, endpoints: Endpoints, request: &Request<B>) -> HttpResponse {
         if !matches!(*request.method(), Method::GET | Method::HEAD) {
-            let mut refusal =
-                text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or HEAD\n");
+            let mut refusal = text_response(
+                StatusCode::METHOD_NOT_ALLOWED,
+                "method not allowed: use GET or HEAD\n",
+            );
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
 
         match (request.uri().path(), endpoints) {
             // kube-keepalived-vip's manifests probe `/health`.
-            ("/healthz" | "/health", _) => self.health_page(|verdict| verdict.broken, None).await,
-            ("/readyz", _) => {
-                let busy = "the agent is busy with a change";
-                self.health_page(|verdict| verdict.broken.or(verdict.unready), Some(busy)).await
+            ("/healthz" | "/health", _) => self.health_page(HealthCheck::Liveness).await,
+            ("/readyz", _) => self.health_page(HealthCheck::Readiness).await,
+            ("/metrics", Endpoints::All | Endpoints::Public) => {
+                let with_details = endpoints == Endpoints::All;
+                self.metrics_page(with_details).await
             }
-            ("/metrics", Endpoints::All) => self.metrics(true).await,
-            ("/metrics", Endpoints::Public) => self.metrics(false).await,
             ("/", Endpoints::All | Endpoints::Public) => {
-                page(StatusCode::OK, "text/html; charset=utf-8", INDEX)
+                response(StatusCode::OK, "text/html; charset=utf-8", INDEX)
             }
-            (path, Endpoints::Public) if path.starts_with("/ui") => text(
+            (path, Endpoints::Public) if path.starts_with("/ui") => text_response(
                 StatusCode::FORBIDDEN,
                 "only local clients may see this page: use `kubectl port-forward`, or set prometheusDetails\n",
             ),
@@ -299,105 +318,128 @@ impl Source {
                 ui::protect(page.headers_mut());
                 page
             }
-            _ => text(StatusCode::NOT_FOUND, "not found\n"),
+            _ => text_response(StatusCode::NOT_FOUND, "not found\n"),
         }
     }
 
-    /// Serves the files of the status page, and the state that it polls.
-    async fn status_page<B>(&self, request: &Request<B>) -> Page {
+    /// Serves the static files of the status page, and at `/ui/state` the JSON that the page polls. A request is
+    /// refused unless its `Host` header is an IP address or `localhost`, which prevents DNS rebinding.
+    async fn status_page<B>(&self, request: &Request<B>) -> HttpResponse {
         if !ui::has_safe_host(request.headers()) {
-            return text(StatusCode::FORBIDDEN, "open this page by IP address or as localhost\n");
+            return text_response(
+                StatusCode::FORBIDDEN,
+                "open this page by IP address or as localhost\n",
+            );
         }
-        if let Some((kind, content)) = ui::file(request.uri().path()) {
-            return page(StatusCode::OK, kind, content);
+
+        let path = request.uri().path();
+        if let Some((content_type, content)) = ui::file(path) {
+            return response(StatusCode::OK, content_type, content);
         }
-        if request.uri().path() != "/ui/state" {
-            return text(StatusCode::NOT_FOUND, "not found\n");
+        if path != "/ui/state" {
+            return text_response(StatusCode::NOT_FOUND, "not found\n");
         }
 
         let search = ui::search(request.uri().query());
         let overview = self.query(|reply| HttpQuery::Overview(search, reply), STATUS_TIMEOUT).await;
         let Some(overview) = overview else {
-            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+            return unavailable_response();
         };
 
         match serde_json::to_string(&overview) {
-            Ok(json) => page(StatusCode::OK, "application/json", json),
-            Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+            Ok(json) => response(StatusCode::OK, "application/json", json),
+            Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
         }
     }
 
-    /// Serves `/metrics`; only the public ones unless `details` is set.
-    async fn metrics(&self, details: bool) -> Page {
+    /// Serves `/metrics` from the agent's current state; only the public metrics unless `with_details` is set. Answers
+    /// 503 if the agent does not respond in time.
+    async fn metrics_page(&self, with_details: bool) -> HttpResponse {
         let Some(status) = self.query(HttpQuery::Status, STATUS_TIMEOUT).await else {
-            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+            return unavailable_response();
         };
-        let query = |reply| HttpQuery::Overview(String::new(), reply);
-        let Some(Overview { conditions, servers, .. }) = self.query(query, STATUS_TIMEOUT).await
-        else {
-            return text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE);
+
+        // The status lacks the conditions and the backend servers, which the status page's overview has.
+        let no_search = String::new();
+        let overview = self.query(|reply| HttpQuery::Overview(no_search, reply), STATUS_TIMEOUT);
+        let Some(Overview { conditions, servers, .. }) = overview.await else {
+            return unavailable_response();
         };
 
         let is_large = status.services.len() > MAX_QUICK_SERVICES;
-        let render = move || metrics::render(&status, &conditions, &servers, details);
+        let render = move || metrics::render(&status, &conditions, &servers, with_details);
         match offload(is_large, render).await {
-            Some(Ok(metrics)) => page(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
-            Some(Err(error)) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-            None => text(StatusCode::SERVICE_UNAVAILABLE, UNAVAILABLE),
+            Some(Ok(metrics)) => response(StatusCode::OK, metrics::CONTENT_TYPE, metrics),
+            Some(Err(error)) => {
+                text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n"))
+            }
+            None => unavailable_response(),
         }
     }
 
-    /// Answers a health check with 200, or with 503 and the reason. It fails if the agent's main loop has stalled, or
-    /// if `select` finds a failure in the agent's report of its health.
-    ///
-    /// If that report does not arrive in time, the check fails with `busy`, or passes if that is `None`.
-    async fn health_page(
-        &self,
-        select: fn(AgentHealth) -> Option<String>,
-        busy: Option<&str>,
-    ) -> Page {
-        let silence = self.beat.borrow().elapsed();
-        let failure = if silence > self.stall_timeout {
-            Some(format!("the agent's main loop has stalled for {} s", silence.as_secs()))
-        } else {
-            match self.query(HttpQuery::Verdict, VERDICT_TIMEOUT).await {
-                Some(verdict) => select(verdict),
-                None => busy.map(str::to_owned),
-            }
-        };
-
-        match failure {
-            None => text(StatusCode::OK, "OK"),
+    /// Answers a health check with 200, or with 503 and the reason on one line.
+    async fn health_page(&self, check: HealthCheck) -> HttpResponse {
+        match self.health_failure(check).await {
+            None => text_response(StatusCode::OK, "OK"),
             Some(failure) => {
-                text(StatusCode::SERVICE_UNAVAILABLE, failure.replace(['\r', '\n'], " ") + "\n")
+                let line = failure.replace(['\r', '\n'], " ") + "\n";
+                text_response(StatusCode::SERVICE_UNAVAILABLE, line)
             }
         }
     }
 
-    /// Sends a query to the agent's main loop, and waits for the answer. `query` builds it around the channel for that
-    /// answer. Returns `None` if none arrives within `limit`.
+    /// Returns why a health check fails, or `None` if it passes. Both checks fail if the agent's main loop has stalled
+    /// or its data plane is broken. An agent that is too busy to answer in time is alive, but not ready.
+    async fn health_failure(&self, check: HealthCheck) -> Option<String> {
+        let heartbeat_age = self.heartbeat.borrow().elapsed();
+        if heartbeat_age > self.stall_timeout {
+            return Some(format!(
+                "the agent's main loop has stalled for {} s",
+                heartbeat_age.as_secs()
+            ));
+        }
+
+        let health = self.query(HttpQuery::Verdict, VERDICT_TIMEOUT).await;
+        match (check, health) {
+            (HealthCheck::Liveness, Some(health)) => health.broken,
+            (HealthCheck::Liveness, None) => None,
+            (HealthCheck::Readiness, Some(health)) => health.broken.or(health.unready),
+            (HealthCheck::Readiness, None) => Some("the agent is busy with a change".to_owned()),
+        }
+    }
+
+    /// Sends a query to the agent, and waits for the reply. `build_query` gets the channel on which the agent is to
+    /// reply. Returns `None` if no reply arrives within `time_limit`.
     async fn query<T>(
         &self,
-        query: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
-        limit: Duration,
+        build_query: impl FnOnce(oneshot::Sender<T>) -> HttpQuery,
+        time_limit: Duration,
     ) -> Option<T> {
-        let (sender, answer) = oneshot::channel();
+        let (reply_sender, reply_receiver) = oneshot::channel();
         let exchange = async {
-            self.queries.send(query(sender)).await.ok()?;
-            answer.await.ok()
+            self.queries.send(build_query(reply_sender)).await.ok()?;
+            reply_receiver.await.ok()
         };
-        timeout(limit, exchange).await.ok().flatten()
+        timeout(time_limit, exchange).await.ok().flatten()
     }
 }
 
-fn text(status: StatusCode, body: impl Into<Bytes>) -> Page {
-    page(status, "text/plain; charset=utf-8", body)
+fn unavailable_response() -> HttpResponse {
+    text_response(StatusCode::SERVICE_UNAVAILABLE, "the agent is starting or busy; see /readyz\n")
 }
 
-fn page(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Page {
+fn text_response(status: StatusCode, body: impl Into<Bytes>) -> HttpResponse {
+    response(status, "text/plain; charset=utf-8", body)
+}
+
+fn response(
+    status: StatusCode,
+    content_type: &'static str,
+    body: impl Into<Bytes>,
+) -> HttpResponse {
     let mut page = Response::new(Full::new(body.into()));
     *page.status_mut() = status;
-    page.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    page.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     page
 }
 
@@ -417,8 +459,8 @@ mod tests {
         path: &str,
     ) -> (u16, String) {
         let (queries, mut asked) = mpsc::channel(1);
-        let (_beat, beat) = watch::channel(Instant::now() - silent);
-        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
+        let (_beat, heartbeat) = watch::channel(Instant::now() - silent);
+        let handler = Handler { queries, heartbeat, stall_timeout: Duration::from_secs(10) };
         let agent = tokio::spawn(async move {
             while let Some(query) = asked.recv().await {
                 match (query, &verdict) {
@@ -433,7 +475,7 @@ mod tests {
             }
         });
         let request = Request::get(path).body(()).unwrap();
-        let response = source.answer(endpoints, &request).await;
+        let response = handler.answer(endpoints, &request).await;
         agent.abort();
         let status = response.status().as_u16();
         let body = response.into_body().collect().await.unwrap().to_bytes();
@@ -488,7 +530,7 @@ mod tests {
     #[tokio::test]
     async fn details_can_be_limited_to_local_clients() {
         let (queries, mut asked) = mpsc::channel(1);
-        let (_beat, beat) = watch::channel(Instant::now());
+        let (_beat, heartbeat) = watch::channel(Instant::now());
         tokio::spawn(async move {
             while let Some(query) = asked.recv().await {
                 match query {
@@ -498,10 +540,10 @@ mod tests {
                 }
             }
         });
-        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
+        let handler = Handler { queries, heartbeat, stall_timeout: Duration::from_secs(10) };
         let listener = TcpListener::bind(("::", 0)).await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let served = tokio::spawn(serve(Arc::new(listener), Endpoints::Public, source));
+        let served = tokio::spawn(serve(Arc::new(listener), Endpoints::Public, handler));
         for address in ["127.0.0.1", "::1"] {
             let mut stream = TcpStream::connect((address, port)).await.unwrap();
             let query = b"GET /metrics HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n";
@@ -523,9 +565,9 @@ mod tests {
         let socket = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let (queries, _asked) = mpsc::channel(1);
-        let (_beat, beat) = watch::channel(Instant::now());
-        let source = Source { queries, beat, stall_timeout: Duration::from_secs(10) };
-        let serving = tokio::spawn(serve(Arc::new(socket), Endpoints::Health, source));
+        let (_beat, heartbeat) = watch::channel(Instant::now());
+        let handler = Handler { queries, heartbeat, stall_timeout: Duration::from_secs(10) };
+        let serving = tokio::spawn(serve(Arc::new(socket), Endpoints::Health, handler));
         let mut silent = Vec::new();
         for _ in 0..2 * MAX_CONNECTIONS {
             let mut stream = TcpStream::connect(address).await.unwrap();
@@ -551,8 +593,8 @@ mod tests {
     async fn the_metrics_port_stays_open_when_its_details_change() {
         let address = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let (queries, _asked) = mpsc::channel(1);
-        let (_beat, beat) = watch::channel(Instant::now());
-        let mut server = HttpServer::new(queries, beat, Duration::from_secs(10));
+        let (_beat, heartbeat) = watch::channel(Instant::now());
+        let mut server = HttpServer::new(queries, heartbeat, Duration::from_secs(10));
 
         for details in [true, false, true] {
             assert_eq!(server.listen(None, Some(address), details), [""; 0]);

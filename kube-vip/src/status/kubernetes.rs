@@ -83,6 +83,7 @@ impl OutageStatus {
     pub(crate) fn effect(&self) -> Option<&'static str> {
         Some(match self.rule? {
             OutageRule::Alone => "addresses are kept (no other agent)",
+            // A `reason` says why the protection is weaker than the settings allow.
             OutageRule::Link if self.reason.is_some() => {
                 "addresses are kept, but failover takes 4 s"
             }

@@ -16,23 +16,22 @@ pub(crate) fn conditions(config: &Config, links: &BTreeMap<String, Link>) -> Vec
             continue;
         };
 
-        let vrrp_groups = config.election.vrrp_groups();
-        let has_vrrp_group =
-            vrrp_groups.iter().any(|group| group.interface.as_deref() == Some(name));
-        let is_main_interface = *name == config.interface;
-        let code =
-            if is_main_interface || has_vrrp_group { Code::LinkDown } else { Code::OtherLinkDown };
-
+        let code = if is_essential(config, name) { Code::LinkDown } else { Code::OtherLinkDown };
         if !link.up {
-            found.push(code.condition(
-                name,
-                format!("{name} is down"),
-                format!("ip link set {name} up"),
-            ));
+            let remedy = format!("ip link set {name} up");
+            found.push(code.condition(name, format!("{name} is down"), remedy));
         } else if !link.carrier {
             let remedy = format!("check the cable and the switch port: ethtool {name}");
             found.push(code.condition(name, format!("{name} has no carrier"), remedy));
         }
     }
     found
+}
+
+/// Whether an interface is the main one, or that of a VRRP group.
+fn is_essential(config: &Config, interface: &str) -> bool {
+    let vrrp_groups = config.election.vrrp_groups();
+    let has_vrrp_group =
+        vrrp_groups.iter().any(|group| group.interface.as_deref() == Some(interface));
+    config.interface == interface || has_vrrp_group
 }

@@ -74,7 +74,8 @@ impl InstanceLock {
         let lock = match Lock::acquire(path.clone(), Some(instance))? {
             Ok(lock) => lock,
             Err(mut holder) => {
-                // The PID in the file may belong to a container's PID namespace, so the marker's owner is preferred.
+                // The PID in the file may belong to a container's PID namespace. The kernel reports the PID of the
+                // marker's owner as this process sees it, so that is preferred.
                 if let Some(marker) = marker_address(&path)
                     && let MarkerOwner::Root(pid) = marker_owner(&marker)
                 {
@@ -116,7 +117,10 @@ fn bind_marker(path: &Path) -> Result<Option<Socket>, MarkerTaken> {
     for _ in 0..BIND_ATTEMPTS {
         let Ok(marker) = Socket::new(Domain::UNIX, Type::STREAM, None) else { return Ok(None) };
         match marker.bind(&address) {
-            Ok(()) => return Ok(marker.listen(BACKLOG).is_ok().then_some(marker)),
+            Ok(()) => {
+                let is_listening = marker.listen(BACKLOG).is_ok();
+                return Ok(is_listening.then_some(marker));
+            }
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             Err(_) => return Ok(None),
         }
@@ -135,8 +139,9 @@ fn bind_marker(path: &Path) -> Result<Option<Socket>, MarkerTaken> {
 /// The abstract socket address for a lock file: its path after a NUL byte (unix(7), "Abstract sockets").
 fn marker_address(path: &Path) -> Option<SockAddr> {
     // Agents that use the fallback run directory must bind the same address as all others.
-    let usual = path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(DEFAULT_RUN_DIR).join(name));
-    let path = usual.as_deref().unwrap_or(path);
+    let default_path =
+        path.strip_prefix(SHARED_MEMORY).map(|name| Path::new(DEFAULT_RUN_DIR).join(name));
+    let path = default_path.as_deref().unwrap_or(path);
     let name = [&[0], path.as_os_str().as_bytes()].concat();
     SockAddr::unix(OsStr::from_bytes(&name)).ok()
 }
@@ -155,14 +160,14 @@ enum MarkerOwner {
 fn marker_owner(address: &SockAddr) -> MarkerOwner {
     let client = match connect_nonblocking(address) {
         Ok(client) => client,
-        // A full backlog hides the owner, who is then assumed to be an agent.
+        // The socket's backlog is full, so its owner cannot be identified. Assume an agent, which runs as root.
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return MarkerOwner::Root(None),
         Err(_) => return MarkerOwner::Closed,
     };
 
     match getsockopt(&client, PeerCredentials) {
         Ok(peer) if peer.uid() != 0 => MarkerOwner::Unprivileged,
-        // PID 0 is a process of another PID namespace.
+        // The kernel reports PID 0 for a process that is not visible in this PID namespace.
         Ok(peer) if peer.pid() != 0 => MarkerOwner::Root(Some(peer.pid().unsigned_abs())),
         Ok(_) | Err(_) => MarkerOwner::Root(None),
     }
@@ -203,13 +208,15 @@ impl VipLocks {
     /// Locks the new VIPs, then unlocks those no longer listed. Changes nothing on error.
     pub fn change(&mut self, vips: impl IntoIterator<Item = IpAddr>) -> Result<(), LockError> {
         let wanted: BTreeSet<IpAddr> = vips.into_iter().collect();
-        let mut new = BTreeMap::new();
+
+        // If one lock fails, those taken so far are dropped, and thus released.
+        let mut new_locks = BTreeMap::new();
         for vip in wanted.iter().filter(|vip| !self.held.contains_key(vip)) {
-            let existing_locks = self.held.len() + new.len();
-            new.insert(*vip, self.lock(*vip, existing_locks)?);
+            let existing_locks = self.held.len() + new_locks.len();
+            new_locks.insert(*vip, self.lock(*vip, existing_locks)?);
         }
 
-        self.held.append(&mut new);
+        self.held.append(&mut new_locks);
         self.held.retain(|vip, _| wanted.contains(vip));
         // Rebuild the map to release its spare memory.
         pack(&mut self.held);
@@ -266,32 +273,30 @@ impl Lock {
         }
     }
 
-    /// Locks the file at `path`, and writes `instance` and the PID into it. Returns `Ok(Err(holder))` if another
-    /// process has the lock. It starts again whenever the file is replaced meanwhile.
+    /// Locks the file at `path` without blocking, and records `instance` and this process's PID in it. Returns
+    /// `Ok(Err(holder))` if another agent has the lock. It starts again whenever the file is replaced meanwhile.
     fn try_acquire(path: &Path, instance: Option<&str>) -> io::Result<Result<File, Holder>> {
         loop {
             let mut file = open_creating_dir(path)?;
 
             match file.try_lock() {
-                Ok(()) => {}
-                // An unprivileged process locked the file while it was world-readable. Only root may block startup.
-                Err(TryLockError::WouldBlock)
-                    if run_dir::is_held_by_others(&file) && is_at(&file, path) =>
-                {
+                // The last holder may have removed the file between open and lock, which makes this lock worthless.
+                Ok(()) if !is_file_at(&file, path) => {}
+                Ok(()) => {
+                    write_holder(&mut file, instance)?;
+                    return Ok(Ok(file));
+                }
+                Err(TryLockError::WouldBlock) => {
+                    // An unprivileged process may have locked the file while it was world-readable. Only root may
+                    // block startup, so such a file is replaced.
+                    let is_held_by_non_agent =
+                        run_dir::is_held_by_others(&file) && is_file_at(&file, path);
+                    if !is_held_by_non_agent {
+                        return Ok(Err(read_holder(&mut file)));
+                    }
                     fs::remove_file(path)?;
-                    continue;
                 }
-                Err(TryLockError::WouldBlock) => return Ok(Err(holder(&mut file))),
                 Err(TryLockError::Error(error)) => return Err(error),
-            }
-
-            // The last holder may have removed the file between open and lock.
-            if is_at(&file, path) {
-                file.set_len(0)?;
-                if let Some(instance) = instance {
-                    file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
-                }
-                return Ok(Ok(file));
             }
         }
     }
@@ -302,7 +307,7 @@ impl Drop for Lock {
     fn drop(&mut self) {
         let path = fs::read_link(format!("/proc/self/fd/{}", self.0.as_raw_fd()));
         if let Ok(path) = path.as_ref()
-            && is_at(&self.0, path)
+            && is_file_at(&self.0, path)
         {
             let _ = fs::remove_file(path);
         }
@@ -323,18 +328,29 @@ fn open_creating_dir(path: &Path) -> io::Result<File> {
 }
 
 /// Whether `path` still names the open `file`.
-fn is_at(file: &File, path: &Path) -> bool {
+fn is_file_at(file: &File, path: &Path) -> bool {
     match (file.metadata(), fs::metadata(path)) {
         (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) == (there.dev(), there.ino()),
         _ => false,
     }
 }
 
+/// Empties a lock file, and writes `instance` and this process's PID into it if `instance` is given.
+fn write_holder(file: &mut File, instance: Option<&str>) -> io::Result<()> {
+    file.set_len(0)?;
+    if let Some(instance) = instance {
+        file.write_all(format!("{instance} {}\n", std::process::id()).as_bytes())?;
+    }
+    Ok(())
+}
+
 /// Reads from a lock file which instance and process hold it.
-fn holder(file: &mut File) -> Holder {
+fn read_holder(file: &mut File) -> Holder {
+    /// The read is limited, because the file could contain anything.
+    const MAX_BYTES: u64 = 256;
+
     let mut bytes = Vec::new();
-    // Limit the read, because the file could contain anything.
-    let _ = file.take(256).read_to_end(&mut bytes);
+    let _ = file.take(MAX_BYTES).read_to_end(&mut bytes);
     holder_of(&bytes)
 }
 

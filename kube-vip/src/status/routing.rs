@@ -98,14 +98,16 @@ impl RouteStatus {
 }
 
 impl RouterStatus {
-    /// The session's current problem, if any.
+    /// The BGP session's current problem: the last error if it is down, and otherwise whatever keeps it from announcing
+    /// some routes or running BFD.
     pub(super) fn problem(&self) -> Option<String> {
-        match self.state {
-            SessionState::Established => {
-                (!self.obstacles.is_empty()).then(|| self.obstacles.join("; "))
-            }
-            _ => self.last_error.clone(),
+        if self.state != SessionState::Established {
+            return self.last_error.clone();
         }
+        if self.obstacles.is_empty() {
+            return None;
+        }
+        Some(self.obstacles.join("; "))
     }
 }
 
@@ -118,11 +120,14 @@ pub(super) fn render(out: &mut String, routing: &RoutingStatus, style: Style) {
 
     let mut table = Table::new(&["ROUTER", "AS", "STATE", "FOR", "BFD", "ROUTES", ""]);
     for router in &routing.routers {
-        let paint = if router.state == SessionState::Established { ready } else { not_ready };
+        let state = router.state.name();
+        let is_established = router.state == SessionState::Established;
+        let state_cell = if is_established { ready(&state) } else { not_ready(&state) };
+
         table.row([
             Cell::plain(&router.name),
             Cell::right(&router.asn.map_or_else(|| "-".to_owned(), |asn| asn.to_string())),
-            paint(&router.state.name()),
+            state_cell,
             Cell::right(&format!("{} s", router.since_seconds)),
             Cell::plain(router.bfd.as_deref().unwrap_or("-")),
             Cell::right(&router.announced),

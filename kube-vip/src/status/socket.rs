@@ -48,7 +48,14 @@ pub enum SocketError {
 pub struct AgentSocket {
     listener: UnixListener,
     path: PathBuf,
-    identity: (u64, u64),
+    file_id: FileId,
+}
+
+/// Tells a file from a later one at the same path.
+#[derive(Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 impl AgentSocket {
@@ -56,19 +63,21 @@ impl AgentSocket {
     /// that a dead agent has left is replaced.
     pub async fn bind(dir: &Path, instance: &str) -> Result<Self, SocketError> {
         let path = path(dir, instance);
-        if let Ok(live) = UnixStream::connect(&path).await {
-            let pid = live.peer_cred().ok().and_then(|cred| cred.pid()).unwrap_or(0);
+        if let Ok(other_agent) = UnixStream::connect(&path).await {
+            let credentials = other_agent.peer_cred().ok();
+            let pid = credentials.and_then(|credentials| credentials.pid()).unwrap_or(0);
             return Err(SocketError::Taken { path, pid });
         }
 
         match Self::listen(dir, &path) {
-            Ok((listener, identity)) => Ok(Self { listener, path, identity }),
+            Ok((listener, file_id)) => Ok(Self { listener, path, file_id }),
             Err(cause) => Err(SocketError::Io { path, cause }),
         }
     }
 
-    /// Binds the socket. Also returns its file's device and inode, which tell it from a successor's socket.
-    fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, (u64, u64))> {
+    /// Binds a socket at `path` that only its owner may use, replacing any file there. Also returns the ID of the
+    /// socket's file, which tells it from the socket of a later agent.
+    fn listen(dir: &Path, path: &Path) -> io::Result<(UnixListener, FileId)> {
         run_dir::make(dir)?;
 
         // Bind under a temporary name and rename, so that clients cannot connect before the mode is set.
@@ -77,9 +86,9 @@ impl AgentSocket {
         let listener = UnixListener::bind(&temporary)?;
         fs::set_permissions(&temporary, fs::Permissions::from_mode(0o600))?;
 
-        let identity = identity(&temporary)?;
+        let file_id = file_id(&temporary)?;
         fs::rename(&temporary, path)?;
-        Ok((listener, identity))
+        Ok((listener, file_id))
     }
 
     /// Serves control requests for ever, for an agent that balances nothing and therefore refuses the diagnostic ones.
@@ -94,6 +103,7 @@ impl AgentSocket {
             "this agent balances nothing yet; `kube-vip doctor` without a name shows why";
         const NOT_BALANCING: &str = "this agent balances nothing";
 
+        // The three closures refuse requests for a connection's steps, for conditions, and for host commands.
         self.serve_with_doctor(
             reply,
             |_| async { StepsResponse::Refused(NO_STEPS.to_owned()) },
@@ -103,108 +113,126 @@ impl AgentSocket {
         .await;
     }
 
-    /// Serves requests on the control socket for ever. Each is read and answered in its own task.
+    /// Serves the control socket for ever. A task reads each client's request and queues it. This loop passes the
+    /// request to the handler for its kind, and spawns another task to send the response.
     ///
-    /// `reply` handles the basic requests, one at a time. `steps` checks the way of a named Service's connections,
-    /// `conditions` lists the problems within a scope, and `host` runs a command and sends its own response.
+    /// `reply` handles the basic requests, one at a time. `check_steps` diagnoses the connections to a named Service,
+    /// `list_conditions` lists the problems within a scope, and `run_host_command` sends its own response.
     pub(crate) async fn serve_with_doctor<F, S, C, H>(
         &self,
         mut reply: impl FnMut(Request) -> F,
-        steps: impl Fn(String) -> S,
-        conditions: impl Fn(Scope) -> C,
-        host: impl Fn(HostCommand, Responder) -> H,
+        check_steps: impl Fn(String) -> S,
+        list_conditions: impl Fn(Scope) -> C,
+        run_host_command: impl Fn(HostCommand, Responder) -> H,
     ) where
         F: Future<Output = Reply>,
         S: Future<Output = StepsResponse> + Send + 'static,
         C: Future<Output = ConditionsResponse> + Send + 'static,
         H: Future<Output = ()> + Send + 'static,
     {
-        let (queue, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
-        let mut connections = JoinSet::new();
+        let (request_sender, mut requests) = mpsc::channel(REQUEST_QUEUE_LEN);
+        let mut tasks = JoinSet::new();
 
         loop {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
                     Ok((stream, _)) => {
-                        let queue = queue.clone();
-                        connections.spawn(async move { read_request(stream, queue).await });
+                        tasks.spawn(read_request(stream, request_sender.clone()));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept on the control socket");
                         tokio::time::sleep(Duration::from_secs(1)).await;
                     }
                 },
-                Some((query, stream)) = requests.recv() => match query {
-                    Query::Request(request) => {
-                        connections.spawn(send_reply(stream, reply(request).await));
+                Some((request, stream)) = requests.recv() => match request {
+                    AnyRequest::Basic(request) => {
+                        tasks.spawn(send_reply(stream, reply(request).await));
                     }
-                    Query::Brief => {
-                        connections.spawn(send_brief(stream, reply(Request::Status).await));
+                    AnyRequest::BriefStatus => {
+                        tasks.spawn(send_brief(stream, reply(Request::Status).await));
                     }
-                    Query::Conditions(request) => {
-                        let conditions = conditions(request.conditions);
-                        connections.spawn(async move { send(stream, conditions.await).await });
+                    AnyRequest::Conditions(ConditionsRequest { conditions: scope }) => {
+                        let response = list_conditions(scope);
+                        tasks.spawn(async move { send(stream, response.await).await });
                     }
-                    Query::Host(request) => {
+                    AnyRequest::Host(HostRequest { host: command }) => {
                         if let Ok(stream) = stream.into_std() {
-                            connections.spawn(host(request.host, Responder(stream)));
+                            tasks.spawn(run_host_command(command, Responder(stream)));
                         }
                     }
-                    Query::Steps(request) => {
-                        let steps = steps(request.steps);
-                        connections.spawn(async move { send(stream, steps.await).await });
+                    AnyRequest::Steps(StepsRequest { steps: service_name }) => {
+                        let response = check_steps(service_name);
+                        tasks.spawn(async move { send(stream, response.await).await });
                     }
                 },
             }
 
             // Reap the tasks that have finished.
-            while connections.try_join_next().is_some() {}
+            while tasks.try_join_next().is_some() {}
         }
     }
 }
 
-enum Query {
-    Request(Request),
-    Brief,
+/// A request of any kind that the control socket accepts.
+enum AnyRequest {
+    Basic(Request),
+    BriefStatus,
     Steps(StepsRequest),
     Conditions(ConditionsRequest),
     Host(HostRequest),
 }
 
-impl Query {
+impl AnyRequest {
     /// Parses a request line by trying each kind of request in turn. The basic [`Request`] comes last, so its error is
     /// the one returned if none fits.
     fn parse(line: &str) -> serde_json::Result<Self> {
-        serde_json::from_str(line)
-            .map(Self::Steps)
-            .or_else(|_| serde_json::from_str(line).map(Self::Conditions))
-            .or_else(|_| serde_json::from_str(line).map(Self::Host))
-            .or_else(|_| serde_json::from_str(line).map(|BriefRequest { brief: () }| Self::Brief))
-            .or_else(|_| serde_json::from_str(line).map(Self::Request))
+        if let Ok(request) = serde_json::from_str::<StepsRequest>(line) {
+            return Ok(Self::Steps(request));
+        }
+        if let Ok(request) = serde_json::from_str::<ConditionsRequest>(line) {
+            return Ok(Self::Conditions(request));
+        }
+        if let Ok(request) = serde_json::from_str::<HostRequest>(line) {
+            return Ok(Self::Host(request));
+        }
+        if let Ok(BriefRequest { brief: () }) = serde_json::from_str(line) {
+            return Ok(Self::BriefStatus);
+        }
+        serde_json::from_str(line).map(Self::Basic)
     }
 }
 
-/// Reads and queues a client's request.
-async fn read_request(stream: UnixStream, queue: mpsc::Sender<(Query, UnixStream)>) {
+/// Reads a client's request, and queues it together with the client's stream. An invalid request is refused, and a
+/// client that sends none in time is dropped.
+async fn read_request(mut stream: UnixStream, queue: mpsc::Sender<(AnyRequest, UnixStream)>) {
+    let Some(line) = read_request_line(&mut stream).await else { return };
+
+    match AnyRequest::parse(&line) {
+        Ok(request) => {
+            let _ = queue.send((request, stream)).await;
+        }
+        Err(error) => {
+            let version = env!("CARGO_PKG_VERSION");
+            let why = format!("invalid request for agent version {version}: {error}");
+            send(stream, Answer::Refused(why)).await;
+        }
+    }
+}
+
+/// Reads one line of limited length from a client. After a failure or a timeout, logs it and returns `None`.
+async fn read_request_line(stream: &mut UnixStream) -> Option<String> {
     let mut reader = BufReader::new(stream.take(MAX_REQUEST_BYTES));
     let mut line = String::new();
-    let read = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await;
-    let stream = reader.into_inner().into_inner();
 
-    match read {
-        Ok(Ok(_)) => match Query::parse(&line) {
-            Ok(query) => {
-                let _ = queue.send((query, stream)).await;
-            }
-            Err(error) => {
-                let version = env!("CARGO_PKG_VERSION");
-                let why = format!("invalid request for agent version {version}: {error}");
-                send(stream, Answer::Refused(why)).await;
-            }
-        },
-        Ok(Err(error)) => tracing::debug!(%error, "failed to read a control request"),
-        Err(_) => tracing::debug!("timed out after {IO_TIMEOUT:?} waiting for a control request"),
+    let Ok(result) = tokio::time::timeout(IO_TIMEOUT, reader.read_line(&mut line)).await else {
+        tracing::debug!("timed out after {IO_TIMEOUT:?} waiting for a control request");
+        return None;
+    };
+    if let Err(error) = result {
+        tracing::debug!(%error, "failed to read a control request");
+        return None;
     }
+    Some(line)
 }
 
 /// Sends a reply to the client: at once, when a deferred answer is complete, or as a stream for a long status.
@@ -220,17 +248,17 @@ async fn send_reply(mut stream: UnixStream, reply: Reply) {
     }
 }
 
-/// Like [`send_reply`], but shortens a long status to a [`Brief`]. While that takes time, it keeps the client from
-/// timing out.
+/// Sends a reply to the client, but first shortens a long status to a [`Brief`]. While that takes time, it sends spaces
+/// to keep the client from timing out; a JSON parser skips them.
 async fn send_brief(mut stream: UnixStream, reply: Reply) {
     let Reply::Long(status) = reply else { return send_reply(stream, reply).await };
-    let mut brief = pin!(Brief::of(*status));
+
+    let keepalive_interval = IO_TIMEOUT / 5;
+    let mut pending_brief = pin!(Brief::of(*status));
     loop {
-        if let Ok(brief) = tokio::time::timeout(IO_TIMEOUT / 5, &mut brief).await {
+        if let Ok(brief) = tokio::time::timeout(keepalive_interval, &mut pending_brief).await {
             return send(stream, brief).await;
         }
-
-        // White space tells the client that a busy agent has not hung.
         if stream.write_all(b" ").await.is_err() {
             return;
         }
@@ -251,7 +279,7 @@ pub(super) async fn send(mut stream: UnixStream, answer: impl Serialize) {
 impl Drop for AgentSocket {
     /// Removes the socket file, unless a successor has replaced it with its own.
     fn drop(&mut self) {
-        if identity(&self.path).is_ok_and(|there| there == self.identity) {
+        if file_id(&self.path).is_ok_and(|current| current == self.file_id) {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -261,8 +289,9 @@ pub(super) fn path(dir: &Path, instance: &str) -> PathBuf {
     dir.join(format!("{instance}.sock"))
 }
 
-fn identity(path: &Path) -> io::Result<(u64, u64)> {
-    fs::symlink_metadata(path).map(|meta| (meta.dev(), meta.ino()))
+fn file_id(path: &Path) -> io::Result<FileId> {
+    let metadata = fs::symlink_metadata(path)?;
+    Ok(FileId { device: metadata.dev(), inode: metadata.ino() })
 }
 
 fn remove_if_exists(path: &Path) -> io::Result<()> {

@@ -9,12 +9,11 @@ use std::path::{Path, PathBuf};
 use super::lock::{VipLocks, holder_of};
 use super::socket;
 
-/// File name prefix of VIP locks.
-const VIP: &str = "vip-";
-const LOCK: &str = ".lock";
-const SOCKET: &str = ".sock";
+const VIP_LOCK_PREFIX: &str = "vip-";
+const LOCK_SUFFIX: &str = ".lock";
+const SOCKET_SUFFIX: &str = ".sock";
 /// Suffix of the record of changed sysctls. An agent without eBPF leaves no other file.
-const PARAMETERS: &str = ".forwarding";
+const SYSCTL_RECORD_SUFFIX: &str = ".forwarding";
 
 /// Lists the instances, running or not, that have a socket, a lock or a sysctl record.
 pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
@@ -33,39 +32,43 @@ pub fn left_instances(dir: &Path) -> io::Result<BTreeSet<String>> {
 /// The instance that a socket, lock or sysctl record belongs to; `None` for any other file.
 fn instance_of(path: &Path) -> Option<String> {
     let file_name = path.file_name()?.to_str()?;
-    let is_vip_lock = file_name.starts_with(VIP) && file_name.ends_with(LOCK);
+    let is_vip_lock = file_name.starts_with(VIP_LOCK_PREFIX) && file_name.ends_with(LOCK_SUFFIX);
     if is_vip_lock {
-        return Some(holder(path));
+        // The name of a VIP's lock file has the address. The instance is recorded in its content.
+        return Some(read_lock_holder(path));
     }
 
-    let stem =
-        [SOCKET, LOCK, PARAMETERS].iter().find_map(|suffix| file_name.strip_suffix(*suffix))?;
-    Some(stem.to_owned())
+    for suffix in [SOCKET_SUFFIX, LOCK_SUFFIX, SYSCTL_RECORD_SUFFIX] {
+        if let Some(instance) = file_name.strip_suffix(suffix) {
+            return Some(instance.to_owned());
+        }
+    }
+    None
 }
 
 /// Removes a stopped instance's socket and VIP locks. Returns the result for each file.
 pub fn remove_left(dir: &Path, instance: &str) -> io::Result<Vec<(PathBuf, Result<(), String>)>> {
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     for path in files(dir)? {
         let result = if path == socket::path(dir, instance) {
             fs::remove_file(&path).map_err(|error| error.to_string())
         } else if let Some(vip) = locked_vip(&path)
-            && holder(&path) == instance
+            && read_lock_holder(&path) == instance
         {
-            // Dropping the lock removes its file.
+            // Taking the lock fails if it is still in use, and dropping it removes its file.
             VipLocks::acquire(dir, instance, [vip]).map(drop).map_err(|error| error.to_string())
         } else {
             continue;
         };
-        done.push((path, result));
+        results.push((path, result));
     }
-    Ok(done)
+    Ok(results)
 }
 
 /// The address in the name of a VIP's lock file; `None` for any other file.
 fn locked_vip(path: &Path) -> Option<IpAddr> {
     let file_name = path.file_name()?.to_str()?;
-    file_name.strip_prefix(VIP)?.strip_suffix(LOCK)?.parse().ok()
+    file_name.strip_prefix(VIP_LOCK_PREFIX)?.strip_suffix(LOCK_SUFFIX)?.parse().ok()
 }
 
 /// The paths of all entries in `dir`. A missing directory counts as empty.
@@ -78,7 +81,7 @@ fn files(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The instance name recorded in a lock file.
-fn holder(path: &Path) -> String {
+fn read_lock_holder(path: &Path) -> String {
     holder_of(&fs::read(path).unwrap_or_default()).instance
 }
 

@@ -54,27 +54,37 @@ impl Step {
     }
 }
 
-/// Formats the steps of a diagnosis for the terminal, grouped under their subjects. Each step gets a line with its
-/// outcome, and a problem gets a second line with its remedy.
+/// Formats the steps of a diagnosis for the terminal. Consecutive steps with the same subject share a heading.
 pub(crate) fn render(steps: &[Step], style: Style) -> String {
     let mut out = String::new();
-    for steps in steps.chunk_by(|one, next| one.subject == next.subject) {
-        let _ = writeln!(out, "{}", printable(&steps[0].subject));
-        for step in steps {
-            let (label, text) = match &step.outcome {
-                Outcome::Passed(text) => (ready("ok     ").paint(style), text.clone()),
-                Outcome::Skipped(text) => ("skipped".to_owned(), text.clone()),
-                Outcome::Finding(finding) => (
-                    finding.severity.label(style),
-                    format!("{} [{}]", finding.message, finding.code.name()),
-                ),
-            };
-
-            let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(&text));
-            if let Some(finding) = step.finding() {
-                let _ = writeln!(out, "{:23}fix: {}", "", printable(&finding.remedy));
-            }
+    for group in steps.chunk_by(|step, next| step.subject == next.subject) {
+        let subject = &group[0].subject;
+        let _ = writeln!(out, "{}", printable(subject));
+        for step in group {
+            write_step(&mut out, step, style);
         }
     }
     out
+}
+
+/// Writes a line with the outcome of one step of a diagnosis. A problem gets a second line with its remedy.
+fn write_step(out: &mut String, step: &Step, style: Style) {
+    /// Aligns the remedy with the text above it, which follows the label and the step's name.
+    const REMEDY_INDENT: usize = 23;
+
+    // All labels are padded to the same width.
+    let (label, text) = match &step.outcome {
+        Outcome::Passed(text) => (ready("ok     ").paint(style), text.clone()),
+        Outcome::Skipped(text) => ("skipped".to_owned(), text.clone()),
+        Outcome::Finding(finding) => {
+            let text = format!("{} [{}]", finding.message, finding.code.name());
+            (finding.severity.label(style), text)
+        }
+    };
+    let _ = writeln!(out, "  {label}  {:<11} {}", printable(&step.step), printable(&text));
+
+    if let Some(finding) = step.finding() {
+        let indent = " ".repeat(REMEDY_INDENT);
+        let _ = writeln!(out, "{indent}fix: {}", printable(&finding.remedy));
+    }
 }

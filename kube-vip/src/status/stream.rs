@@ -16,7 +16,7 @@ use super::request::Answer;
 use super::services::ServiceStatus;
 
 /// Marks where the long lists are spliced in. Its unescaped quotes cannot occur inside a JSON string.
-const LISTS: &str = r#""vips":[],"services":[],"frontends":[]"#;
+const EMPTY_LISTS: &str = r#""vips":[],"services":[],"frontends":[]"#;
 
 /// Generous, because the output may be piped to a pager.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -40,11 +40,12 @@ impl LongStatus {
     /// are built.
     pub(super) async fn write(self, out: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         let text = serde_json::to_string(&Answer::Status(Box::new(self.head)))?;
-        let (before, after) = text.split_once(LISTS).ok_or(io::ErrorKind::InvalidData)?;
+        let (before, after) = text.split_once(EMPTY_LISTS).ok_or(io::ErrorKind::InvalidData)?;
+
         write_list(out, &format!(r#"{before}"vips":["#), self.vips).await?;
         write_list(out, r#"],"services":["#, self.services).await?;
         write_list(out, r#"],"frontends":["#, self.frontends).await?;
-        write(out, format!("]{after}").as_bytes()).await
+        write_with_timeout(out, format!("]{after}").as_bytes()).await
     }
 }
 
@@ -55,7 +56,7 @@ async fn write_list<T: Serialize>(
     opening: &str,
     mut parts: Parts<T>,
 ) -> io::Result<()> {
-    write(out, opening.as_bytes()).await?;
+    write_with_timeout(out, opening.as_bytes()).await?;
 
     let mut separator = "";
     while let Some(part) = parts.next().await {
@@ -65,12 +66,12 @@ async fn write_list<T: Serialize>(
             separator = ",";
             serde_json::to_writer(&mut bytes, &entry)?;
         }
-        write(out, &bytes).await?;
+        write_with_timeout(out, &bytes).await?;
     }
     Ok(())
 }
 
-async fn write(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
+async fn write_with_timeout(out: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     timeout(WRITE_TIMEOUT, out.write_all(bytes)).await?
 }
 
@@ -124,8 +125,8 @@ mod tests {
     #[tokio::test]
     async fn a_streamed_status_equals_the_whole_status() {
         let mut whole = example();
-        whole.notices.push(LISTS.to_owned());
-        whole.host = LISTS.to_owned();
+        whole.notices.push(EMPTY_LISTS.to_owned());
+        whole.host = EMPTY_LISTS.to_owned();
         assert!(!whole.vips.is_empty() && !whole.frontends.is_empty());
         let head = Status { vips: vec![], services: vec![], frontends: vec![], ..whole.clone() };
         let vips = twice(&mut whole.vips);

@@ -41,17 +41,20 @@ impl VrrpStatus {
     /// A message for each problem of this VRRP group: its fault, its warning, and each failing tracker that has a
     /// weight, and thus changes the priority.
     pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
-        let weighted = self.track.iter().filter(|tracker| tracker.weight != 0);
-        let failing = weighted.filter_map(|tracker| {
+        let weighted_trackers = self.track.iter().filter(|tracker| tracker.weight != 0);
+        let tracker_failures = weighted_trackers.filter_map(|tracker| {
             let error = tracker.error.as_ref()?;
             Some(format!("{} failed: {error}", tracker.name))
         });
 
-        let problems = [&self.fault, &self.warning].into_iter().flatten().cloned().chain(failing);
+        let fault_and_warning = self.fault.iter().chain(&self.warning).cloned();
+        let problems = fault_and_warning.chain(tracker_failures);
         problems.map(|problem| format!("VRRP group {}: {problem}", self.name))
     }
 }
 
+/// Appends the table of VRRP groups to the output of `kube-vip status`, after a warning about network partitions.
+/// Appends nothing if there are no groups.
 pub(super) fn render(out: &mut String, groups: &[VrrpStatus], style: Style) {
     if groups.is_empty() {
         return;

@@ -14,7 +14,7 @@ use crate::plan::Desired;
 use crate::status::condition::{Code, announce_only_command};
 
 /// The delay before an event. By then all hosts have probed, and a Pod that was being replaced is gone.
-const SETTLE: Duration = Duration::from_secs(3);
+const EVENT_DELAY: Duration = Duration::from_secs(3);
 
 /// After this long an event is taken to have been sent by an earlier owner.
 const EVENT_WINDOW: Duration = Duration::from_secs(15);
@@ -34,12 +34,12 @@ struct FailurePeriod {
 
 impl FailurePeriod {
     fn is_event_due(&self, now: Instant) -> bool {
-        !self.has_event && (SETTLE..EVENT_WINDOW).contains(&(now - self.since))
+        !self.has_event && (EVENT_DELAY..EVENT_WINDOW).contains(&(now - self.since))
     }
 
     /// Whether to keep this record. It is kept while the failure lasts, and for a while afterwards if an event was
     /// sent, so that a failure that soon returns causes no second event.
-    fn is_current(&self, now: Instant) -> bool {
+    fn should_keep(&self, now: Instant) -> bool {
         // The caller has set `last_seen` to this same `now` for every failure that it has just seen.
         let is_still_failing = self.last_seen == now;
         is_still_failing || (self.has_event && now < self.last_seen + MAX_FAILURE_GAP)
@@ -76,6 +76,8 @@ impl ConnectionEvents {
     ) -> Vec<Event> {
         let inputs = monitor.inputs();
         let now = Instant::now();
+
+        // A log message for each current failure: the node's own, and one for each Service or load balancer.
         let mut messages = BTreeMap::new();
         if let Some(fault) = monitor.node_fault() {
             messages.insert(THIS_NODE.to_owned(), fault.summary());
@@ -84,16 +86,19 @@ impl ConnectionEvents {
         let mut events = Vec::new();
         for (name, failure) in all_failures(monitor, &inputs, is_off_link) {
             messages.insert(name.to_owned(), failure.note.clone());
-            events.extend(self.event_if_due(failure, &inputs, desired, now));
+            events.extend(self.track_failure(failure, &inputs, desired, now));
         }
 
-        self.periods.retain(|_, period| period.is_current(now));
+        self.periods.retain(|_, period| period.should_keep(now));
         self.log_changes(messages);
         events
     }
 
-    /// Records a failure of a Service, and returns its event if that is due and this node is the one to send it.
-    fn event_if_due(
+    /// Records that a Service fails at `now`. If the failure has lasted long enough for a Kubernetes event, and this
+    /// node is the one to send it, marks the event as sent and returns it.
+    ///
+    /// Does nothing if the failing port is not a Service's.
+    fn track_failure(
         &mut self,
         failure: Failure,
         inputs: &Inputs,
@@ -130,7 +135,8 @@ impl ConnectionEvents {
         period
     }
 
-    /// Logs the failures that are new or have changed, and those that have ended.
+    /// Compares the current failure `messages`, keyed by frontend name, with those of the last call. Logs the failures
+    /// that are new, have changed or have ended, and stores `messages` for the next call.
     fn log_changes(&mut self, messages: BTreeMap<String, String>) {
         for (name, message) in &messages {
             if self.logged.get(name) != Some(message) {
@@ -149,20 +155,22 @@ impl ConnectionEvents {
     }
 }
 
-/// The [`failures`], plus one for each other Service whose clients do not complete their TCP handshakes, which
-/// suggests that this node's replies do not reach them.
+/// Returns one failure for each Service or load balancer that has any, by name. A failure that [`balancing_failures`]
+/// finds takes precedence over lost replies, which are inferred from TCP handshakes that clients never complete.
 fn all_failures<'a>(
     monitor: &Monitor,
     inputs: &'a Inputs,
     is_off_link: impl Fn(IpAddr) -> bool,
 ) -> BTreeMap<&'a str, Failure> {
-    let mut failures = failures(inputs, &monitor.verdicts());
+    let mut failures = balancing_failures(inputs, &monitor.verdicts());
     for (port, clients_retry) in monitor.incomplete_ports() {
         // A port scan leaves handshakes incomplete too. Blame the replies only if the clients retry, which a scanner
         // does not, or if this node is outside the VIP's network.
         let is_outside_network = is_off_link(port.address().ip());
         let suspects_replies = clients_retry || is_outside_network;
-        if suspects_replies && let Some(failure) = lost_replies(inputs, port, is_outside_network) {
+        if suspects_replies
+            && let Some(failure) = lost_replies_failure(inputs, port, is_outside_network)
+        {
             failures.entry(inputs.name(port)).or_insert(failure);
         }
     }
@@ -170,13 +178,14 @@ fn all_failures<'a>(
     failures
 }
 
-/// The most important failure of each Service or load balancer, by name.
-fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
-    let mut all = BTreeMap::new();
+/// Finds the Services and load balancers whose connections fail, or whose ports kube-vip cannot balance because of the
+/// host's firewall. Returns the most important failure of each, by name.
+fn balancing_failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Failure> {
+    let mut failures = BTreeMap::new();
 
     // These ports are left to kube-proxy, because a firewall rule would not work with kube-vip's balancing.
     for (port, note) in inputs.left_for_firewall() {
-        all.entry(inputs.name(port)).or_insert(Failure {
+        failures.entry(inputs.name(port)).or_insert(Failure {
             port,
             reason: Code::ProxyFallback.name(),
             note,
@@ -192,17 +201,17 @@ fn failures<'a>(inputs: &'a Inputs, verdicts: &Verdicts) -> BTreeMap<&'a str, Fa
     for (name, ports) in failing_ports {
         // One event reason and one message sum up all failing ports of a Service.
         if let Some((reason, note)) = verdicts.condition(inputs, ports.iter().copied()) {
-            all.insert(name, Failure { port: ports[0], reason, note, is_local: false });
+            failures.insert(name, Failure { port: ports[0], reason, note, is_local: false });
         }
     }
-    all
+    failures
 }
 
 /// Describes the failure of a Service whose Pods on this node answer clients that never complete the TCP handshake.
 /// `is_off_link` says that this node is outside the VIP's network, which is then named as the cause.
 ///
 /// Returns `None` if the port is not a Service's.
-fn lost_replies(inputs: &Inputs, port: Port, is_off_link: bool) -> Option<Failure> {
+fn lost_replies_failure(inputs: &Inputs, port: Port, is_off_link: bool) -> Option<Failure> {
     let name = &inputs.service(port)?.name;
     let cause = if is_off_link {
         format!("which is not on the network of {}", port.address().ip())

@@ -42,15 +42,15 @@ impl EventState {
         }
     }
 
-    /// Compares the plan with that of the last call, and passes the resulting Kubernetes events to `emit`: for VIPs
-    /// that this node has taken or lost, and for the Services' problems.
+    /// Compares the plan (`desired`) with that of the last call, and passes the resulting Kubernetes events to `emit`:
+    /// for VIPs that this node has taken or lost, and for the Services' problems.
     ///
-    /// `leaving` means that VIPs are being released for shutdown. If `emit` returns `false` for a Service's problem,
-    /// that event is retried later.
+    /// `is_shutting_down` means that VIPs are being released on purpose. If `emit` returns `false` for a Service's
+    /// problem, that event is retried later.
     pub(super) fn emit_changes(
         &mut self,
         desired: &Desired,
-        leaving: bool,
+        is_shutting_down: bool,
         now: Instant,
         mut emit: impl FnMut(Event) -> bool,
     ) {
@@ -61,57 +61,60 @@ impl EventState {
         let old_services = std::mem::replace(&mut self.services, services.clone());
 
         let (taken, lost) = taken_and_lost(&old_vips, vips);
-        for event in node_events(&lost, &taken, leaving) {
+        for event in node_events(&lost, &taken, is_shutting_down) {
             emit(event);
         }
 
         for name in self.affected_services(&old_services, &taken) {
-            let previous = old_services.get(&name);
+            let old_service = old_services.get(&name);
             if let Some(service) = services.get(&name) {
-                self.emit_for_service(name, service, previous, &old_vips, now, &mut emit);
+                self.emit_for_service(name, service, old_service, &old_vips, now, &mut emit);
                 continue;
             }
 
-            // This node no longer reports on the Service.
+            // This node no longer reports on the Service. At a shutdown, it sends one last event.
             self.problems.remove(&name);
-            if leaving
-                && let Some(previous) = previous
-                && let Some(event) = self.release_event(previous, &old_vips)
+            if is_shutting_down
+                && let Some(old_service) = old_service
+                && let Some(event) = self.release_event(old_service, &old_vips)
             {
                 emit(event);
             }
         }
     }
 
-    /// Emits the events for a Service's takeover and its problems. `previous` is the Service of that name at the last
-    /// call.
+    /// Emits a Service's Kubernetes events: one if this node has taken over its VIPs, and one for each problem that is
+    /// due. The Service's problems are stored for the next call.
+    ///
+    /// `old_service` and `old_vips` are the Service of that name and all VIPs as they were at the last call.
     fn emit_for_service(
         &mut self,
         name: Name,
         service: &Service,
-        previous: Option<&Arc<Service>>,
+        old_service: Option<&Arc<Service>>,
         old_vips: &CowMap<IpAddr, Vip>,
         now: Instant,
         emit: &mut impl FnMut(Event) -> bool,
     ) {
-        // A Service that was recreated under the same name has no history.
-        let same_service = previous.filter(|previous| previous.uid == service.uid);
-        let mut known_problems = self.problems.remove(&name).unwrap_or_default();
-        if same_service.is_none() {
-            known_problems.clear();
+        // A Service that was recreated under the same name has a new UID, and inherits no history.
+        let old_service = old_service.filter(|old| old.uid == service.uid);
+        let mut problems = self.problems.remove(&name).unwrap_or_default();
+        if old_service.is_none() {
+            problems.clear();
         }
 
-        if let Some(event) = self.takeover_event(service, same_service, old_vips) {
+        if let Some(event) = self.takeover_event(service, old_service, old_vips) {
             emit(event);
         }
 
-        let problems = report_problems(known_problems, service, now, emit);
+        report_problems(&mut problems, service, now, emit);
         if !problems.is_empty() {
             self.problems.insert(name, problems);
         }
     }
 
-    /// The Services that have changed, have problems, or have one of the `taken` VIPs.
+    /// Returns the names of the Services that may need an event: those that differ from `old_services`, that have
+    /// problems, or that have one of the VIPs which this node has just `taken`.
     fn affected_services(
         &self,
         old_services: &CowMap<Name, Arc<Service>>,
@@ -130,19 +133,21 @@ impl EventState {
         names
     }
 
-    /// The event that says that this node now owns a Service's VIPs. Returns `None` if it owned them all at the last
-    /// call, when the Service was `old_service` and the VIPs' state was `old_vips`.
+    /// Builds the event that says that this node now owns a Service's VIPs. Returns `None` unless one of them is newly
+    /// owned, or newly added to the Service.
+    ///
+    /// `old_service` and `old_vips` are the Service and all VIPs as they were at the last call.
     fn takeover_event(
         &self,
         service: &Service,
         old_service: Option<&Arc<Service>>,
         old_vips: &CowMap<IpAddr, Vip>,
     ) -> Option<Event> {
-        let was_reported = |vip: &IpAddr| {
-            owns(old_vips, vip) && old_service.is_some_and(|old| old.vips.contains(vip))
-        };
-        let owned = service.vips.iter().filter(|vip| owns(&self.vips, vip));
-        if owned.clone().all(was_reported) {
+        let owned_vips = service.vips.iter().filter(|vip| is_owned(&self.vips, vip));
+        let are_all_reported = owned_vips.clone().all(|vip| {
+            is_owned(old_vips, vip) && old_service.is_some_and(|old| old.vips.contains(vip))
+        });
+        if are_all_reported {
             return None;
         }
 
@@ -151,13 +156,14 @@ impl EventState {
             warning: false,
             reason: "VirtualIPTaken",
             action: "TakeOver",
-            note: format!("node {} now owns {}", self.node, format_addresses(owned)),
+            note: format!("node {} now owns {}", self.node, format_addresses(owned_vips)),
         })
     }
 
-    /// The release event for a Service, if this node owned any of its VIPs `before`.
-    fn release_event(&self, service: &Service, before: &CowMap<IpAddr, Vip>) -> Option<Event> {
-        let vips = format_addresses(service.vips.iter().filter(|vip| owns(before, vip)));
+    /// Builds the event that says that this node has released a Service's VIPs to shut down. Returns `None` if it owned
+    /// none of them in `old_vips`.
+    fn release_event(&self, service: &Service, old_vips: &CowMap<IpAddr, Vip>) -> Option<Event> {
+        let vips = format_addresses(service.vips.iter().filter(|vip| is_owned(old_vips, vip)));
         if vips.is_empty() {
             return None;
         }
@@ -180,27 +186,32 @@ impl EventState {
     /// Builds the warning events for another host's `claim` to a VIP that this node owns: one for the Node, and one for
     /// each Service with that VIP. There are none if this node is not the owner.
     pub(super) fn conflict(&self, claim: &Claim) -> Vec<Event> {
-        let Claim { address, mac, interface, by } = claim;
-        if !owns(&self.vips, address) {
+        let Claim { address, mac, interface, by: protocol } = claim;
+        if !is_owned(&self.vips, address) {
             return Vec::new();
         }
 
-        let services = self.services.values().filter(|service| service.vips.contains(address));
-        let subjects =
-            std::iter::once(Subject::Node).chain(services.map(|service| subject_of(service)));
+        let mut subjects = vec![Subject::Node];
+        for service in self.services.values() {
+            if service.vips.contains(address) {
+                subjects.push(subject_of(service));
+            }
+        }
 
         let node = &self.node;
-        subjects
-            .map(|about| Event {
-                about,
+        let note =
+            format!("{mac} on {interface} claims {address} by {protocol}, which node {node} owns");
+        let mut events = Vec::new();
+        for subject in subjects {
+            events.push(Event {
+                about: subject,
                 warning: true,
                 reason: "VirtualIPConflict",
                 action: "Defend",
-                note: format!(
-                    "{mac} on {interface} claims {address} by {by}, which node {node} owns"
-                ),
-            })
-            .collect()
+                note: note.clone(),
+            });
+        }
+        events
     }
 }
 
@@ -213,18 +224,19 @@ fn taken_and_lost(
     let mut lost = BTreeSet::new();
     for change in old_vips.changes(vips).filter(|change| change.new.is_some()) {
         let vip = *change.key;
-        let was_owned = owns(old_vips, &vip);
-        let is_owned = owns(vips, &vip);
-        if is_owned && !was_owned {
+        let was_owned = is_owned(old_vips, &vip);
+        let is_owned_now = is_owned(vips, &vip);
+        if is_owned_now && !was_owned {
             taken.insert(vip);
-        } else if was_owned && !is_owned {
+        } else if was_owned && !is_owned_now {
             lost.insert(vip);
         }
     }
     (taken, lost)
 }
 
-fn owns(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
+/// Whether this node owns the VIP at `address`. Only the owner has a grant.
+fn is_owned(vips: &CowMap<IpAddr, Vip>, address: &IpAddr) -> bool {
     vips.get(address).is_some_and(|vip| vip.grant.is_some())
 }
 
@@ -235,71 +247,78 @@ fn subject_of(service: &Service) -> Subject {
 /// Emits an event for each of a Service's problems that has lasted for [`GRACE_PERIOD`] and has not had one. `emit`
 /// returns whether it has accepted the event.
 ///
-/// `known` maps each problem to when it was first seen, or to `None` once it is reported. The updated map is returned.
+/// `problems` maps each problem to when it was first seen, or to `None` once it is reported. It is brought up to date.
 fn report_problems(
-    mut known: Problems,
+    problems: &mut Problems,
     service: &Service,
     now: Instant,
     emit: &mut impl FnMut(Event) -> bool,
-) -> Problems {
-    known.retain(|condition, _| service.troubles.contains(condition));
+) {
+    problems.retain(|problem, _| service.troubles.contains(problem));
 
-    for condition in &service.troubles {
-        let unreported_since = known.entry(condition.clone()).or_insert(Some(now));
+    for problem in &service.troubles {
+        let unreported_since = problems.entry(problem.clone()).or_insert(Some(now));
         let is_due =
             unreported_since.is_some_and(|since| now.duration_since(since) >= GRACE_PERIOD);
         if !is_due {
             continue;
         }
 
-        let event = Event {
-            about: subject_of(service),
-            warning: !condition.waits,
-            reason: condition.reason,
-            action: "Serve",
-            note: condition.text.clone(),
-        };
-        let is_reported = emit(event);
-        if is_reported {
+        let is_accepted = emit(problem_event(service, problem));
+        if is_accepted {
             *unreported_since = None;
         }
     }
-    known
+}
+
+/// Builds the event for a Service's problem. It is a warning unless the Service is only pending.
+fn problem_event(service: &Service, problem: &ServiceCondition) -> Event {
+    Event {
+        about: subject_of(service),
+        warning: !problem.waits,
+        reason: problem.reason,
+        action: "Serve",
+        note: problem.text.clone(),
+    }
 }
 
 /// Joins addresses with commas for an event's text. Beyond [`MAX_LISTED_ADDRESSES`], only their number is given.
 fn format_addresses<'a>(addresses: impl IntoIterator<Item = &'a IpAddr>) -> String {
     let mut addresses = addresses.into_iter();
-    let all: Vec<String> =
+    let listed: Vec<String> =
         addresses.by_ref().take(MAX_LISTED_ADDRESSES).map(ToString::to_string).collect();
     match addresses.count() {
-        0 => all.join(", "),
-        more => format!("{} and {more} more", all.join(", ")),
+        0 => listed.join(", "),
+        more => format!("{} and {more} more", listed.join(", ")),
     }
 }
 
-/// The Node's events for a change of the VIPs that it owns: one for those lost, which are only in `before`, and one for
-/// those taken, which are only in `now`. With `leaving`, the loss is a planned release for shutdown.
-fn node_events(before: &BTreeSet<IpAddr>, now: &BTreeSet<IpAddr>, leaving: bool) -> Vec<Event> {
+/// Builds the Node's Kubernetes events for a change of the VIPs that it owns: one for all lost VIPs, and one for all
+/// taken VIPs. During a shutdown, the loss is reported as a planned release, without a warning.
+fn node_events(
+    owned_before: &BTreeSet<IpAddr>,
+    owned_now: &BTreeSet<IpAddr>,
+    is_shutting_down: bool,
+) -> Vec<Event> {
     let mut events = Vec::new();
 
-    let lost = format_addresses(before.difference(now));
+    let lost = format_addresses(owned_before.difference(owned_now));
     if !lost.is_empty() {
-        let (reason, note) = if leaving {
+        let (reason, note) = if is_shutting_down {
             ("VirtualIPReleased", format!("released {lost} because kube-vip is shutting down"))
         } else {
             ("VirtualIPLost", format!("lost ownership of {lost}"))
         };
         events.push(Event {
             about: Subject::Node,
-            warning: !leaving,
+            warning: !is_shutting_down,
             reason,
             action: "Release",
             note,
         });
     }
 
-    let taken = format_addresses(now.difference(before));
+    let taken = format_addresses(owned_now.difference(owned_before));
     if !taken.is_empty() {
         events.push(Event {
             about: Subject::Node,

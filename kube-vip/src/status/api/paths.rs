@@ -12,7 +12,7 @@ use crate::plan;
 use crate::view::{Probe, View};
 
 /// Paths that degrade within this time share one event, since one network filter usually affects all peers.
-const SETTLE: Duration = Duration::from_secs(5);
+const EVENT_DELAY: Duration = Duration::from_secs(5);
 
 /// Tracks which degraded paths have been reported.
 #[derive(Default)]
@@ -24,25 +24,23 @@ pub struct PathEvents {
 }
 
 impl PathEvents {
-    /// Finds the peers to which forwarding uses a fallback path, and logs each change. Returns an event for the Node if
-    /// a new such path, or the recovery of all, has lasted long enough.
+    /// Finds the peers whose path is degraded, which means that forwarding to them uses a fallback, and logs each
+    /// change. Returns an event for the Node if a new degradation, or the recovery of all paths, has lasted long
+    /// enough.
     pub(crate) fn due_event(&mut self, view: &View, now: Instant) -> Option<Event> {
         let mut degraded = BTreeMap::new();
         for peer in &view.config.remote_peers {
-            let before = self.degraded.get(&peer.id);
-            let mut current = degradation(view, peer);
+            let old_description = self.degraded.get(&peer.id);
+            let mut description = describe_degradation(view, peer);
             // While the peer is down, nothing shows that its path has recovered, so the last state is kept.
-            if current.is_none() && !answers_all_probes(view, peer) {
-                current = before.cloned();
+            if description.is_none() && !answers_all_probes(view, peer) {
+                description = old_description.cloned();
             }
 
-            if current.as_ref() != before {
-                match &current {
-                    Some(description) => warn!("{description}"),
-                    None => info!("the path to {} is no longer degraded", peer.id),
-                }
+            if description.as_ref() != old_description {
+                log_path_change(peer, description.as_deref());
             }
-            if let Some(description) = current {
+            if let Some(description) = description {
                 degraded.insert(peer.id.clone(), description);
             }
         }
@@ -50,38 +48,54 @@ impl PathEvents {
         self.update(degraded, now)
     }
 
-    /// Stores the degraded paths. Returns an event once a new one, or the recovery of all, has lasted [`SETTLE`].
+    /// Stores the descriptions of the `degraded` paths, by peer. Returns an event for the Node once a newly degraded
+    /// path, or the recovery of all paths, has lasted for [`EVENT_DELAY`]; that change then counts as reported.
     fn update(&mut self, degraded: BTreeMap<String, String>, now: Instant) -> Option<Event> {
         self.degraded = degraded;
 
-        let unreported = self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer));
-        let is_restored = self.degraded.is_empty() && !self.reported.is_empty();
-        if unreported.is_none() && !is_restored {
+        let has_new_degradation = self.unreported_degradation().is_some();
+        let have_all_recovered = self.degraded.is_empty() && !self.reported.is_empty();
+        if !has_new_degradation && !have_all_recovered {
             self.due = None;
             return None;
         }
 
-        let due = *self.due.get_or_insert(now + SETTLE);
+        // The delay starts when the change is first seen.
+        let due = *self.due.get_or_insert(now + EVENT_DELAY);
         if now < due {
             return None;
         }
-        self.due = None;
 
-        let (reason, note) = match unreported {
-            Some((_, text)) => {
-                ("PathDegraded", format!("{text} (peers affected: {})", self.degraded.len()))
+        let event = self.build_event();
+        self.due = None;
+        self.reported = self.degraded.keys().cloned().collect();
+        Some(event)
+    }
+
+    /// The description of the first degraded path for which no event has been sent.
+    fn unreported_degradation(&self) -> Option<&str> {
+        let (_, description) =
+            self.degraded.iter().find(|(peer, _)| !self.reported.contains(*peer))?;
+        Some(description.as_str())
+    }
+
+    /// Builds the Node's event: a warning about the first degraded path that has not been reported, or else the notice
+    /// that all paths have recovered.
+    fn build_event(&self) -> Event {
+        let degradation = self.unreported_degradation();
+        let (reason, note) = match degradation {
+            Some(description) => {
+                ("PathDegraded", format!("{description} (peers affected: {})", self.degraded.len()))
             }
             None => ("PathRestored", "no path to a peer is degraded any more".to_owned()),
         };
-        self.reported = self.degraded.keys().cloned().collect();
-
-        Some(Event {
+        Event {
             about: Subject::Node,
-            warning: unreported.is_some(),
+            warning: degradation.is_some(),
             reason,
             action: "Forward",
             note,
-        })
+        }
     }
 
     /// The time until the next event is due.
@@ -91,8 +105,16 @@ impl PathEvents {
 }
 
 /// Describes how the IPv4 path to a peer is degraded, or else the IPv6 path.
-fn degradation(view: &View, peer: &Peer) -> Option<String> {
+fn describe_degradation(view: &View, peer: &Peer) -> Option<String> {
     [true, false].into_iter().find_map(|is_ipv4| plan::path_degradation(view, peer, is_ipv4))
+}
+
+/// Logs how the path to a peer is degraded, or that it has recovered if `degradation` is `None`.
+fn log_path_change(peer: &Peer, degradation: Option<&str>) {
+    match degradation {
+        Some(description) => warn!("{description}"),
+        None => info!("the path to {} is no longer degraded", peer.id),
+    }
 }
 
 fn answers_all_probes(view: &View, peer: &Peer) -> bool {

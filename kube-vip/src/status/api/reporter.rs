@@ -37,29 +37,10 @@ impl Reporter {
         service_watch: Option<watch::Receiver<Option<Services>>>,
     ) -> Self {
         let node = &manager.node;
-        let service_settings = manager.services.as_ref();
-
-        let service_labels = match &service_watch {
-            Some(receiver) if manager.label_node => {
-                let namespace = service_settings.and_then(|settings| settings.namespace.clone());
-                Some(ServiceLabels::start(server.clone(), node, namespace, receiver.clone()))
-            }
-            _ => None,
-        };
+        let service_labels = start_service_labels(manager, server, service_watch.as_ref());
         let events = Events::start(server.clone(), node);
         let label = manager.label_node.then(|| Label::start(server.clone(), node));
-
-        let writes_statuses = service_settings.is_some_and(|settings| settings.writes);
-        // With MetalLB's pools, a Service's status is the allocator's record of its address, and must not be
-        // overwritten.
-        let allocator_owns_status =
-            service_settings.is_some_and(|settings| settings.metallb.is_some());
-        let statuses = match service_watch {
-            Some(receiver) if writes_statuses => {
-                Some(Statuses::start_with(server.clone(), node, receiver, allocator_owns_status))
-            }
-            _ => None,
-        };
+        let statuses = start_service_statuses(manager, server, service_watch);
 
         Self {
             events,
@@ -71,13 +52,14 @@ impl Reporter {
         }
     }
 
-    /// Passes a new plan to the tasks that write Node labels, Service statuses and events. `leaving` means that VIPs
-    /// are being released for shutdown.
-    pub(crate) fn apply(&mut self, view: &View, desired: &Desired, leaving: bool) {
+    /// Passes a new plan (`desired`) to the tasks that write Node labels, Service statuses and events.
+    /// `is_shutting_down` means that VIPs are being released on purpose.
+    pub(crate) fn apply(&mut self, view: &View, desired: &Desired, is_shutting_down: bool) {
         if let Some(labels) = &self.service_labels {
             labels.set(plan::service_labels(view, desired));
         }
         if let Some(label) = &self.label {
+            // The label names one VIP that this node owns. Only the owner has a grant.
             let first_owned = desired.dataplane.vips.iter().find(|(_, vip)| vip.grant.is_some());
             label.set(first_owned.map(|(address, _)| *address));
         }
@@ -86,7 +68,8 @@ impl Reporter {
         }
 
         let events = &self.events;
-        self.event_state.emit_changes(desired, leaving, Instant::now(), |event| events.tell(event));
+        self.event_state
+            .emit_changes(desired, is_shutting_down, Instant::now(), |event| events.tell(event));
     }
 
     /// Reports BGP sessions that have come up or failed.
@@ -113,19 +96,52 @@ impl Reporter {
         }
     }
 
-    /// Removes the Node labels and flushes events, within `timeout`.
+    /// Removes the Node labels and flushes the queued events, concurrently and within `timeout`.
     pub(crate) async fn stop(self, timeout: Duration) {
-        let label = async {
+        let remove_label = async {
             if let Some(label) = self.label {
                 label.stop(timeout).await;
             }
         };
-        let service_labels = async {
+        let remove_service_labels = async {
             if let Some(labels) = self.service_labels {
                 labels.stop(timeout).await;
             }
         };
 
-        tokio::join!(label, service_labels, self.events.stop(timeout));
+        tokio::join!(remove_label, remove_service_labels, self.events.stop(timeout));
     }
+}
+
+/// Starts the task that writes this Node's labels for Services. Returns `None` unless both Services and Node labels are
+/// enabled.
+fn start_service_labels(
+    manager: &Manager,
+    server: &Access,
+    service_watch: Option<&watch::Receiver<Option<Services>>>,
+) -> Option<ServiceLabels> {
+    let service_watch = service_watch?;
+    if !manager.label_node {
+        return None;
+    }
+
+    let namespace = manager.services.as_ref().and_then(|settings| settings.namespace.clone());
+    Some(ServiceLabels::start(server.clone(), &manager.node, namespace, service_watch.clone()))
+}
+
+/// Starts the task that writes the statuses of Services. Returns `None` if Services or those writes are disabled.
+fn start_service_statuses(
+    manager: &Manager,
+    server: &Access,
+    service_watch: Option<watch::Receiver<Option<Services>>>,
+) -> Option<Statuses<Status>> {
+    let service_watch = service_watch?;
+    let settings = manager.services.as_ref()?;
+    if !settings.writes {
+        return None;
+    }
+
+    // With MetalLB's pools, a Service's status is the allocator's record of its address, and must not be overwritten.
+    let allocator_owns_status = settings.metallb.is_some();
+    Some(Statuses::start_with(server.clone(), &manager.node, service_watch, allocator_owns_status))
 }

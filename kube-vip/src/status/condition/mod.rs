@@ -108,12 +108,15 @@ impl<'de> Deserialize<'de> for Code {
 
 impl Condition {
     /// Changes the condition's severity, and adjusts its effect on clients to match: an error makes them fail, a
-    /// warning means at worst that they may fail, and a note has no effect.
+    /// warning means at worst that they may fail, and a note has no effect. The same severity changes nothing.
     pub(crate) fn with_severity(self, severity: Severity) -> Self {
+        if severity == self.severity {
+            return self;
+        }
+
         let effect = match severity {
-            _ if severity == self.severity => self.effect,
             Severity::Error => Effect::Fail,
-            // Effects are ordered from the worst to the mildest.
+            // Effects are ordered from the worst to the mildest, so `max` picks the milder one.
             Severity::Warning => self.effect.max(Effect::MayFail),
             Severity::Note => Effect::None,
         };
@@ -143,12 +146,14 @@ impl Condition {
     /// Formats the condition for the terminal: a line with its severity, topic, message and code, and one with the
     /// remedy.
     pub(crate) fn render(&self, style: Style) -> String {
-        // The topic is printed under its name in JSON.
-        let topic = serde_json::json!(self.topic);
+        // Serializing the topic gives its kebab-case name, the same as in the JSON output.
+        let topic_json = serde_json::json!(self.topic);
+        let topic_name = topic_json.as_str().unwrap_or_default();
+
         format!(
             "{}  {}: {} [{}]\n         fix: {}\n",
             self.severity.label(style),
-            topic.as_str().unwrap_or_default(),
+            topic_name,
             printable(&self.message),
             self.code.name(),
             printable(&self.remedy)

@@ -8,6 +8,13 @@ use crate::status::finding::Topic;
 /// A fault that affects every Service would otherwise hide all others.
 const MAX_PER_TOPIC: usize = 10;
 
+/// A condition with its position among those of the same code. It sorts by that position first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct NumberedCondition {
+    position_in_code: u32,
+    condition: Condition,
+}
+
 impl Condition {
     /// Orders conditions for display: the most severe first, and causes before their symptoms. Drops duplicates, and
     /// lists at most [`MAX_PER_TOPIC`] of each topic, with a note at the end if there were more.
@@ -18,12 +25,12 @@ impl Condition {
 
         let mut kept = Vec::new();
         let mut notes = Vec::new();
-        for (topic, numbered) in group_by_topic(conditions) {
-            if numbered.len() > MAX_PER_TOPIC {
+        for (topic, group) in group_by_topic(conditions) {
+            if group.len() > MAX_PER_TOPIC {
                 let message = format!("only {MAX_PER_TOPIC} are listed, some of each kind");
                 notes.push(Code::NotAllListed.about(HOST, message).under(topic));
             }
-            kept.extend(take_some_of_each_code(numbered));
+            kept.extend(take_some_of_each_code(group));
         }
 
         sort_for_display(&mut kept);
@@ -33,10 +40,10 @@ impl Condition {
 }
 
 /// Takes up to [`MAX_PER_TOPIC`] conditions: the first of each code, then the second of each, and so on, so that a
-/// common code cannot displace a rare one. Each condition comes with its position among those of its code.
-fn take_some_of_each_code(mut numbered: Vec<(u32, Condition)>) -> impl Iterator<Item = Condition> {
-    numbered.sort();
-    numbered.into_iter().take(MAX_PER_TOPIC).map(|(_, condition)| condition)
+/// common code cannot displace a rare one.
+fn take_some_of_each_code(mut group: Vec<NumberedCondition>) -> impl Iterator<Item = Condition> {
+    group.sort();
+    group.into_iter().take(MAX_PER_TOPIC).map(|numbered| numbered.condition)
 }
 
 /// Sorts by severity, topic and message, except that the outage of a port comes last in its topic: the failures of its
@@ -47,15 +54,16 @@ fn sort_for_display(conditions: &mut [Condition]) {
     conditions.sort_by_key(|each| (each.severity, each.topic, each.code == Code::AllBackendsDown));
 }
 
-/// Groups conditions by topic. Each is paired with its position among the conditions with the same code, counted from
-/// 1.
-fn group_by_topic(conditions: Vec<Condition>) -> BTreeMap<Topic, Vec<(u32, Condition)>> {
+/// Groups conditions by topic, and numbers each among the conditions with the same code, starting at 1.
+fn group_by_topic(conditions: Vec<Condition>) -> BTreeMap<Topic, Vec<NumberedCondition>> {
     let mut counts_by_code = BTreeMap::new();
-    let mut by_topic = BTreeMap::<_, Vec<_>>::new();
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
     for condition in conditions {
         let count = counts_by_code.entry(condition.code).or_insert(0);
         *count += 1;
-        by_topic.entry(condition.topic).or_default().push((*count, condition));
+
+        let group = groups.entry(condition.topic).or_default();
+        group.push(NumberedCondition { position_in_code: *count, condition });
     }
-    by_topic
+    groups
 }

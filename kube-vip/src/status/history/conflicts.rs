@@ -45,28 +45,32 @@ pub struct Conflicts {
 
 impl Conflicts {
     /// Records that another host has claimed a VIP, and returns whether to defend the VIP with an announcement (RFC
-    /// 5227 §2.4 (c)). A VIP is defended at most once per `DEFEND_INTERVAL`.
-    ///
-    /// `of_ours` says that the claim comes from a peer. That is never answered, because the election settles it.
-    pub fn note(&mut self, claim: Claim, of_ours: bool, now: Instant) -> bool {
-        self.expire(now);
-
+    /// 5227 §2.4 (c)). A VIP is defended at most once per `DEFEND_INTERVAL`, and never against a peer, because the
+    /// election settles such a conflict.
+    pub fn note(&mut self, claim: Claim, is_from_peer: bool, now: Instant) -> bool {
         let address = claim.address;
-        let has_room = self.claims.len() < MAX_CLAIMS;
-        match self.claims.get_mut(&claim) {
-            Some(times) => times.last = now,
-            None if has_room => {
-                self.claims.insert(claim, ClaimTimes { first: now, last: now });
-            }
-            None => {}
-        }
+        self.expire(now);
+        self.record(claim, now);
 
-        let is_recent = |at: &Instant| now.duration_since(*at) < DEFEND_INTERVAL;
-        if of_ours || self.defended.get(&address).is_some_and(is_recent) {
+        let was_recently_defended = self
+            .defended
+            .get(&address)
+            .is_some_and(|defended_at| now.duration_since(*defended_at) < DEFEND_INTERVAL);
+        if is_from_peer || was_recently_defended {
             return false;
         }
+
         self.defended.insert(address, now);
         true
+    }
+
+    /// Records that `claim` was seen at `now`. A new claim is dropped if the table is full.
+    fn record(&mut self, claim: Claim, now: Instant) {
+        if let Some(times) = self.claims.get_mut(&claim) {
+            times.last = now;
+        } else if self.claims.len() < MAX_CLAIMS {
+            self.claims.insert(claim, ClaimTimes { first: now, last: now });
+        }
     }
 
     /// Recent claims to `address`.

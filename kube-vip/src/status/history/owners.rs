@@ -37,34 +37,43 @@ struct OwnerRecord {
     changes: Changes,
 }
 
+impl OwnerRecord {
+    /// Stores the VIP's owner, if it has one, and counts a takeover if this host has newly become the owner.
+    fn update(&mut self, vip: &Vip) {
+        if vip.owner.is_some() {
+            self.owner = vip.owner;
+        }
+
+        // A host has a grant only while it owns the VIP, and each period of ownership has a new epoch number.
+        let epoch = vip.grant.map(|grant| grant.epoch);
+        if epoch.is_some() && epoch != self.epoch {
+            self.changes.takeovers += 1;
+        }
+        self.epoch = epoch;
+    }
+}
+
 impl Owners {
     /// Compares `vips` with those of the last call, and updates each VIP's history: how often its owner has changed,
     /// how often this host has taken it over, and the list of recent failovers.
     pub fn note(&mut self, vips: &CowMap<IpAddr, Vip>) {
-        for Change { key: address, new, .. } in self.vips.changes(vips) {
-            let Some(vip) = new.filter(|vip| !vip.host_address) else {
+        for Change { key: address, new: new_vip, .. } in self.vips.changes(vips) {
+            // No history is kept for a VIP that was removed, or for one of the host's own addresses.
+            let Some(vip) = new_vip.filter(|vip| !vip.host_address) else {
                 self.records.remove(address);
                 continue;
             };
 
             let mut record = self.records.get(address).copied().unwrap_or_default();
-            // A period without an owner is not a transition.
-            if let Some(owner) = vip.owner {
-                if let Some(last_owner) = record.owner
-                    && last_owner != owner
-                {
-                    record.changes.transitions += 1;
-                    add_failover(&mut self.failovers, *address, last_owner, owner);
-                }
-                record.owner = Some(owner);
+            // A period without an owner is not a transition, so the last known owner is the one to compare with.
+            if let Some(old_owner) = record.owner
+                && let Some(new_owner) = vip.owner
+                && old_owner != new_owner
+            {
+                record.changes.transitions += 1;
+                add_failover(&mut self.failovers, *address, old_owner, new_owner);
             }
-
-            // Only the owner has a grant, so a new epoch is a takeover by this host.
-            let epoch = vip.grant.map(|grant| grant.epoch);
-            if epoch.is_some() && epoch != record.epoch {
-                record.changes.takeovers += 1;
-            }
-            record.epoch = epoch;
+            record.update(vip);
             self.records.insert(*address, record);
         }
 

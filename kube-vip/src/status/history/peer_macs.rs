@@ -9,25 +9,31 @@ use crate::view::{Hop, Mac};
 
 /// One MAC address and host id for each IP address of a peer.
 #[derive(Debug, Default)]
-pub(crate) struct PeerMacs(BTreeMap<IpAddr, (Mac, String)>);
+pub(crate) struct PeerMacs {
+    by_address: BTreeMap<IpAddr, (Mac, String)>,
+}
 
 impl PeerMacs {
-    /// Remembers the MAC address and id of the peer at each address in `hops`. `senders` maps MAC addresses to peer
-    /// ids. An address that is not resolved at the moment keeps its last known entry.
-    pub(crate) fn update(&mut self, hops: &BTreeMap<IpAddr, Hop>, senders: &BTreeMap<Mac, String>) {
-        let mut last_known = std::mem::take(&mut self.0);
+    /// Remembers the MAC address and id of the peer at each IP address in `hops`, which says how each address is
+    /// reached. An address that is not a resolved neighbour at the moment keeps its last known entry.
+    pub(crate) fn update(
+        &mut self,
+        hops: &BTreeMap<IpAddr, Hop>,
+        peer_ids: &BTreeMap<Mac, String>,
+    ) {
+        let mut last_known = std::mem::take(&mut self.by_address);
         for (address, hop) in hops {
             let peer = match hop {
-                Hop::Neighbour { mac, .. } => senders.get(mac).map(|id| (*mac, id.clone())),
+                Hop::Neighbour { mac, .. } => peer_ids.get(mac).map(|id| (*mac, id.clone())),
                 _ => last_known.remove(address),
             };
             if let Some(peer) = peer {
-                self.0.insert(*address, peer);
+                self.by_address.insert(*address, peer);
             }
         }
     }
 
     pub(crate) fn host(&self, mac: Mac) -> Option<&str> {
-        self.0.values().find(|(known, _)| *known == mac).map(|(_, id)| id.as_str())
+        self.by_address.values().find(|(known, _)| *known == mac).map(|(_, id)| id.as_str())
     }
 }

@@ -243,7 +243,8 @@ impl Definition {
         Self::new(Kind::Gauge, gauge.name, gauge.labels, gauge.help)
     }
 
-    /// All metrics, in documentation order.
+    /// All metrics, in documentation order: the variants of [`Metric`], those that are not variants, the gauges of the
+    /// optional features, and last the process metrics.
     pub fn all() -> Vec<Self> {
         let mut all: Vec<_> = Metric::ALL.iter().copied().map(Self::from).collect();
         all.extend([
@@ -260,8 +261,11 @@ impl Definition {
             LOST_LOG_LINES,
             FEATURE_PROBLEMS,
         ]);
-        all.extend(features::ALL.iter().flat_map(|feature| (feature.gauges)()).map(Self::of_gauge));
-        // The process metrics go last; the others keep their order.
+
+        let feature_gauges = features::ALL.iter().flat_map(|feature| (feature.gauges)());
+        all.extend(feature_gauges.map(Self::of_gauge));
+
+        // The sort is stable, so it only moves the process metrics to the end.
         all.sort_by_key(|metric| metric.name.starts_with("process_"));
         all
     }

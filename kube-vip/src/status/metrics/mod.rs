@@ -18,7 +18,8 @@ pub use self::definitions::{Definition, Kind, Metric};
 use super::host::ServerReport;
 use super::{
     BackendState, BackendStatus, Condition, DataPlaneKind, EgressMode, FrontendStatus, ProxyStatus,
-    QuorumRole, RouterStatus, SessionState, Status, UplinkStatus, VipStatus, XdpMode,
+    QuorumRole, RouterStatus, ServiceStatus, SessionState, Status, UplinkStatus, VipStatus,
+    XdpMode,
 };
 use crate::features;
 
@@ -49,9 +50,11 @@ pub(super) fn render(
     add_service_metrics(&page, status)?;
     add_bgp_metrics(&page, status)?;
 
+    // The nftables data plane has no packet counters for frontends and backends.
     let has_counters = !uses_data_plane(status, DataPlaneKind::Nftables);
     add_frontend_metrics(&page, &status.frontends, has_counters)?;
-    add_backend_metrics(&page, if has_counters { &status.frontends } else { &[] })?;
+    let counted_frontends: &[FrontendStatus] = if has_counters { &status.frontends } else { &[] };
+    add_backend_metrics(&page, counted_frontends)?;
     add_data_plane_metrics(&page, status)?;
 
     add_peer_metrics(&page, status)?;
@@ -74,21 +77,22 @@ struct Page {
 
 impl Page {
     /// Adds a metric to the page. Each of its `series` is given as its label values and its value.
-    fn put<const N: usize, L: AsRef<str>>(
+    fn add<const N: usize, L: AsRef<str>>(
         &self,
         metric: impl Into<Definition>,
         series: impl IntoIterator<Item = ([L; N], f64)>,
     ) -> prometheus::Result<()> {
-        self.put_series(metric.into(), series)
+        self.register(metric.into(), series)
     }
 
     /// Adds a metric without labels.
-    fn put_value(&self, metric: impl Into<Definition>, value: f64) -> prometheus::Result<()> {
-        self.put::<0, &str>(metric, [([], value)])
+    fn add_value(&self, metric: impl Into<Definition>, value: f64) -> prometheus::Result<()> {
+        self.add::<0, &str>(metric, [([], value)])
     }
 
-    /// Registers a metric with its series, unless this page must not show it.
-    fn put_series<L: AsRef<str>>(
+    /// Registers a counter or gauge with its `series`, each given as its label values and its value. Does nothing if
+    /// the metric is not public and this page shows only the public ones.
+    fn register<L: AsRef<str>>(
         &self,
         metric: Definition,
         series: impl IntoIterator<Item = (impl AsRef<[L]>, f64)>,
@@ -100,20 +104,20 @@ impl Page {
         let options = Opts::new(metric.name, metric.help);
         match metric.kind {
             Kind::Counter => {
-                let all = CounterVec::new(options, metric.labels)?;
+                let counters = CounterVec::new(options, metric.labels)?;
                 for (labels, value) in series {
                     let labels: Vec<&str> = labels.as_ref().iter().map(AsRef::as_ref).collect();
-                    all.get_metric_with_label_values(&labels)?.inc_by(value);
+                    counters.get_metric_with_label_values(&labels)?.inc_by(value);
                 }
-                self.registry.register(Box::new(all))
+                self.registry.register(Box::new(counters))
             }
             Kind::Gauge => {
-                let all = GaugeVec::new(options, metric.labels)?;
+                let gauges = GaugeVec::new(options, metric.labels)?;
                 for (labels, value) in series {
                     let labels: Vec<&str> = labels.as_ref().iter().map(AsRef::as_ref).collect();
-                    all.get_metric_with_label_values(&labels)?.set(value);
+                    gauges.get_metric_with_label_values(&labels)?.set(value);
                 }
-                self.registry.register(Box::new(all))
+                self.registry.register(Box::new(gauges))
             }
         }
     }
@@ -129,7 +133,7 @@ fn add_condition_metrics(page: &Page, conditions: &[Condition]) -> prometheus::R
     for Condition { code, severity, effect, .. } in conditions {
         kinds.insert([code.name(), severity.name(), effect.name()]);
     }
-    page.put(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))
+    page.add(CONDITION, kinds.into_iter().map(|labels| (labels, 1.0)))
 }
 
 /// Adds the agent's build information and whether it is ready.
@@ -138,35 +142,40 @@ fn add_agent_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let build = if cfg!(debug_assertions) { "debug" } else { "release" };
     let (version, commit) = super::version::split(&status.version);
 
-    page.put(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
-    page.put_value(Metric::Ready, bool_to_f64(status.ready))
+    page.add(Metric::BuildInfo, [([version, build, node, commit], 1.0)])?;
+    page.add_value(Metric::Ready, bool_to_f64(status.ready))
 }
 
 /// Adds the data plane's packet counters, each uplink's hooks, the kind of data plane, and how full each eBPF table is.
 fn add_data_plane_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
-    let packets =
-        Reason::ALL.iter().map(|reason| ([reason.name()], counter(status, reason.name())));
-    page.put(Metric::Packets, packets)?;
-    page.put_value(definitions::FLOWS_EVICTED, counter(status, Status::FLOWS_EVICTED))?;
+    let packets_by_reason = Reason::ALL.iter().map(|reason| {
+        let name = reason.name();
+        ([name], counter_value(status, name))
+    });
+    page.add(Metric::Packets, packets_by_reason)?;
+    page.add_value(definitions::FLOWS_EVICTED, counter_value(status, Status::FLOWS_EVICTED))?;
 
-    page.put(Metric::Uplink, status.uplinks.iter().map(|uplink| (uplink_labels(uplink), 1.0)))?;
+    let uplinks = status.uplinks.iter().map(|uplink| (uplink_labels(uplink), 1.0));
+    page.add(Metric::Uplink, uplinks)?;
 
-    let kinds =
-        DataPlaneKind::ALL.map(|(name, kind)| ([name], bool_to_f64(uses_data_plane(status, kind))));
-    page.put(Metric::DataPlane, kinds)?;
+    let kinds = DataPlaneKind::ALL.map(|(name, kind)| {
+        let is_active = uses_data_plane(status, kind);
+        ([name], bool_to_f64(is_active))
+    });
+    page.add(Metric::DataPlane, kinds)?;
 
-    let usage = status
-        .tables
-        .iter()
-        .map(|table| ([&table.name], table.used as f64 / table.capacity as f64));
-    page.put(Metric::TableUsage, usage)
+    let usage = status.tables.iter().map(|table| {
+        let used_fraction = table.used as f64 / table.capacity as f64;
+        ([&table.name], used_fraction)
+    });
+    page.add(Metric::TableUsage, usage)
 }
 
 fn uses_data_plane(status: &Status, kind: DataPlaneKind) -> bool {
     status.data_plane.as_ref().is_some_and(|plane| plane.kind == kind)
 }
 
-fn counter(status: &Status, name: &str) -> f64 {
+fn counter_value(status: &Status, name: &str) -> f64 {
     status.counters.get(name).copied().unwrap_or(0) as f64
 }
 
@@ -191,13 +200,13 @@ fn add_peer_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let paths = status.peers.iter().map(|peer| {
         ([peer.id.clone(), peer.address.to_string()], bool_to_f64(peer.degraded.is_some()))
     });
-    page.put(Metric::PathDegraded, paths)?;
+    page.add(Metric::PathDegraded, paths)?;
 
     let priorities = status
         .vrrp
         .iter()
         .map(|group| ([&group.name, &group.interface, &group.state], f64::from(group.priority)));
-    page.put(Metric::VrrpPriority, priorities)
+    page.add(Metric::VrrpPriority, priorities)
 }
 
 /// Adds the number of problems of each optional feature that has any, and the features' own gauges.
@@ -205,10 +214,10 @@ fn add_feature_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let problems = features::ALL
         .iter()
         .map(|feature| ([feature.name], (feature.diagnose)(status).len() as f64));
-    page.put(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
+    page.add(FEATURE_PROBLEMS, problems.filter(|(_, count)| *count > 0.0))?;
 
     for gauge in features::ALL.iter().flat_map(|feature| (feature.gauges)()) {
-        page.put_series(Definition::of_gauge(gauge), (gauge.series)(status))?;
+        page.register(Definition::of_gauge(gauge), (gauge.series)(status))?;
     }
     Ok(())
 }
@@ -218,29 +227,31 @@ fn add_vip_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     add_lease_metrics(page, status)?;
 
     let takeovers = status.vips.iter().map(|vip| ([vip.address.to_string()], vip.takeovers as f64));
-    page.put(Metric::Takeovers, takeovers)?;
+    page.add(Metric::Takeovers, takeovers)?;
 
     let owners =
         elected_vips(status).map(|vip| ([vip.address.to_string()], bool_to_f64(vip.owned)));
-    page.put(Metric::Owner, owners)?;
+    page.add(Metric::Owner, owners)?;
 
-    let owned = status.vips.iter().filter(|vip| vip.owned).count();
-    page.put_value(Metric::OwnedVips, owned as f64)?;
+    let owned_count = status.vips.iter().filter(|vip| vip.owned).count();
+    page.add_value(Metric::OwnedVips, owned_count as f64)?;
 
-    let remaining = status.vips.iter().filter_map(|vip| {
+    let lease_seconds = status.vips.iter().filter_map(|vip| {
         let milliseconds = vip.lease.as_ref()?.remaining_ms?;
         Some(([vip.address.to_string()], milliseconds as f64 / 1000.0))
     });
-    page.put(Metric::LeaseRemaining, remaining)?;
+    page.add(Metric::LeaseRemaining, lease_seconds)?;
 
-    let conflicts = status.vips.iter().flat_map(|vip| {
-        vip.conflicts.iter().map(move |conflict| {
-            let labels =
-                [vip.address.to_string(), conflict.mac.clone(), conflict.interface.clone()];
-            (labels, 1.0)
-        })
-    });
-    page.put(Metric::AddressConflict, conflicts)
+    page.add(Metric::AddressConflict, status.vips.iter().flat_map(conflict_series))
+}
+
+/// One series for each other host that has claimed a VIP, labelled with the VIP, the claimant's MAC address and the
+/// interface.
+fn conflict_series(vip: &VipStatus) -> impl Iterator<Item = ([String; 3], f64)> {
+    vip.conflicts.iter().map(move |conflict| {
+        let labels = [vip.address.to_string(), conflict.mac.clone(), conflict.interface.clone()];
+        (labels, 1.0)
+    })
 }
 
 /// The VIPs that have one owner, unlike those that all hosts announce.
@@ -266,10 +277,10 @@ fn add_lease_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
 
     let node = status.host.as_str();
     let owned = leases.iter().map(|(name, lease)| ([node, name], bool_to_f64(lease.is_owned)));
-    page.put(Metric::IsLeader, owned)?;
+    page.add(Metric::IsLeader, owned)?;
 
     let transitions = leases.iter().map(|(name, lease)| ([name], lease.transitions as f64));
-    page.put(Metric::Transitions, transitions)
+    page.add(Metric::Transitions, transitions)
 }
 
 /// The name of a VIP's Lease without its namespace; its address if it has no Lease.
@@ -281,45 +292,50 @@ fn lease_label(vip: &VipStatus) -> String {
 /// Adds the number of Services that this host owns or announces in each namespace, and a series for each problem of a
 /// Service.
 fn add_service_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
-    let mut active: BTreeMap<&str, u32> = BTreeMap::new();
+    let mut active_counts: BTreeMap<&str, u32> = BTreeMap::new();
     for service in &status.services {
-        let is_here = service.announced.unwrap_or(service.owner.as_ref() == Some(&status.host));
-        *active.entry(&service.namespace).or_default() += u32::from(is_here);
+        let is_owner = service.owner.as_ref() == Some(&status.host);
+        // Only a Service whose VIPs are routed has a value in `announced`.
+        let is_active = service.announced.unwrap_or(is_owner);
+        *active_counts.entry(&service.namespace).or_default() += u32::from(is_active);
     }
-    let active = active.into_iter().map(|(namespace, count)| ([namespace], f64::from(count)));
-    page.put(Metric::ActiveServices, active)?;
+    let active =
+        active_counts.into_iter().map(|(namespace, count)| ([namespace], f64::from(count)));
+    page.add(Metric::ActiveServices, active)?;
 
-    let problems = status.services.iter().flat_map(|service| {
-        service
-            .troubles
-            .iter()
-            .map(move |problem| ([&service.namespace, &service.name, &problem.reason], 1.0))
-    });
-    page.put(Metric::ServiceTrouble, problems)
+    page.add(Metric::ServiceTrouble, status.services.iter().flat_map(problem_series))
+}
+
+/// One series for each problem of a Service, labelled with the Service's namespace and name and the problem's reason.
+fn problem_series(service: &ServiceStatus) -> impl Iterator<Item = ([&String; 3], f64)> {
+    let ServiceStatus { namespace, name, troubles, .. } = service;
+    troubles.iter().map(move |problem| ([namespace, name, &problem.reason], 1.0))
 }
 
 /// Adds each BGP peer's session state, number of announced routes and BFD state.
 fn add_bgp_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
     let Some(routing) = &status.routing else { return Ok(()) };
 
-    let states = routing.routers.iter().flat_map(|router| {
-        SessionState::ALL.map(|state| {
-            // Spelled as in Go kube-vip's BGP library.
-            let label = format!("SESSION_STATE_{}", state.name().to_uppercase());
-            ([label, peer_label(router)], bool_to_f64(state == router.state))
-        })
-    });
-    page.put(Metric::BgpSession, states)?;
+    page.add(Metric::BgpSession, routing.routers.iter().flat_map(session_state_series))?;
 
     let routes =
         routing.routers.iter().map(|router| ([peer_label(router)], router.announced as f64));
-    page.put(Metric::BgpRoutes, routes)?;
+    page.add(Metric::BgpRoutes, routes)?;
 
     let bfd = routing.routers.iter().filter_map(|router| {
         let is_up = router.bfd.as_ref()? == "up";
         Some(([peer_label(router)], bool_to_f64(is_up)))
     });
-    page.put(Metric::BfdUp, bfd)
+    page.add(Metric::BfdUp, bfd)
+}
+
+/// One series for each possible state of a BGP session: 1 for the state that it is in, and 0 for the others.
+fn session_state_series(router: &RouterStatus) -> [([String; 2], f64); SessionState::ALL.len()] {
+    SessionState::ALL.map(|state| {
+        // Spelled as in Go kube-vip's BGP library.
+        let state_label = format!("SESSION_STATE_{}", state.name().to_uppercase());
+        ([state_label, peer_label(router)], bool_to_f64(state == router.state))
+    })
 }
 
 /// The label value for a BGP peer: its address and port, or its name if it has no address.
@@ -338,23 +354,21 @@ fn add_frontend_metrics(
     has_counters: bool,
 ) -> prometheus::Result<()> {
     if has_counters {
-        page.put(Metric::FrontendPackets, frontend_series(frontends, |frontend| frontend.packets))?;
-        page.put(Metric::FrontendBytes, frontend_series(frontends, |frontend| frontend.bytes))?;
+        page.add(Metric::FrontendPackets, frontend_series(frontends, |frontend| frontend.packets))?;
+        page.add(Metric::FrontendBytes, frontend_series(frontends, |frontend| frontend.bytes))?;
     }
 
-    page.put(
-        Metric::Backends,
-        frontend_series(frontends, |frontend| frontend.backends.len() as u64),
-    )?;
+    let total = frontend_series(frontends, |frontend| frontend.backends.len() as u64);
+    page.add(Metric::Backends, total)?;
 
     let failing = frontend_series(frontends, |frontend| count_backends(frontend, is_failing));
-    page.put(BACKENDS_FAILING, failing.filter(|(_, count)| *count > 0.0))?;
+    page.add(BACKENDS_FAILING, failing.filter(|(_, count)| *count > 0.0))?;
 
     let healthy = frontend_series(frontends, |frontend| count_backends(frontend, is_healthy));
-    page.put(Metric::BackendsHealthy, healthy)?;
+    page.add(Metric::BackendsHealthy, healthy)?;
 
     let ready = frontend_series(frontends, |frontend| count_backends(frontend, is_ready));
-    page.put(Metric::BackendsReady, ready)
+    page.add(Metric::BackendsReady, ready)
 }
 
 /// One series for each frontend, labelled with its name, address, port and protocol, and with the result of `value`.
@@ -401,28 +415,29 @@ fn add_backend_metrics(page: &Page, frontends: &[FrontendStatus]) -> prometheus:
 
     add_handshake_metrics(page, &backends)?;
 
-    page.put(Metric::BackendPackets, backend_series(&backends, |backend| backend.packets))?;
-    page.put(Metric::BackendBytes, backend_series(&backends, |backend| backend.bytes))?;
-    page.put(Metric::ReplyPackets, backend_series(&backends, |backend| backend.reply_packets))?;
-    page.put(Metric::ReplyBytes, backend_series(&backends, |backend| backend.reply_bytes))
+    page.add(Metric::BackendPackets, backend_series(&backends, |backend| backend.packets))?;
+    page.add(Metric::BackendBytes, backend_series(&backends, |backend| backend.bytes))?;
+    page.add(Metric::ReplyPackets, backend_series(&backends, |backend| backend.reply_packets))?;
+    page.add(Metric::ReplyBytes, backend_series(&backends, |backend| backend.reply_bytes))
 }
 
 /// Adds the outcomes of TCP handshakes, and the number of refusals withheld from clients, for each backend whose
 /// handshakes are counted.
 fn add_handshake_metrics(page: &Page, backends: &Backends<'_>) -> prometheus::Result<()> {
-    let counted = backends.iter().filter_map(|([name, protocol], backend)| {
+    let counts_by_backend = backends.iter().filter_map(|([name, protocol], backend)| {
         let counts = backend.connections.handshakes?;
         let node = backend.node.as_deref().unwrap_or_default();
         Some(([name.as_str(), protocol, node], counts))
     });
 
-    let outcomes = counted.clone().flat_map(|([name, protocol, node], counts)| {
+    // Each backend gets a series for each outcome, such as `accepted` or `refused`.
+    let outcomes = counts_by_backend.clone().flat_map(|([name, protocol, node], counts)| {
         counts.outcomes().map(|(outcome, count)| ([name, protocol, node, outcome], count as f64))
     });
-    page.put(HANDSHAKES, outcomes)?;
+    page.add(HANDSHAKES, outcomes)?;
 
-    let withheld = counted.map(|(labels, counts)| (labels, counts.withheld as f64));
-    page.put(REFUSALS_WITHHELD, withheld)
+    let withheld = counts_by_backend.map(|(labels, counts)| (labels, counts.withheld as f64));
+    page.add(REFUSALS_WITHHELD, withheld)
 }
 
 /// One series for each backend, labelled with its address, protocol and node, and with the result of `value`.
@@ -446,25 +461,25 @@ fn add_cluster_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
             ("leader", QuorumRole::Leader),
         ];
         let roles = roles.map(|(name, role)| ([name], bool_to_f64(role == quorum.role)));
-        page.put(Metric::QuorumRole, roles)?;
-        page.put_value(Metric::QuorumTerm, quorum.term as f64)?;
+        page.add(Metric::QuorumRole, roles)?;
+        page.add_value(Metric::QuorumTerm, quorum.term as f64)?;
     }
 
     if let Some(replication) = &status.replication {
         let lag = replication.hosts.iter().map(|host| ([&host.id], host.lag_ms as f64 / 1000.0));
-        page.put(Metric::ReplicationLag, lag)?;
+        page.add(Metric::ReplicationLag, lag)?;
 
         let reached = replication.hosts.iter().map(|host| ([&host.id], bool_to_f64(host.reached)));
-        page.put(Metric::ReplicationReached, reached)?;
+        page.add(Metric::ReplicationReached, reached)?;
     }
     Ok(())
 }
 
 /// Adds each proxy's connections, requests and failures.
 fn add_proxy_metrics(page: &Page, proxies: &[ProxyStatus]) -> prometheus::Result<()> {
-    page.put(Metric::ProxyConnections, proxy_series(proxies, |proxy| proxy.connections))?;
-    page.put(Metric::ProxyRequests, proxy_series(proxies, |proxy| proxy.requests))?;
-    page.put(Metric::ProxyFailed, proxy_series(proxies, |proxy| proxy.failed))
+    page.add(Metric::ProxyConnections, proxy_series(proxies, |proxy| proxy.connections))?;
+    page.add(Metric::ProxyRequests, proxy_series(proxies, |proxy| proxy.requests))?;
+    page.add(Metric::ProxyFailed, proxy_series(proxies, |proxy| proxy.failed))
 }
 
 /// One series for each proxy, labelled with its name and listening address, and with the result of `value`.
@@ -485,8 +500,9 @@ fn add_server_metrics(page: &Page, report: &ServerReport) -> prometheus::Result<
     let mut connections = Vec::new();
     for server in &report.servers {
         let address = server.address.to_string();
+        let state = server.state.name().to_owned();
         let state_labels =
-            [&*server.balancer, &address, &server.protocol, server.state.name()].map(str::to_owned);
+            [server.balancer.clone(), address.clone(), server.protocol.clone(), state];
         states.push((state_labels, 1.0));
 
         if let Some(count) = server.connections {
@@ -494,14 +510,15 @@ fn add_server_metrics(page: &Page, report: &ServerReport) -> prometheus::Result<
             connections.push((labels, count as f64));
         }
     }
-    page.put(definitions::SERVER_STATE, states)?;
-    page.put(definitions::SERVER_CONNECTIONS, connections)?;
+    page.add(definitions::SERVER_STATE, states)?;
+    page.add(definitions::SERVER_CONNECTIONS, connections)?;
 
     let queued = report.queued.iter().map(|(name, count)| ([name], *count as f64));
-    page.put(definitions::PROXY_QUEUED, queued)?;
+    page.add(definitions::PROXY_QUEUED, queued)?;
 
-    if !report.queued.is_empty() {
-        page.put_value(definitions::LOST_LOG_LINES, report.lost_log_lines as f64)?;
+    let has_proxy = !report.queued.is_empty();
+    if has_proxy {
+        page.add_value(definitions::LOST_LOG_LINES, report.lost_log_lines as f64)?;
     }
     Ok(())
 }
@@ -514,14 +531,14 @@ fn add_api_server_metrics(page: &Page, status: &Status) -> prometheus::Result<()
         let code = request.code.map_or_else(|| "none".to_owned(), |code| code.to_string());
         ([request.verb.clone(), request.resource.clone(), code], request.count as f64)
     });
-    page.put(Metric::ApiRequests, requests)?;
+    page.add(Metric::ApiRequests, requests)?;
 
-    page.put_value(API_OUTAGE, kubernetes.outage.seconds.unwrap_or(0) as f64)?;
-    page.put_value(KEPT_LEASES, kubernetes.outage.kept_leases as f64)?;
+    page.add_value(API_OUTAGE, kubernetes.outage.seconds.unwrap_or(0) as f64)?;
+    page.add_value(KEPT_LEASES, kubernetes.outage.kept_leases as f64)?;
 
     let watches =
         kubernetes.watches.iter().map(|watch| ([&watch.resource], watch.stale_seconds as f64));
-    page.put(Metric::ApiWatchStale, watches)
+    page.add(Metric::ApiWatchStale, watches)
 }
 
 /// Adds the standard Prometheus process metrics, which Go kube-vip also exports.
@@ -535,7 +552,7 @@ fn add_process_metrics(page: &Page, status: &Status) -> prometheus::Result<()> {
         (Metric::MostFiles, process.most_files as f64),
         (Metric::Started, process.started),
     ] {
-        page.put_value(metric, value)?;
+        page.add_value(metric, value)?;
     }
     Ok(())
 }

@@ -96,7 +96,8 @@ impl Status {
     /// The key in `counters` that counts flows instead of packets.
     pub(crate) const FLOWS_EVICTED: &str = "flows_evicted";
 
-    /// Whether a proxy is expected to listen on this host. It is, unless its address is a VIP that this host does not own.
+    /// Whether a proxy is expected to listen on this host. It is, unless its address is a VIP that this host does not
+    /// own.
     pub(crate) fn should_listen(&self, proxy: &ProxyStatus) -> bool {
         let is_on_unowned_vip =
             self.vips.iter().any(|vip| vip.address == proxy.address && !vip.owned);

@@ -18,24 +18,24 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
     let state = state.paint(style);
     let _ = writeln!(out, "{host}: {state} (instance {instance}, pid {pid}, version {version})");
 
-    if let Some(status) = &status.data_plane {
-        write_data_plane(out, status);
+    if let Some(data_plane) = &status.data_plane {
+        write_data_plane(out, data_plane);
     }
     write_hooks(out, status);
-    if let Some(status) = &status.kubernetes {
-        write_kubernetes(out, status);
+    if let Some(kubernetes) = &status.kubernetes {
+        write_kubernetes(out, kubernetes);
     }
-    if let Some(status) = &status.quorum {
-        write_quorum(out, status, style);
+    if let Some(quorum) = &status.quorum {
+        write_quorum(out, quorum, style);
     }
 
-    // Only the eBPF data plane has flows to replicate.
+    // Only the eBPF data plane has flows to replicate. With any other, only a replication error is shown.
     let has_flows =
         status.data_plane.as_ref().is_none_or(|plane| plane.kind == DataPlaneKind::Programs);
-    if let Some(progress) = &status.replication
-        && (has_flows || progress.trouble.is_some())
+    if let Some(replication) = &status.replication
+        && (has_flows || replication.trouble.is_some())
     {
-        write_replication(out, progress, style);
+        write_replication(out, replication, style);
     }
 
     if let Some(reason) = &status.config.refused {
@@ -46,12 +46,13 @@ pub(super) fn write(out: &mut String, status: &Status, style: Style) {
 }
 
 /// Writes a line for each interface with its eBPF hooks, one for the fence, which stops a former owner from using a
-/// VIP, and one for how clients on this host are served.
+/// VIP, and one for how clients on this host are served. A line ends with the reason for a fallback, if there is one.
 fn write_hooks(out: &mut String, status: &Status) {
     for uplink in &status.uplinks {
         let summary =
             format!("{}, {}", describe_ingress(uplink.xdp), describe_egress(uplink.egress));
-        write_line(out, &uplink.name, &summary, own_reason(status, uplink.reason.as_deref()));
+        let reason = unless_data_plane_reason(status, uplink.reason.as_deref());
+        write_line(out, &uplink.name, &summary, reason);
     }
 
     if let Some(FenceStatus { strength, reason }) = &status.fence {
@@ -60,32 +61,31 @@ fn write_hooks(out: &mut String, status: &Status) {
 
     for device in &status.reply_devices {
         let summary = format!("replies only, {}", describe_egress(device.egress));
-        write_line(out, &device.name, &summary, own_reason(status, device.reason.as_deref()));
+        let reason = unless_data_plane_reason(status, device.reason.as_deref());
+        write_line(out, &device.name, &summary, reason);
     }
 
-    let reason = own_reason(status, status.clients.reason.as_deref());
+    let reason = unless_data_plane_reason(status, status.clients.reason.as_deref());
     write_line(out, "clients on this host", describe_clients_path(&status.clients), reason);
 }
 
 /// Returns `reason`, unless it is the data plane's own, which would otherwise be repeated on every line.
-fn own_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
+fn unless_data_plane_reason<'a>(status: &Status, reason: Option<&'a str>) -> Option<&'a str> {
     let data_plane_reason = status.data_plane.as_ref().and_then(|plane| plane.reason.as_deref());
     if reason == data_plane_reason { None } else { reason }
 }
 
-/// Writes the API server's address and the Lease's name, followed by the current outage of the API server, or else by
-/// what one would do to the VIPs.
-fn write_kubernetes(
-    out: &mut String,
-    KubernetesStatus { server, lease, outage, .. }: &KubernetesStatus,
-) {
+/// Writes the API server's address and the Lease's name. Then describes the current outage of the API server, or else
+/// what one would do to the VIPs, and lists the Leases whose failover is delayed.
+fn write_kubernetes(out: &mut String, kubernetes: &KubernetesStatus) {
+    let KubernetesStatus { server, lease, outage, .. } = kubernetes;
     let lease = lease.as_ref().map(|lease| format!(", Lease {lease}")).unwrap_or_default();
     let server = server.as_deref().unwrap_or("API server address unknown");
     let _ = writeln!(out, "Kubernetes: {server}{lease}");
 
     let reason = outage.reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
-    if let Some(summary) = outage.summary() {
-        let _ = writeln!(out, "{summary}{reason}");
+    if let Some(current_outage) = outage.summary() {
+        let _ = writeln!(out, "{current_outage}{reason}");
     } else if let Some(effect) = outage.effect() {
         let _ = writeln!(out, "without the API server, {effect}{reason}");
     }
@@ -93,8 +93,9 @@ fn write_kubernetes(
     write_failover_delays(out, &outage.failover_delays);
 }
 
-/// Describes the data plane, unless it is eBPF.
-fn write_data_plane(out: &mut String, DataPlaneStatus { kind, reason, remedy }: &DataPlaneStatus) {
+/// Writes which data plane is used instead of eBPF, why, and how to enable eBPF. Writes nothing if eBPF is in use.
+fn write_data_plane(out: &mut String, data_plane: &DataPlaneStatus) {
+    let DataPlaneStatus { kind, reason, remedy } = data_plane;
     let summary = match kind {
         DataPlaneKind::Programs => return,
         DataPlaneKind::Nftables => "nftables NAT",
@@ -136,7 +137,7 @@ fn describe_clients_path(clients: &ClientsStatus) -> &'static str {
     }
 }
 
-/// Renders a line with the leader and members, then a line for each problem.
+/// Writes a line with the Raft quorum's leader and members, and then a line for each of its problems.
 fn write_quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
     let summary = match quorum.role {
         QuorumRole::Leader => "this host is the leader".to_owned(),
@@ -159,6 +160,12 @@ fn write_quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
     }
     out.push('\n');
 
+    write_quorum_problems(out, quorum, style);
+}
+
+/// Writes a line for each problem of the Raft quorum: VIPs that only some hosts configure, hosts on which the
+/// membership and the configuration disagree, and an error that keeps this host from participating.
+fn write_quorum_problems(out: &mut String, quorum: &QuorumStatus, style: Style) {
     if !quorum.differing.is_empty() {
         let vips: Vec<_> = quorum.differing.iter().map(ToString::to_string).collect();
         let _ = writeln!(out, "quorum: VIPs not configured on all hosts: {}", vips.join(", "));
@@ -172,7 +179,8 @@ fn write_quorum(out: &mut String, quorum: &QuorumStatus, style: Style) {
     }
 }
 
-/// Appends `label` and the IDs of the selected hosts, if there are any.
+/// Appends `; label id id …` to the current line, with the IDs of the quorum's hosts for which `is_selected` holds.
+/// Appends nothing if there are none.
 fn write_members(
     out: &mut String,
     quorum: &QuorumStatus,
@@ -186,44 +194,55 @@ fn write_members(
     }
 }
 
-/// Renders the flow replication lag for each peer.
-fn write_replication(out: &mut String, progress: &ReplicationStatus, style: Style) {
+/// Writes one line with the lag of flow replication to each peer, or with the error that prevents replication. Unless
+/// the style is wide, a long list is cut down to the peers that are worst off.
+fn write_replication(out: &mut String, replication: &ReplicationStatus, style: Style) {
     const MAX_HOSTS: usize = 10;
 
-    if let Some(error) = &progress.trouble {
+    if let Some(error) = &replication.trouble {
         let state = not_ready("unavailable").paint(style);
         let _ = writeln!(out, "flow replication: {state}: {error}");
         return;
     }
-    if progress.hosts.is_empty() {
+    if replication.hosts.is_empty() {
         return;
     }
 
-    let mut hosts: Vec<_> = progress.hosts.iter().collect();
-    let mut others = None;
-    if hosts.len() > MAX_HOSTS && !style.wide {
+    let mut listed: Vec<_> = replication.hosts.iter().collect();
+    let mut omitted = Vec::new();
+    if listed.len() > MAX_HOSTS && !style.wide {
         // List the unreachable hosts first, and then the slowest.
-        hosts.sort_by_key(|host| (host.reached, Reverse(host.lag_ms)));
-        let rest = hosts.split_off(MAX_HOSTS);
-        let unreachable = rest.iter().filter(|host| !host.reached).count();
-        others = Some(match unreachable {
-            0 => format!("and {} more", rest.len()),
-            _ => format!("and {} more, of which {unreachable} unreachable", rest.len()),
-        });
+        listed.sort_by_key(|host| (host.reached, Reverse(host.lag_ms)));
+        omitted = listed.split_off(MAX_HOSTS);
     }
 
-    let hosts: Vec<_> =
-        hosts.into_iter().map(|host| describe_replication_lag(host, style)).chain(others).collect();
-    let _ = writeln!(out, "flow replication: {}", hosts.join(", "));
+    let mut descriptions: Vec<_> =
+        listed.into_iter().map(|host| describe_replication_lag(host, style)).collect();
+    if !omitted.is_empty() {
+        descriptions.push(describe_omitted_hosts(&omitted));
+    }
+    let _ = writeln!(out, "flow replication: {}", descriptions.join(", "));
+}
+
+/// Counts the peers that a shortened list leaves out, and the unreachable ones among them.
+fn describe_omitted_hosts(hosts: &[&ReplicationHostStatus]) -> String {
+    let unreachable = hosts.iter().filter(|host| !host.reached).count();
+    if unreachable == 0 {
+        format!("and {} more", hosts.len())
+    } else {
+        format!("and {} more, of which {unreachable} unreachable", hosts.len())
+    }
 }
 
 /// Describes how far flow replication to one peer lags: the number of updates that wait, if any, and the delay.
 fn describe_replication_lag(host: &ReplicationHostStatus, style: Style) -> String {
     let ReplicationHostStatus { id, reached, behind, lag_ms, .. } = host;
-    match (reached, behind) {
-        (false, _) => not_ready(&format!("{id} unreachable")).paint(style),
-        (true, 0) => format!("{id} within {lag_ms} ms"),
-        (true, behind) => format!("{id} {behind} behind, {lag_ms} ms"),
+    if !reached {
+        not_ready(&format!("{id} unreachable")).paint(style)
+    } else if *behind == 0 {
+        format!("{id} within {lag_ms} ms")
+    } else {
+        format!("{id} {behind} behind, {lag_ms} ms")
     }
 }
 

@@ -15,7 +15,7 @@ use super::model::{
 };
 use super::routing;
 use super::services::{ServiceProblem, ServiceStatus};
-use super::{Code, Condition, ProxyStatus, Severity};
+use super::{Code, Condition, ProxyBackendStatus, ProxyStatus, Severity};
 use crate::features;
 use crate::text::words::{abridge, printable};
 
@@ -24,9 +24,10 @@ pub fn render(status: &Status, style: Style) -> String {
     render_brief(status, Omitted::default(), None, &ServerReport::default(), style)
 }
 
-/// Renders the whole output of `kube-vip status`, for a status from which the agent has left out the `omitted` rows.
+/// Renders the whole output of `kube-vip status`: a header, the tables, and then warnings and notices.
 ///
-/// `conditions`, if known, give the severity of the status's warnings, which are only texts.
+/// `omitted` counts the rows that the agent has left out of a large status. `conditions`, if known, replace the
+/// status's warnings, which are only texts without a severity.
 pub(crate) fn render_brief(
     status: &Status,
     omitted: Omitted,
@@ -111,10 +112,10 @@ fn write_warning(out: &mut String, severity: Severity, text: &str, style: Style)
 fn write_vips(out: &mut String, status: &Status, style: Style) {
     let mut table = Table::new(&["VIP", "OWNER", "HERE", "INTERFACE", "LEASE"]);
     for vip in &status.vips {
-        let ownerless = if is_on_every_node(vip) { "any node" } else { "unknown" };
+        let no_owner_text = if is_on_every_node(vip) { "any node" } else { "unknown" };
         table.row([
             Cell::plain(vip.address.to_string()),
-            Cell::plain(vip.owner.as_deref().unwrap_or(ownerless)),
+            Cell::plain(vip.owner.as_deref().unwrap_or(no_owner_text)),
             ownership_cell(vip),
             Cell::plain(vip.interface.as_str()),
             lease_cell(vip),
@@ -127,20 +128,25 @@ fn is_on_every_node(vip: &VipStatus) -> bool {
     vip.route.as_ref().is_some_and(|route| route.everyone)
 }
 
-/// The cell that shows a VIP's state on this host. It is red if ownership (`owned`) and the address's presence on an
-/// interface (`held`) disagree, unless the VIP is deliberately `unassigned`. A routed VIP shows whether it is announced
-/// instead.
+/// The cell that shows a VIP's state on this host. It is red if the host owns the VIP but does not have it on an
+/// interface, or the reverse. A routed VIP shows whether it is announced instead.
 fn ownership_cell(vip: &VipStatus) -> Cell {
     if let Some(route) = &vip.route {
         return route.cell();
     }
 
-    match (vip.owned, vip.held) {
-        (true, true) => ready("owned"),
-        (true, false) if vip.unassigned => ready("owned"),
-        (true, false) => not_ready("owned, not held"),
-        (false, true) => not_ready("held, not owned"),
-        (false, false) => Cell::plain("-"),
+    let is_on_interface = vip.held;
+    if vip.owned {
+        // A host with very many VIPs serves some of them without assigning them to an interface.
+        if is_on_interface || vip.unassigned {
+            ready("owned")
+        } else {
+            not_ready("owned, not held")
+        }
+    } else if is_on_interface {
+        not_ready("held, not owned")
+    } else {
+        Cell::plain("-")
     }
 }
 
@@ -152,6 +158,7 @@ fn lease_cell(vip: &VipStatus) -> Cell {
     })
 }
 
+/// Formats milliseconds as seconds with one decimal, rounded down.
 fn format_seconds(ms: u64) -> String {
     format!("{}.{} s", ms / 1000, ms % 1000 / 100)
 }
@@ -164,11 +171,13 @@ fn write_conflicts(out: &mut String, status: &Status, style: Style) {
 
     let label = not_ready("conflict").paint(style);
     for vip in &status.vips {
-        for ConflictStatus { mac, peer, interface, by, heard_seconds, .. } in &vip.conflicts {
-            let who = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
+        for ConflictStatus { mac, peer, interface, by: protocol, heard_seconds, .. } in
+            &vip.conflicts
+        {
+            let peer_name = peer.as_ref().map(|peer| format!(" ({peer})")).unwrap_or_default();
             let _ = writeln!(
                 out,
-                "{label}: {mac}{who} on {interface} claims {} by {by}, last {heard_seconds} s ago",
+                "{label}: {mac}{peer_name} on {interface} claims {} by {protocol}, last {heard_seconds} s ago",
                 vip.address
             );
         }
@@ -204,39 +213,60 @@ fn write_peers(out: &mut String, status: &Status, style: Style) {
     table.print(out, style);
 }
 
-/// Renders a row per Service. Further addresses and problems go on continuation rows.
+/// Writes the table of Services. `omitted` counts the rows that the agent has left out of the status.
 fn write_services(out: &mut String, status: &Status, omitted: RowCount, style: Style) {
     let columns = ["SERVICE", "ADDRESS", "OWNER", "PORTS", "POLICY", "PODS", "PACKETS", ""];
     let mut table = Table::new(&columns);
     table.omitted = omitted;
 
     let count_cell = count_formatter(status);
-    let shared: BTreeSet<IpAddr> =
+    let vips_on_every_node: BTreeSet<IpAddr> =
         status.vips.iter().filter(|vip| is_on_every_node(vip)).map(|vip| vip.address).collect();
 
     for service in &status.services {
-        let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
-        let is_shared = addresses.first().is_some_and(|address| shared.contains(address));
-        let ownerless = if is_shared { "any node" } else { "-" };
-        table.row([
-            Cell::plain(format!("{namespace}/{name}")),
-            optional(addresses.first()),
-            Cell::plain(owner.as_deref().unwrap_or(ownerless)),
-            text_or_dash(&ports.join(" ")),
-            text_or_dash(policy),
-            pods_cell(service, style),
-            count_cell(service.packets),
-            problem_cell(service.troubles.first(), style),
-        ]);
+        table.row(service_row(service, &vips_on_every_node, style, count_cell));
 
-        for index in 1..addresses.len().max(service.troubles.len()) {
-            let address =
-                addresses.get(index).map_or_else(blank, |address| Cell::plain(address.to_string()));
-            let problem = problem_cell(service.troubles.get(index), style);
-            table.row([blank(), address, blank(), blank(), blank(), blank(), blank(), problem]);
+        // Each further address and problem needs a row of its own.
+        let row_count = service.addresses.len().max(service.troubles.len());
+        for index in 1..row_count {
+            table.row(service_continuation_row(service, index, style));
         }
     }
     table.print(out, style);
+}
+
+/// A Service's first row, which has only its first address and its first problem. `count_cell` formats its packets.
+fn service_row(
+    service: &ServiceStatus,
+    vips_on_every_node: &BTreeSet<IpAddr>,
+    style: Style,
+    count_cell: fn(u64) -> Cell,
+) -> [Cell; 8] {
+    let ServiceStatus { namespace, name, addresses, owner, ports, policy, .. } = service;
+    let needs_no_owner =
+        addresses.first().is_some_and(|address| vips_on_every_node.contains(address));
+    let no_owner_text = if needs_no_owner { "any node" } else { "-" };
+
+    [
+        Cell::plain(format!("{namespace}/{name}")),
+        optional(addresses.first()),
+        Cell::plain(owner.as_deref().unwrap_or(no_owner_text)),
+        text_or_dash(&ports.join(" ")),
+        text_or_dash(policy),
+        pods_cell(service, style),
+        count_cell(service.packets),
+        problem_cell(service.troubles.first(), style),
+    ]
+}
+
+/// A further row of a Service, which is blank except for its address and its problem at `index`.
+fn service_continuation_row(service: &ServiceStatus, index: usize, style: Style) -> [Cell; 8] {
+    let address = match service.addresses.get(index) {
+        Some(address) => Cell::plain(address.to_string()),
+        None => blank(),
+    };
+    let problem = problem_cell(service.troubles.get(index), style);
+    [blank(), address, blank(), blank(), blank(), blank(), blank(), problem]
 }
 
 /// The cell with the number of a Service's Pods on each node. Unless the style is wide, only the first few nodes are
@@ -252,13 +282,13 @@ fn pods_cell(service: &ServiceStatus, style: Style) -> Cell {
 fn problem_cell(problem: Option<&ServiceProblem>, style: Style) -> Cell {
     let Some(problem) = problem else { return blank() };
 
-    // This remedy would repeat in most rows. `doctor` gives it once.
-    let omit_remedy = !style.wide && problem.reason == Code::LeftToOtherBalancer.name();
-    // The text has the form `fact; remedy`.
-    match problem.text.split_once("; ") {
-        Some((fact, _)) if omit_remedy => not_ready(fact),
-        _ => not_ready(&problem.text),
+    // A problem's text has the form `fact; remedy`. If another load balancer serves the Services, the same remedy would
+    // repeat in most rows, so only the wide style shows it.
+    let omits_remedy = !style.wide && problem.reason == Code::LeftToOtherBalancer.name();
+    if omits_remedy && let Some((fact, _remedy)) = problem.text.split_once("; ") {
+        return not_ready(fact);
     }
+    not_ready(&problem.text)
 }
 
 fn blank() -> Cell {
@@ -269,7 +299,8 @@ fn text_or_dash(text: &str) -> Cell {
     Cell::plain(if text.is_empty() { "-" } else { text })
 }
 
-/// Renders a row for each frontend, followed by an indented row for each of its backends.
+/// Writes a row for each frontend, followed by an indented row for each of its backends. `omitted` counts the rows that
+/// the agent has left out of the status, and `servers` has further details of the backends outside Kubernetes.
 fn write_frontends(
     out: &mut String,
     status: &Status,
@@ -295,7 +326,8 @@ fn write_frontends(
     table.print(out, style);
 }
 
-/// The headings of the table of frontends.
+/// The headings of the table of frontends. `OPEN`, the number of open connections, appears only if `servers` lists any.
+/// The last column holds remarks, and has no heading.
 fn frontend_columns(servers: &ServerReport, style: Style) -> Vec<&'static str> {
     let mut columns =
         vec!["FRONTEND", "ADDRESS", "NODE", "PATH", "STATE", "HEALTH", "SHARE", "PACKETS"];
@@ -309,7 +341,7 @@ fn frontend_columns(servers: &ServerReport, style: Style) -> Vec<&'static str> {
     columns
 }
 
-/// A frontend's own row, which leaves the columns of backends blank.
+/// A frontend's own row, which leaves the columns of backends blank. `count_cell` formats its packet and byte counts.
 fn frontend_row(frontend: &FrontendStatus, style: Style, count_cell: fn(u64) -> Cell) -> Vec<Cell> {
     let address = SocketAddr::new(frontend.address, frontend.port);
     let mut row = vec![
@@ -336,12 +368,18 @@ fn count_formatter(status: &Status) -> fn(u64) -> Cell {
     }
 }
 
-/// Shows a draining or disabled server as such, because that says more than its readiness.
+/// The cell that shows whether a backend is ready. If its `server` is draining or disabled, that is shown instead,
+/// because it says more.
 fn state_cell(state: BackendState, server: Option<&ServerStatus>) -> Cell {
-    match (server.map(|server| server.state), state) {
-        (Some(state @ (ServerState::Draining | ServerState::Disabled)), _) => state.cell(),
-        (_, BackendState::Ready) => ready("ready"),
-        (_, BackendState::NotReady) => not_ready("not ready"),
+    if let Some(server) = server
+        && matches!(server.state, ServerState::Draining | ServerState::Disabled)
+    {
+        return server.state.cell();
+    }
+
+    match state {
+        BackendState::Ready => ready("ready"),
+        BackendState::NotReady => not_ready("not ready"),
     }
 }
 
@@ -379,7 +417,9 @@ fn backend_row(
             Cell::right(&backend.weight),
         ]);
     }
-    row.extend(server.map(ServerStatus::connections_cell));
+    if let Some(server) = server {
+        row.push(server.connections_cell());
+    }
     row.push(Cell::plain(backend_remark(backend)));
     row
 }
@@ -409,23 +449,28 @@ fn write_proxies(out: &mut String, status: &Status, servers: &ServerReport, styl
 
         for backend in &proxy.backends {
             let server = servers.find(&proxy.name, backend.address);
-            table.row([
-                blank(),
-                Cell::plain(format!("  {}", backend.url)),
-                state_cell(backend.state, server),
-                health_cell(backend.health.as_ref()),
-                Cell::right(&format!("{:.1}%", backend.share * 100.0)),
-                server.map_or_else(blank, ServerStatus::connections_cell),
-                blank(),
-                blank(),
-                Cell::plain(backend.reason.as_deref().unwrap_or("")),
-            ]);
+            table.row(proxy_backend_row(backend, server));
         }
         if proxy.backends.is_empty() {
             table.row([blank(), Cell::plain("  no backends")]);
         }
     }
     table.print(out, style);
+}
+
+/// A backend's row in the table of proxies. `server` is its entry in the server report, if it has one.
+fn proxy_backend_row(backend: &ProxyBackendStatus, server: Option<&ServerStatus>) -> [Cell; 9] {
+    [
+        blank(),
+        Cell::plain(format!("  {}", backend.url)),
+        state_cell(backend.state, server),
+        health_cell(backend.health.as_ref()),
+        Cell::right(&format!("{:.1}%", backend.share * 100.0)),
+        server.map_or_else(blank, ServerStatus::connections_cell),
+        blank(),
+        blank(),
+        Cell::plain(backend.reason.as_deref().unwrap_or("")),
+    ]
 }
 
 /// A proxy's own row, which leaves the columns of backends blank. Its state is `elsewhere` if this host is not the one
@@ -442,7 +487,10 @@ fn proxy_row(proxy: &ProxyStatus, status: &Status, servers: &ServerReport) -> [C
     } else {
         Cell::plain("elsewhere")
     };
-    let queued = servers.queued.get(&proxy.name).filter(|count| **count > 0);
+    let remark = match servers.queued.get(&proxy.name) {
+        Some(count) if *count > 0 => format!("{count} queued"),
+        _ => String::new(),
+    };
 
     [
         Cell::plain(proxy.name.as_str()),
@@ -453,24 +501,25 @@ fn proxy_row(proxy: &ProxyStatus, status: &Status, servers: &ServerReport) -> [C
         Cell::right(&proxy.connections),
         Cell::right(&proxy.requests),
         Cell::right(&proxy.failed),
-        Cell::plain(queued.map(|count| format!("{count} queued")).unwrap_or_default()),
+        Cell::plain(remark),
     ]
 }
 
-/// The cell for a backend's health. If the cluster's verdict (`agreed`) differs from this host's own check, it shows
-/// both.
+/// The cell for a backend's health. If the verdict that the hosts share differs from this host's own check, it shows
+/// both, as in `up, here down 9s`.
 fn shared_health_cell(backend: &BackendStatus) -> Cell {
-    match (backend.agreed, backend.health.as_ref()) {
-        (Some(agreed), Some(local)) if local.up != agreed => {
-            let here = format_health_duration(local);
-            if agreed {
-                Cell::plain(format!("up, here {here}"))
-            } else {
-                not_ready(&format!("down, here {here}"))
-            }
-        }
-        (_, local) => health_cell(local),
+    if let Some(is_up_for_cluster) = backend.agreed
+        && let Some(local_health) = &backend.health
+        && local_health.up != is_up_for_cluster
+    {
+        let local_text = format_health_duration(local_health);
+        return if is_up_for_cluster {
+            Cell::plain(format!("up, here {local_text}"))
+        } else {
+            not_ready(&format!("down, here {local_text}"))
+        };
     }
+    health_cell(backend.health.as_ref())
 }
 
 fn health_cell(health: Option<&HealthStatus>) -> Cell {
@@ -483,12 +532,19 @@ fn health_cell(health: Option<&HealthStatus>) -> Cell {
 }
 
 /// Formats a health state and how long it has lasted in its largest whole unit, such as `up 3h`.
-fn format_health_duration(HealthStatus { up, for_seconds, .. }: &HealthStatus) -> String {
-    let units = [(86_400, "d"), (3600, "h"), (60, "m")];
-    let (unit_seconds, unit) =
-        units.into_iter().find(|(size, _)| for_seconds >= size).unwrap_or((1, "s"));
-    let state = if *up { "up" } else { "down" };
-    format!("{state} {}{unit}", for_seconds / unit_seconds)
+fn format_health_duration(health: &HealthStatus) -> String {
+    const MINUTE: u64 = 60;
+    const HOUR: u64 = 60 * MINUTE;
+    const DAY: u64 = 24 * HOUR;
+
+    let state = if health.up { "up" } else { "down" };
+    let seconds = health.for_seconds;
+    match seconds {
+        0..MINUTE => format!("{state} {seconds}s"),
+        MINUTE..HOUR => format!("{state} {}m", seconds / MINUTE),
+        HOUR..DAY => format!("{state} {}h", seconds / HOUR),
+        _ => format!("{state} {}d", seconds / DAY),
+    }
 }
 
 /// Writes the table of the data plane's packet counters that are not zero.
