@@ -17,13 +17,19 @@ const GRACE: Duration = Duration::from_secs(3);
 pub(super) struct ErrorEvents {
     reason: &'static str,
     action: &'static str,
-    /// When each error is to be reported; `None` once it has been.
-    due: BTreeMap<(Name, String), Option<Instant>>,
+    /// By Service and error.
+    states: BTreeMap<(Name, String), ErrorState>,
+}
+
+#[derive(Clone, Copy)]
+enum ErrorState {
+    ReportAt(Instant),
+    Reported,
 }
 
 impl ErrorEvents {
     pub(super) fn new(reason: &'static str, action: &'static str) -> Self {
-        Self { reason, action, due: BTreeMap::new() }
+        Self { reason, action, states: BTreeMap::new() }
     }
 
     /// Takes the Services' current `errors`, and returns the warning events to send. Each error is reported once, when
@@ -34,7 +40,7 @@ impl ErrorEvents {
         errors: impl IntoIterator<Item = (&'a Name, &'a String)>,
     ) -> Vec<Event> {
         let Self { reason, action, .. } = *self;
-        let old = std::mem::take(&mut self.due);
+        let old_states = std::mem::take(&mut self.states);
         let now = Instant::now();
 
         let mut events = Vec::new();
@@ -42,19 +48,18 @@ impl ErrorEvents {
             let Some(service) = config.services.get(name) else { continue };
             let key = (name.clone(), error.clone());
 
-            // `None` means that the error has been reported already.
-            let mut report_at = match old.get(&key) {
-                Some(known) => *known,
-                None => Some(now + GRACE),
-            };
-            if report_at.is_some_and(|time| time <= now) {
-                report_at = None;
+            let mut state =
+                old_states.get(&key).copied().unwrap_or(ErrorState::ReportAt(now + GRACE));
+            if let ErrorState::ReportAt(time) = state
+                && time <= now
+            {
+                state = ErrorState::Reported;
                 warn!(service = %name, reason, "{error}");
                 let about = Subject::Service { name: name.clone(), uid: Arc::clone(&service.uid) };
                 let note = format!("node {}: {error}", config.local_peer.id);
                 events.push(Event { about, warning: true, reason, action, note });
             }
-            self.due.insert(key, report_at);
+            self.states.insert(key, state);
         }
         events
     }

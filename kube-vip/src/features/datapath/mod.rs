@@ -28,11 +28,13 @@ const MAX_EVENTS: usize = 50;
 /// A new Service has a path before it has an owner.
 const EVENT_WINDOW: Duration = Duration::from_secs(15);
 
+type Frontends = CowMap<TransportAddr, Arc<Frontend>>;
+
 pub(super) struct Datapaths {
     events: Events,
-    unsent: BTreeMap<Name, (String, Instant)>,
+    pending_events: BTreeMap<Name, (String, Instant)>,
     policy: DeliveryPolicy,
-    frontends: CowMap<TransportAddr, Arc<Frontend>>,
+    frontends: Frontends,
     /// The frontends that have a reason for their path.
     choices: BTreeMap<TransportAddr, Choice>,
 }
@@ -42,36 +44,46 @@ impl Driver for Datapaths {
     /// service proxy. Logs the Services that move to or from netfilter, and sends an event for each.
     fn switch(&mut self, transition: &Transition<'_>, _: &mut Outcome) {
         let frontends = &transition.to.dataplane.frontends;
-        let mut before = std::mem::replace(&mut self.frontends, frontends.clone());
+        let mut old_frontends = std::mem::replace(&mut self.frontends, frontends.clone());
 
         let policy = DeliveryPolicy::of(transition.view);
         if policy != self.policy {
             self.policy = policy;
             self.choices.retain(|port, _| frontends.contains_key(port));
             // A new policy concerns every frontend, so all of them count as changed.
-            before = CowMap::new();
+            old_frontends = CowMap::new();
         }
 
-        let mut notes = BTreeMap::new();
-        for change in before.changes(frontends) {
-            let old = self.choices.remove(change.key);
-            let Some(frontend) = change.new else { continue };
-
-            let new = self.choose(change.key, frontend);
-            if let Some(note) = describe_change(old.as_ref(), new.as_ref()) {
-                notes.insert(name(frontend), note);
-            }
-            if let Some(choice) = new {
-                self.choices.insert(*change.key, choice);
-            }
-        }
-
-        self.record_notes(notes);
+        let path_changes = self.update_choices(&old_frontends, frontends);
+        self.log_and_queue_events(path_changes);
         self.send_events(transition);
     }
 }
 
 impl Datapaths {
+    /// Chooses the delivery path again for each frontend that has changed, and forgets the choices of removed ones.
+    /// Returns a description of each move to or from netfilter, by the name of the Service or load balancer.
+    fn update_choices<'a>(
+        &mut self,
+        old_frontends: &'a Frontends,
+        new_frontends: &'a Frontends,
+    ) -> BTreeMap<&'a str, String> {
+        let mut path_changes = BTreeMap::new();
+        for change in old_frontends.changes(new_frontends) {
+            let old_choice = self.choices.remove(change.key);
+            let Some(frontend) = change.new else { continue };
+
+            let new_choice = self.choose(change.key, frontend);
+            if let Some(description) = describe_change(old_choice.as_ref(), new_choice.as_ref()) {
+                path_changes.insert(display_name(frontend), description);
+            }
+            if let Some(choice) = new_choice {
+                self.choices.insert(*change.key, choice);
+            }
+        }
+        path_changes
+    }
+
     /// The path by which a frontend's packets are delivered, with the reason for it. Returns `None` for the default,
     /// which is the fast path without a particular reason.
     fn choose(&self, port: &TransportAddr, frontend: &Frontend) -> Option<Choice> {
@@ -85,26 +97,26 @@ impl Datapaths {
         Some(Choice::new(path, reason))
     }
 
-    /// Logs each description of a changed path, and queues it as a Kubernetes event if the frontend is a Service's,
-    /// whose name is `namespace/name`. At most [`MAX_EVENTS`] are taken.
-    fn record_notes(&mut self, notes: BTreeMap<&str, String>) {
-        for (name, note) in notes.into_iter().take(MAX_EVENTS) {
+    /// Logs the first [`MAX_EVENTS`] descriptions of changed delivery paths. Those of Services, whose names have the
+    /// form `namespace/name`, are also queued as Kubernetes events.
+    fn log_and_queue_events(&mut self, path_changes: BTreeMap<&str, String>) {
+        for (name, note) in path_changes.into_iter().take(MAX_EVENTS) {
             info!(frontend = name, "this node {note}");
             if let Some((namespace, name)) = name.split_once('/') {
-                self.unsent.insert(Name::new(namespace, name), (note, Instant::now()));
+                self.pending_events.insert(Name::new(namespace, name), (note, Instant::now()));
             }
         }
     }
 
     /// Sends the pending Kubernetes events of the Services for which this node is responsible. Every node notices a
-    /// change of path, but only one, usually the VIP's owner, emits a Service's events. Other events wait a while, in
-    /// case this node becomes responsible.
+    /// change of path, but only one, usually the VIP's owner, emits a Service's events. The other events stay pending
+    /// for [`EVENT_WINDOW`], in case this node becomes responsible.
     fn send_events(&mut self, transition: &Transition<'_>) {
-        self.unsent.retain(|_, (_, since)| since.elapsed() < EVENT_WINDOW);
+        self.pending_events.retain(|_, (_, queued_at)| queued_at.elapsed() < EVENT_WINDOW);
 
         // `news` holds the Services for which this node emits events.
         let own_services = &transition.to.news;
-        let due = self.unsent.extract_if(.., |name, _| own_services.contains_key(name));
+        let due = self.pending_events.extract_if(.., |name, _| own_services.contains_key(name));
         for (name, (note, _)) in due {
             let Some(service) = transition.config.services.get(&name) else { continue };
             self.events.tell(Event {
@@ -118,7 +130,8 @@ impl Datapaths {
     }
 }
 
-fn name(frontend: &Frontend) -> &str {
+/// The `namespace/name` of the frontend's Service, or else the name of its load balancer.
+fn display_name(frontend: &Frontend) -> &str {
     service_name(frontend).unwrap_or(&frontend.name)
 }
 
@@ -138,13 +151,24 @@ fn describe_change(old: Option<&Choice>, new: Option<&Choice>) -> Option<String>
     }
 }
 
+/// The ports that use the service proxy for only some of their clients, because a backend's node has no route to those
+/// clients.
+fn ports_partly_served_by_proxy(applied: &Applied<'_>) -> BTreeMap<TransportAddr, Choice> {
+    let mut choices = BTreeMap::new();
+    for (port, node) in applied.verdicts.returned_to_proxy() {
+        let reason = format!("for the clients to which {node} has no route");
+        choices.insert(port.key(), Choice { path: Path::Proxy, reason, is_partial: true });
+    }
+    choices
+}
+
 impl Feature for Datapaths {
     /// Starts the reporting of each Service's datapath. Returns `None` outside Kubernetes.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         Ok(Some(Self {
             events: cluster.events(),
-            unsent: BTreeMap::new(),
+            pending_events: BTreeMap::new(),
             policy: DeliveryPolicy::default(),
             frontends: CowMap::new(),
             choices: BTreeMap::new(),
@@ -154,29 +178,22 @@ impl Feature for Datapaths {
     /// Adds to the status the path by which each Service's packets are delivered. A Service has the path of its slowest
     /// port; from fastest to slowest, the paths are eBPF, netfilter and the service proxy.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
-        // Some ports use the service proxy for only part of their clients.
-        let mut returned_to_proxy = BTreeMap::new();
-        for (port, node) in applied.verdicts.returned_to_proxy() {
-            let reason = format!("for the clients to which {node} has no route");
-            returned_to_proxy.insert(
-                port.key(),
-                Choice { is_partial: true, ..Choice::new(Path::Proxy, reason) },
-            );
-        }
+        let partial_choices = ports_partly_served_by_proxy(applied);
 
-        let mut choices: BTreeMap<String, Choice> = BTreeMap::new();
-        for (port, choice) in self.choices.iter().chain(&returned_to_proxy) {
+        let mut slowest_by_service: BTreeMap<String, Choice> = BTreeMap::new();
+        for (port, choice) in self.choices.iter().chain(&partial_choices) {
             let Some(frontend) = self.frontends.get(port) else { continue };
-            let name = name(frontend).to_owned();
+            let name = display_name(frontend).to_owned();
 
-            let is_slowest = choices.get(&name).is_none_or(|known| known.path < choice.path);
-            if is_slowest && applied.selects([&name]) {
-                choices.insert(name, choice.clone());
+            let is_slower =
+                slowest_by_service.get(&name).is_none_or(|slowest| slowest.path < choice.path);
+            if is_slower && applied.selects([&name]) {
+                slowest_by_service.insert(name, choice.clone());
             }
         }
 
-        if !choices.is_empty() {
-            Choices(choices).add_to(status);
+        if !slowest_by_service.is_empty() {
+            Choices(slowest_by_service).add_to(status);
         }
     }
 

@@ -56,9 +56,11 @@ impl Report for Choices {
 /// Appends the table of datapaths to the output of `kube-vip status`. Services with the same path and reason share a
 /// row.
 pub(super) fn render(out: &mut String, status: &Status, style: Style) {
-    // The table of Services already says which are left to the proxy.
+    let Choices(choices) = Choices::of(status);
+
     let mut groups: BTreeMap<Choice, Vec<String>> = BTreeMap::new();
-    for (name, choice) in Choices::of(status).0 {
+    for (name, choice) in choices {
+        // The table of Services already says which ones are left wholly to the service proxy.
         if choice.path != Path::Proxy || choice.is_partial {
             groups.entry(choice).or_default().push(name);
         }
@@ -80,8 +82,11 @@ pub(super) fn render(out: &mut String, status: &Status, style: Style) {
 /// that delivers its packets.
 pub(super) fn samples(status: &Status) -> Vec<Sample> {
     let Choices(choices) = Choices::of(status);
-    let kind = status.data_plane.as_ref().map(|data_plane| data_plane.kind);
-    let default_path = if kind == Some(DataPlaneKind::Programs) { Path::Fast } else { Path::Proxy };
+    let uses_ebpf = status
+        .data_plane
+        .as_ref()
+        .is_some_and(|data_plane| data_plane.kind == DataPlaneKind::Programs);
+    let default_path = if uses_ebpf { Path::Fast } else { Path::Proxy };
 
     let mut samples = Vec::new();
     for service in status.services.iter().filter(|service| !service.addresses.is_empty()) {

@@ -37,8 +37,10 @@ impl Feature for Dhcp {
             Some(plane) if plane.agreement == ElectionBackend::Lease => Some(&plane.lease),
             _ => services.as_ref().map(|services| &services.lease),
         };
-        let store =
-            lease_election.map(|election| cluster.store(DHCP_STORE, election)).transpose()?;
+        let store = match lease_election {
+            Some(election) => Some(cluster.store(DHCP_STORE, election)?),
+            None => None,
+        };
 
         let dhcp = Self::start(store, cluster.events());
         cluster.publisher.publish(dhcp.bindings());
@@ -46,11 +48,11 @@ impl Feature for Dhcp {
         Ok(Some(dhcp))
     }
 
-    /// Tells the planner which of the DHCP clients' Kubernetes Leases this host `holds`, and on which interfaces
-    /// clients still run.
-    fn observe(&self, view: &mut View, holds: &dyn Fn(Option<&LeaseName>) -> bool) {
+    /// Tells the planner on which interfaces DHCP clients still run, and which of the clients' Kubernetes Leases this
+    /// host holds. The holder of such a Lease runs the client while its address has no owner.
+    fn observe(&self, view: &mut View, holds_lease: &dyn Fn(Option<&LeaseName>) -> bool) {
         let leases = view.config.network.dhcp.values().map(|client| &client.lease);
-        view.held_leases = leases.filter(|lease| holds(lease.as_ref())).cloned().collect();
+        view.held_leases = leases.filter(|lease| holds_lease(lease.as_ref())).cloned().collect();
         view.dhcp_interfaces.clone_from(&self.interfaces.borrow());
     }
 
@@ -59,9 +61,9 @@ impl Feature for Dhcp {
         status.dhcp.clear();
         for (key, client) in &applied.config.network.dhcp {
             let Some(report) = self.report(key) else { continue };
-            let client = client_status(client, report, &applied.config.interface);
-            if applied.selects(&client.services) {
-                status.dhcp.push(client);
+            let entry = client_status(client, report, &applied.config.interface);
+            if applied.selects(&entry.services) {
+                status.dhcp.push(entry);
             }
         }
         status.dhcp.sort_by(|one, other| one.services.cmp(&other.services));

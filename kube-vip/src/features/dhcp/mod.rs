@@ -106,8 +106,10 @@ impl Dhcp {
         plan: &NetworkPlan,
         owns: impl Fn(&IpAddr) -> bool + Send + Sync + 'static,
     ) {
-        // The first inputs start the task, so they wait for a client. After that, it must learn of every change.
-        if !config.network.dhcp.is_empty() || self.inputs.borrow().is_some() {
+        // The task stays idle until it gets inputs, so none are sent before the first client is configured.
+        let has_clients = !config.network.dhcp.is_empty();
+        let is_task_active = self.inputs.borrow().is_some();
+        if has_clients || is_task_active {
             let inputs =
                 Inputs { config: Arc::clone(config), plan: plan.clone(), owns: Arc::new(owns) };
             self.inputs.send_replace(Some(inputs));

@@ -39,24 +39,24 @@ impl Record {
         serial: u32,
         now: Duration,
     ) -> Self {
-        let wall = UNIX_EPOCH.elapsed().unwrap_or_default();
-        // `time` is rounded down to whole seconds. Each deadline is therefore converted to Unix time and rounded too,
-        // before `time` is subtracted.
-        let timers = [lease.renew_at, lease.rebind_at, lease.expires_at].map(|at| {
-            let due = wall + at.saturating_sub(now);
-            (due.as_secs() - wall.as_secs()) as u32
+        let unix_now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        // Both Unix times are rounded down before the subtraction, because the record stores whole seconds.
+        let timers = [lease.renew_at, lease.rebind_at, lease.expires_at].map(|deadline| {
+            let unix_deadline = unix_now + deadline.saturating_sub(now);
+            (unix_deadline.as_secs() - unix_now.as_secs()) as u32
         });
+        let first_label = client.identity.hostname.chars().take_while(|c| *c != '.').collect();
 
         Self {
             serial,
             namespace: client.namespace().to_owned(),
-            hostname: client.identity.hostname.chars().take_while(|c| *c != '.').collect(),
+            hostname: first_label,
             link: client.macvlan.as_ref().map(|macvlan| macvlan.name.clone()).unwrap_or_default(),
             mac: Mac(client.identity.mac).to_string(),
             iaid,
             address: lease.address,
             server: lease.server.as_ref().map(encode_server),
-            time: wall.as_secs(),
+            time: unix_now.as_secs(),
             timers,
         }
     }
@@ -65,13 +65,14 @@ impl Record {
         serde_json::from_str(text).ok()
     }
 
-    /// Zero on a node whose clock is behind, so the lease never looks longer than it was granted.
+    /// The time since the record was written. It is zero on a node whose clock is behind, so that the lease never looks
+    /// longer than it was granted.
     pub(super) fn age(&self) -> Duration {
         UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(Duration::from_secs(self.time))
     }
 
-    /// How long ago the lease ended.
-    pub(super) fn ended(&self) -> Option<Duration> {
+    /// How long ago the lease expired; `None` while it is valid.
+    pub(super) fn time_since_expiry(&self) -> Option<Duration> {
         let [_, _, expiry] = self.timers;
         self.age().checked_sub(Duration::from_secs(expiry.into()))
     }
@@ -92,19 +93,19 @@ impl Record {
     fn has_expired_without_recorded_end(&self) -> bool {
         // A client records the end of its lease by omitting the server.
         let has_recorded_end = self.server.is_none();
-        let has_expired = self.ended().is_some();
+        let has_expired = self.time_since_expiry().is_some();
         has_expired && !has_recorded_end
     }
 
-    /// The lease that a new session continues.
+    /// The lease with which a new DHCP client continues from this record.
     ///
-    /// If the record `may_be_outdated` and has expired, the previous client may have renewed the lease unrecorded. The
-    /// address then stays in use while the session asks a server. It gets the time from T1 to expiry, which is the
-    /// least that remains of a lease that is always renewed at T1.
+    /// If the record `may_be_outdated` and has expired, the previous client may have renewed the lease without
+    /// recording that. The address then stays in use, unconfirmed, while the new client asks a server.
     pub(super) fn resume(&self, may_be_outdated: bool, now: Duration) -> Lease {
-        let [renew, _, expiry] = self.timers;
         if may_be_outdated && self.has_expired_without_recorded_end() {
-            let remaining = Duration::from_secs(expiry.saturating_sub(renew).into());
+            // A lease that is always renewed on time has at least this long left.
+            let [renew_after, _, expires_after] = self.timers;
+            let remaining = Duration::from_secs(expires_after.saturating_sub(renew_after).into());
             return Lease::unconfirmed(self.address, now + remaining);
         }
         self.lease(now)
@@ -113,14 +114,14 @@ impl Record {
     /// The client's identity and current address, for the configuration. An expired lease has no address, unless the
     /// record `may_be_outdated` and the lease may thus have been renewed.
     pub(super) fn binding(&self, may_be_outdated: bool) -> DhcpBinding {
-        let has_expired = self.ended().is_some();
-        let may_be_renewed =
-            has_expired && may_be_outdated && self.has_expired_without_recorded_end();
-        let has_address = !has_expired || may_be_renewed;
+        let is_valid = self.time_since_expiry().is_none();
+        let has_address = is_valid || (may_be_outdated && self.has_expired_without_recorded_end());
+        let Mac(mac) = Mac::parse(&self.mac).unwrap_or_default();
+
         DhcpBinding {
             address: has_address.then_some(self.address),
             namespace: self.namespace.clone(),
-            mac: Mac::parse(&self.mac).unwrap_or_default().0,
+            mac,
             hostname: self.hostname.clone(),
             link: self.link.clone(),
         }
@@ -144,7 +145,8 @@ fn decode_server((id, next_hop): &(String, String)) -> Option<Server> {
 pub fn dhcp_record(bytes: &[u8]) {
     if let Some(record) = Record::parse(&String::from_utf8_lossy(bytes)) {
         let has_expired = record.lease(Duration::ZERO).expires_at.is_zero();
-        assert!(!has_expired || record.binding(false).address.is_none());
+        let may_be_outdated = false;
+        assert!(!has_expired || record.binding(may_be_outdated).address.is_none());
     }
 }
 

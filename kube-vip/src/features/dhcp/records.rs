@@ -40,7 +40,7 @@ pub(super) struct Records {
     error: watch::Receiver<Option<String>>,
     freshness: Freshness,
     /// When a watch of Leases was last seen interrupted.
-    stale_at: Option<Instant>,
+    last_outage_at: Option<Instant>,
     _writer: JoinSet<()>,
 }
 
@@ -57,7 +57,7 @@ impl Records {
         let (error_sender, error_receiver) = watch::channel(None);
         let mut writer = JoinSet::new();
         if let Some(store) = store {
-            writer.spawn(write(store, pending.subscribe(), error_sender));
+            writer.spawn(write_pending_changes(store, pending.subscribe(), error_sender));
         }
         Self {
             store_updates,
@@ -65,7 +65,7 @@ impl Records {
             pending,
             error: error_receiver,
             freshness,
-            stale_at: None,
+            last_outage_at: None,
             _writer: writer,
         }
     }
@@ -77,9 +77,9 @@ impl Records {
         let interruptions = self.freshness.resources();
         let is_interrupted = matches!(interruptions.get("leases"), Some(Some(_)));
         if is_interrupted {
-            self.stale_at = Some(Instant::now());
+            self.last_outage_at = Some(Instant::now());
         }
-        self.stale_at.is_some_and(|at| at.elapsed() < CATCH_UP)
+        self.last_outage_at.is_some_and(|at| at.elapsed() < CATCH_UP)
     }
 
     pub(super) fn all(&self) -> Option<&BTreeMap<String, Record>> {
@@ -113,7 +113,8 @@ impl Records {
         let has_store = self.store_updates.is_some();
         if !has_store && let Some(all) = &mut self.all {
             all.retain(|key, record| {
-                is_running(key) || (record.age() < DNS_DELAY && record.ended().is_none())
+                is_running(key)
+                    || (record.age() < DNS_DELAY && record.time_since_expiry().is_none())
             });
         }
     }
@@ -122,18 +123,20 @@ impl Records {
     /// the store yet stay in effect.
     ///
     /// Returns `None` if there is no store, or its watch has ended. Cancel safe.
-    pub(super) async fn changed(&mut self) -> Option<()> {
+    pub(super) async fn reload_on_change(&mut self) -> Option<()> {
         let watch = self.store_updates.as_mut()?;
         watch.changed().await.ok()?;
         // The outer `Option` is `None` until the store has been read, and the inner one if its object does not exist.
         let Some(entries) = &*watch.borrow_and_update() else { return Some(()) };
 
-        let all = self.all.insert(entries.as_ref().map(parse_records).unwrap_or_default());
-        // Drop the changes that the store has caught up with, and lay the others over what was read.
+        let stored = entries.as_ref().map(parse_records).unwrap_or_default();
+        let records = self.all.insert(stored);
+
+        // Forget the pending changes that the store already has, and apply the others to the records just read.
         self.pending.send_modify(|pending| {
-            pending.retain(|key, change| replaces(change.as_ref(), all.get(key)));
+            pending.retain(|key, change| supersedes(change.as_ref(), records.get(key)));
             for (key, change) in pending {
-                insert_or_remove(all, key.clone(), change.clone());
+                insert_or_remove(records, key.clone(), change.clone());
             }
         });
         Some(())
@@ -155,15 +158,16 @@ fn parse_records(entries: &Entries) -> BTreeMap<String, Record> {
 
 /// Whether a pending `change` must still be applied to the `stored` record. Of two records, the one with the higher
 /// serial wins. `None` is a deletion, or a record that does not exist.
-fn replaces(change: Option<&Record>, stored: Option<&Record>) -> bool {
+fn supersedes(change: Option<&Record>, stored: Option<&Record>) -> bool {
     match (change, stored) {
         (Some(new), Some(old)) => new.serial > old.serial,
         _ => change != stored,
     }
 }
 
-/// Writes the pending changes to the store, and retries after a failure.
-async fn write(
+/// The task that writes this host's `pending` changes of DHCP lease records to the shared store, and retries after a
+/// failure. It publishes each write's error, or `None`, to `errors`, and logs an error that is new.
+async fn write_pending_changes(
     mut store: Store,
     mut pending: watch::Receiver<Changes>,
     errors: watch::Sender<Option<String>>,
@@ -175,30 +179,32 @@ async fn write(
         }
 
         let error = store.update(|entries| merge(entries, &changes)).await.err();
-        let before = errors.send_replace(error.clone());
+        let previous_error = errors.send_replace(error.clone());
         if let Some(error) = &error {
             // This makes the next iteration retry.
             pending.mark_changed();
-            if before.as_ref() != Some(error) {
+            if previous_error.as_ref() != Some(error) {
                 warn!(%error, "failed to share this node's DHCP leases with other nodes");
             }
         }
 
-        sleep(if error.is_some() { RETRY } else { WRITE_INTERVAL }).await;
+        let pause = if error.is_some() { RETRY } else { WRITE_INTERVAL };
+        sleep(pause).await;
     }
 }
 
-/// Applies `changes` to the stored annotations, except over newer records, and drops the records that ended long ago.
+/// Applies `changes` to the store's `entries`, which are DHCP lease records as JSON, except where the stored record is
+/// newer. It first drops the records of leases that expired long ago.
 fn merge(entries: &mut BTreeMap<String, String>, changes: &Changes) {
     entries.retain(|_, text| {
-        let ended = Record::parse(text).and_then(|record| record.ended());
-        ended.is_none_or(|ago| ago < KEEP_ENDED)
+        let expired_for = Record::parse(text).and_then(|record| record.time_since_expiry());
+        expired_for.is_none_or(|duration| duration < KEEP_ENDED)
     });
 
     for (key, change) in changes {
         let key = format!("{PREFIX}{key}");
         let stored = entries.get(&key).and_then(|text| Record::parse(text));
-        if replaces(change.as_ref(), stored.as_ref()) {
+        if supersedes(change.as_ref(), stored.as_ref()) {
             let text = change.as_ref().and_then(|record| serde_json::to_string(record).ok());
             insert_or_remove(entries, key, text);
         }

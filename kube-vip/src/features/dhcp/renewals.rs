@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::session::Session;
+use super::session::{LinkId, Session};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// With a server that fails some clients every time, this limits the rate of renewals.
 const PAUSE_PER_CLIENT: Duration = Duration::from_secs(1);
 
-/// By interface and IP version.
 #[derive(Default)]
-pub(super) struct Renewals(BTreeMap<(u32, bool), Schedule>);
+pub(super) struct Renewals {
+    schedules: BTreeMap<LinkId, Schedule>,
+}
 
 #[derive(Default)]
 struct Schedule {
@@ -33,18 +34,18 @@ impl Renewals {
     /// Each link's schedule says how many clients renew now. Those that have sent nothing for the longest time are
     /// chosen.
     pub(super) fn advance(&mut self, sessions: &mut BTreeMap<String, Session>, now: Duration) {
-        let mut links = BTreeMap::<_, Vec<_>>::new();
+        let mut sessions_by_link = BTreeMap::<LinkId, Vec<_>>::new();
         for session in sessions.values_mut() {
             if session.address().is_some() || session.is_failing() {
-                links.entry(session.link()).or_default().push(session);
+                sessions_by_link.entry(session.link()).or_default().push(session);
             }
         }
-        self.0.retain(|link, _| links.contains_key(link));
+        self.schedules.retain(|link, _| sessions_by_link.contains_key(link));
 
-        for (link, mut sessions) in links {
-            let schedule = self.0.entry(link).or_insert_with(|| Schedule::new(now));
+        for (link, mut sessions) in sessions_by_link {
+            let schedule = self.schedules.entry(link).or_insert_with(|| Schedule::new(now));
             let failing = sessions.iter().filter(|session| session.is_failing()).count();
-            let renewal_count = schedule.due(sessions.len(), failing, now);
+            let renewal_count = schedule.take_due_renewals(sessions.len(), failing, now);
 
             sessions.retain(|session| session.client.can_renew());
             sessions.sort_by_key(|session| session.sent_at);
@@ -60,11 +61,12 @@ impl Schedule {
         Self { next_renew_one: now + RENEWAL_INTERVAL, ..Self::default() }
     }
 
-    /// The number of a link's clients that should renew now, given how many of them are `failing`.
+    /// Returns how many of a link's DHCP `clients` should renew now, given how many of them are `failing`, and
+    /// schedules the next renewal.
     ///
     /// Normally one client renews per interval, to check on the server. When the clients' results begin to differ, the
     /// server has probably just failed or recovered, so all of them renew to find out.
-    fn due(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
+    fn take_due_renewals(&mut self, clients: usize, failing: usize, now: Duration) -> usize {
         let are_results_mixed = failing > 0 && failing < clients;
         let have_results_diverged = are_results_mixed && !self.has_mixed_results;
         self.has_mixed_results = are_results_mixed;
@@ -100,7 +102,11 @@ mod tests {
             (63, 1, 0),
             (99, 1, 1),
         ] {
-            assert_eq!(schedule.due(10, failing, Duration::from_secs(second)), due, "at {second}");
+            assert_eq!(
+                schedule.take_due_renewals(10, failing, Duration::from_secs(second)),
+                due,
+                "at {second}"
+            );
         }
     }
 }

@@ -50,6 +50,21 @@ pub(super) struct Runner {
 }
 
 impl Runner {
+    fn new(inputs: Inputs, records: Records, events: Events) -> Self {
+        Self {
+            inputs,
+            sessions: BTreeMap::new(),
+            records,
+            renewals: Renewals::default(),
+            events,
+            failures: BTreeMap::new(),
+            releases: VecDeque::new(),
+            sender: None,
+            listener: None,
+            next_message_at: Duration::ZERO,
+        }
+    }
+
     /// The background task that runs all of this host's DHCP clients. It waits for the first `inputs`, and then runs
     /// for ever.
     ///
@@ -63,21 +78,8 @@ impl Runner {
         reports: watch::Sender<BTreeMap<String, Report>>,
         interfaces: watch::Sender<BTreeSet<u32>>,
     ) {
-        let first = inputs.wait_for(Option::is_some).await.ok().and_then(|first| first.clone());
-        let Some(first) = first else { return };
-
-        let mut runner = Self {
-            inputs: first,
-            sessions: BTreeMap::new(),
-            records: Records::open(store),
-            renewals: Renewals::default(),
-            events,
-            failures: BTreeMap::new(),
-            releases: VecDeque::new(),
-            sender: None,
-            listener: None,
-            next_message_at: Duration::ZERO,
-        };
+        let Some(first_inputs) = wait_for_inputs(&mut inputs).await else { return };
+        let mut runner = Self::new(first_inputs, Records::open(store), events);
         runner.sync_sessions();
 
         let mut buffer = vec![0; RECEIVE_BUFFER_SIZE];
@@ -105,7 +107,8 @@ impl Runner {
         buffer: &mut [u8],
     ) {
         while now() < due {
-            let frame = self.listener.as_ref().map(|listener| listener.receive(buffer));
+            // No frame is awaited while the listener is closed.
+            let next_frame = self.listener.as_ref().map(|listener| listener.receive(buffer));
             tokio::select! {
                 () = sleep(due.saturating_sub(now())) => return,
                 Ok(()) = inputs.changed() => {
@@ -114,8 +117,8 @@ impl Runner {
                     }
                     return self.sync_sessions();
                 }
-                Some(()) = self.records.changed() => return self.sync_sessions(),
-                Some(Ok((length, interface))) = OptionFuture::from(frame) => {
+                Some(()) = self.records.reload_on_change() => return self.sync_sessions(),
+                Some(Ok((length, interface))) = OptionFuture::from(next_frame) => {
                     let has_changed = self.receive(&buffer[..length], interface);
                     if has_changed {
                         return;
@@ -160,6 +163,7 @@ impl Runner {
         self.sessions.retain(|key, session| {
             let is_unchanged = attachments.get(key) == Some(&Ok(session.attachment))
                 && clients[key].identity == session.settings.identity;
+            // Each write of a record increments its serial.
             let is_overwritten =
                 self.records.get(key).is_some_and(|record| record.serial > session.serial);
             is_unchanged && !is_overwritten
@@ -181,7 +185,8 @@ impl Runner {
         }
     }
 
-    /// Reports each new reason why a client cannot run. Clients with the same MAC address and error share one report.
+    /// Logs and sends an event for each DHCP client that the plan cannot run, unless that error has been reported
+    /// already: for this client, or for another with the same MAC address.
     fn report_failures(&mut self) {
         let clients = &self.inputs.config.network.dhcp;
         let attachments = &self.inputs.plan.dhcp;
@@ -197,7 +202,7 @@ impl Runner {
                 other_error == error && clients[other].identity.mac == client.identity.mac
             });
             if !is_reported {
-                report(&self.events, client, "DHCPRefused", error);
+                report_problem(&self.events, client, "DHCPRefused", error);
             }
             self.failures.insert(key.clone(), error.clone());
         }
@@ -211,37 +216,37 @@ impl Runner {
 
         let mut wake_at =
             if self.releases.is_empty() { now + MAX_SLEEP } else { self.next_message_at };
-        let request_window = Window::count_unanswered(&self.sessions, now);
+        let unanswered_requests = Window::count_unanswered(&self.sessions, now);
         for (key, session) in &mut self.sessions {
             session.client.expire(now);
-            if let Some((reason, text)) = session.take_event() {
-                report(&self.events, &session.settings, reason, &text);
-            }
-
-            let is_record_missing = self.records.get(key).is_none();
-            if let Some(record) = session.take_lease_change(is_record_missing, now) {
-                self.records.set(key, Some(record));
-            }
+            share_session_changes(key, session, &self.events, &mut self.records, now);
 
             // A client that is due but may not send must not set the wake-up time, or the task would spin.
-            let client_due = session.client.due();
-            let is_held_back = client_due <= now
-                && (!request_window.has_room_for(session) || !may_send(&self.inputs, session));
+            let due_at = session.client.due();
+            let is_held_back = due_at <= now
+                && (!unanswered_requests.has_room_for(session) || !may_send(&self.inputs, session));
             if !is_held_back {
-                wake_at = wake_at.min(client_due.max(self.next_message_at));
+                let send_at = due_at.max(self.next_message_at);
+                wake_at = wake_at.min(send_at);
             }
         }
-        self.records.prune_local_records(|key| self.sessions.contains_key(key));
 
+        self.records.prune_local_records(|key| self.sessions.contains_key(key));
         self.close_idle_listener(now);
         wake_at
     }
 
-    /// Sends packets until none is due, or the rate limit is reached.
+    /// Sends the queued DHCP releases, and then the clients' packets that are due, until the rate limit is reached.
     fn send_due_messages(&mut self, now: Duration) {
         while self.next_message_at <= now {
-            let was_due = self.send_next(now);
-            if !was_due {
+            if let Some((interface, frame)) = self.releases.pop_front() {
+                self.next_message_at = now + MESSAGE_INTERVAL;
+                self.send(interface, &frame);
+                continue;
+            }
+
+            let was_any_due = self.send_most_urgent_packet(now);
+            if !was_any_due {
                 break;
             }
         }
@@ -257,31 +262,30 @@ impl Runner {
         }
     }
 
-    /// Sends one queued release, or else the packet of the most urgent client. Returns false if nothing was due.
-    fn send_next(&mut self, now: Duration) -> bool {
-        if let Some((interface, frame)) = self.releases.pop_front() {
-            self.next_message_at = now + MESSAGE_INTERVAL;
-            self.send(interface, &frame);
-            return true;
-        }
-
-        let request_window = Window::count_unanswered(&self.sessions, now);
-        let due = self.sessions.values_mut().filter(|session| {
+    /// Polls the most urgent DHCP client that is due and may send, and sends its packet. Returns false if there is no
+    /// such client.
+    fn send_most_urgent_packet(&mut self, now: Duration) -> bool {
+        let unanswered_requests = Window::count_unanswered(&self.sessions, now);
+        let ready = self.sessions.values_mut().filter(|session| {
             session.client.due() <= now
-                && request_window.has_room_for(session)
+                && unanswered_requests.has_room_for(session)
                 && may_send(&self.inputs, session)
         });
-        // Exchanges finish before others start, since servers need not reserve what they offer.
-        let next = due.min_by_key(|session| (session.client.is_selecting(), session.client.due()));
-        let Some(session) = next else { return false };
+        // Clients that are still looking for a server come last. The others should finish their exchanges first, since
+        // a server need not reserve the address that it has offered.
+        let most_urgent =
+            ready.min_by_key(|session| (session.client.is_selecting(), session.client.due()));
+        let Some(session) = most_urgent else { return false };
 
         let transmit = session.client.poll(now);
         session.sent_at = Some(now);
-        if let Some(Transmit::Message(_)) = transmit {
+        let Some(transmit) = transmit else { return true };
+
+        // Only DHCP messages count towards the rate limit, not the probes that check whether an address is in use.
+        if matches!(transmit, Transmit::Message(_)) {
             self.next_message_at = now + MESSAGE_INTERVAL;
         }
-
-        if let Some(frame) = transmit.and_then(|transmit| session.encode(&transmit)) {
+        if let Some(frame) = session.encode(&transmit) {
             let interface = session.attachment.interface;
             self.send(interface, &frame);
         }
@@ -312,13 +316,14 @@ impl Runner {
         let config = &self.inputs.config;
         let now = now();
 
-        let mut is_changed = false;
+        let mut may_have_changed = false;
         let mut answer = None;
         for session in self.sessions.values_mut() {
             if session.attachment.interface != interface {
                 continue;
             }
-            is_changed |= session.receive(&frame, config, now);
+            may_have_changed |= session.receive(&frame, config, now);
+
             if let Some(address) = frame.query
                 && session.answers_for(address, config)
                 && may_send(&self.inputs, session)
@@ -330,7 +335,7 @@ impl Runner {
         if let Some(answer) = answer {
             self.send(interface, &answer);
         }
-        is_changed
+        may_have_changed
     }
 
     /// The address of each recorded client; `None` until the records are known.
@@ -375,7 +380,7 @@ impl Runner {
         }
 
         let error = self.failures.get(key);
-        let record = self.records.get(key).filter(|record| record.ended().is_none());
+        let record = self.records.get(key).filter(|record| record.time_since_expiry().is_none());
         Report {
             state: if error.is_some() { "failed" } else { "standby" },
             lease: record.map(|record| record.lease(now())),
@@ -384,12 +389,39 @@ impl Runner {
     }
 }
 
-/// Whether a session may send: one on a VIP's macvlan only while this host owns the VIP. The process may have been
-/// paused since the last plan, and a frame from a MAC address attracts its traffic.
+/// Whether a DHCP session may send now. One that uses a VIP's macvlan may do so only while this host owns the VIP,
+/// because any frame makes the switches direct that MAC address here.
+///
+/// Ownership is checked anew each time, since the process may have been paused after the last plan.
 fn may_send(inputs: &Inputs, session: &Session) -> bool {
     match &session.settings.address {
         Some(vip) if inputs.config.vips.macvlan(vip).is_some() => (inputs.owns)(vip),
         _ => true,
+    }
+}
+
+/// Waits for the task's first inputs. Returns `None` if their sender is dropped before that.
+async fn wait_for_inputs(inputs: &mut watch::Receiver<Option<Inputs>>) -> Option<Inputs> {
+    let first = inputs.wait_for(Option::is_some).await.ok()?;
+    first.clone()
+}
+
+/// Reports a DHCP session's new error, if any, and records its lease under `key` if that has changed or its record is
+/// missing.
+fn share_session_changes(
+    key: &str,
+    session: &mut Session,
+    events: &Events,
+    records: &mut Records,
+    now: Duration,
+) {
+    if let Some((reason, text)) = session.take_event() {
+        report_problem(events, &session.settings, reason, &text);
+    }
+
+    let is_record_missing = records.get(key).is_none();
+    if let Some(record) = session.take_lease_change(is_record_missing, now) {
+        records.set(key, Some(record));
     }
 }
 
@@ -399,7 +431,7 @@ fn log_open_error(error: &std::io::Error) {
 
 /// Logs a DHCP client's problem, and sends a warning event for each of its Services. The control plane's client has
 /// none, so its event goes to the Node.
-fn report(events: &Events, client: &DhcpClient, reason: &'static str, text: &str) {
+fn report_problem(events: &Events, client: &DhcpClient, reason: &'static str, text: &str) {
     warn!(client = describe(client), "{text}");
 
     let mut subjects = Vec::new();

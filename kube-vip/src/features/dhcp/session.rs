@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kube_vip_dhcp::{
-    Client, Datagram, Error, Identity, Lease, Options, Reply, Transmit, link_local, transaction_id,
+    Client, Datagram, Error, Identity, Lease, Options, Reply, Server, Transmit, link_local,
+    transaction_id,
 };
 use socket2::{Domain, Socket, Type};
 use tracing::{info, warn};
@@ -25,6 +26,13 @@ use crate::view::Mac;
 const UNCONFIRMED: Duration = Duration::from_hours(1);
 const TTL: u8 = 64;
 
+/// An interface and an IP version. The clients that share both reach the same servers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct LinkId {
+    interface: u32,
+    ipv6: bool,
+}
+
 pub(super) struct Session {
     pub(super) settings: Arc<DhcpClient>,
     pub(super) attachment: Attachment,
@@ -40,7 +48,7 @@ pub(super) struct Session {
     recorded: Option<Lease>,
     error: Option<Error>,
     /// The event reasons that have been reported since the last lease.
-    reported: BTreeSet<&'static str>,
+    reported_reasons: BTreeSet<&'static str>,
     /// Holds the multicast memberships of an IPv6 client.
     groups: Option<Socket>,
 }
@@ -61,7 +69,8 @@ impl Session {
             None => settings.address.map(|address| Lease::unconfirmed(address, now + UNCONFIRMED)),
         };
 
-        // A DHCPv6 lease is tied to an IAID. If an inherited address has no record, its IAID must be guessed.
+        // A DHCPv6 server finds a lease by an ID that the client chose, the IAID. If the client has an address but no
+        // record, that ID is unknown, so several candidates are tried.
         let iaid = record.map_or(settings.identity.iaid, |record| record.iaid);
         let is_iaid_unknown =
             record.is_none() && settings.address.is_some_and(|address| address.is_ipv6());
@@ -83,10 +92,10 @@ impl Session {
             recorded: lease,
             sent_at: None,
             error: None,
-            reported: BTreeSet::new(),
+            reported_reasons: BTreeSet::new(),
             groups: None,
         };
-        session.join_groups();
+        session.join_multicast_groups();
         session
     }
 
@@ -94,9 +103,8 @@ impl Session {
         self.client.lease().map(|lease| lease.address)
     }
 
-    /// Its interface and IP version.
-    pub(super) fn link(&self) -> (u32, bool) {
-        (self.attachment.interface, self.settings.identity.ipv6)
+    pub(super) fn link(&self) -> LinkId {
+        LinkId { interface: self.attachment.interface, ipv6: self.settings.identity.ipv6 }
     }
 
     /// Whether its last renewal was refused or ignored.
@@ -159,9 +167,12 @@ impl Session {
         true
     }
 
-    /// Passes a server's reply to the client, and declines an address that is in use in the cluster.
+    /// Passes a DHCP server's reply to the client, and declines a granted address that is already in use in the
+    /// cluster.
+    ///
+    /// One kind of reply is not passed on. While the client is guessing the ID (IAID) of the DHCPv6 lease of its
+    /// current address, an offer of another address shows that the guess was wrong, so it asks again with the next ID.
     fn handle_reply(&mut self, reply: Reply, config: &Config, now: Duration) {
-        // An offer of another address means that the inherited one is leased under another IAID, so try the next.
         if let Reply::Offer(offer) = &reply
             && Some(offer.address) != self.address()
             && self.client.is_selecting()
@@ -172,12 +183,14 @@ impl Session {
             return;
         }
 
-        let taken = match &reply {
-            Reply::Ack(offer) if self.is_taken(offer.address, config) => Some(offer.address),
+        let conflicting_address = match &reply {
+            Reply::Ack(offer) if self.is_used_in_cluster(offer.address, config) => {
+                Some(offer.address)
+            }
             _ => None,
         };
         self.client.receive(reply, now);
-        if let Some(address) = taken {
+        if let Some(address) = conflicting_address {
             self.client.conflict(address, now);
         }
     }
@@ -186,58 +199,72 @@ impl Session {
     ///
     /// An ARP probe would miss both: this host does not answer its own probes, and a VIP may have no owner at the
     /// moment.
-    fn is_taken(&self, address: IpAddr, config: &Config) -> bool {
-        let is_of_host = config.peers().any(|peer| peer.addresses.contains(&address));
-        is_of_host || (config.vips.contains(&address) && self.settings.address != Some(address))
+    fn is_used_in_cluster(&self, address: IpAddr, config: &Config) -> bool {
+        let is_host_address = config.peers().any(|peer| peer.addresses.contains(&address));
+        let is_own_address = self.settings.address == Some(address);
+        is_host_address || (config.vips.contains(&address) && !is_own_address)
     }
 
     /// Whether this session must answer an ARP or neighbour query for `address`, so that the DHCP server can deliver
     /// its reply. That is so while it awaits a reply at that address, unless the address is a VIP.
     pub(super) fn answers_for(&self, address: IpAddr, config: &Config) -> bool {
         let identity = &self.settings.identity;
-        let source =
+        let reply_address =
             if identity.ipv6 { Some(link_local(identity.mac).into()) } else { self.address() };
-        self.client.transaction().is_some()
-            && source == Some(address)
-            && !config.vips.contains(&address)
+        let awaits_reply = self.client.transaction().is_some();
+        awaits_reply && reply_address == Some(address) && !config.vips.contains(&address)
     }
 
-    /// Brings the session up to date with its client's lease, and returns the record to store. `None` if the lease has
-    /// not changed, unless its record has been lost and must be restored.
+    /// Notes a change of the DHCP client's lease since the last call, and returns the record to share with the other
+    /// nodes. A confirmed lease is also recorded again if its record is missing.
     ///
-    /// Each change advances the serial, and ends the search for an inherited IAID. A confirmed lease also clears the
-    /// errors, and a new address joins its multicast groups.
+    /// Returns `None` if there is nothing to record.
     pub(super) fn take_lease_change(
         &mut self,
         is_record_missing: bool,
         now: Duration,
     ) -> Option<Record> {
-        let current = self.client.lease();
-        let confirming_server = current.and_then(|lease| lease.server.as_ref());
-        let must_restore = is_record_missing && confirming_server.is_some();
-        if current == self.recorded.as_ref() && !must_restore {
+        let has_changed = self.client.lease() != self.recorded.as_ref();
+        let is_confirmed = self.client.lease().is_some_and(|lease| lease.server.is_some());
+        let must_restore_record = is_record_missing && is_confirmed;
+        if !has_changed && !must_restore_record {
             return None;
         }
 
         let previous_address = self.recorded.as_ref().map(|lease| lease.address);
-        self.recorded = current.cloned();
-        self.other_iaids.clear();
+        let current = self.client.lease().cloned();
+        self.recorded.clone_from(&current);
         self.serial = self.serial.saturating_add(1);
+        // There is no need any more to guess the ID (IAID) under which an inherited IPv6 address was leased.
+        self.other_iaids.clear();
 
-        let (Some(lease), Some(server)) = (current.cloned(), confirming_server) else {
-            // No server has confirmed a lease. If there was one before, record that it ends now.
-            let lost_address = previous_address?;
-            let ended = Lease::unconfirmed(lost_address, now);
-            return Some(Record::new(&self.settings, self.iaid, &ended, self.serial, now));
-        };
-
-        self.error = None;
-        self.reported.clear();
-        if previous_address != Some(lease.address) {
-            info!(address = %lease.address, %server, client = describe(&self.settings), "obtained a DHCP lease");
-            self.join_groups();
+        if let Some(lease) = &current
+            && let Some(server) = &lease.server
+        {
+            self.note_confirmed_lease(lease.address, server, previous_address);
+            return Some(Record::new(&self.settings, self.iaid, lease, self.serial, now));
         }
-        Some(Record::new(&self.settings, self.iaid, &lease, self.serial, now))
+
+        // No server has confirmed a lease. If the client had an address before, record that its lease ends now.
+        let ended = Lease::unconfirmed(previous_address?, now);
+        Some(Record::new(&self.settings, self.iaid, &ended, self.serial, now))
+    }
+
+    /// Forgets the client's errors, because `server` has confirmed its lease. If the leased `address` is new, it is
+    /// also logged, and its multicast groups are joined.
+    fn note_confirmed_lease(
+        &mut self,
+        address: IpAddr,
+        server: &Server,
+        previous_address: Option<IpAddr>,
+    ) {
+        self.error = None;
+        self.reported_reasons.clear();
+
+        if previous_address != Some(address) {
+            info!(%address, %server, client = describe(&self.settings), "obtained a DHCP lease");
+            self.join_multicast_groups();
+        }
     }
 
     /// Takes the client's latest error and keeps it for the status. Returns the reason and text of a Kubernetes event,
@@ -258,13 +285,13 @@ impl Session {
 
         let text = error.to_string();
         self.error = Some(error);
-        let is_new = self.reported.insert(reason);
+        let is_new = self.reported_reasons.insert(reason);
         is_new.then_some((reason, text))
     }
 
     /// Makes a DHCPv6 client join the solicited-node multicast groups of its addresses, so that it receives neighbour
     /// solicitations. It joins on the uplink, because its macvlan sends no MLD reports.
-    fn join_groups(&mut self) {
+    fn join_multicast_groups(&mut self) {
         if !self.settings.identity.ipv6 {
             return;
         }
@@ -293,8 +320,8 @@ impl Session {
     }
 }
 
-/// The IAIDs that an IPv6 address without a record may be leased under: our `own`, 0, and the last four bytes of each
-/// node's MAC address.
+/// The IDs (IAIDs) under which a DHCPv6 server may have leased an address that has no record: this client's `own`, 0,
+/// and the last four bytes of each node's MAC address.
 fn candidate_iaids(own: u32, inputs: &Inputs) -> Vec<u32> {
     let mut iaids = vec![own, 0];
     for Mac([_, _, tail @ ..]) in &inputs.plan.node_macs {

@@ -45,6 +45,16 @@ const FILTER: [SockFilter; 19] = {
     ]
 };
 
+/// Offsets in an Ethernet frame.
+const ETHERTYPE: usize = 12;
+const IP_HEADER: usize = 14;
+const IPV6_NEXT_HEADER: usize = IP_HEADER + 6;
+const IPV6_PAYLOAD: usize = IP_HEADER + 40;
+const SOLICITED_TARGET: usize = IPV6_PAYLOAD + 8;
+const ARP_OPERATION: usize = 20;
+const ARP_SENDER: usize = 28;
+const ARP_TARGET: usize = 38;
+
 /// The parts of a frame that concern a DHCP client. An ARP request is both a claim and a query.
 #[derive(Debug, Default)]
 pub(crate) struct Frame<'a> {
@@ -66,43 +76,47 @@ pub(super) struct RawReply<'a> {
 /// Extracts what concerns DHCP clients from an Ethernet frame: a server's reply, another host's claim to an address, or
 /// an ARP or neighbour query. UDP checksums are not verified, because virtual links deliver them unfinished.
 pub(crate) fn parse(frame: &[u8]) -> Option<Frame<'_>> {
-    const NEIGHBOUR_SOLICITATION: u8 = 135;
-    const ARP_REQUEST: [u8; 2] = [0, 1];
-    // Offsets in the frame.
-    const ETHERTYPE: usize = 12;
-    const IP_HEADER: usize = 14;
-    const IPV6_PAYLOAD: usize = IP_HEADER + 40;
-    const SOLICITED_TARGET: usize = IPV6_PAYLOAD + 8;
-    const NEXT_HEADER_OR_ARP_OPERATION: usize = 20;
-    const ARP_SENDER: usize = 28;
-    const ARP_TARGET: usize = 38;
+    const MIN_LENGTH: usize = ARP_OPERATION + 2;
+    if frame.len() < MIN_LENGTH {
+        return None;
+    }
+
+    let ethertype = i32::from(u16::from_be_bytes(bytes_at(frame, ETHERTYPE)?));
+    let is_ipv6 = ethertype == libc::ETH_P_IPV6;
 
     let mut parsed = Frame { claim: frames::claim(frame), ..Frame::default() };
-    let ethertype = u16::from_be_bytes(bytes_at(frame, ETHERTYPE)?);
-    let kind = bytes_at(frame, NEXT_HEADER_OR_ARP_OPERATION)?;
-
-    match (i32::from(ethertype), kind) {
-        (libc::ETH_P_IP, _) => {
+    match ethertype {
+        libc::ETH_P_IP => {
+            // The low four bits of the first byte are the header's length in 32-bit words.
             let header_length = 4 * usize::from(frame[IP_HEADER] & 0xf);
-            parsed.reply = udp_reply(frame, IP_HEADER + header_length, false);
+            parsed.reply = udp_reply(frame, IP_HEADER + header_length, is_ipv6);
         }
-        (libc::ETH_P_IPV6, [frames::UDP, _]) => parsed.reply = udp_reply(frame, IPV6_PAYLOAD, true),
-        (libc::ETH_P_IPV6, _)
-            if bytes_at(frame, IPV6_PAYLOAD) == Some([NEIGHBOUR_SOLICITATION]) =>
-        {
+        libc::ETH_P_IPV6 if frame[IPV6_NEXT_HEADER] == frames::UDP => {
+            parsed.reply = udp_reply(frame, IPV6_PAYLOAD, is_ipv6);
+        }
+        libc::ETH_P_IPV6 if is_neighbour_solicitation(frame) => {
             parsed.query = Some(bytes_at::<16>(frame, SOLICITED_TARGET)?.into());
         }
-        (libc::ETH_P_ARP, ARP_REQUEST) => {
-            let sender = bytes_at::<4>(frame, ARP_SENDER);
-            let target = bytes_at::<4>(frame, ARP_TARGET);
-            // A request for the sender's own address is an announcement, not a query.
-            if sender != target {
-                parsed.query = Some(target?.into());
-            }
+        libc::ETH_P_ARP if is_arp_query(frame) => {
+            parsed.query = Some(bytes_at::<4>(frame, ARP_TARGET)?.into());
         }
         _ => {}
     }
     Some(parsed)
+}
+
+/// Whether an ICMPv6 frame is a neighbour solicitation.
+fn is_neighbour_solicitation(frame: &[u8]) -> bool {
+    const NEIGHBOUR_SOLICITATION: u8 = 135;
+    frame.get(IPV6_PAYLOAD) == Some(&NEIGHBOUR_SOLICITATION)
+}
+
+/// Whether an ARP frame asks for another host's address. A request for the sender's own address is an announcement
+/// instead.
+fn is_arp_query(frame: &[u8]) -> bool {
+    const REQUEST: [u8; 2] = [0, 1];
+    bytes_at(frame, ARP_OPERATION) == Some(REQUEST)
+        && bytes_at::<4>(frame, ARP_SENDER) != bytes_at::<4>(frame, ARP_TARGET)
 }
 
 /// Extracts the payload and the sender's MAC address from an Ethernet frame whose UDP header is at `offset`.

@@ -6,33 +6,34 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::session::Session;
+use super::session::{LinkId, Session};
 
 const MAX_UNANSWERED: usize = 12;
 
 /// After this time a request no longer counts, so clients that a server ignores do not block others.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Unanswered requests per interface and IP version.
-pub(super) struct Window(BTreeMap<(u32, bool), usize>);
+pub(super) struct Window {
+    unanswered: BTreeMap<LinkId, usize>,
+}
 
 impl Window {
     /// Counts, for each link, the clients that have recently asked for a server and are still waiting for an offer.
     /// Further clients may ask only while that count is below the limit.
     pub(super) fn count_unanswered(sessions: &BTreeMap<String, Session>, now: Duration) -> Self {
-        let mut counts = BTreeMap::new();
+        let mut unanswered = BTreeMap::new();
         for session in sessions.values().filter(|session| session.client.is_selecting()) {
             let is_recent = session.sent_at.is_some_and(|sent_at| now < sent_at + TIMEOUT);
             if is_recent && session.client.transaction().is_some() {
-                *counts.entry(session.link()).or_default() += 1;
+                *unanswered.entry(session.link()).or_default() += 1;
             }
         }
-        Self(counts)
+        Self { unanswered }
     }
 
     /// Whether the session may send now. Only clients that are looking for a server are limited.
     pub(super) fn has_room_for(&self, session: &Session) -> bool {
         !session.client.is_selecting()
-            || self.0.get(&session.link()).is_none_or(|count| *count < MAX_UNANSWERED)
+            || self.unanswered.get(&session.link()).is_none_or(|count| *count < MAX_UNANSWERED)
     }
 }

@@ -50,7 +50,7 @@ struct Claimer {
 }
 
 /// Publishes all nodes' claims on source ports to `ports`, and keeps this node's claim in line with the driver's
-/// `requests`. The claims are annotations of one Lease object, the `store`.
+/// `requests`. A claim is a set of blocks of 256 ports, and is kept in the `store` that the nodes share.
 ///
 /// Returns when a channel closes. It does not contact the API server before the first request.
 pub(super) async fn run(
@@ -62,49 +62,53 @@ pub(super) async fn run(
 ) -> Option<()> {
     requests.changed().await.ok()?;
     let mut claimer = Claimer { node, key, ..Claimer::default() };
-    let mut stored = store.follow();
-    let mut scan_at = Instant::now();
-    let mut error = None;
+    let mut store_updates = store.follow();
+    let mut next_idle_scan_at = Instant::now();
+    let mut write_error = None;
 
     loop {
-        // Wait until the store has been read. The inner `Option` is `None` if its object does not exist.
-        let object = stored.wait_for(Option::is_some).await.ok()?.clone().flatten();
-        let entries = object.map(|store::Entries(annotations)| annotations).unwrap_or_default();
+        let entries = wait_for_entries(&mut store_updates).await?;
         // `demand` is what this node needs, and `installed` the port blocks that its NAT rules use now.
         let Request { demand, installed } = requests.borrow_and_update().clone()?;
 
-        let mut claims = claimer.read(&entries, demand.as_ref());
-        let own = claims.get_mut(&claimer.node);
-        let postponed_until = own.and_then(|own| claimer.postpone_new_blocks(own, &installed));
-        let new = EgressPorts { claims: Some(claims), error: error.take() };
-        send_if_changed(&ports, Arc::new(new));
+        let mut claims = claimer.load_claims(&entries, demand.as_ref());
+        let new_blocks_usable_at = match claims.get_mut(&claimer.node) {
+            Some(own_claim) => claimer.postpone_new_blocks(own_claim, &installed),
+            None => None,
+        };
+        let published = EgressPorts { claims: Some(claims), error: write_error.take() };
+        send_if_changed(&ports, Arc::new(published));
 
-        let mut idle = BTreeMap::new();
-        if scan_at <= Instant::now() {
-            idle = claimer.find_idle_blocks(&installed).await;
-            scan_at = Instant::now() + SCAN_INTERVAL;
+        let mut idle_blocks = BTreeMap::new();
+        if next_idle_scan_at <= Instant::now() {
+            idle_blocks = claimer.find_idle_blocks(&installed).await;
+            next_idle_scan_at = Instant::now() + SCAN_INTERVAL;
         }
 
         if let Some(demand) = &demand
-            && claimer.would_change(&entries, demand, &idle)
+            && claimer.would_change(&entries, demand, &idle_blocks)
+            && let Err(cause) = claimer.write_claims(&mut store, demand, &idle_blocks).await
         {
-            let result = store.update(|latest| claimer.update_claims(latest, demand, &idle)).await;
-            if let Err(cause) = result {
-                error = Some(format!("cannot claim source ports: {cause}"));
-                // The claim of a node is removed after it has been unknown for a while. If the API server is
-                // unreachable, the list of Nodes may be stale, so that time starts again.
-                claimer.unknown_since.clear();
-                sleep(RETRY).await;
-                continue;
-            }
+            write_error = Some(format!("cannot claim source ports: {cause}"));
+            sleep(RETRY).await;
+            continue;
         }
 
         tokio::select! {
             result = requests.changed() => result.ok()?,
-            result = stored.changed() => result.ok()?,
-            () = sleep_until(postponed_until.unwrap_or(scan_at)) => {}
+            result = store_updates.changed() => result.ok()?,
+            () = sleep_until(new_blocks_usable_at.unwrap_or(next_idle_scan_at)) => {}
         }
     }
+}
+
+/// Waits until the shared store has been read, and returns its entries, which are empty if its object does not exist.
+/// Returns `None` if the watch ends first.
+async fn wait_for_entries(
+    store_updates: &mut watch::Receiver<Option<Option<store::Entries>>>,
+) -> Option<Entries> {
+    let object = store_updates.wait_for(Option::is_some).await.ok()?.clone().flatten();
+    Some(object.map(|store::Entries(annotations)| annotations).unwrap_or_default())
 }
 
 /// Parses the stored claims on source ports, and groups them by node. Two kube-vip instances on one node have a record
@@ -131,9 +135,13 @@ impl Claimer {
     ///
     /// It also notes which of those nodes are missing from the cluster, and keeps a copy of the records in case they
     /// are deleted.
-    fn read(&mut self, entries: &Entries, demand: Option<&Demand>) -> BTreeMap<String, PortClaim> {
+    fn load_claims(
+        &mut self,
+        entries: &Entries,
+        demand: Option<&Demand>,
+    ) -> BTreeMap<String, PortClaim> {
         let mut entries = entries.clone();
-        self.restore(&mut entries);
+        self.restore_deleted_records(&mut entries);
 
         let claims = claims_by_node(&entries);
         self.note_unknown_nodes(&claims, demand);
@@ -147,17 +155,18 @@ impl Claimer {
     }
 
     /// Tracks since when each node with a claim has been missing from the cluster's nodes, which `demand` lists.
+    /// Without such a list, no node counts as missing.
     fn note_unknown_nodes(
         &mut self,
         claims: &BTreeMap<String, PortClaim>,
         demand: Option<&Demand>,
     ) {
-        let previous = std::mem::take(&mut self.unknown_since);
+        let old_unknown_since = std::mem::take(&mut self.unknown_since);
         if let Some(demand) = demand
             && !demand.nodes.is_empty()
         {
             for node in claims.keys().filter(|node| !demand.nodes.contains(*node)) {
-                let since = previous.get(node).copied().unwrap_or_else(Instant::now);
+                let since = old_unknown_since.get(node).copied().unwrap_or_else(Instant::now);
                 self.unknown_since.insert(node.clone(), since);
             }
         }
@@ -175,14 +184,31 @@ impl Claimer {
         proposed != *entries
     }
 
-    /// Keeps this node from using newly claimed blocks of source ports until the VIP's owner has had time to learn of
-    /// them, since it drops their replies before that. Returns the end of the wait, if there is one.
+    /// Applies [`Self::update_claims`] to the claims on source ports in the shared `store`.
     ///
-    /// The new blocks are moved from `active` to `draining`, which gets no new connections. A VIP does not wait if none
-    /// of its `installed` blocks is still active.
+    /// A failure restarts the time after which the claims of missing nodes are removed, because the list of Nodes may
+    /// be stale while the API server is unreachable.
+    async fn write_claims(
+        &mut self,
+        store: &mut Store,
+        demand: &Demand,
+        idle: &BTreeMap<IpAddr, Blocks>,
+    ) -> Result<(), String> {
+        let result = store.update(|latest| self.update_claims(latest, demand, idle)).await;
+        if result.is_err() {
+            self.unknown_since.clear();
+        }
+        result
+    }
+
+    /// Keeps this node from using newly claimed blocks of source ports for [`SETTLE_TIME`], because the VIP's owner
+    /// drops their replies until it has learned of them. Returns the end of the wait, if there is one.
+    ///
+    /// During the wait, the blocks that are not `installed` in the NAT rules yet move from `active` to `draining`,
+    /// which gets no new connections. A VIP that would be left without an active block does not wait.
     fn postpone_new_blocks(
         &mut self,
-        own: &mut PortClaim,
+        own_claim: &mut PortClaim,
         installed: &BTreeMap<IpAddr, Blocks>,
     ) -> Option<Instant> {
         let now = Instant::now();
@@ -190,18 +216,18 @@ impl Claimer {
         let must_wait = now < usable_at;
 
         let mut has_gained_blocks = false;
-        for (vip, used) in installed {
-            let Some(active) = own.active.get_mut(vip) else { continue };
-            let has_old_blocks = !active.is_disjoint(used);
-            let has_new_blocks = !active.is_subset(used);
+        for (vip, installed_blocks) in installed {
+            let Some(active) = own_claim.active.get_mut(vip) else { continue };
+            let has_old_blocks = !active.is_disjoint(installed_blocks);
+            let has_new_blocks = !active.is_subset(installed_blocks);
             if !has_old_blocks || !has_new_blocks {
                 continue;
             }
 
             has_gained_blocks = true;
             if must_wait {
-                let new_blocks = active.extract_if(.., |block| !used.contains(block));
-                own.draining.entry(*vip).or_default().extend(new_blocks);
+                let new_blocks = active.extract_if(.., |block| !installed_blocks.contains(block));
+                own_claim.draining.entry(*vip).or_default().extend(new_blocks);
             }
         }
 
@@ -212,7 +238,7 @@ impl Claimer {
 
     /// Repairs the store's `entries` after they have been deleted, which shows in this node's record being missing. The
     /// last known records are added back, except where `entries` has a newer one.
-    fn restore(&self, entries: &mut Entries) {
+    fn restore_deleted_records(&self, entries: &mut Entries) {
         if !entries.contains_key(&self.key) {
             let newer = std::mem::replace(entries, self.last_records.clone());
             entries.extend(newer);
@@ -236,7 +262,7 @@ impl Claimer {
         }
 
         let scan = spawn_blocking(|| {
-            conntrack::idle(draining)
+            conntrack::unused_blocks(draining)
                 .inspect_err(|error| warn!("failed to find idle egress ports: {error}"))
                 .unwrap_or_default()
         });
@@ -251,24 +277,29 @@ impl Claimer {
         demand: &Demand,
         idle: &BTreeMap<IpAddr, Blocks>,
     ) {
-        self.restore(entries);
-        let own = entries.remove(&self.key).and_then(|text| record::parse(&text));
-        let (_, own) = own.unwrap_or_default();
+        self.restore_deleted_records(entries);
+        let own_record = entries.remove(&self.key).and_then(|text| record::parse(&text));
+        let (_node, old_claim) = own_record.unwrap_or_default();
+        let other_claims = self.remove_claims_of_deleted_nodes(entries);
 
-        // Drop the records of nodes that are gone, and collect the claims of the others.
-        let mut others = Vec::new();
+        let new_claim = allocate(demand, &old_claim, &other_claims, idle);
+        entries.insert(self.key.clone(), record::format(&self.node, &new_claim));
+    }
+
+    /// Removes the claims of the nodes that have been missing from the cluster for [`UNKNOWN_NODE_TIMEOUT`], and
+    /// returns the remaining claims. Entries that are no valid claims stay untouched.
+    fn remove_claims_of_deleted_nodes(&self, entries: &mut Entries) -> Vec<PortClaim> {
+        let mut remaining = Vec::new();
         entries.retain(|_, text| {
             let Some((node, claim)) = record::parse(text) else { return true };
             let unknown_since = self.unknown_since.get(&node);
-            let exists = unknown_since.is_none_or(|since| since.elapsed() < UNKNOWN_NODE_TIMEOUT);
-            if exists {
-                others.push(claim);
+            let is_kept = unknown_since.is_none_or(|since| since.elapsed() < UNKNOWN_NODE_TIMEOUT);
+            if is_kept {
+                remaining.push(claim);
             }
-            exists
+            is_kept
         });
-
-        let next = allocate(demand, &own, &others, idle);
-        entries.insert(self.key.clone(), record::format(&self.node, &next));
+        remaining
     }
 }
 

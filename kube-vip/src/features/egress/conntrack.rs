@@ -12,31 +12,45 @@ use crate::plan::egress::policy::Policy;
 use crate::plan::egress::{Nat, PodNat};
 use crate::view::Blocks;
 
-/// Deletes, in the background, the conntrack entries that the change from the `old` egress rules to the `new` ones has
-/// made wrong. NAT rules see only a connection's first packet, so such entries would keep their old translation.
-pub(super) fn flush((old, old_policy): (Nat, Policy), new: &Nat, policy: &Policy) {
-    fn comparison_key<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
-        (address, &pod.uid, &pod.rules)
-    }
-
-    let has_same_pods = old.pods.iter().map(comparison_key).eq(new.pods.iter().map(comparison_key));
-    if has_same_pods && (old_policy == *policy || new.pods.is_empty()) {
+/// Deletes, in the background, the conntrack entries that the change from the old egress rules to the new ones has made
+/// wrong. NAT rules see only a connection's first packet, so such entries would keep their old translation.
+pub(super) fn delete_outdated(
+    old_nat: Nat,
+    old_policy: Policy,
+    new_nat: &Nat,
+    new_policy: &Policy,
+) {
+    // The policy says which source ports Pods keep, so it matters only if there are Pods.
+    if has_same_pod_rules(&old_nat, new_nat)
+        && (old_policy == *new_policy || new_nat.pods.is_empty())
+    {
         return;
     }
 
-    let new = new.clone();
-    let policy = policy.clone();
+    let new_nat = new_nat.clone();
+    let new_policy = new_policy.clone();
     tokio::task::spawn_blocking(move || {
-        let is_outdated = |connection: &Connection| {
-            is_revoked(connection, &old, &new)
-                || predates_rule(connection, &new)
-                || has_wrong_port(connection, &old, &old_policy, &policy)
-        };
-        match Filter::open().and_then(|filter| filter.delete_connections(is_outdated)) {
+        let result = Filter::open().and_then(|filter| {
+            filter.delete_connections(|connection: &Connection| {
+                has_lost_vip(connection, &old_nat, &new_nat)
+                    || predates_rule(connection, &new_nat)
+                    || has_wrong_port(connection, &old_nat, &old_policy, &new_policy)
+            })
+        });
+        match result {
             Ok(count) => debug!(count, "deleted conntrack entries for egress"),
             Err(error) => warn!("failed to delete conntrack entries for egress: {error}"),
         }
     });
+}
+
+/// Whether both have the same Pods at the same addresses, with the same egress rules. MAC addresses are ignored.
+fn has_same_pod_rules(old: &Nat, new: &Nat) -> bool {
+    fn comparison_key<'a>((address, pod): (&'a IpAddr, &'a PodNat)) -> impl PartialEq {
+        (address, &pod.uid, &pod.rules)
+    }
+
+    old.pods.iter().map(comparison_key).eq(new.pods.iter().map(comparison_key))
 }
 
 /// A connection's source address before and after source NAT. The latter is the destination of its replies.
@@ -47,18 +61,22 @@ fn source_before_and_after_nat(connection: &Connection) -> (IpAddr, IpAddr) {
 
 /// Whether the connection was translated to an egress VIP for a Pod that no longer has that VIP in the `new` rules. A
 /// later Pod with the same address could otherwise continue the flow.
-fn is_revoked(connection: &Connection, old: &Nat, new: &Nat) -> bool {
+fn has_lost_vip(connection: &Connection, old: &Nat, new: &Nat) -> bool {
     let (source, translated) = source_before_and_after_nat(connection);
-    // The UID of the Pod at the source address, if its connections are translated to that VIP.
-    let [old_user, new_user] = [old, new].map(|nat| {
-        let pod = nat.pods.get(&source)?;
-        let has_vip = pod.rules.iter().any(|rule| rule.vip == translated);
-        has_vip.then_some(&pod.uid)
-    });
-    old_user.is_some() && old_user != new_user
+    let old_pod = pod_translated_to(old, source, translated);
+    let new_pod = pod_translated_to(new, source, translated);
+    old_pod.is_some() && old_pod != new_pod
 }
 
-/// Whether the Pod of a UDP flow has gained or lost the right to keep its source port.
+/// The UID of the Pod at `address`, if one of its egress rules translates it to `vip`.
+fn pod_translated_to(nat: &Nat, address: IpAddr, vip: IpAddr) -> Option<&str> {
+    let pod = nat.pods.get(&address)?;
+    let has_vip = pod.rules.iter().any(|rule| rule.vip == vip);
+    has_vip.then_some(pod.uid.as_str())
+}
+
+/// Whether the connection is a Pod's UDP flow whose source port is preserved by source NAT under only one of the `old`
+/// and `new` policies. Its conntrack entry then has the wrong port.
 fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy) -> bool {
     let Connection { protocol, client_port, .. } = *connection;
     let (source, translated) = source_before_and_after_nat(connection);
@@ -68,11 +86,11 @@ fn has_wrong_port(connection: &Connection, nat: &Nat, old: &Policy, new: &Policy
     }
 
     pod.rules.iter().any(|rule| {
-        let kept_port = keeps_port(old, rule.vip, source, client_port);
-        let has_changed = kept_port != keeps_port(new, rule.vip, source, client_port);
+        let was_preserved = keeps_port(old, rule.vip, source, client_port);
+        let is_preserved = keeps_port(new, rule.vip, source, client_port);
         // Conntrack shows the Pod's own address for a flow whose source is rewritten to the VIP only after conntrack.
         let may_use_rule = translated == rule.vip || translated == source;
-        has_changed && may_use_rule
+        was_preserved != is_preserved && may_use_rule
     })
 }
 
@@ -81,8 +99,8 @@ fn keeps_port(policy: &Policy, vip: IpAddr, pod: IpAddr, port: u16) -> bool {
     policy.ports.get(&vip).is_some_and(|ports| ports.keeps(pod, port))
 }
 
-/// Whether an egress rule selects the connection, although it has not been translated to an egress VIP. It must then
-/// have begun before the rule existed.
+/// Whether an egress rule selects this connection to the outside, although it has not been translated to an egress VIP.
+/// It must then have begun before the rule existed.
 ///
 /// Only UDP flows and unanswered connections count, because others would break if their source address changed.
 fn predates_rule(connection: &Connection, nat: &Nat) -> bool {
@@ -97,11 +115,15 @@ fn predates_rule(connection: &Connection, nat: &Nat) -> bool {
 
     let Some(pod) = nat.pods.get(&source) else { return false };
     let is_selected = pod.rules.iter().any(|rule| rule.service.selects(protocol, server));
-    is_selected && !nat.cluster.iter().any(|network| network.contains(&server.ip()))
+    is_selected && !is_in_cluster(nat, server.ip())
+}
+
+fn is_in_cluster(nat: &Nat, address: IpAddr) -> bool {
+    nat.cluster.iter().any(|network| network.contains(&address))
 }
 
 /// Returns the `candidates` that no conntrack entry uses. They are blocks of 256 source ports, by VIP.
-pub(super) fn idle(
+pub(super) fn unused_blocks(
     mut candidates: BTreeMap<IpAddr, Blocks>,
 ) -> Result<BTreeMap<IpAddr, Blocks>, NetfilterError> {
     Filter::open()?.connections(|connection| {

@@ -18,6 +18,7 @@ use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::events::ErrorEvents;
 use crate::features::interface::send_if_changed;
 use crate::features::interface::{Applied, Cleanup, Feature, Startup};
+use crate::plan::egress::Nat;
 use crate::plan::egress::policy::{Policy, Strict};
 use crate::sources::links::Links;
 use crate::status::{Code, Condition, Status, Style};
@@ -46,16 +47,19 @@ impl Driver for EgressFeature {
         let strict_rules = Strict::of(view, desired);
         self.driver.apply_with(&desired.egress, &policy, strict_rules, is_audit);
 
-        let errors = config.egress.services.keys().filter_map(|name| {
-            let error = self.driver.error().or(desired.egress.errors.get(name))?;
-            Some((name, error))
-        });
+        let mut errors = Vec::new();
+        for name in config.egress.services.keys() {
+            // A failure to write the rules concerns every Service.
+            if let Some(error) = self.driver.error().or(desired.egress.errors.get(name)) {
+                errors.push((name, error));
+            }
+        }
         outcome.events.extend(self.events.due_events(config, errors));
         done()
     }
 
     fn close(&mut self, _: &Fence, outcome: &mut Outcome) -> Step<'_> {
-        outcome.fail(self.driver.leave().context("failed to remove egress rules").err());
+        outcome.fail(self.driver.shut_down().context("failed to remove egress rules").err());
         done()
     }
 }
@@ -72,6 +76,17 @@ fn dropped_traffic(config: &Config, name: &Name, egress: &EgressService) -> Opti
     (serves_ipv6 && !translates_ipv6).then_some("IPv6 connections; set kube-vip.io/egress-ipv6")
 }
 
+/// The addresses of the local Pods whose connections `service` translates to `vip`.
+fn translated_pods(nat: &Nat, service: &Name, vip: IpAddr) -> Vec<IpAddr> {
+    let mut addresses = Vec::new();
+    for (address, pod) in &nat.pods {
+        if pod.rules.iter().any(|rule| rule.name == *service && rule.vip == vip) {
+            addresses.push(*address);
+        }
+    }
+    addresses
+}
+
 impl Feature for EgressFeature {
     /// Starts the egress driver, and the tasks that claim source ports and watch this node's Pods. If the agent does
     /// not handle Services, no task starts, and the driver only removes an earlier agent's rules.
@@ -81,7 +96,7 @@ impl Feature for EgressFeature {
             events: ErrorEvents::new("EgressFailed", "Translate"),
             is_strict: watch::Sender::new(!startup.config.features.strict_egress.is_empty()),
             services: watch::Sender::new(Arc::clone(&startup.config.egress)),
-            // These two never change, unless they are replaced below.
+            // These placeholders stay empty. They are replaced below if the agent handles Services.
             pods: watch::Sender::default().subscribe(),
             ports: watch::Sender::default().subscribe(),
         };
@@ -146,24 +161,17 @@ impl Feature for EgressFeature {
             }
 
             for vip in &service.vips {
-                let mut pods = Vec::new();
-                for (address, pod) in &plan.nat.pods {
-                    if pod.rules.iter().any(|rule| rule.name == *name && rule.vip == *vip) {
-                        pods.push(*address);
-                    }
-                }
                 let block_count = plan.nat.blocks.get(vip).map_or(0, Blocks::len);
-
                 status.egress.push(EgressStatus {
                     service: name.to_string(),
                     address: *vip,
-                    pods,
+                    pods: translated_pods(&plan.nat, name, *vip),
                     ports: block_count * PORTS_PER_BLOCK,
                     error: error.clone(),
                 });
             }
         }
-        status.egress.retain(|source| applied.selects([&source.service]));
+        status.egress.retain(|entry| applied.selects([&entry.service]));
     }
 
     fn render(out: &mut String, status: &Status, style: Style) {

@@ -12,8 +12,8 @@ use std::net::IpAddr;
 use kube_vip_kubernetes::services::Families;
 
 use super::relay::{
-    IS_SYN, MAX_COPIES, WITH_PORTS, icmp, match_once_by_ttl, match_portless, relay_by_claimed_port,
-    relay_by_port, relay_by_quoted_port,
+    IS_SYN, MAX_COPIES, PROTOCOLS_WITH_PORTS, icmp_numbers, match_once_by_ttl, match_portless,
+    relay_by_claimed_port, relay_by_port, relay_by_quoted_port,
 };
 use super::table::{
     DESTINATION_PORT, ECHO_ID, ENTRY, ICMP_TYPE, Writer, chain_name, equals, header, octets,
@@ -28,6 +28,7 @@ use crate::linux::netfilter::Verdict::{Accept, Goto};
 use crate::linux::netfilter::{Expression, Meta, Register};
 use crate::plan::egress::Relay;
 use crate::plan::egress::policy::{FixedPorts, Policy};
+use crate::view::Mac;
 
 /// Shorter packets fit any Pod network.
 const MIN_LENGTH: [u8; 2] = 1000_u16.to_be_bytes();
@@ -36,7 +37,7 @@ const MIN_LENGTH: [u8; 2] = 1000_u16.to_be_bytes();
 const IPV4_TOTAL_LENGTH: u32 = 2;
 const IPV4_FLAGS_AND_FRAGMENT_OFFSET: u32 = 6;
 
-const PROTOCOL: Expression<'_> = Load(Meta::Transport, Register::One);
+const LOAD_PROTOCOL: Expression<'_> = Load(Meta::Transport, Register::One);
 
 /// The replies that this table relays for an IP family.
 #[derive(Clone, Copy, PartialEq)]
@@ -57,19 +58,8 @@ pub(super) fn write(
     policy: &Policy,
     has_dup: Families,
 ) {
-    // Each node gets a chain that forwards a packet to it. The rules that are shared with the IP tables jump to these
-    // chains. The node's address goes into the first register, and the interface index behind it.
     for (node, interface) in &policy.neighbours {
-        let forward =
-            Forward { v4: node.is_ipv4(), address: Register::One, interface: Register::Word(4) };
-        out.add_rule(
-            &chain_name("node", *node),
-            &[
-                Put(Register::One, &octets(*node)),
-                Put(Register::Word(4), &interface.to_ne_bytes()),
-                forward,
-            ],
-        );
+        write_forwarding_chain(out, *node, *interface);
     }
 
     // One netdev table serves both IP families, so the writer is switched from one to the other.
@@ -81,6 +71,19 @@ pub(super) fn write(
         out.v4 = false;
         write_family(out, relays, policy, Scope::AllReplies);
     }
+}
+
+/// Writes the chain of a netdev table that forwards every packet to the neighbour `node`, through `interface`.
+fn write_forwarding_chain(out: &mut Writer<'_>, node: IpAddr, interface: u32) {
+    // The statement reads its arguments from registers. The address takes up to four 32-bit words.
+    const ADDRESS: Register = Register::One;
+    const INTERFACE: Register = Register::Word(4);
+
+    let forward = Forward { v4: node.is_ipv4(), address: ADDRESS, interface: INTERFACE };
+    out.add_rule(
+        &chain_name("node", node),
+        &[Put(ADDRESS, &octets(node)), Put(INTERFACE, &interface.to_ne_bytes()), forward],
+    );
 }
 
 /// Writes the rules that relay replies to the VIPs of the writer's current IP family. Each VIP gets a chain that copies
@@ -96,12 +99,12 @@ fn write_family(
         if vip.is_ipv4() != out.v4 || relay.nodes.is_empty() {
             continue;
         }
-        let Some(fixed) = policy.ports.get(vip) else { continue };
+        let Some(fixed_ports) = policy.ports.get(vip) else { continue };
 
         let chain = &chain_name("vip", *vip);
         out.add_rule(family_chain, &[out.destination(), equals(&octets(*vip)), Do(Goto(chain))]);
         copy_portless_to_all_nodes(out, *vip, relay, policy);
-        write_vip_chains(out, *vip, relay, fixed, scope);
+        write_vip_chains(out, *vip, relay, fixed_ports, scope);
     }
 }
 
@@ -128,10 +131,11 @@ fn add_family_entry_rule(out: &mut Writer<'_>, scope: Scope) -> &'static str {
     chain
 }
 
-/// Writes the chains that forward a VIP's replies to the node that uses their destination port or ICMP echo ID.
+/// Writes the chains that forward a VIP's replies to the node that uses their destination port or ICMP echo ID. `fixed`
+/// describes the UDP source ports that Pods keep untranslated.
 ///
-/// With `Scope::LargeReplies` they handle only UDP and echo replies. With `Scope::AllReplies` they also handle TCP,
-/// SCTP and ICMP errors.
+/// With `Scope::LargeReplies` the chains handle only UDP and echo replies. With `Scope::AllReplies` they also handle
+/// TCP, SCTP and ICMP errors.
 fn write_vip_chains(
     out: &mut Writer<'_>,
     vip: IpAddr,
@@ -139,62 +143,85 @@ fn write_vip_chains(
     fixed: &FixedPorts,
     scope: Scope,
 ) {
-    let relays_all = scope == Scope::AllReplies;
-    let [chain, ports, echo, errors] =
-        &["vip", "ports", "echo", "errors"].map(|kind| chain_name(kind, vip));
+    let vip_chain = &chain_name("vip", vip);
+    let port_chain = &chain_name("ports", vip);
 
     // A SYN opens a connection to the VIP, so it is no reply.
-    out.add_rule_from_parts(chain, &[&IS_SYN, &[Do(Accept)]]);
-    for number in WITH_PORTS {
-        if relays_all || number == Protocol::Udp as u8 {
-            out.add_rule(chain, &[PROTOCOL, equals(&[number]), Do(Goto(ports))]);
+    out.add_rule_from_parts(vip_chain, &[&IS_SYN, &[Do(Accept)]]);
+    for protocol in PROTOCOLS_WITH_PORTS {
+        if scope == Scope::AllReplies || protocol == Protocol::Udp as u8 {
+            out.add_rule(vip_chain, &[LOAD_PROTOCOL, equals(&[protocol]), Do(Goto(port_chain))]);
         }
     }
+
     // Replies to the source ports that this node's own Pods keep stay here.
     for (first, last) in &fixed.kept {
         let range = [first.to_be_bytes(), last.to_be_bytes()];
-        out.add_rule_from_parts(ports, &[&port_within(DESTINATION_PORT, &range), &[Do(Accept)]]);
+        out.add_rule_from_parts(
+            port_chain,
+            &[&port_within(DESTINATION_PORT, &range), &[Do(Accept)]],
+        );
     }
-    relay_by_port(out, ports, relay, fixed);
+    relay_by_port(out, port_chain, relay, fixed);
 
-    let icmp = icmp(out);
-    // Of the other protocols, only ICMP is examined further.
+    write_icmp_chains(out, vip, relay, fixed, scope);
+}
+
+/// Ends a VIP's chain with the rules for ICMP, and accepts the packets of any other protocol that get that far.
+///
+/// An echo reply is forwarded to the node that uses its echo ID. With `Scope::AllReplies`, an ICMP error is forwarded
+/// to the node that sent the packet which it quotes.
+fn write_icmp_chains(
+    out: &mut Writer<'_>,
+    vip: IpAddr,
+    relay: &Relay,
+    fixed: &FixedPorts,
+    scope: Scope,
+) {
+    let vip_chain = &chain_name("vip", vip);
+    let icmp = icmp_numbers(out);
     out.add_rule(
-        chain,
-        &[PROTOCOL, Compare(Register::One, Different, &[icmp.protocol]), Do(Accept)],
+        vip_chain,
+        &[LOAD_PROTOCOL, Compare(Register::One, Different, &[icmp.protocol]), Do(Accept)],
     );
-    out.add_rule(chain, &[ICMP_TYPE, equals(&[icmp.echo_reply]), Do(Goto(echo))]);
-    relay_by_claimed_port(out, echo, ECHO_ID, relay);
 
-    if relays_all {
-        for kind in icmp.errors {
-            out.add_rule(chain, &[ICMP_TYPE, equals(&[*kind]), Do(Goto(errors))]);
+    let echo_chain = &chain_name("echo", vip);
+    out.add_rule(vip_chain, &[ICMP_TYPE, equals(&[icmp.echo_reply]), Do(Goto(echo_chain))]);
+    relay_by_claimed_port(out, echo_chain, ECHO_ID, relay);
+
+    if scope == Scope::AllReplies {
+        let error_chain = &chain_name("errors", vip);
+        for error_type in icmp.errors {
+            out.add_rule(vip_chain, &[ICMP_TYPE, equals(&[*error_type]), Do(Goto(error_chain))]);
         }
-        relay_by_quoted_port(out, errors, &icmp, relay, fixed);
+        relay_by_quoted_port(out, error_chain, &icmp, relay, fixed);
     }
 }
 
-/// Writes the rules that copy a VIP's packets to all its nodes if they have no port by which to find the right one:
-/// later fragments, and protocols such as ESP. The original continues to this node's conntrack.
+/// Writes the rules that copy a VIP's packets to its nodes, at most [`MAX_COPIES`], if they have no port by which to
+/// find the right one: later fragments, and protocols such as ESP. The original continues to this node's conntrack.
 fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, policy: &Policy) {
-    let [chain, copy_chain] = &["vip", "others"].map(|kind| chain_name(kind, vip));
-    for condition in [is_later_fragment(out), match_portless(out)] {
+    const DESTINATION_MAC_OFFSET: u32 = 0;
+    const SOURCE_MAC_OFFSET: u32 = 6;
+
+    let vip_chain = &chain_name("vip", vip);
+    let copy_chain = &chain_name("others", vip);
+    for condition in [match_later_fragment(out), match_portless(out)] {
         out.add_rule_from_parts(
-            chain,
+            vip_chain,
             &[&condition, &match_once_by_ttl(out), &[Do(Goto(copy_chain))]],
         );
     }
 
     for node in relay.nodes.keys().take(MAX_COPIES) {
         let Some(interface) = policy.neighbours.get(node) else { continue };
-        let Some([to, from]) = policy.macs.get(node) else { continue };
+        let Some([Mac(destination), Mac(source)]) = policy.macs.get(node) else { continue };
 
-        // Set the frame's destination and source MAC addresses, and send a copy on the node's interface.
         let set_macs = [
-            Put(Register::One, &to.0),
-            SetMac { offset: 0 },
-            Put(Register::One, &from.0),
-            SetMac { offset: 6 },
+            Put(Register::One, destination),
+            SetMac { offset: DESTINATION_MAC_OFFSET },
+            Put(Register::One, source),
+            SetMac { offset: SOURCE_MAC_OFFSET },
         ];
         let interface = interface.to_ne_bytes();
         let send_copy = [Put(Register::One, &interface), DuplicateFrame(Register::One)];
@@ -204,7 +231,7 @@ fn copy_portless_to_all_nodes(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, 
 
 /// The nftables expressions that match every fragment but the first: those whose fragment offset is not zero (RFC 791
 /// §3.1, RFC 8200 §4.5).
-fn is_later_fragment(out: &Writer<'_>) -> Vec<Expression<'static>> {
+fn match_later_fragment(out: &Writer<'_>) -> Vec<Expression<'static>> {
     const IPV4_OFFSET_MASK: [u8; 2] = [0x1f, 0xff];
     const IPV6_OFFSET_MASK: [u8; 2] = [0xff, 0xf8];
     const IPV6_NEXT_HEADER: u32 = 6;

@@ -104,10 +104,10 @@ impl Egress {
         self.apply_with(plan, &Policy::default(), None, is_audit);
     }
 
-    /// Writes the nftables rules that differ from the plan, including those of `policy` and `strict`. An audit also
-    /// restores deleted tables.
+    /// Writes the nftables rules for egress if they differ from `plan`, `policy` or `strict`, and keeps any error. An
+    /// audit, the periodic comparison with the kernel, also restores deleted tables.
     ///
-    /// It then tells the background task that claims source ports which ones this node needs, and which its rules use.
+    /// It then asks for the source ports that the plan needs.
     fn apply_with(
         &mut self,
         plan: &EgressPlan,
@@ -120,9 +120,9 @@ impl Egress {
             && self.strict == strict;
         // The cluster's networks are planned only if some Service has egress.
         let has_egress = !plan.nat.cluster.is_empty();
-        let needs_audit = is_audit && has_egress;
-        if !is_current || needs_audit {
-            let result = self.write(plan, policy, strict);
+
+        if !is_current || (is_audit && has_egress) {
+            let result = self.write_tables(plan, policy, strict);
             self.error = result.err().map(|error| {
                 format!(
                     "failed to write egress rules: {error}; the kernel needs nft_nat, nft_hash, \
@@ -131,63 +131,91 @@ impl Egress {
             });
         }
 
-        // The first request starts the task, so it waits for an egress VIP. After that, the task must also learn when
-        // the last one is gone, to release the ports.
+        self.request_ports(plan);
+    }
+
+    /// Tells the background task that claims source ports which ones this node needs, and which its NAT rules use.
+    ///
+    /// The task stays idle until its first request, so none is sent before there is an egress VIP. Afterwards they are
+    /// sent even without one, so that the task releases the ports.
+    fn request_ports(&self, plan: &EgressPlan) {
         let has_egress_vips = !plan.relays.is_empty();
-        if has_egress_vips || self.requests.borrow().is_some() {
-            // A partial plan may lack Pods, so it does not show which ports are needed.
-            let demand = (!plan.is_partial).then(|| plan.demand.clone());
-            let installed = self.nat.iter().flat_map(|(nat, _)| nat.blocks.clone()).collect();
-            send_if_changed(&self.requests, Some(Request { demand, installed }));
+        let is_task_active = self.requests.borrow().is_some();
+        if !has_egress_vips && !is_task_active {
+            return;
         }
+
+        // A partial plan may lack Pods, so it does not show which ports are needed.
+        let demand = if plan.is_partial { None } else { Some(plan.demand.clone()) };
+        let installed = match &self.nat {
+            Some((nat, _policy)) => nat.blocks.clone(),
+            None => BTreeMap::new(),
+        };
+        send_if_changed(&self.requests, Some(Request { demand, installed }));
     }
 
     /// Rewrites the tables that are outdated or have been deleted. There are three kinds: the strict tables drop
     /// connections that must not leave untranslated, the NAT tables translate Pods' connections, and the relay tables
     /// pass replies on to other nodes.
-    fn write(
+    fn write_tables(
         &mut self,
         plan: &EgressPlan,
         policy: &Policy,
         strict: Option<Strict>,
     ) -> Result<(), NetfilterError> {
         let filter = &Filter::open()?;
-        if let Some(new) = strict
-            && (self.strict.as_ref() != Some(&new) || self.strict_tables.are_lost(filter))
-        {
-            self.strict_tables.write(filter, |out| strict::write(out, &new))?;
-            self.strict = Some(new);
-        } else {
-            self.strict_tables.refresh(filter)?;
-        }
-
-        // Until a new agent has read the Pods and the port claims, the rules that its predecessor has left are better.
-        let has_egress_vips = !plan.relays.is_empty();
-        let is_first_write = self.relays.is_none();
-        let is_starting = plan.is_partial && has_egress_vips && is_first_write;
-        if is_starting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter)) {
+        self.write_strict_tables(filter, strict)?;
+        if self.must_keep_inherited_tables(filter, plan) {
             return Ok(());
         }
 
         let is_nat_current = is_up_to_date(self.nat.as_ref(), &plan.nat, policy);
-        if !is_nat_current || self.nat_tables.are_lost(filter) {
+        if !is_nat_current || self.nat_tables.is_any_deleted(filter) {
             self.nat_tables.write(filter, |out| nat::write(out, &plan.nat, policy))?;
-            let old = self.nat.replace((plan.nat.clone(), policy.clone()));
-            conntrack::flush(old.unwrap_or_default(), &plan.nat, policy);
+            let replaced = self.nat.replace((plan.nat.clone(), policy.clone()));
+            let (old_nat, old_policy) = replaced.unwrap_or_default();
+            conntrack::delete_outdated(old_nat, old_policy, &plan.nat, policy);
         }
 
         let are_relays_current = is_up_to_date(self.relays.as_ref(), &plan.relays, policy);
-        if !are_relays_current || self.relay_tables.are_lost(filter) {
+        if !are_relays_current || self.relay_tables.is_any_deleted(filter) {
             self.write_relays(filter, &plan.relays, policy)?;
             self.relays = Some((plan.relays.clone(), policy.clone()));
         }
         Ok(())
     }
 
+    /// Rewrites the tables for `kube-vip.io/egress-strict` if the `planned` rules differ from theirs, or a table has
+    /// been deleted. Otherwise, and without planned rules, it only restarts the timer after which their rules expire.
+    fn write_strict_tables(
+        &mut self,
+        filter: &Filter,
+        planned: Option<Strict>,
+    ) -> Result<(), NetfilterError> {
+        if let Some(planned) = planned
+            && (self.strict.as_ref() != Some(&planned) || self.strict_tables.is_any_deleted(filter))
+        {
+            self.strict_tables.write(filter, |out| strict::write(out, &planned))?;
+            self.strict = Some(planned);
+            return Ok(());
+        }
+        self.strict_tables.restart_expiry(filter)
+    }
+
+    /// Whether the NAT and relay tables that an earlier agent has left must stay as they are. They are better than this
+    /// agent's plan while that is partial, because the Pods or the claims on source ports have not been read yet.
+    fn must_keep_inherited_tables(&self, filter: &Filter, plan: &EgressPlan) -> bool {
+        let has_egress_vips = !plan.relays.is_empty();
+        let is_first_write = self.relays.is_none();
+        let is_starting = plan.is_partial && has_egress_vips && is_first_write;
+        is_starting && (self.nat_tables.exist(filter) || self.relay_tables.exist(filter))
+    }
+
     /// Writes the rules that pass replies on to the node whose Pod they are for.
     ///
-    /// The IP tables do that with the nftables `dup` statement. A netdev table handles what `dup` cannot, or everything
-    /// if the kernel lacks it. A failure to write that table is therefore an error only if there is no `dup` for IPv4.
+    /// The IPv4 and IPv6 tables do that with the nftables `dup` statement. A netdev table handles what `dup` cannot, or
+    /// everything if the kernel lacks it. A failure to write that table is therefore an error only if there is no `dup`
+    /// for IPv4.
     fn write_relays(
         &mut self,
         filter: &Filter,
@@ -222,20 +250,24 @@ impl Egress {
     /// the agent is only restarting, and the rules of strict Services stay too.
     ///
     /// Source NAT into WireGuard tunnels is removed at once, because the tunnels end with the agent.
-    fn leave(&mut self) -> Result<(), NetfilterError> {
+    fn shut_down(&mut self) -> Result<(), NetfilterError> {
         let Ok(filter) = &Filter::open() else { return Ok(()) };
         self.relay_tables.remove(filter)?;
         remove_ingress(filter, &self.relay_tables.name)?;
 
-        // Each firewall mark routes into a tunnel. An earlier agent's rules are unknown, so they may have such marks.
-        let may_use_tunnels = self.nat.as_ref().is_none_or(|(_, policy)| !policy.marks.is_empty());
+        let may_use_tunnels = match &self.nat {
+            // Each of the policy's firewall marks routes into a tunnel.
+            Some((_nat, policy)) => !policy.marks.is_empty(),
+            // The rules may be an earlier agent's, and are unknown.
+            None => true,
+        };
         if may_use_tunnels {
             self.nat_tables.remove(filter)?;
         }
 
-        // This starts the countdown in the tables that remain, if any.
+        // The NAT rules that remain, if any, expire after this time.
         self.nat_tables.lifetime = Some(RESTART_TIME);
-        self.nat_tables.refresh(filter)
+        self.nat_tables.restart_expiry(filter)
     }
 
     /// Deletes all egress tables, and returns whether there were any. The claims on source ports stay, since

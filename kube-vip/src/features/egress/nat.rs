@@ -19,7 +19,7 @@ use crate::linux::netfilter::Expression::{
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
 use crate::linux::netfilter::{Comparison, ConntrackKey, Expression, Hook, Register, Verdict};
 use crate::plan::egress::policy::{FixedPorts, ListedPort, Policy};
-use crate::plan::egress::{Nat, Rule};
+use crate::plan::egress::{Nat, PodNat, Rule};
 use crate::view::Blocks;
 
 const PODS: &str = "pods";
@@ -38,35 +38,47 @@ pub(super) fn write(out: &mut Writer<'_>, nat: &Nat, policy: &Policy) {
     let v4 = out.v4;
     for (vip, blocks) in nat.blocks.iter().filter(|(vip, _)| vip.is_ipv4() == v4) {
         if let Some(ports) = policy.ports.get(vip) {
-            keep_ports(out, *vip, ports);
+            translate_keeping_ports(out, *vip, ports);
         }
-        translate(out, *vip, blocks);
+        translate_to_blocks(out, *vip, blocks);
     }
 
     for (address, pod) in nat.pods.iter().filter(|(address, _)| address.is_ipv4() == v4) {
-        // The entry rule is added with the first Pod, so that a table without any gets none.
-        if out.declare_chain(ENTRY) {
+        // The entry rule is added with the first Pod, so that a table without Pods gets none.
+        let is_first_pod = out.declare_chain(ENTRY);
+        if is_first_pod {
             out.add_rule_from_parts(ENTRY, &[&UNLESS_EXPIRED, &[Do(Verdict::Goto(PODS))]]);
         }
+        write_pod_chain(out, nat, policy, *address, pod);
+    }
+}
 
-        let chain = &chain_name("pod", *address);
-        out.add_rule(PODS, &[out.source(), equals(&octets(*address)), Do(Verdict::Goto(chain))]);
-        // A sender that has merely reused the Pod's IP address is not translated.
-        match_other_mac(out, chain, pod.mac, Verdict::Accept);
+/// Writes the chain that passes the connections of the Pod at `address` through the chains of its Services. If a
+/// Service's VIP belongs to a WireGuard tunnel, the connections that it selects are also routed into that tunnel.
+fn write_pod_chain(
+    out: &mut Writer<'_>,
+    nat: &Nat,
+    policy: &Policy,
+    address: IpAddr,
+    pod: &PodNat,
+) {
+    let chain = &chain_name("pod", address);
+    out.add_rule(PODS, &[out.source(), equals(&octets(address)), Do(Verdict::Goto(chain))]);
+    // A sender that has merely reused the Pod's IP address is not translated.
+    match_other_mac(out, chain, pod.mac, Verdict::Accept);
 
-        for rule in &pod.rules {
-            let service = declare_service(out, nat, rule);
-            out.add_rule(chain, &[Do(Verdict::Jump(&service))]);
-            if let Some(mark) = policy.marks.get(&rule.vip) {
-                route(out, nat, *address, rule, *mark);
-            }
+    for rule in &pod.rules {
+        let service_chain = declare_service_chain(out, nat, rule);
+        out.add_rule(chain, &[Do(Verdict::Jump(&service_chain))]);
+        if let Some(tunnel_mark) = policy.marks.get(&rule.vip) {
+            route_into_tunnel(out, nat, address, rule, *tunnel_mark);
         }
     }
 }
 
 /// Returns the name of the chain that sends the connections which a Service selects to its VIP's chain. The chain is
 /// written on first use. It skips destinations inside the cluster, unless the rule is `internal`.
-fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
+fn declare_service_chain(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
     let chain = format!("service-{}", rule.name);
     if out.declare_chain(&chain) {
         if !rule.internal {
@@ -81,62 +93,82 @@ fn declare_service(out: &mut Writer<'_>, nat: &Nat, rule: &Rule) -> String {
 /// routed into the WireGuard tunnel of the rule's VIP.
 ///
 /// The main routing table is not enough: it has only the VIP's network, and may route that to another VIP's tunnel.
-fn route(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
-    let tunnel = &chain_name("tunnel", rule.vip);
-    if out.declare_chain(tunnel) {
+fn route_into_tunnel(out: &mut Writer<'_>, nat: &Nat, pod: IpAddr, rule: &Rule, mark: u8) {
+    // Pods share the following two chains, so each is filled only when it is first declared.
+    let marking_chain = &chain_name("tunnel", rule.vip);
+    if out.declare_chain(marking_chain) {
         let mark = u32::from(mark).to_ne_bytes();
         out.add_rule(
-            tunnel,
+            marking_chain,
             &[Put(Register::One, &mark), SetMark(Register::One), Do(Verdict::Accept)],
         );
     }
 
-    let service = &format!("route-{}", rule.name);
-    if out.declare_chain(service) {
-        skip_cluster(out, service, &nat.cluster);
-        select(out, service, &rule.service, tunnel);
+    let selection_chain = &format!("route-{}", rule.name);
+    if out.declare_chain(selection_chain) {
+        skip_cluster(out, selection_chain, &nat.cluster);
+        select(out, selection_chain, &rule.service, marking_chain);
     }
 
     let pod = octets(pod);
     let is_from_pod = [out.source(), equals(&pod)];
-    out.attach(ROUTING, Hook::PreroutingLast);
-    out.add_rule_from_parts(ROUTING, &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(service))]]);
+    out.declare_base_chain(ROUTING, Hook::PreroutingLast);
+    out.add_rule_from_parts(
+        ROUTING,
+        &[&is_from_pod, &IS_OUTBOUND, &[Do(Verdict::Jump(selection_chain))]],
+    );
 }
 
 /// Writes the source NAT for UDP flows that keep their source port: flows from a Service's own port, and flows from the
 /// port ranges whose replies arrive at this node. The kernel keeps a port if it is free and within the rule's range.
-fn keep_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
+fn translate_keeping_ports(out: &mut Writer<'_>, vip: IpAddr, ports: &FixedPorts) {
     let chain = &chain_name("vip", vip);
-    let address = &octets(vip);
+    let vip = &octets(vip);
     let v4 = out.v4;
 
-    for (port, kind) in &ports.listed {
-        let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = *kind else { continue };
-        let pod = &octets(pod);
-        let only_port = &[port.to_be_bytes(); 2];
-        let is_from_pod = [out.source(), equals(pod)];
-        let matches = &[&is_from_pod[..], &IS_UDP, &port_within(SOURCE_PORT, only_port)].concat();
-
-        if matches!(kind, ListedPort::Tracked(_)) {
-            // Replies reach conntrack unchanged, so ordinary source NAT works.
-            out.add_rule_from_parts(chain, &[matches, &source_nat(v4, address, only_port)]);
-        } else {
-            // The eBPF load balancer addresses replies to the Pod before conntrack sees them, so conntrack must know
-            // the flow by the Pod's address. A NAT to that same address keeps the network plugin from masquerading the
-            // flow. The VIP is written into the packets later, after conntrack.
-            let set_mark = [Put(Register::One, &REWRITTEN), SetConnectionMark(Register::One)];
-            out.add_rule_from_parts(chain, &[matches, &set_mark, &source_nat(v4, pod, only_port)]);
-            rewrite_source(out, matches, address);
-        }
+    for (port, reply_path) in &ports.listed {
+        translate_service_port(out, chain, vip, *port, *reply_path);
     }
 
     for (first, last) in &ports.kept {
         let range = &[first.to_be_bytes(), last.to_be_bytes()];
         out.add_rule_from_parts(
             chain,
-            &[&IS_UDP, &port_within(SOURCE_PORT, range), &source_nat(v4, address, range)],
+            &[&IS_UDP, &port_within(SOURCE_PORT, range), &source_nat(v4, vip, range)],
         );
     }
+}
+
+/// Writes the rules that give `vip` as their source address to the UDP flows that a Service's only Pod sends from the
+/// Service's own `port`, and keep that port. `reply_path` names the Pod, and says how replies reach it.
+///
+/// Nothing is written if the Pod is on another node.
+fn translate_service_port(
+    out: &mut Writer<'_>,
+    chain: &str,
+    vip: &[u8],
+    port: u16,
+    reply_path: ListedPort,
+) {
+    let (ListedPort::Balanced(pod) | ListedPort::Tracked(pod)) = reply_path else { return };
+    let v4 = out.v4;
+    let pod = &octets(pod);
+    let port_range = &[port.to_be_bytes(); 2];
+    let is_from_pod = [out.source(), equals(pod)];
+    let is_flow = &[&is_from_pod[..], &IS_UDP, &port_within(SOURCE_PORT, port_range)].concat();
+
+    if matches!(reply_path, ListedPort::Tracked(_)) {
+        // Replies reach conntrack unchanged, so ordinary source NAT works.
+        out.add_rule_from_parts(chain, &[is_flow, &source_nat(v4, vip, port_range)]);
+        return;
+    }
+
+    // The eBPF load balancer addresses replies to the Pod before conntrack sees them, so conntrack must know the flow
+    // by the Pod's address. A NAT to that same address keeps the network plugin from masquerading the flow. The VIP is
+    // written into the packets later, after conntrack.
+    let set_mark = [Put(Register::One, &REWRITTEN), SetConnectionMark(Register::One)];
+    out.add_rule_from_parts(chain, &[is_flow, &set_mark, &source_nat(v4, pod, port_range)]);
+    rewrite_source(out, is_flow, vip);
 }
 
 /// Writes a stateless rule that runs after conntrack and source NAT, and overwrites the source of packets with
@@ -148,7 +180,7 @@ fn rewrite_source(out: &mut Writer<'_>, matches: &[Expression<'_>], address: &[u
     let is_marked = [Track(ConntrackKey::Mark, Register::One), equals(&REWRITTEN)];
     let rewrite = [Put(Register::One, address), SetHeader { v4, offset, length, is_address: true }];
 
-    out.attach(STATELESS, Hook::AfterSourceNat);
+    out.declare_base_chain(STATELESS, Hook::AfterSourceNat);
     out.add_rule_from_parts(STATELESS, &[matches, &is_marked, &rewrite]);
 }
 
@@ -170,10 +202,9 @@ fn source_nat<'a>(
 
 /// Writes the source NAT to `vip` and to this node's `blocks` of 256 source ports. Without any, it drops the packets.
 ///
-/// A NAT rule takes one port range, so each run of consecutive blocks gets its own rule. A hash chooses among them, in
-/// proportion to their sizes. It covers only the source address and port, which keeps the mapping independent of the
-/// destination (RFC 4787 §4.1).
-fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
+/// A NAT rule takes one port range, so each run of consecutive blocks gets its own rule. A hash of the packet's source
+/// chooses among the rules, in proportion to their numbers of blocks.
+fn translate_to_blocks(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
     let chain = &chain_name("vip", vip);
     if blocks.is_empty() {
         out.add_rule(chain, &[Count, Do(Verdict::Drop)]);
@@ -181,34 +212,38 @@ fn translate(out: &mut Writer<'_>, vip: IpAddr, blocks: &Blocks) {
     }
 
     let address = octets(vip);
-    let slots = blocks.len() as u32;
+    let block_count = blocks.len() as u32;
+    let load_hash = hash_source(out, address.len() as u32, block_count);
 
-    // The source address is loaded into the first 32-bit registers, and the source port into the next one. The hash
-    // of both, a number below `slots`, then replaces the first register.
-    let address_bytes = address.len() as u32;
-    let port_register = Register::Word(address_bytes / 4);
-    let hash = [
-        out.source(),
-        Segment { offset: SOURCE_PORT, length: 2, to: port_register },
-        Hash { from: Register::One, length: address_bytes + 4, seed: 1, slots },
-    ];
-
-    let mut covered = 0;
+    let mut blocks_so_far = 0;
     for (first, last) in consecutive_ranges(blocks) {
-        covered += u32::from(last - first) + 1;
-        // This run takes the remaining hash values below `covered`. The kernel compares registers byte by byte, which
-        // is right in host byte order too, because only one byte of these numbers is not zero.
-        let limit = covered.to_ne_bytes();
+        blocks_so_far += u32::from(last - first) + 1;
         let ports = ports_of_blocks(first, last);
         let nat = source_nat(out.v4, &address, &ports);
 
-        if covered < slots {
-            out.add_rule_from_parts(
-                chain,
-                &[&hash, &[Compare(Register::One, Comparison::Less, &limit)], &nat],
-            );
-        } else {
+        let is_last_run = blocks_so_far == block_count;
+        if is_last_run {
             out.add_rule(chain, &nat);
+        } else {
+            // The kernel compares registers byte by byte. That is right in host byte order too, because only one byte
+            // of these numbers is not zero.
+            let limit = blocks_so_far.to_ne_bytes();
+            let is_below_limit = [Compare(Register::One, Comparison::Less, &limit)];
+            out.add_rule_from_parts(chain, &[&load_hash, &is_below_limit, &nat]);
         }
     }
+}
+
+/// The nftables expressions that hash a packet's source address and port to a number below `slots`, which they leave in
+/// the first register. Omitting the destination keeps a NAT mapping independent of it (RFC 4787 §4.1).
+fn hash_source(out: &Writer<'_>, address_length: u32, slots: u32) -> [Expression<'static>; 3] {
+    const WORD_LENGTH: u32 = 4;
+
+    // The address is loaded into the first 32-bit registers, and the port into the next one.
+    let port_register = Register::Word(address_length / WORD_LENGTH);
+    [
+        out.source(),
+        Segment { offset: SOURCE_PORT, length: 2, to: port_register },
+        Hash { from: Register::One, length: address_length + WORD_LENGTH, seed: 1, slots },
+    ]
 }

@@ -10,8 +10,8 @@ use kube_vip_common::egress::{RELAYED_PRIORITY, is_usable};
 use kube_vip_common::mark::DELIVERED_TTL;
 
 use super::table::{
-    DESTINATION_PORT, ECHO_ID, ENTRY, ICMP_TYPE, IS_UDP, Writer, chain_name, consecutive_ranges,
-    equals, header, octets, port_within, ports_of_blocks, transport,
+    DESTINATION_PORT, ECHO_ID, ENTRY, ICMP_TYPE, IS_UDP, SOURCE_PORT, Writer, chain_name,
+    consecutive_ranges, equals, header, octets, port_within, ports_of_blocks, transport,
 };
 use crate::config::Protocol;
 use crate::linux::netfilter::Comparison::{AtLeast, AtMost, Different};
@@ -26,7 +26,7 @@ use crate::plan::egress::policy::{FixedPorts, ListedPort, MAX_FIXED_PORT, Policy
 
 const PORTLESS_CHAIN: &str = "portless";
 
-pub(super) const WITH_PORTS: [u8; 3] =
+pub(super) const PROTOCOLS_WITH_PORTS: [u8; 3] =
     [Protocol::Tcp as u8, Protocol::Udp as u8, Protocol::Sctp as u8];
 
 const FIXED_PORTS: [[u8; 2]; 2] = [[0, 0], MAX_FIXED_PORT.to_be_bytes()];
@@ -35,7 +35,7 @@ const FIXED_PORTS: [[u8; 2]; 2] = [[0, 0], MAX_FIXED_PORT.to_be_bytes()];
 pub(super) const MAX_COPIES: usize = 16;
 
 /// `NF_CT_STATE_BIT` of `IP_CT_ESTABLISHED` and `IP_CT_RELATED`.
-const KNOWN: [u8; 4] = 6_u32.to_ne_bytes();
+const ESTABLISHED_OR_RELATED: [u8; 4] = 6_u32.to_ne_bytes();
 
 /// TCP flags (RFC 9293 §3.1).
 const SYN: u8 = 0x02;
@@ -68,19 +68,24 @@ pub(super) fn write(out: &mut Writer<'_>, relays: &BTreeMap<IpAddr, Relay>, poli
         if is_first_vip {
             accept_local_traffic(out);
         }
-        write_vip_chains(out, *vip, relay, policy.ports.get(vip).unwrap_or(&FixedPorts::default()));
+
+        let no_fixed_ports = FixedPorts::default();
+        let fixed_ports = policy.ports.get(vip).unwrap_or(&no_fixed_ports);
+        write_vip_chains(out, *vip, relay, fixed_ports);
     }
 }
 
-/// Writes the first rules, which accept known connections, new incoming TCP connections and loopback traffic.
+/// Writes the first rules of the table that relays egress replies to other nodes. They accept what is meant for this
+/// node: connections that conntrack knows, new incoming TCP connections and loopback traffic.
 fn accept_local_traffic(out: &mut Writer<'_>) {
-    // Packets without ports are first copied to the other nodes, even if conntrack knows them here. A Pod on another
-    // node may talk to the same server in the same protocol, and nothing tells whose the reply is.
+    // Before that, packets without ports are copied to the other nodes, even if conntrack knows them here. A Pod on
+    // another node may talk to the same server in the same protocol, and such a reply does not show which Pod it is
+    // for.
     out.add_rule_from_parts(ENTRY, &[&match_portless(out), &[Do(Jump(PORTLESS_CHAIN))]]);
 
     let is_known = [
         Track(ConntrackKey::State, Register::One),
-        Mask(Register::One, &KNOWN),
+        Mask(Register::One, &ESTABLISHED_OR_RELATED),
         Compare(Register::One, Different, &[0; 4]),
     ];
     out.add_rule_from_parts(ENTRY, &[&is_known, &[Do(Accept)]]);
@@ -93,46 +98,81 @@ fn accept_local_traffic(out: &mut Writer<'_>) {
     );
 }
 
-pub(super) fn icmp(out: &Writer<'_>) -> Icmp {
+/// The protocol number and message types of ICMP in the writer's IP family.
+pub(super) fn icmp_numbers(out: &Writer<'_>) -> Icmp {
     if out.v4 { ICMP4 } else { ICMP6 }
 }
 
 /// Writes a VIP's chains, which sort its replies by protocol, and relay each to the node that uses its destination port
-/// or ICMP echo ID. Packets with neither are copied to all nodes.
+/// or ICMP echo ID. An ICMP error goes to the node that sent the packet which it quotes, and the packets of other
+/// protocols are copied to all nodes.
 fn write_vip_chains(out: &mut Writer<'_>, vip: IpAddr, relay: &Relay, fixed: &FixedPorts) {
-    let [chain, ports, echo, errors, others] =
-        &["vip", "ports", "echo", "errors", "others"].map(|kind| chain_name(kind, vip));
-    let icmp = icmp(out);
-    let protocol = Load(Meta::Transport, Register::One);
+    let chains = VipChains::new(vip);
+    let icmp = icmp_numbers(out);
 
-    out.add_rule(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(chain))]);
-    for number in WITH_PORTS {
-        out.add_rule(chain, &[protocol, equals(&[number]), Do(Goto(ports))]);
-    }
-    out.add_rule(
-        chain,
-        &[protocol, Compare(Register::One, Different, &[icmp.protocol]), Do(Goto(others))],
-    );
-    for kind in icmp.errors {
-        out.add_rule(chain, &[ICMP_TYPE, equals(&[*kind]), Do(Goto(errors))]);
-    }
-    out.add_rule(chain, &[ICMP_TYPE, equals(&[icmp.echo_reply]), Do(Goto(echo))]);
+    out.add_rule(ENTRY, &[out.destination(), equals(&octets(vip)), Do(Goto(&chains.vip))]);
+    sort_by_protocol(out, &chains, &icmp);
 
     // What is not relayed is dropped if it may be a reply for another node, so that the kernel does not reject it.
-    relay_by_port(out, ports, relay, fixed);
-    drop_matching(out, ports, &is_udp_to_fixed_port());
-    drop_claimable_ports(out, ports, DESTINATION_PORT);
+    relay_by_port(out, &chains.ports, relay, fixed);
+    drop_matching(out, &chains.ports, &match_udp_to_fixed_port());
+    drop_claimable_ports(out, &chains.ports, DESTINATION_PORT);
 
-    relay_by_claimed_port(out, echo, ECHO_ID, relay);
-    drop_claimable_ports(out, echo, ECHO_ID);
+    relay_by_claimed_port(out, &chains.echo_replies, ECHO_ID, relay);
+    drop_claimable_ports(out, &chains.echo_replies, ECHO_ID);
 
-    relay_by_quoted_port(out, errors, &icmp, relay, fixed);
-    out.add_rule(errors, &[Do(Goto(others))]);
+    relay_by_quoted_port(out, &chains.icmp_errors, &icmp, relay, fixed);
+    out.add_rule(&chains.icmp_errors, &[Do(Goto(&chains.others))]);
 
-    copy_to_all_nodes(out, others, vip, relay);
+    copy_to_all_nodes(out, &chains.others, vip, relay);
 }
 
-fn is_udp_to_fixed_port() -> Vec<Expression<'static>> {
+/// The names of a VIP's chains. All its packets enter the chain `vip`, which sends each kind to one of the others.
+struct VipChains {
+    vip: String,
+    ports: String,
+    echo_replies: String,
+    icmp_errors: String,
+    others: String,
+}
+
+impl VipChains {
+    fn new(vip: IpAddr) -> Self {
+        Self {
+            vip: chain_name("vip", vip),
+            ports: chain_name("ports", vip),
+            echo_replies: chain_name("echo", vip),
+            icmp_errors: chain_name("errors", vip),
+            others: chain_name("others", vip),
+        }
+    }
+}
+
+/// Fills a VIP's first chain with the rules that send each packet to the chain for its kind: protocols with ports,
+/// other protocols except ICMP, ICMP errors, and echo replies.
+fn sort_by_protocol(out: &mut Writer<'_>, chains: &VipChains, icmp: &Icmp) {
+    let load_protocol = Load(Meta::Transport, Register::One);
+    for protocol in PROTOCOLS_WITH_PORTS {
+        out.add_rule(&chains.vip, &[load_protocol, equals(&[protocol]), Do(Goto(&chains.ports))]);
+    }
+
+    let icmp_protocol = [icmp.protocol];
+    let is_not_icmp = Compare(Register::One, Different, &icmp_protocol);
+    out.add_rule(&chains.vip, &[load_protocol, is_not_icmp, Do(Goto(&chains.others))]);
+
+    for error_type in icmp.errors {
+        out.add_rule(
+            &chains.vip,
+            &[ICMP_TYPE, equals(&[*error_type]), Do(Goto(&chains.icmp_errors))],
+        );
+    }
+    out.add_rule(
+        &chains.vip,
+        &[ICMP_TYPE, equals(&[icmp.echo_reply]), Do(Goto(&chains.echo_replies))],
+    );
+}
+
+fn match_udp_to_fixed_port() -> Vec<Expression<'static>> {
     [&IS_UDP[..], &port_within(DESTINATION_PORT, &FIXED_PORTS)].concat()
 }
 
@@ -143,31 +183,53 @@ pub(super) fn relay_by_port(out: &mut Writer<'_>, chain: &str, relay: &Relay, fi
     // The ports that the VIP serves stay on this node, except for a UDP port from which a Pod on another node sends.
     for port in &relay.open_ports {
         let number = port.to_be_bytes();
-        let matches = [transport(DESTINATION_PORT, 2), equals(&number)];
+        let is_to_port = [transport(DESTINATION_PORT, 2), equals(&number)];
         if let Some(ListedPort::Relayed(node)) = fixed.listed.get(port) {
-            relay_to_node(out, chain, &[IS_UDP, matches].concat(), *node);
+            relay_to_node(out, chain, &[IS_UDP, is_to_port].concat(), *node);
         }
-        out.add_rule_from_parts(chain, &[&matches, &[Do(Accept)]]);
+        out.add_rule_from_parts(chain, &[&is_to_port, &[Do(Accept)]]);
     }
 
     relay_by_claimed_port(out, chain, DESTINATION_PORT, relay);
 
     // One node, the holder, gets the replies to the low UDP ports that no node has claimed.
     if let Some(holder) = fixed.holder {
-        relay_to_node(out, chain, &is_udp_to_fixed_port(), holder);
+        relay_to_node(out, chain, &match_udp_to_fixed_port(), holder);
     }
 }
 
 /// Where an ICMP error has the fields of the packet that it quotes. Offsets count from the ICMP header.
-struct QuoteLayout<'a> {
+struct QuoteLayout {
     /// Matches the errors with this layout.
-    condition: &'a [Expression<'a>],
+    condition: &'static [Expression<'static>],
     protocol_offset: u32,
     transport_offset: u32,
 }
 
+/// The offset of the quoted packet in an ICMP error (RFC 792, RFC 4443 §3).
+const QUOTE: u32 = 8;
+/// The first byte of an IPv4 header of 20 bytes.
+const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+const IPV6_FRAGMENT_HEADER: u8 = 44;
+
+const IPV4_QUOTE_LAYOUTS: &[QuoteLayout] = &[QuoteLayout {
+    condition: &[transport(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])],
+    protocol_offset: QUOTE + 9,
+    transport_offset: QUOTE + 20,
+}];
+
+/// The IPv6 header is 40 bytes long, and may be followed by a fragment header of 8.
+const IPV6_QUOTE_LAYOUTS: &[QuoteLayout] = &[
+    QuoteLayout { condition: &[], protocol_offset: QUOTE + 6, transport_offset: QUOTE + 40 },
+    QuoteLayout {
+        condition: &[transport(QUOTE + 6, 1), equals(&[IPV6_FRAGMENT_HEADER])],
+        protocol_offset: QUOTE + 40,
+        transport_offset: QUOTE + 48,
+    },
+];
+
 /// Writes the rules that relay an ICMP error to the node that sent the packet which it quotes. That packet's source
-/// port or echo ID identifies the node. The quote begins at the error's eighth byte (RFC 792, RFC 4443 §3).
+/// port or echo ID identifies the node.
 pub(super) fn relay_by_quoted_port(
     out: &mut Writer<'_>,
     chain: &str,
@@ -175,50 +237,25 @@ pub(super) fn relay_by_quoted_port(
     relay: &Relay,
     fixed: &FixedPorts,
 ) {
-    const QUOTE: u32 = 8;
-    const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
-    const FRAGMENT_HEADER: u8 = 44;
-
-    let has_no_options = [transport(QUOTE, 1), equals(&[IPV4_WITHOUT_OPTIONS])];
-    let is_fragment = [transport(QUOTE + 6, 1), equals(&[FRAGMENT_HEADER])];
-    // Where the quoted packet has its protocol number and its transport header. The IPv4 header is 20 bytes long, the
-    // IPv6 header 40, and a fragment header 8.
-    let layouts: &[QuoteLayout<'_>] = if out.v4 {
-        &[QuoteLayout {
-            condition: &has_no_options,
-            protocol_offset: QUOTE + 9,
-            transport_offset: QUOTE + 20,
-        }]
-    } else {
-        &[
-            QuoteLayout {
-                condition: &[],
-                protocol_offset: QUOTE + 6,
-                transport_offset: QUOTE + 40,
-            },
-            QuoteLayout {
-                condition: &is_fragment,
-                protocol_offset: QUOTE + 40,
-                transport_offset: QUOTE + 48,
-            },
-        ]
-    };
-
+    let layouts = if out.v4 { IPV4_QUOTE_LAYOUTS } else { IPV6_QUOTE_LAYOUTS };
     for layout in layouts {
-        let source_ports = WITH_PORTS.map(|protocol| (protocol, layout.transport_offset));
-        let echo_id = (icmp.protocol, layout.transport_offset + ECHO_ID);
+        for protocol in PROTOCOLS_WITH_PORTS.into_iter().chain([icmp.protocol]) {
+            let field = if protocol == icmp.protocol { ECHO_ID } else { SOURCE_PORT };
+            let port_offset = layout.transport_offset + field;
 
-        for (protocol, port_offset) in source_ports.into_iter().chain([echo_id]) {
             // Protocols that have the port at the same offset share one chain.
-            let target = &format!("{chain}-{port_offset}");
-            let is_new_chain = out.declare_chain(target);
+            let port_chain = &format!("{chain}-{port_offset}");
+            let is_new_chain = out.declare_chain(port_chain);
             if is_new_chain {
-                relay_or_drop_by_port_at(out, target, port_offset, relay, fixed);
+                relay_or_drop_by_port_at(out, port_chain, port_offset, relay, fixed);
             }
 
             let protocol = [protocol];
-            let has_protocol = [transport(layout.protocol_offset, 1), equals(&protocol)];
-            out.add_rule_from_parts(chain, &[layout.condition, &has_protocol, &[Do(Goto(target))]]);
+            let quotes_protocol = [transport(layout.protocol_offset, 1), equals(&protocol)];
+            out.add_rule_from_parts(
+                chain,
+                &[layout.condition, &quotes_protocol, &[Do(Goto(port_chain))]],
+            );
         }
     }
 }
@@ -275,26 +312,30 @@ fn drop_matching(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>]) 
 
 /// Writes a rule that sends the matching packets to the chain of `node`, which relays them there.
 ///
-/// In an IP table, that chain is written on first use. The netdev table has its own chains for the nodes already.
+/// In an IPv4 or IPv6 table, that chain is filled on first use. A netdev table has filled its chains for the nodes
+/// already.
 fn relay_to_node(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>], node: IpAddr) {
-    let target = &chain_name("node", node);
-    let is_new_chain = out.declare_chain(target);
+    let node_chain = &chain_name("node", node);
+    let is_new_chain = out.declare_chain(node_chain);
     if is_new_chain && !out.is_netdev_table() {
-        // `nf_dup_ipv4` decrements the TTL without checking it.
-        out.add_rule(
-            target,
-            &[header(ttl_offset(out), 1), Compare(Register::One, AtMost, &[1]), Do(Drop)],
-        );
-        out.add_rule(
-            target,
-            &[Put(Register::One, &RELAYED_PRIORITY.to_ne_bytes()), SetPriority(Register::One)],
-        );
-
-        // A packet for a local address cannot be routed, so the node gets a copy and the original is dropped.
-        duplicate(out, target, [&node]);
-        out.add_rule(target, &[Do(Drop)]);
+        write_node_chain(out, node_chain, node);
     }
-    out.add_rule_from_parts(chain, &[matches, &[Count, Do(Goto(target))]]);
+    out.add_rule_from_parts(chain, &[matches, &[Count, Do(Goto(node_chain))]]);
+}
+
+/// Fills `chain` with the rules that relay every packet to `node`, unless its TTL has run out. A packet for a local
+/// address cannot be routed, so the node gets a copy and the original is dropped.
+fn write_node_chain(out: &mut Writer<'_>, chain: &str, node: IpAddr) {
+    // The kernel's `nf_dup_ipv4` decrements the TTL without checking it.
+    let load_ttl = header(ttl_offset(out), 1);
+    out.add_rule(chain, &[load_ttl, Compare(Register::One, AtMost, &[1]), Do(Drop)]);
+
+    // The priority labels the packet as relayed.
+    let priority = RELAYED_PRIORITY.to_ne_bytes();
+    out.add_rule(chain, &[Put(Register::One, &priority), SetPriority(Register::One)]);
+
+    duplicate(out, chain, [&node]);
+    out.add_rule(chain, &[Do(Drop)]);
 }
 
 /// Fills `chain` with rules that copy a packet to the VIP's nodes, at most [`MAX_COPIES`], and drop the original.
@@ -303,15 +344,17 @@ fn relay_to_node(out: &mut Writer<'_>, chain: &str, matches: &[Expression<'_>], 
 /// copy belongs to one of its connections.
 fn copy_to_all_nodes(out: &mut Writer<'_>, chain: &str, vip: IpAddr, relay: &Relay) {
     if !relay.nodes.is_empty() {
-        let target = &format!("{chain}-copies");
-        let copy = [&match_once_by_ttl(out)[..], &[Do(Jump(target))]].concat();
-        out.add_rule(chain, &copy);
-        // Packets that this node's conntrack knows never reach `chain`, so they are copied from an earlier one.
-        out.add_rule_from_parts(
-            PORTLESS_CHAIN,
-            &[&[out.destination(), equals(&octets(vip))], &copy],
-        );
-        duplicate(out, target, relay.nodes.keys().take(MAX_COPIES));
+        let copy_chain = &format!("{chain}-copies");
+        let copy_once = [&match_once_by_ttl(out)[..], &[Do(Jump(copy_chain))]].concat();
+        out.add_rule(chain, &copy_once);
+
+        // Packets that this node's conntrack knows are accepted before they reach `chain`. `PORTLESS_CHAIN` runs
+        // earlier, and copies them too.
+        let address = octets(vip);
+        let is_to_vip = [out.destination(), equals(&address)];
+        out.add_rule_from_parts(PORTLESS_CHAIN, &[&is_to_vip, &copy_once]);
+
+        duplicate(out, copy_chain, relay.nodes.keys().take(MAX_COPIES));
     }
     out.add_rule(chain, &[Do(Drop)]);
 }
@@ -322,7 +365,8 @@ pub(super) fn match_portless(out: &Writer<'_>) -> Vec<Expression<'static>> {
     let icmp: &[u8] = if out.v4 { &[ICMP4.protocol] } else { &[ICMP6.protocol] };
 
     let mut matches = Vec::new();
-    for protocol in WITH_PORTS.chunks(1).chain([icmp]) {
+    // An expression borrows its operand, so each protocol number is taken as a slice of one byte.
+    for protocol in PROTOCOLS_WITH_PORTS.chunks(1).chain([icmp]) {
         matches.extend([
             Load(Meta::Transport, Register::One),
             Compare(Register::One, Different, protocol),

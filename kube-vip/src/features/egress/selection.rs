@@ -1,5 +1,7 @@
 //! The rules that select a Pod's connections by a Service's annotations.
 
+use std::net::IpAddr;
+
 use ipnet::IpNet;
 
 use super::table::{DESTINATION_PORT, Writer, equals, octets, transport};
@@ -38,55 +40,65 @@ pub(super) fn match_other_mac(
 /// Writes the rules of `chain` that send a connection to the chain `target` if the Service's annotations select its
 /// destination. Other connections return to the calling chain.
 pub(super) fn select(out: &mut Writer<'_>, chain: &str, service: &EgressService, target: &str) {
-    // The API server is exempt. It is matched by the destination before the service proxy's NAT.
-    if let Some(server) = service.api_server.filter(|address| address.is_ipv4() == out.v4) {
-        let original_destination =
-            if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
-        out.add_rule(
-            chain,
-            &[
-                Track(original_destination, Register::One),
-                equals(&octets(server)),
-                Do(Verdict::Return),
-            ],
-        );
+    if let Some(api_server) = service.api_server
+        && api_server.is_ipv4() == out.v4
+    {
+        exempt_original_destination(out, chain, api_server);
     }
     match_networks(out, chain, out.destination(), &service.denied, Verdict::Return);
 
     // An allowed destination goes straight to `target`, or to a further chain if the Service also restricts the ports.
-    // Without a list of allowed networks, every destination is allowed.
     let port_chain = &format!("{chain}.ports");
-    let next = Verdict::Goto(if service.ports.is_empty() { target } else { port_chain });
-    match_networks(out, chain, out.destination(), &service.allowed, next);
+    let when_allowed = Verdict::Goto(if service.ports.is_empty() { target } else { port_chain });
     if service.allowed.is_empty() {
-        out.add_rule(chain, &[Do(next)]);
+        // Without a list of allowed networks, every destination is allowed.
+        out.add_rule(chain, &[Do(when_allowed)]);
+    } else {
+        match_networks(out, chain, out.destination(), &service.allowed, when_allowed);
     }
 
     for (protocol, port) in &service.ports {
         let protocol = [*protocol as u8];
         let port = port.to_be_bytes();
-        let matches = [
-            Load(Meta::Transport, Register::One),
-            equals(&protocol),
-            transport(DESTINATION_PORT, 2),
-            equals(&port),
-        ];
-        out.add_rule_from_parts(port_chain, &[&matches, &[Do(Verdict::Goto(target))]]);
+        let has_protocol = [Load(Meta::Transport, Register::One), equals(&protocol)];
+        let is_to_port = [transport(DESTINATION_PORT, 2), equals(&port)];
+        out.add_rule_from_parts(
+            port_chain,
+            &[&has_protocol, &is_to_port, &[Do(Verdict::Goto(target))]],
+        );
     }
 }
 
+/// Adds a rule that returns from `chain` if the connection's destination was `address` before any NAT, such as that of
+/// the service proxy.
+fn exempt_original_destination(out: &mut Writer<'_>, chain: &str, address: IpAddr) {
+    let original_destination = if out.v4 { ConntrackKey::Target4 } else { ConntrackKey::Target6 };
+    out.add_rule(
+        chain,
+        &[
+            Track(original_destination, Register::One),
+            equals(&octets(address)),
+            Do(Verdict::Return),
+        ],
+    );
+}
+
 /// Adds a rule to `chain` for each of the `networks` of the writer's IP family. It applies `verdict` if the address
-/// that `field` loads lies in that network.
+/// that `load_address` loads lies in that network.
 pub(super) fn match_networks(
     out: &mut Writer<'_>,
     chain: &str,
-    field: Expression<'_>,
+    load_address: Expression<'_>,
     networks: &[IpNet],
     verdict: Verdict<'_>,
 ) {
     let v4 = out.v4;
     for network in networks.iter().filter(|network| network.addr().is_ipv4() == v4) {
-        let [mask, address] = [network.netmask(), network.network()].map(octets);
-        out.add_rule(chain, &[field, Mask(Register::One, &mask), equals(&address), Do(verdict)]);
+        let mask = octets(network.netmask());
+        let address = octets(network.network());
+        out.add_rule(
+            chain,
+            &[load_address, Mask(Register::One, &mask), equals(&address), Do(verdict)],
+        );
     }
 }

@@ -3,16 +3,18 @@
 //! Their NAT chain follows ours, so it sees only the first packets of untranslated connections. Conntrack forgets a
 //! dropped one, and its retransmission is translated afresh.
 
+use std::net::IpAddr;
+
 use super::selection::{match_networks, match_other_mac, select, skip_cluster};
 use super::table::{ENTRY, Writer, chain_name, equals, octets};
 use crate::linux::netfilter::Expression::{Count, Do, Load};
 use crate::linux::netfilter::Verdict::{Accept, Drop, Goto, Jump};
 use crate::linux::netfilter::expiry::UNLESS_EXPIRED;
 use crate::linux::netfilter::{Meta, Register};
-use crate::plan::egress::policy::Strict;
+use crate::plan::egress::policy::{Strict, StrictPod};
 
 const UNKNOWN: &str = "unknown";
-const HELD: &str = "held";
+const POD_NETWORKS: &str = "held";
 const DROPPED: &str = "dropped";
 
 /// Writes the rules for Services with `kube-vip.io/egress-strict`, whose Pods must never connect to the outside from
@@ -23,12 +25,12 @@ const DROPPED: &str = "dropped";
 pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     let v4 = out.v4;
     let pods: Vec<_> = strict.pods.iter().filter(|(address, _)| address.is_ipv4() == v4).collect();
-    let has_held_networks = strict.held.iter().any(|network| network.addr().is_ipv4() == v4);
-    if pods.is_empty() && !has_held_networks {
+    let has_pod_networks = strict.held.iter().any(|network| network.addr().is_ipv4() == v4);
+    if pods.is_empty() && !has_pod_networks {
         return;
     }
 
-    // The node's own packets, which have no input interface, may come from an address in the Pod network.
+    // Accept the node's own packets, which have no input interface. Their source may lie in a Pod network.
     let no_interface = 0_u32.to_ne_bytes();
     out.add_rule(
         ENTRY,
@@ -37,23 +39,30 @@ pub(super) fn write(out: &mut Writer<'_>, strict: &Strict) {
     skip_cluster(out, ENTRY, &strict.cluster);
 
     for (address, pod) in pods {
-        let chain = &chain_name("pod", *address);
-        out.add_rule(ENTRY, &[out.source(), equals(&octets(*address)), Do(Goto(chain))]);
-        match_other_mac(out, chain, pod.mac, Goto(UNKNOWN));
-
-        for (name, service) in &pod.services {
-            let selection = &format!("service-{name}");
-            if out.declare_chain(selection) {
-                select(out, selection, service, DROPPED);
-            }
-            out.add_rule(chain, &[Do(Jump(selection))]);
-        }
+        write_pod_chain(out, *address, pod);
     }
 
-    // Any other source is unknown. The rule that holds it back expires unless an agent refreshes it, because new Pods
-    // would otherwise stay blocked for ever.
+    // Any other source is unknown. The rule that leads to dropping it expires unless an agent refreshes it, because new
+    // Pods would otherwise stay blocked for ever.
     out.add_rule(ENTRY, &[Do(Goto(UNKNOWN))]);
-    out.add_rule_from_parts(UNKNOWN, &[&UNLESS_EXPIRED, &[Do(Goto(HELD))]]);
-    match_networks(out, HELD, out.source(), &strict.held, Goto(DROPPED));
+    out.add_rule_from_parts(UNKNOWN, &[&UNLESS_EXPIRED, &[Do(Goto(POD_NETWORKS))]]);
+    match_networks(out, POD_NETWORKS, out.source(), &strict.held, Goto(DROPPED));
     out.add_rule(DROPPED, &[Count, Do(Drop)]);
+}
+
+/// Writes the chain that drops the untranslated connections of the Pod at `address` if one of its Services with
+/// `kube-vip.io/egress-strict` selects them. A sender with another MAC address than the Pod's counts as unknown.
+fn write_pod_chain(out: &mut Writer<'_>, address: IpAddr, pod: &StrictPod) {
+    let pod_chain = &chain_name("pod", address);
+    out.add_rule(ENTRY, &[out.source(), equals(&octets(address)), Do(Goto(pod_chain))]);
+    match_other_mac(out, pod_chain, pod.mac, Goto(UNKNOWN));
+
+    for (name, service) in &pod.services {
+        let service_chain = &format!("service-{name}");
+        let is_new_chain = out.declare_chain(service_chain);
+        if is_new_chain {
+            select(out, service_chain, service, DROPPED);
+        }
+        out.add_rule(pod_chain, &[Do(Jump(service_chain))]);
+    }
 }

@@ -13,6 +13,9 @@ use crate::view::Blocks;
 /// The base chain.
 pub(super) const ENTRY: &str = "entry";
 
+/// Any netlink socket may change the tables, not only the one that has created them.
+const IS_OWNED_BY_SOCKET: bool = false;
+
 /// Offsets in the transport header.
 pub(super) const SOURCE_PORT: u32 = 0;
 pub(super) const DESTINATION_PORT: u32 = 2;
@@ -48,19 +51,19 @@ impl Tables {
     }
 
     /// Whether a table has been deleted, as by `nft flush ruleset`.
-    pub(super) fn are_lost(&self, filter: &Filter) -> bool {
-        self.written().any(|table| !filter.has(table).unwrap_or(false))
+    pub(super) fn is_any_deleted(&self, filter: &Filter) -> bool {
+        self.written_tables().any(|table| !filter.has(table).unwrap_or(false))
     }
 
     /// Those of the IPv4 and the IPv6 table that this agent has written.
-    fn written(&self) -> impl Iterator<Item = Table<'_>> {
+    fn written_tables(&self) -> impl Iterator<Item = Table<'_>> {
         let tables = ip_tables(&self.name).into_iter().zip(&self.chains);
         tables.filter(|(_, chains)| chains.is_some()).map(|(table, _)| table)
     }
 
     /// Restarts the `lifetime` of the expiring rules in each table that this agent has written.
-    pub(super) fn refresh(&self, filter: &Filter) -> Result<(), NetfilterError> {
-        for table in self.written() {
+    pub(super) fn restart_expiry(&self, filter: &Filter) -> Result<(), NetfilterError> {
+        for table in self.written_tables() {
             let mut batch = Batch::new();
             expiry::refresh(&mut batch, table, self.lifetime);
             filter.change(batch)?;
@@ -93,36 +96,27 @@ impl Tables {
                 old_chains.clear();
             }
 
-            // If this agent knows the table's chains, it empties and refills them. Only otherwise does it recreate the
-            // table: while a base chain is replaced, a packet can pass without meeting either the old or the new one.
-            let mut batch = Batch::new();
+            // The table is recreated only if its chains are unknown, and otherwise they are emptied and refilled. While
+            // a base chain is replaced, a packet can pass without meeting either the old or the new one.
+            let mut writer = Writer::new(table);
             if old_chains.is_empty() {
                 if exists {
-                    batch.delete_table(table);
+                    writer.batch.delete_table(table);
                 }
-                add_empty_table(&mut batch, table, self.hook);
+                add_empty_table(&mut writer.batch, table, self.hook);
             }
-            expiry::refresh(&mut batch, table, self.lifetime);
+            expiry::refresh(&mut writer.batch, table, self.lifetime);
             for chain in &old_chains {
-                batch.empty_chain(table, chain);
+                writer.batch.empty_chain(table, chain);
             }
 
-            let v4 = table.family == Family::Ipv4;
-            let mut writer = Writer { batch, table, chains: BTreeSet::new(), v4, has_dup: false };
             rules(&mut writer);
-            let Writer { mut batch, chains: new_chains, .. } = writer;
 
-            if !new_chains.is_empty() {
-                for chain in old_chains.difference(&new_chains) {
-                    batch.delete_chain(table, chain);
-                }
-                filter.change(batch)?;
-                *remembered_chains = Some(new_chains);
+            let has_rules = !writer.chains.is_empty();
+            if has_rules {
+                *remembered_chains = Some(writer.commit(filter, &old_chains)?);
             } else if exists {
-                // Without rules, the prepared batch is discarded.
-                let mut batch = Batch::new();
-                batch.delete_table(table);
-                filter.change(batch)?;
+                delete_table(filter, table)?;
             }
         }
         Ok(())
@@ -131,9 +125,15 @@ impl Tables {
 
 /// Adds a table with only its base chain and its expiry set.
 fn add_empty_table(batch: &mut Batch, table: Table<'_>, hook: Hook<'_>) {
-    batch.add_table(table, false);
+    batch.add_table(table, IS_OWNED_BY_SOCKET);
     batch.add_chain(table, ENTRY, Some(hook));
     expiry::add_set(batch, table);
+}
+
+fn delete_table(filter: &Filter, table: Table<'_>) -> Result<(), NetfilterError> {
+    let mut batch = Batch::new();
+    batch.delete_table(table);
+    filter.change(batch)
 }
 
 /// Replaces the netdev table `name`, which is hooked at the ingress of `devices`, with the rules that `rules` writes.
@@ -145,20 +145,19 @@ pub(super) fn write_ingress(
     rules: impl FnOnce(&mut Writer<'_>),
 ) -> Result<(), NetfilterError> {
     let table = Table { family: Family::Device, name };
-    let mut writer =
-        Writer { batch: Batch::new(), table, chains: BTreeSet::new(), v4: true, has_dup: false };
     let exists = filter.has(table).unwrap_or(false);
     if !exists && devices.is_empty() {
         return Ok(());
     }
 
+    let mut writer = Writer::new(table);
     if exists {
         writer.batch.delete_table(table);
     }
     if !devices.is_empty() {
         let devices: Vec<&str> = devices.iter().map(String::as_str).collect();
-        writer.batch.add_table(table, false);
-        writer.attach(ENTRY, Hook::Ingress(&devices));
+        writer.batch.add_table(table, IS_OWNED_BY_SOCKET);
+        writer.declare_base_chain(ENTRY, Hook::Ingress(&devices));
         rules(&mut writer);
     }
     filter.change(writer.batch)
@@ -174,11 +173,32 @@ fn ip_tables(name: &str) -> [Table<'_>; 2] {
     [Family::Ipv4, Family::Ipv6].map(|family| Table { family, name })
 }
 
-impl Writer<'_> {
+impl<'a> Writer<'a> {
+    /// Starts an empty batch for `table`. A netdev table serves both IP families, and its writer starts with IPv4.
+    fn new(table: Table<'a>) -> Self {
+        let v4 = table.family != Family::Ipv6;
+        Self { batch: Batch::new(), table, chains: BTreeSet::new(), v4, has_dup: false }
+    }
+
+    /// Sends the batch to the kernel, together with the deletion of the `old_chains` that it has not declared again.
+    /// Returns the chains that the table then has.
+    fn commit(
+        mut self,
+        filter: &Filter,
+        old_chains: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, NetfilterError> {
+        for chain in old_chains.difference(&self.chains) {
+            self.batch.delete_chain(self.table, chain);
+        }
+        filter.change(self.batch)?;
+        Ok(self.chains)
+    }
+
     /// Creates a chain unless it has been declared before. Returns whether it is new, so that the caller fills it only
     /// once.
     pub(super) fn declare_chain(&mut self, chain: &str) -> bool {
         let is_new = self.chains.insert(chain.to_owned());
+        // The base chain `ENTRY` is created together with the table.
         if is_new && chain != ENTRY {
             self.batch.add_chain(self.table, chain, None);
         }
@@ -186,7 +206,7 @@ impl Writer<'_> {
     }
 
     /// Creates a base chain at a netfilter `hook`, unless it has been declared before. Returns whether it is new.
-    pub(super) fn attach(&mut self, chain: &str, hook: Hook<'_>) -> bool {
+    pub(super) fn declare_base_chain(&mut self, chain: &str, hook: Hook<'_>) -> bool {
         let is_new = self.chains.insert(chain.to_owned());
         if is_new {
             self.batch.add_chain(self.table, chain, Some(hook));

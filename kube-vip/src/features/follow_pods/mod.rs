@@ -25,6 +25,9 @@ pub(super) const REGISTRATION: Registration = register::<FollowPods>("follow Pod
 const MIN_RETRY: Duration = Duration::from_millis(100);
 const MAX_RETRY: Duration = Duration::from_secs(60);
 
+/// The start of each event's text.
+const CAUSE: &str = "with policy Local, only an owner with a Pod can serve it here";
+
 /// With their UIDs.
 type Stranded = BTreeMap<Name, Arc<str>>;
 
@@ -50,6 +53,8 @@ impl Feature for FollowPods {
     /// Starts the task that asks for a Service to get its own Lease, so that its address can move to a node with one of
     /// its Pods. It is needed for stranded Services: those with `externalTrafficPolicy: Local` whose Pods the current
     /// owner cannot reach.
+    ///
+    /// Returns `None` unless the agent handles Services, may update them, and lets them share a Lease.
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
         let Some(cluster) = startup.cluster else { return Ok(None) };
         let Some(settings) = &cluster.manager.services else { return Ok(None) };
@@ -63,7 +68,7 @@ impl Feature for FollowPods {
             server: cluster.server.clone(),
             scope: settings.namespace.clone(),
             events: cluster.events(),
-            reported: BTreeSet::new(),
+            refused: BTreeSet::new(),
         };
         let stranded = watch::Sender::default();
         tokio::spawn(requester.run(stranded.subscribe()));
@@ -75,8 +80,8 @@ struct LeaseRequester {
     server: Access,
     scope: Option<String>,
     events: Events,
-    /// The Services whose refusal has had its event.
-    reported: BTreeSet<Name>,
+    /// The Services for which a request has been refused. Each has had an event for that.
+    refused: BTreeSet<Name>,
 }
 
 impl LeaseRequester {
@@ -86,12 +91,12 @@ impl LeaseRequester {
         let mut delay = MIN_RETRY;
         loop {
             let stranded = updates.borrow_and_update().clone();
-            self.reported.retain(|name| stranded.contains_key(name));
+            self.refused.retain(|name| stranded.contains_key(name));
             for (name, uid) in &stranded {
                 // A refused request is repeated only at the slowest rate.
-                let was_refused = self.reported.contains(name);
+                let was_refused = self.refused.contains(name);
                 if !was_refused || delay == MAX_RETRY {
-                    self.request(name, uid).await;
+                    self.request_own_lease(name, uid).await;
                 }
             }
 
@@ -107,36 +112,49 @@ impl LeaseRequester {
         }
     }
 
-    /// Asks for a Service to get its own Lease, and sends an event for a success or for the first refusal.
-    async fn request(&mut self, name: &Name, uid: &Arc<str>) {
-        const CAUSE: &str = "with policy Local, only an owner with a Pod can serve it here";
+    /// Asks for a Service to get its own Lease. A success and the first refusal are logged and sent as events, while a
+    /// failed API request is only logged.
+    async fn request_own_lease(&mut self, name: &Name, uid: &Arc<str>) {
+        let result = request(&self.server, self.scope.as_deref(), name).await;
+        match result {
+            Ok(true) => self.report_success(name, uid),
+            // The Service had been given its own Lease before.
+            Ok(false) => {}
+            Err(error @ FollowError::Request(_)) => info!(service = %name, "{error}; retrying"),
+            Err(error) => {
+                let is_first_refusal = self.refused.insert(name.clone());
+                if is_first_refusal {
+                    self.report_refusal(name, uid, &error);
+                }
+            }
+        }
+    }
 
-        let mut event = Event {
+    /// Logs that a Service gets its own Lease, and sends that as an event.
+    fn report_success(&self, name: &Name, uid: &Arc<str>) {
+        let note = format!("{CAUSE}, so it gets a Lease of its own");
+        info!(service = %name, "{note}");
+
+        self.events.tell(Event {
             about: Subject::Service { name: name.clone(), uid: Arc::clone(uid) },
             warning: false,
             reason: "FollowsPods",
             action: "Balance",
-            note: format!("{CAUSE}, so it gets a Lease of its own"),
-        };
-        match request(&self.server, self.scope.as_deref(), name).await {
-            // The Service had been given its own Lease before.
-            Ok(false) => return,
-            Ok(true) => info!(service = %name, "{}", event.note),
-            Err(error @ FollowError::Request(_)) => {
-                info!(service = %name, "{error}; retrying");
-                return;
-            }
-            Err(error) => {
-                let is_first_refusal = self.reported.insert(name.clone());
-                if !is_first_refusal {
-                    return;
-                }
-                event.warning = true;
-                event.reason = Code::NoLocalEndpoints.name();
-                event.note = format!("{CAUSE}, but {error}");
-                warn!(service = %name, "{}", event.note);
-            }
-        }
-        self.events.tell(event);
+            note,
+        });
+    }
+
+    /// Logs why a Service cannot get its own Lease, and sends that as a warning event.
+    fn report_refusal(&self, name: &Name, uid: &Arc<str>, error: &FollowError) {
+        let note = format!("{CAUSE}, but {error}");
+        warn!(service = %name, "{note}");
+
+        self.events.tell(Event {
+            about: Subject::Service { name: name.clone(), uid: Arc::clone(uid) },
+            warning: true,
+            reason: Code::NoLocalEndpoints.name(),
+            action: "Balance",
+            note,
+        });
     }
 }

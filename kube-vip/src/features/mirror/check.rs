@@ -6,13 +6,14 @@ use crate::config::{Config, Mirror};
 use crate::sources::preflight::{missing_interface, primary_name};
 use crate::view::Link;
 
-/// Why traffic cannot be mirrored as configured.
+/// Why traffic cannot be mirrored as configured: an interface is missing, or the copies would loop. Returns `None` if
+/// it can, or if no mirror is configured.
 pub fn mirror_error(config: &Config, links: &BTreeMap<String, Link>) -> Option<String> {
     let Mirror { source, target } = config.mirror.as_ref()?;
     let cause = match (find_link(source, links), find_link(target, links)) {
         (None, _) => missing_interface(source, links),
         (_, None) => missing_interface(target, links),
-        (Some(from), Some(to)) if would_loop(from, to) => {
+        (Some(source_link), Some(target_link)) if would_loop(source_link, target_link) => {
             format!(
                 "copies sent to {target} would pass {source} again; choose a separate interface"
             )

@@ -39,7 +39,7 @@ pub struct MirrorFilters {
     priority: u16,
     installed: Option<Mirror>,
     /// The interfaces that have been checked for an earlier agent's filters.
-    checked: BTreeSet<u32>,
+    cleaned_uplinks: BTreeSet<u32>,
     error: Option<String>,
 }
 
@@ -52,21 +52,23 @@ impl MirrorFilters {
         const PRIORITY_COUNT: u32 = 4096;
 
         let priority = FIRST_PRIORITY + (instance::tag(instance) % PRIORITY_COUNT) as u16;
-        Self { priority, installed: None, checked: BTreeSet::new(), error: None }
+        Self { priority, installed: None, cleaned_uplinks: BTreeSet::new(), error: None }
     }
 
     /// Installs the TC filters for the `wanted` mirror, and removes any others from the `uplinks`. An audit, the
     /// periodic comparison with the kernel, also restores filters that were deleted. Errors are logged and kept in
     /// `self.error`.
     pub async fn apply(&mut self, wanted: Option<Mirror>, uplinks: BTreeSet<u32>, is_audit: bool) {
-        let is_outdated =
-            self.installed != wanted || self.checked != uplinks || (is_audit && self.is_lost());
+        let is_outdated = self.installed != wanted
+            || self.cleaned_uplinks != uplinks
+            || (is_audit && self.is_any_filter_missing());
         if !is_outdated {
             return;
         }
 
-        // Filters may exist on uplinks that have not been checked for an earlier agent's, and on the old or new source.
-        let mut stale: BTreeSet<u32> = uplinks.difference(&self.checked).copied().collect();
+        // An earlier agent may have left filters on the uplinks that are new to this one. The mirror's old and new
+        // source interfaces may have filters too.
+        let mut stale: BTreeSet<u32> = uplinks.difference(&self.cleaned_uplinks).copied().collect();
         stale.extend(self.installed.map(|mirror| mirror.source));
         stale.extend(wanted.map(|mirror| mirror.source));
         let result = self.replace(stale, wanted).await;
@@ -79,13 +81,13 @@ impl MirrorFilters {
         }
 
         self.installed = wanted;
-        self.checked = uplinks;
+        self.cleaned_uplinks = uplinks;
         self.error = error;
     }
 
-    fn is_lost(&self) -> bool {
+    fn is_any_filter_missing(&self) -> bool {
         let Some(Mirror { source, .. }) = self.installed else { return false };
-        DIRECTIONS.into_iter().any(|direction| self.find(source, direction).is_none())
+        DIRECTIONS.into_iter().any(|direction| self.find_filter_id(source, direction).is_none())
     }
 
     /// Removes the mirror filters from the `stale` interfaces, and then installs those of the `wanted` mirror, if any.
@@ -97,14 +99,16 @@ impl MirrorFilters {
         Ok(())
     }
 
-    /// Removes the filters from these interfaces, and returns whether there were any.
+    /// Removes this instance's mirror filters from these interfaces, and returns whether there were any. A clsact qdisc
+    /// that was created for them is deleted too.
     pub async fn remove(&self, interfaces: BTreeSet<u32>) -> Result<bool> {
         let mut found = false;
         for index in interfaces {
             for direction in DIRECTIONS {
-                let Some(filter_id) = self.find(index, direction) else { continue };
-                let message = DelFilter(self.message(index, direction));
+                let Some(filter_id) = self.find_filter_id(index, direction) else { continue };
+                let message = DelFilter(self.filter_message(index, direction));
                 Requests::open()?.change("delete a mirror filter", message, 0).await?;
+
                 let is_qdisc_ours = filter_id == FILTER_ID_WITH_OWN_QDISC;
                 if is_qdisc_ours {
                     delete_clsact(index).await?;
@@ -120,7 +124,8 @@ impl MirrorFilters {
         self.error.as_ref()
     }
 
-    /// Adds a filter for each direction of `source`, and the qdisc if there is none.
+    /// Adds a TC filter in each direction of the interface `source` that copies its packets to `target`. It first adds
+    /// the clsact qdisc that holds such filters, if there is none.
     async fn add(&self, Mirror { source, target }: Mirror) -> Result<()> {
         let requests = Requests::open()?;
         let is_qdisc_ours = add_clsact(&requests, source).await?;
@@ -132,14 +137,16 @@ impl MirrorFilters {
             // qdisc instead of a clsact, both directions share one list, and the filter just added for ingress shows up
             // here.
             ensure!(
-                self.find(source, direction).is_none(),
+                self.find_filter_id(source, direction).is_none(),
                 "an ingress qdisc prevents mirroring outgoing traffic; delete it with `tc qdisc del`, and restart the agent"
             );
 
-            let mut filter = self.message(source, direction);
+            let mut filter = self.filter_message(source, direction);
             filter.header.handle.minor = filter_id;
-            filter.attributes =
-                vec![TcAttribute::Kind("u32".to_owned()), TcAttribute::Options(copy_all(target))];
+            filter.attributes = vec![
+                TcAttribute::Kind("u32".to_owned()),
+                TcAttribute::Options(mirror_filter_options(target)),
+            ];
             requests
                 .change("add a mirror filter", NewFilter(filter), NLM_F_CREATE)
                 .await
@@ -148,20 +155,25 @@ impl MirrorFilters {
         Ok(())
     }
 
-    /// Looks for this instance's mirror filter in one direction of the interface `index`. Returns the node ID from its
+    /// Looks for this instance's mirror filter in one direction of the interface `index`. Returns the ID in its
     /// handle, which tells whether the agent has created the qdisc too.
-    fn find(&self, index: u32, direction: Direction) -> Option<u16> {
-        // The low 12 bits of a `u32` filter's handle are its node ID.
+    fn find_filter_id(&self, index: u32, direction: Direction) -> Option<u16> {
+        // The low 12 bits of a `u32` filter's handle are its ID, which the kernel calls the node ID.
         const NODE_ID_MASK: u32 = 0xfff;
 
         let filters = tc_filters::list(index, direction == Direction::Ingress).ok()?;
-        let own = filters.into_iter().filter(|filter| filter.priority == self.priority);
-        let mut filter_ids = own.map(|filter| (filter.handle & NODE_ID_MASK) as u16);
-        filter_ids.find(|filter_id| [FILTER_ID, FILTER_ID_WITH_OWN_QDISC].contains(filter_id))
+        for filter in filters {
+            let filter_id = (filter.handle & NODE_ID_MASK) as u16;
+            let is_mirror_filter = [FILTER_ID, FILTER_ID_WITH_OWN_QDISC].contains(&filter_id);
+            if filter.priority == self.priority && is_mirror_filter {
+                return Some(filter_id);
+            }
+        }
+        None
     }
 
     /// The netlink message that identifies this instance's mirror filter in one direction of the interface `index`.
-    fn message(&self, index: u32, direction: Direction) -> TcMessage {
+    fn filter_message(&self, index: u32, direction: Direction) -> TcMessage {
         let mut message = TcMessage::with_index(index.cast_signed());
         let minor = match direction {
             Direction::Ingress => TcHandle::MIN_INGRESS,
@@ -178,6 +190,7 @@ impl MirrorFilters {
 async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
     let mut qdisc = TcMessage::with_index(index.cast_signed());
     qdisc.header.parent = TcHandle::CLSACT;
+    // `tc` shows this handle as `ffff:`, the usual one of a clsact qdisc.
     qdisc.header.handle = TcHandle::new(0xffff, 0);
     qdisc.attributes.push(TcAttribute::Kind("clsact".to_owned()));
 
@@ -192,11 +205,13 @@ async fn add_clsact(requests: &Requests, index: u32) -> Result<bool> {
 /// The options of a TC filter that copies every packet to the interface `target`, and lets later filters see it too.
 ///
 /// In the syntax of `tc`, that is `u32 match u32 0 0 action mirred egress mirror dev TARGET continue`.
-fn copy_all(target: u32) -> Vec<TcOption> {
+fn mirror_filter_options(target: u32) -> Vec<TcOption> {
+    // The default key compares no bits, so it matches every packet.
     let mut selector = TcU32Selector::default();
     selector.flags = TcU32SelectorFlags::Terminal;
     selector.keys = vec![TcU32Key::default()];
 
+    // `Unspec` is what `tc` calls `continue`.
     let mut generic = TcActionGeneric::default();
     generic.action = TcActionType::Unspec;
     let mirror = TcMirror::new(generic, TcMirrorActionType::EgressMirror, target);

@@ -22,6 +22,8 @@ const CHAIN: &str = "output";
 const ICMPV6: [u8; 1] = [58];
 /// RFC 4861 §4.5.
 const REDIRECT: [u8; 1] = [137];
+const LOAD_ICMP_TYPE: Expression<'_> =
+    Expression::Segment { offset: 0, length: 1, to: Register::One };
 
 pub(super) struct PodRedirects {
     table_name: String,
@@ -97,7 +99,8 @@ impl PodRedirects {
         if self.has_table() {
             batch.delete_table(table);
         }
-        batch.add_table(table, false);
+        let is_owned_by_socket = false;
+        batch.add_table(table, is_owned_by_socket);
         batch.add_chain(table, CHAIN, Some(Hook::Ipv6Output));
 
         for bridge in &self.bridges {
@@ -107,7 +110,7 @@ impl PodRedirects {
                 Expression::Compare(Register::One, Comparison::Equal, &index),
                 Expression::Load(Meta::Transport, Register::One),
                 Expression::Compare(Register::One, Comparison::Equal, &ICMPV6),
-                Expression::Segment { offset: 0, length: 1, to: Register::One },
+                LOAD_ICMP_TYPE,
                 Expression::Compare(Register::One, Comparison::Equal, &REDIRECT),
                 Expression::Do(Verdict::Drop),
             ];

@@ -15,13 +15,16 @@ use crate::status::{Condition, Report as _, Status, Style};
 
 pub(super) const REGISTRATION: Registration = register::<Pools>("pools");
 
-pub(super) struct Pools(PoolInputs);
+pub(super) struct Pools {
+    inputs: PoolInputs,
+}
 
 impl Driver for Pools {}
 
 impl Feature for Pools {
     fn start(startup: &mut Startup<'_>) -> Result<Option<Self>> {
-        Ok(startup.cluster.and_then(|cluster| cluster.pools.cloned()).map(Self))
+        let Some(cluster) = startup.cluster else { return Ok(None) };
+        Ok(cluster.pools.map(|inputs| Self { inputs: inputs.clone() }))
     }
 
     /// The problems with the address pools' configuration. They are left out if the status is only about certain
@@ -29,7 +32,7 @@ impl Feature for Pools {
     fn warnings(&self, applied: &Applied<'_>) -> Vec<Condition> {
         let mut warnings = Vec::new();
         if applied.selection.is_none()
-            && let Some(policy) = &*self.0.policy.borrow()
+            && let Some(policy) = &*self.inputs.policy.borrow()
         {
             for problem in &policy.problems {
                 warnings.push(Condition::from(problem).summarised());
@@ -40,15 +43,15 @@ impl Feature for Pools {
 
     /// Adds the usage and the problems of the address pools to the status, unless it is only about certain Services.
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
-        let services = self.0.services.borrow().clone().unwrap_or_default();
+        let services = self.inputs.services.borrow().clone().unwrap_or_default();
 
         let mut report = PoolsStatus::default();
         if applied.selection.is_none()
-            && let Some(policy) = &*self.0.policy.borrow()
+            && let Some(policy) = &*self.inputs.policy.borrow()
         {
             let ingress = services.values().flat_map(|service| &service.ingress);
-            let used = ingress.filter_map(Ingress::address);
-            report.usage = policy.usage(&used.collect());
+            let used_addresses = ingress.filter_map(Ingress::address);
+            report.usage = policy.usage(&used_addresses.collect());
             report.problems = policy.problems.iter().map(Condition::from).collect();
         }
 

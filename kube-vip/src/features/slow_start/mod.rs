@@ -27,6 +27,7 @@ impl Driver for SlowStart {}
 async fn wake_at_each_step(mut next_step: watch::Receiver<Option<Instant>>, wake: Arc<Notify>) {
     let mut due = None;
     loop {
+        // Without a time, the timer yields `None`, which disables its branch.
         let timer = OptionFuture::from(due.take().map(sleep_until));
         tokio::select! {
             Some(()) = timer => wake.notify_one(),

@@ -48,11 +48,9 @@ impl Sublinks {
         self.configured.retain(|name, _| plan.links.contains_key(name));
         self.errors.retain(|name, _| plan.links.contains_key(name));
 
-        if !plan.links.is_empty() && (is_audit || self.rules.is_none()) {
-            let result = rules::ensure(&self.instance, self.groups).map_err(|error| {
-                format!("failed to filter IPv6 on macvlan and VLAN links: {error}")
-            });
-            self.rules = Some(result);
+        let is_first_attempt = self.rules.is_none();
+        if !plan.links.is_empty() && (is_audit || is_first_attempt) {
+            self.ensure_ipv6_rules();
         }
 
         let mut new_errors = Vec::new();
@@ -62,10 +60,10 @@ impl Sublinks {
                 continue;
             }
 
-            let before = self.errors.remove(name);
+            let previous_error = self.errors.remove(name);
             if let Err(error) = self.set_up(name, link).await {
                 let error = format!("failed to set up {name}: {error:#}");
-                if before.as_ref() != Some(&error) {
+                if previous_error.as_ref() != Some(&error) {
                     warn!("{error}");
                     new_errors.push((name.clone(), error.clone()));
                 }
@@ -75,16 +73,27 @@ impl Sublinks {
         new_errors
     }
 
-    fn is_configured(&self, name: &str, link: &Sublink) -> bool {
-        let Some((index, kind)) = self.configured.get(name) else { return false };
-        link.found == Some((*index, true)) && *kind == link.kind
+    /// Creates the nftables table that filters IPv6 on the links, unless it exists, and keeps the result for the
+    /// status.
+    fn ensure_ipv6_rules(&mut self) {
+        let result = rules::ensure(&self.instance, self.groups)
+            .map_err(|error| format!("failed to filter IPv6 on macvlan and VLAN links: {error}"));
+        self.rules = Some(result);
     }
 
-    /// Creates the link unless the plan has found it, and configures it.
+    /// Whether the link is up, and is the one that this agent has configured with the planned settings.
+    fn is_configured(&self, name: &str, link: &Sublink) -> bool {
+        let Some((configured_index, kind)) = self.configured.get(name) else { return false };
+        let Some((index, is_up)) = link.found else { return false };
+        is_up && index == *configured_index && *kind == link.kind
+    }
+
+    /// Creates a macvlan or VLAN link unless the plan has found it on the host, configures it, and notes it as
+    /// configured.
     async fn set_up(&mut self, name: &str, link: &Sublink) -> anyhow::Result<()> {
         let requests = Requests::open()?;
         let index = match link.found {
-            Some((index, _)) => Some(index),
+            Some((index, _is_up)) => Some(index),
             None => netlink::create(&requests, name, link, self.groups).await?,
         };
 
@@ -102,13 +111,15 @@ impl Sublinks {
     async fn restore_routes(&mut self) {
         let mut failed = Vec::new();
         for (name, (index, kind)) in &self.configured {
-            let SublinkKind::Vlan(id, subnets) = kind else { continue };
+            let SublinkKind::Vlan(vlan_id, subnets) = kind else { continue };
             if subnets.is_empty() {
                 continue;
             }
 
             let is_restored = match Requests::open() {
-                Ok(requests) => netlink::add_routes(&requests, *index, *id, subnets).await.is_ok(),
+                Ok(requests) => {
+                    netlink::add_routes(&requests, *index, *vlan_id, subnets).await.is_ok()
+                }
                 Err(_) => false,
             };
             if !is_restored {
@@ -116,7 +127,7 @@ impl Sublinks {
             }
         }
 
-        // The next build configures these again, and reports any error.
+        // The next call of `build` then configures the failed links again, and reports any error.
         self.configured.retain(|name, _| !failed.contains(name));
     }
 

@@ -30,35 +30,36 @@ const OWN_ADDRESSES_ONLY: u32 = 1;
 /// The base metric, to which the VLAN ID is added. It is high, so that an administrator's route for the subnet wins.
 const ROUTE_METRIC: u32 = 1 << 20;
 
-/// Creates a link that is down, and returns its index; `None` if the name is taken.
+/// Creates a macvlan or VLAN link that is down, in its link group, and returns its index. Returns `None` if a link with
+/// this name exists already.
 pub(super) async fn create(
     requests: &Requests,
     name: &str,
     link: &Sublink,
     groups: LinkGroups,
 ) -> anyhow::Result<Option<u32>> {
-    let (module, message) = match &link.kind {
+    let (kernel_module, message) = match &link.kind {
         SublinkKind::Macvlan(macvlan) => {
             let builder = LinkMacVlan::new(name, link.parent, MacVlanMode::Bridge)
                 .address(macvlan.mac.into())
                 .link_group(groups.macvlan);
             ("macvlan", builder.down().build())
         }
-        SublinkKind::Vlan(id, _) => {
-            let builder = LinkVlan::new(name, link.parent, *id).link_group(groups.vlan);
+        SublinkKind::Vlan(vlan_id, _) => {
+            let builder = LinkVlan::new(name, link.parent, *vlan_id).link_group(groups.vlan);
             ("8021q", builder.down().build())
         }
     };
 
     let result = requests.change("create it", NewLink(message), NLM_F_CREATE | NLM_F_EXCL).await;
-    let Err(error) = result else {
-        return Ok(Some(if_nametoindex(name)?));
-    };
-
-    if error.errno() == Some(libc::EEXIST) && if_nametoindex(name).is_ok() {
-        return Ok(None);
+    match result {
+        Ok(()) => Ok(Some(if_nametoindex(name)?)),
+        // `EEXIST` can also mean that a link with another name has the VLAN ID.
+        Err(error) if error.errno() == Some(libc::EEXIST) && if_nametoindex(name).is_ok() => {
+            Ok(None)
+        }
+        Err(error) => Err(explain_refusal(error, kernel_module)),
     }
-    Err(explain_refusal(error, module))
 }
 
 /// Gives the cause and remedy for the kernel's refusal to create a link, whose kind the kernel `module` implements.
@@ -83,15 +84,10 @@ pub(super) async fn configure(
     index: u32,
     kind: &SublinkKind,
 ) -> anyhow::Result<()> {
-    // Replies leave by another interface, which strict filtering (1) forbids. The kernel uses the larger of the link's
-    // `rp_filter` and that of `all`, so only loose filtering (2) overrides it.
-    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-        .is_ok_and(|value| value.trim() != "0");
-    let mut rp_filter = if is_filtered { 2 } else { 0 };
-
+    let mut rp_filter = non_strict_rp_filter();
     if let SublinkKind::Macvlan(macvlan) = kind {
         rp_filter = macvlan.rp_filter.unwrap_or(rp_filter);
-        // Otherwise the node's own addresses would resolve to a MAC address that moves.
+        // The macvlan must not answer ARP for the node's own addresses, because its MAC address moves between nodes.
         set_ipv4_parameter(index, ARP_IGNORE, OWN_ADDRESSES_ONLY)
             .context("failed to set arp_ignore")?;
         disable_link_local_address(requests, index).await;
@@ -102,12 +98,25 @@ pub(super) async fn configure(
     requests.change("bring it up", SetLink(message), 0).await?;
 
     match kind {
-        SublinkKind::Vlan(id, subnets) => {
-            let wanted = add_routes(requests, index, *id, subnets).await?;
-            delete_other_routes(requests, index, *id, &wanted).await
+        SublinkKind::Vlan(vlan_id, subnets) => {
+            let wanted = add_routes(requests, index, *vlan_id, subnets).await?;
+            delete_other_routes(requests, index, *vlan_id, &wanted).await
         }
         SublinkKind::Macvlan(_) => Ok(()),
     }
+}
+
+/// The `rp_filter` value that lets a link receive packets whose replies leave by another interface, which strict
+/// reverse path filtering forbids.
+///
+/// The kernel uses the larger of the link's value and that of `all`. If `all` filters, only loose mode overrides it.
+fn non_strict_rp_filter() -> u8 {
+    const OFF: u8 = 0;
+    const LOOSE: u8 = 2;
+
+    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
+        .is_ok_and(|value| value.trim() != "0");
+    if is_filtered { LOOSE } else { OFF }
 }
 
 /// Keeps the kernel from generating an IPv6 link-local address for the interface `index`.
@@ -120,12 +129,12 @@ async fn disable_link_local_address(requests: &Requests, index: u32) {
     let _ = requests.change("disable its link-local address", SetLink(message), 0).await;
 }
 
-/// Adds an on-link route to each of `subnets` through the interface `index` of the VLAN `id`, unless it exists. Returns
+/// Adds an on-link route to each of `subnets` through the interface `index` of a VLAN, unless it exists. Returns
 /// all these routes, new or not.
 pub(super) async fn add_routes(
     requests: &Requests,
     index: u32,
-    id: u16,
+    vlan_id: u16,
     subnets: &BTreeSet<IpNet>,
 ) -> anyhow::Result<Vec<RouteMessage>> {
     let mut routes = Vec::new();
@@ -134,7 +143,7 @@ pub(super) async fn add_routes(
             .destination_prefix(subnet.addr(), subnet.prefix_len())
             .output_interface(index)
             .scope(RouteScope::Link)
-            .priority(metric(id))
+            .priority(route_metric(vlan_id))
             .build();
 
         // Without `NLM_F_EXCL`, only an identical route counts as existing (net/ipv4/fib_trie.c, `fib_table_insert`).
@@ -147,28 +156,30 @@ pub(super) async fn add_routes(
     Ok(routes)
 }
 
-fn metric(id: u16) -> u32 {
-    ROUTE_METRIC + u32::from(id)
+fn route_metric(vlan_id: u16) -> u32 {
+    ROUTE_METRIC + u32::from(vlan_id)
 }
 
 /// Deletes the routes that this agent has added to a VLAN link, except the `wanted` ones.
 async fn delete_other_routes(
     requests: &Requests,
     index: u32,
-    id: u16,
+    vlan_id: u16,
     wanted: &[RouteMessage],
 ) -> anyhow::Result<()> {
     // This agent's routes are recognised by their interface and metric.
-    let marks = [RouteAttribute::Oif(index), RouteAttribute::Priority(metric(id))];
+    let own_attributes =
+        [RouteAttribute::Oif(index), RouteAttribute::Priority(route_metric(vlan_id))];
     for message in requests.dump("list routes", GetRoute(RouteMessage::default())).await? {
         let NewRoute(route) = message else { continue };
-        if !has_attributes(&route, &marks) {
+        if !has_attributes(&route, &own_attributes) {
             continue;
         }
 
-        let is_wanted = wanted.iter().any(|other| {
-            has_attributes(&route, &other.attributes)
-                && other.header.destination_prefix_length == route.header.destination_prefix_length
+        let is_wanted = wanted.iter().any(|wanted_route| {
+            has_attributes(&route, &wanted_route.attributes)
+                && wanted_route.header.destination_prefix_length
+                    == route.header.destination_prefix_length
         });
         if !is_wanted {
             requests.change("delete a route", DelRoute(route), 0).await?;
@@ -190,19 +201,24 @@ pub(super) async fn delete(
 ) -> Result<(), NetlinkError> {
     for index in indices {
         let message = LinkUnspec::new_with_ifindex(*index).link_group(groups.deleted).build();
-        existed(requests.change("mark a link for deletion", SetLink(message), 0).await)?;
+        let result = requests.change("mark a link for deletion", SetLink(message), 0).await;
+        tolerate_missing_link(result)?;
     }
-    delete_group(requests, groups.deleted).await.map(drop)
+
+    delete_group(requests, groups.deleted).await?;
+    Ok(())
 }
 
-/// Returns whether the group had any link.
+/// Deletes all links in a link group, and returns whether there were any.
 pub(super) async fn delete_group(requests: &Requests, group: u32) -> Result<bool, NetlinkError> {
     let message = LinkUnspec::new_with_ifindex(0).link_group(group).build();
-    existed(requests.change("delete macvlan and VLAN links", DelLink(message), 0).await)
+    tolerate_missing_link(
+        requests.change("delete macvlan and VLAN links", DelLink(message), 0).await,
+    )
 }
 
 /// Turns the result of a request about a link into whether that link existed. A missing link (`ENODEV`) is no error.
-fn existed(result: Result<(), NetlinkError>) -> Result<bool, NetlinkError> {
+fn tolerate_missing_link(result: Result<(), NetlinkError>) -> Result<bool, NetlinkError> {
     match result {
         Err(error) if error.errno() == Some(libc::ENODEV) => Ok(false),
         result => result.map(|()| true),

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use super::status::{self, UpnpStatus};
-use super::{Ports, Report, State, Upnp, orphans, requests};
+use super::{Ports, Report, State, Upnp, orphans, requested_ports};
 use crate::drivers::{Driver, Outcome, Step, Transition, done};
 use crate::features::interface::{Applied, Feature, Startup};
 use crate::plan::features::upnp::PortForwards;
@@ -46,6 +46,7 @@ impl Feature for Upnp {
         let shared = Arc::clone(&upnp.ports.shared);
         cluster.publisher.publish(shared.forwards.subscribe());
 
+        // The scope keeps the records of installations apart that differ in their class or namespace.
         let namespace = settings.namespace.as_deref().unwrap_or_default();
         let scope = format!("{} {namespace}", settings.class.name);
         let store = cluster.store(STORE, &settings.lease)?;
@@ -53,15 +54,15 @@ impl Feature for Upnp {
         upnp.tasks.spawn(orphans::run(shared));
 
         startup.watch(upnp.external_addresses());
-        intercept(upnp.ports(), startup);
+        intercept_config_changes(upnp.ports(), startup);
         Ok(Some(upnp))
     }
 
     /// Adds the gateway's external address for each Service to `view`.
     fn observe(&self, view: &mut View, _: &dyn Fn(Option<&LeaseName>) -> bool) {
         view.external_addresses.clone_from(&self.ports.shared.external.borrow());
-        // A Service's status must get the address and the forwarded ports together. The ports take a longer way,
-        // through the configuration, so an address is left out until they have arrived.
+        // A Service's status must get the address and the forwarded ports together. The ports reach the view later, as
+        // part of its configuration, so an address is left out until they are there.
         view.external_addresses
             .retain(|name, _| PortForwards::of(&view.config).ports.contains_key(name));
     }
@@ -114,7 +115,10 @@ impl Feature for Upnp {
 fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
     for (port, (service, state)) in report.ports {
         let (state, expires_seconds, error) = match state {
-            State::Mapped(until) => ("mapped", Some((until - Instant::now()).as_secs()), None),
+            State::Mapped(expires_at) => {
+                let remaining = expires_at - Instant::now();
+                ("mapped", Some(remaining.as_secs()), None)
+            }
             State::Unsupported => ("unsupported", None, None),
             State::Failed(error) => ("failed", None, Some(error)),
         };
@@ -134,19 +138,21 @@ fn add_mappings(status: &mut Status, address: IpAddr, report: Report) {
 
 /// Passes each new configuration to `ports` before the agent gets it. The mappings of deleted Services are thus closed
 /// while their VIPs are still held.
-fn intercept(ports: Ports, startup: &mut Startup<'_>) {
-    ports.shared.requests.send_replace(requests(startup.config));
+fn intercept_config_changes(ports: Ports, startup: &mut Startup<'_>) {
+    ports.shared.requests.send_replace(requested_ports(startup.config));
 
-    let (sender, receiver) = mpsc::channel(1);
-    let mut changes = std::mem::replace(startup.changes, receiver);
+    // The agent reads from a new channel, into which the task below forwards the original one.
+    let (to_agent, agent_receiver) = mpsc::channel(1);
+    let mut changes = std::mem::replace(startup.changes, agent_receiver);
+
     tokio::spawn(async move {
-        while let Ok(slot) = sender.reserve().await
+        while let Ok(permit) = to_agent.reserve().await
             && let Some(change) = changes.recv().await
         {
             if let Ok(Change::All(config, _)) = &change {
                 ports.configure(config).await;
             }
-            slot.send(change);
+            permit.send(change);
         }
     });
 }

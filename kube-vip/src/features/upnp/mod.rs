@@ -60,7 +60,8 @@ struct Shared {
     forwards: watch::Sender<PortForwards>,
     records: Records,
     orphans: watch::Sender<Orphans>,
-    turns: Semaphore,
+    /// Limits how many VIPs talk to gateways at once.
+    gateway_permits: Semaphore,
     events: Events,
 }
 
@@ -104,7 +105,7 @@ impl Upnp {
             forwards: watch::Sender::default(),
             records: Records::default(),
             orphans: watch::Sender::default(),
-            turns: Semaphore::new(CONCURRENCY),
+            gateway_permits: Semaphore::new(CONCURRENCY),
             events,
         };
         Self {
@@ -134,12 +135,13 @@ impl Upnp {
     pub fn apply(&mut self, plan: &NetworkPlan) {
         let shared = &self.ports.shared;
 
-        let outdated = self.mappers.extract_if(.., |vip, (interface, _)| {
-            plan.upnp.get(vip) != Some(&(interface.index, interface.address))
+        let outdated = self.mappers.extract_if(.., |vip, (interface, _task)| {
+            let planned_interface = plan.upnp.get(vip);
+            planned_interface != Some(&(interface.index, interface.address))
         });
         // Dropping an entry aborts its task.
         for (vip, _) in outdated {
-            shared.update(|reports| {
+            shared.update_reports(|reports| {
                 reports.remove(&vip);
             });
         }
@@ -148,7 +150,7 @@ impl Upnp {
             if self.mappers.contains_key(&vip) {
                 continue;
             }
-            shared.update(|reports| {
+            shared.update_reports(|reports| {
                 reports.insert(vip, Report::default());
             });
 
@@ -165,7 +167,7 @@ impl Ports {
     /// until they have deleted the mappings that are no longer asked for, which they can do only while this host has
     /// the VIP.
     pub async fn configure(&self, config: &Config) {
-        let requests = requests(config);
+        let requests = requested_ports(config);
         let has_changed = send_if_changed(&self.shared.requests, requests.clone());
         if !has_changed {
             return;
@@ -205,7 +207,7 @@ async fn find_gateway_only_at(
 }
 
 /// The ports that the configuration asks to forward, by VIP.
-fn requests(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
+fn requested_ports(config: &Config) -> BTreeMap<IpAddr, BTreeMap<Port, Request>> {
     let mut requests = BTreeMap::<_, BTreeMap<_, _>>::new();
     for (name, upnp) in &config.network.upnp {
         let Some(service) = config.services.get(name) else { continue };
@@ -237,7 +239,7 @@ fn interface_name(config: &Config, vip: &IpAddr) -> Option<String> {
 
 impl Shared {
     /// Applies `change` to the port forwards that the planner sees, and notifies it only if they differ afterwards.
-    fn publish(&self, change: impl FnOnce(&mut PortForwards)) {
+    fn update_forwards(&self, change: impl FnOnce(&mut PortForwards)) {
         self.forwards.send_if_modified(|forwards| {
             let old = forwards.clone();
             change(forwards);
@@ -246,14 +248,15 @@ impl Shared {
     }
 
     /// Applies `change` to the per-VIP reports, and publishes the Services' forwarded ports that follow from them.
-    fn update(&self, change: impl FnOnce(&mut BTreeMap<IpAddr, Report>)) {
+    fn update_reports(&self, change: impl FnOnce(&mut BTreeMap<IpAddr, Report>)) {
         self.reports.send_modify(|reports| {
             change(reports);
             self.publish_mapped_ports(reports);
         });
     }
 
-    /// Publishes each Service's forwarded IPv4 ports and external address.
+    /// Publishes, for each Service, the IPv4 ports that a UPnP gateway forwards to it, and that gateway's external
+    /// address. VIPs for which no gateway has been found are left out.
     fn publish_mapped_ports(&self, reports: &BTreeMap<IpAddr, Report>) {
         let mut external = BTreeMap::<Name, Option<IpAddr>>::new();
         let mut ports = BTreeMap::<Name, Vec<_>>::new();
@@ -264,16 +267,17 @@ impl Shared {
             }
             for (port, (service, state)) in &report.ports {
                 // A Service is listed even if none of its ports is mapped.
-                let address = external.entry(service.clone()).or_default();
-                let mapped = ports.entry(service.clone()).or_default();
+                let external_address = external.entry(service.clone()).or_default();
+                let mapped_ports = ports.entry(service.clone()).or_default();
                 if matches!(state, State::Mapped(_)) {
-                    *address = address.or(report.external);
-                    mapped.push(IngressPort { port: port.number, protocol: port.protocol.into() });
+                    *external_address = external_address.or(report.external);
+                    mapped_ports
+                        .push(IngressPort { port: port.number, protocol: port.protocol.into() });
                 }
             }
         }
 
-        self.publish(|forwards| forwards.ports = ports);
+        self.update_forwards(|forwards| forwards.ports = ports);
         send_if_changed(&self.external, external);
     }
 }

@@ -3,7 +3,7 @@
 //! A gateway in secure mode deletes a mapping only at the request of its target. So once the gateway answers and still
 //! has the mapping, the address becomes a VIP again for a moment, and its owner's mapper deletes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,7 +58,7 @@ fn interface_towards(view: &View, address: IpAddr) -> Option<Interface> {
 struct Schedule {
     check_at: Instant,
     /// When the address was last made a VIP again.
-    reclaimed_at: Option<Instant>,
+    retained_at: Option<Instant>,
 }
 
 impl Schedule {
@@ -68,13 +68,13 @@ impl Schedule {
     /// The address may have been given to another host, so such periods start at least [`RETENTION_INTERVAL`] apart.
     fn note_check(&mut self, needs_address: bool) {
         self.check_at = Instant::now() + CHECK_INTERVAL;
-        if needs_address && self.reclaimed_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
-            self.reclaimed_at = Some(Instant::now());
+        if needs_address && self.retained_at.is_none_or(|at| at.elapsed() > RETENTION_INTERVAL) {
+            self.retained_at = Some(Instant::now());
         }
     }
 
-    fn is_reclaimed(&self) -> bool {
-        self.reclaimed_at.is_some_and(|at| at.elapsed() < RETENTION)
+    fn is_retained(&self) -> bool {
+        self.retained_at.is_some_and(|at| at.elapsed() < RETENTION)
     }
 }
 
@@ -91,23 +91,14 @@ pub(super) async fn run(shared: Arc<Shared>) {
         let mut orphans = shared.orphans.borrow().clone();
         // An address is no orphan if the latest configuration asks for ports on it again.
         orphans.retain(|address, _| !shared.requests.borrow().contains_key(address));
-        // Errors about closing a port are kept only for orphans, and for the VIPs whose mappings this host maintains.
-        shared.records.retain_failures(|record| {
-            orphans.contains_key(&record.address)
-                || shared.reports.borrow().contains_key(&record.address)
-        });
+        forget_obsolete_failures(&shared, &orphans);
+        sync_schedules(&mut schedules, &orphans);
 
-        schedules.retain(|address, _| orphans.contains_key(address));
-        for address in orphans.keys() {
-            let check_at = Instant::now() + CHECK_INTERVAL;
-            schedules.entry(*address).or_insert(Schedule { check_at, reclaimed_at: None });
-        }
-
-        let next = schedules.iter_mut().min_by_key(|(_, schedule)| schedule.check_at);
-        if let Some((address, schedule)) = next
+        let earliest = schedules.iter_mut().min_by_key(|(_, schedule)| schedule.check_at);
+        if let Some((address, schedule)) = earliest
             && schedule.check_at <= Instant::now()
         {
-            let needs_address = check(&shared, *address, orphans[address]).await;
+            let needs_address = check_ports(&shared, *address, orphans[address]).await;
             schedule.note_check(needs_address);
         }
 
@@ -115,36 +106,58 @@ pub(super) async fn run(shared: Arc<Shared>) {
     }
 }
 
-/// Tells the planner which addresses may have open ports on a gateway (`recorded`), and which of them it must make VIPs
-/// again for the moment, so that their ports can be closed (`retained`).
-fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
-    let records = shared.records.all();
-    let retained = records
-        .iter()
-        .filter(|record| schedules.get(&record.address).is_some_and(Schedule::is_reclaimed));
-
-    shared.publish(|forwards| {
-        forwards.recorded = records.iter().map(|record| record.address).collect();
-        forwards.retained =
-            retained.map(|record| (record.address, record.interface.clone())).collect();
+/// Forgets the errors about closing a port, except for the `orphans` (former VIPs that may still have open ports) and
+/// for the VIPs whose mappings this host maintains.
+fn forget_obsolete_failures(shared: &Shared, orphans: &Orphans) {
+    shared.records.retain_failures(|record| {
+        orphans.contains_key(&record.address)
+            || shared.reports.borrow().contains_key(&record.address)
     });
 }
 
-/// Asks the gateways about the ports of an orphaned address, and forgets those that are closed. The others are reported
-/// as failures to close.
+/// Makes `schedules` have exactly one entry for each of `orphans`. A new one is first checked after [`CHECK_INTERVAL`].
+fn sync_schedules(schedules: &mut BTreeMap<IpAddr, Schedule>, orphans: &Orphans) {
+    schedules.retain(|address, _| orphans.contains_key(address));
+    for address in orphans.keys() {
+        let check_at = Instant::now() + CHECK_INTERVAL;
+        schedules.entry(*address).or_insert(Schedule { check_at, retained_at: None });
+    }
+}
+
+/// Tells the planner which addresses may have open ports on a gateway (`recorded`), and which of them it must make VIPs
+/// again for the moment, so that their ports can be closed (`retained`).
+fn publish(shared: &Shared, schedules: &BTreeMap<IpAddr, Schedule>) {
+    let mut recorded = BTreeSet::new();
+    let mut retained = BTreeMap::new();
+    for Record { address, interface, .. } in shared.records.all() {
+        recorded.insert(address);
+        if schedules.get(&address).is_some_and(Schedule::is_retained) {
+            retained.insert(address, interface);
+        }
+    }
+
+    shared.update_forwards(|forwards| {
+        forwards.recorded = recorded;
+        forwards.retained = retained;
+    });
+}
+
+/// Asks the UPnP gateways about the recorded ports of an `address` that no Service uses any more, and forgets those
+/// that are closed. The others are reported as failures to close.
 ///
 /// Returns whether this cluster should take the address again, because a port may still be open and the gateway would
 /// accept its deletion only from there.
-async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -> bool {
+async fn check_ports(shared: &Shared, address: IpAddr, interface: Option<Interface>) -> bool {
     const NEEDS_ADDRESS: &str =
         "it needs that address; if another host has it, delete the mapping on the router";
 
-    // Without an address on that link, this node cannot ask the gateway.
+    // This node has no interface in the address's subnet, so it cannot ask, and the ports may still be open.
     let Some(interface) = interface else { return true };
 
+    let records = shared.records.for_address(address);
     let mut needs_address = false;
-    for records in shared.records.of(address).chunk_by(|one, next| one.gateway == next.gateway) {
-        let result = forget_closed(shared, records, interface).await;
+    for same_gateway in records.chunk_by(|one, next| one.gateway == next.gateway) {
+        let result = forget_closed(shared, same_gateway, interface).await;
         let has_gateway_answered = result.is_ok();
 
         // The records that remain are of ports that may still be open.
@@ -152,8 +165,8 @@ async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -
             Ok(()) => NEEDS_ADDRESS.to_owned(),
             Err(error) => error.to_string(),
         };
-        for record in records.iter().filter(|record| shared.records.has(record)) {
-            shared.records.fail(record, &why_still_open);
+        for record in same_gateway.iter().filter(|record| shared.records.contains(record)) {
+            shared.records.note_close_failure(record, &why_still_open);
             // Taking the address is of no use while the gateway does not answer.
             needs_address |= has_gateway_answered;
         }
@@ -161,14 +174,16 @@ async fn check(shared: &Shared, address: IpAddr, interface: Option<Interface>) -
     needs_address
 }
 
-/// Removes the records of the ports that the gateway confirms as closed. The records are of one gateway. Stops at the
-/// first port that may be open.
+/// Asks a UPnP gateway about the ports in `records`, which all name that gateway, and removes the records of those that
+/// it confirms as closed. Stops at the first port that may be open.
 async fn forget_closed(
     shared: &Shared,
     records: &[Record],
     interface: Interface,
 ) -> Result<(), Error> {
-    let gateway = find_gateway_only_at(interface.address, interface, &[records[0].gateway]).await?;
+    let gateway_address = records[0].gateway;
+    let gateway = find_gateway_only_at(interface.address, interface, &[gateway_address]).await?;
+
     for record in records {
         match gateway.is_closed(record.port(), record.address).await {
             Ok(true) => shared.records.remove(record),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use kube_vip_kubernetes::store::Store;
+use kube_vip_kubernetes::store::{Entries, Store};
 use kube_vip_upnp::Port;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -43,7 +43,9 @@ pub(super) struct Record {
 }
 
 #[derive(Clone, Default)]
-pub(super) struct Records(watch::Sender<State>);
+pub(super) struct Records {
+    state: watch::Sender<State>,
+}
 
 #[derive(Default)]
 struct State {
@@ -58,8 +60,12 @@ struct State {
 
 impl Record {
     pub(super) fn port(&self) -> Port {
-        let protocol = ["TCP", "UDP"].into_iter().find(|name| *name == self.protocol);
-        Port { number: self.port, protocol: protocol.unwrap_or("SCTP") }
+        let protocol = match self.protocol.as_str() {
+            "TCP" => "TCP",
+            "UDP" => "UDP",
+            _ => "SCTP",
+        };
+        Port { number: self.port, protocol }
     }
 
     /// The record's key in the store: hashes of its address and gateway, followed by the port and protocol.
@@ -76,21 +82,22 @@ impl Record {
 
 impl Records {
     pub(super) fn all(&self) -> Vec<Record> {
-        self.0.borrow().all.values().cloned().collect()
+        self.state.borrow().all.values().cloned().collect()
     }
 
-    pub(super) fn of(&self, address: IpAddr) -> Vec<Record> {
-        self.0.borrow().all.values().filter(|record| record.address == address).cloned().collect()
+    pub(super) fn for_address(&self, address: IpAddr) -> Vec<Record> {
+        let state = self.state.borrow();
+        state.all.values().filter(|record| record.address == address).cloned().collect()
     }
 
-    pub(super) fn has(&self, record: &Record) -> bool {
-        self.0.borrow().all.contains_key(&record.key())
+    pub(super) fn contains(&self, record: &Record) -> bool {
+        self.state.borrow().all.contains_key(&record.key())
     }
 
     /// Adds or updates the record of a port that may be open. Returns false, changing nothing, if a new record would
     /// exceed the limit in all or per namespace.
     pub(super) fn insert(&self, record: &Record) -> bool {
-        let fits = self.has(record) || self.has_room_for(record);
+        let fits = self.contains(record) || self.has_room_for(record);
         if fits {
             self.set(&record.key(), Some(record));
         }
@@ -98,7 +105,7 @@ impl Records {
     }
 
     fn has_room_for(&self, record: &Record) -> bool {
-        let all = &self.0.borrow().all;
+        let all = &self.state.borrow().all;
         let in_namespace = all.values().filter(|other| other.namespace() == record.namespace());
         all.len() < MAX_RECORDS && in_namespace.count() < MAX_PER_NAMESPACE
     }
@@ -110,7 +117,7 @@ impl Records {
     /// Stores a record, or deletes it if `record` is `None`, and queues that change for the shared store. Any earlier
     /// failure to close the port is forgotten.
     fn set(&self, key: &str, record: Option<&Record>) {
-        self.0.send_modify(|state| {
+        self.state.send_modify(|state| {
             state.failures.remove(key);
             if state.all.get(key) != record {
                 insert_or_remove(&mut state.all, key.to_owned(), record.cloned());
@@ -121,13 +128,14 @@ impl Records {
 
     /// Notes that a recorded port could not be closed, and logs that the first time. If the failures have lasted longer
     /// than the mapping's lease, the gateway has closed the port by itself, so the record is removed.
-    pub(super) fn fail(&self, record: &Record, cause: impl std::fmt::Display) {
+    pub(super) fn note_close_failure(&self, record: &Record, cause: impl std::fmt::Display) {
         let Record { address, gateway, port, protocol, service, .. } = record;
         let error = format!(
             "{protocol} port {port} may still be forwarded to {address} by {gateway}, so its deletion is retried: {cause}"
         );
 
-        let failing_since = self.0.borrow().failures.get(&record.key()).map(|(since, _)| *since);
+        let failing_since =
+            self.state.borrow().failures.get(&record.key()).map(|(since, _)| *since);
         if let Some(since) = failing_since {
             let is_permanent = record.lease == 0;
             if !is_permanent && since.elapsed().as_secs() > record.lease {
@@ -139,96 +147,121 @@ impl Records {
         }
 
         let since = failing_since.unwrap_or_else(Instant::now);
-        self.0.send_modify(|state| {
+        self.state.send_modify(|state| {
             state.failures.insert(record.key(), (since, error));
         });
     }
 
     /// The ports that this host has failed to close, with the errors.
     pub(super) fn failures(&self) -> Vec<(Record, String)> {
-        let State { all, failures, .. } = &*self.0.borrow();
-        failures
-            .iter()
-            .filter_map(|(key, (_, error))| Some((all.get(key)?.clone(), error.clone())))
-            .collect()
+        let State { all, failures, .. } = &*self.state.borrow();
+
+        let mut failed = Vec::new();
+        for (key, (_since, error)) in failures {
+            if let Some(record) = all.get(key) {
+                failed.push((record.clone(), error.clone()));
+            }
+        }
+        failed
     }
 
     /// Forgets the failures to close a port, except for the existing records for which `is_kept` returns true.
     pub(super) fn retain_failures(&self, is_kept: impl Fn(&Record) -> bool) {
-        self.0.send_modify(|State { all, failures, .. }| {
+        self.state.send_modify(|State { all, failures, .. }| {
             failures.retain(|key, _| all.get(key).is_some_and(&is_kept));
         });
     }
 
     pub(super) fn write_error(&self) -> Option<String> {
-        self.0.borrow().write_error.clone()
+        self.state.borrow().write_error.clone()
     }
 
     /// Waits briefly until the changes are stored.
     pub(super) async fn flush(&self) {
         let is_done = |state: &State| state.pending.is_empty() || state.write_error.is_some();
-        let _ = timeout(WRITE_TIMEOUT, self.0.subscribe().wait_for(is_done)).await;
+        let _ = timeout(WRITE_TIMEOUT, self.state.subscribe().wait_for(is_done)).await;
     }
 
     /// Synchronises the records with the `store` that all nodes share, for ever: reads it when it changes, and writes
     /// this host's pending changes. `scope` sets this installation's keys apart from another's.
     pub(super) async fn share(self, mut store: Store, scope: String) {
         let prefix = format!("upnp.kube-vip.io/{:08x}-", tag(&scope));
-        let mut stored = store.follow();
-        let mut state = self.0.subscribe();
+        let mut store_updates = store.follow();
+        let mut local_updates = self.state.subscribe();
+
         loop {
-            let has_changes =
-                async { state.wait_for(|state| !state.pending.is_empty()).await.is_ok() };
             tokio::select! {
-                Ok(()) = stored.changed() => {
-                    let entries = stored.borrow_and_update().clone().flatten();
-                    self.read(entries.map(|entries| entries.0).unwrap_or_default(), &prefix);
+                Ok(()) = store_updates.changed() => {
+                    // The store counts as empty while it is unread, or its object does not exist.
+                    let object = store_updates.borrow_and_update().clone().flatten();
+                    let entries = object.map(|Entries(annotations)| annotations);
+                    self.load(entries.unwrap_or_default(), &prefix);
                 }
-                true = has_changes => self.write(&mut store, &prefix).await,
+                Some(()) = wait_for_pending_changes(&mut local_updates) => {
+                    self.write_pending_changes(&mut store, &prefix).await;
+                }
             }
         }
     }
 
     /// Replaces the records with those among the store's `entries` whose key starts with `prefix`. This host's changes
     /// that have not been written yet stay in effect.
-    fn read(&self, entries: BTreeMap<String, String>, prefix: &str) {
-        let own = entries.into_iter().filter(|(key, _)| key.starts_with(prefix));
-        let records = own.filter_map(|(_, text)| serde_json::from_str::<Record>(&text).ok());
-        self.0.send_modify(|State { all, pending, .. }| {
-            *all = records.map(|record| (record.key(), record)).collect();
-            for (key, record) in pending {
-                insert_or_remove(all, key.clone(), record.clone());
+    fn load(&self, entries: BTreeMap<String, String>, prefix: &str) {
+        let mut records = BTreeMap::new();
+        for (key, text) in entries {
+            if key.starts_with(prefix)
+                && let Ok(record) = serde_json::from_str::<Record>(&text)
+            {
+                records.insert(record.key(), record);
+            }
+        }
+
+        self.state.send_modify(|State { all, pending, .. }| {
+            *all = records;
+            for (key, change) in pending {
+                insert_or_remove(all, key.clone(), change.clone());
             }
         });
     }
 
-    /// Stores the pending changes. After a failure they stay pending, and this pauses before it returns.
-    async fn write(&self, store: &mut Store, prefix: &str) {
-        let changes = self.0.borrow().pending.clone();
+    /// Writes the pending changes of the records to the shared `store`, under keys that start with `prefix`. After a
+    /// failure they stay pending, and this pauses before it returns.
+    async fn write_pending_changes(&self, store: &mut Store, prefix: &str) {
+        let changes = self.state.borrow().pending.clone();
         let update = store.update(|entries| {
-            for (key, record) in &changes {
-                let text = record.as_ref().and_then(|record| serde_json::to_string(record).ok());
+            for (key, change) in &changes {
+                let text = change.as_ref().and_then(|record| serde_json::to_string(record).ok());
                 insert_or_remove(entries, format!("{prefix}{key}"), text);
             }
         });
 
-        let Err(cause) = update.await else {
-            self.0.send_modify(|state| {
-                // A change that was made during the write stays pending.
-                state.pending.retain(|key, record| changes.get(key) != Some(record));
-                state.write_error = None;
-            });
+        if let Err(cause) = update.await {
+            self.note_write_error(&cause);
+            sleep(RETRY).await;
             return;
-        };
+        }
 
+        self.state.send_modify(|state| {
+            // A change that was made during the write stays pending.
+            state.pending.retain(|key, change| changes.get(key) != Some(change));
+            state.write_error = None;
+        });
+    }
+
+    /// Keeps the error of a write to the shared store for the status, and logs it unless the last write has failed too.
+    fn note_write_error(&self, cause: &str) {
         let error =
             format!("UPnP mappings are not recorded, so another agent cannot delete them: {cause}");
         if self.write_error().is_none() {
             warn!("{error}");
         }
-        self.0.send_modify(|state| state.write_error = Some(error));
-        sleep(RETRY).await;
+        self.state.send_modify(|state| state.write_error = Some(error));
     }
+}
+
+/// Waits until there are changes to write to the shared store. Returns `None` if the channel closes first.
+async fn wait_for_pending_changes(updates: &mut watch::Receiver<State>) -> Option<()> {
+    updates.wait_for(|state| !state.pending.is_empty()).await.ok().map(drop)
 }
 
 #[cfg(test)]
@@ -262,7 +295,9 @@ mod tests {
         let both = [record(), Record { port: 80, lease: 0, ..record() }];
         assert!(both.iter().all(|record| records.insert(record)));
         for expected in [2, 2, 1, 1] {
-            both.iter().for_each(|record| records.fail(record, "timeout"));
+            for record in &both {
+                records.note_close_failure(record, "timeout");
+            }
             assert_eq!(records.failures().len(), expected);
             sleep(Duration::from_mins(31)).await;
         }

@@ -26,23 +26,25 @@ struct Record {
     table: u32,
 }
 
-/// Removes the recorded routes that are not `wanted`, then records and adds the wanted ones. Returns whether a route
-/// was removed. One that fails does not stop the others.
+/// Removes the routes that the state file records but that are not `wanted`, then records and adds the wanted ones.
+/// Returns whether a route was removed.
+///
+/// If a route cannot be added, the others are still tried, and the first error is returned.
 pub(super) async fn reconcile(instance: &str, wanted: &[Route]) -> Result<bool> {
     let file = StateFile::new(&run_dir(), instance, "routes", "");
-    let known: Vec<Record> = recorded(&file)?;
+    let recorded: Vec<Record> = read_recorded_routes(&file)?;
     let wanted: Vec<Record> = wanted.iter().map(Record::of).collect();
     let requests = Requests::open()?;
 
     let mut has_removed = false;
-    for old in known.iter().rev().filter(|record| !wanted.contains(record)) {
+    for old in recorded.iter().rev().filter(|record| !wanted.contains(record)) {
         has_removed |= remove(&requests, old).await?;
     }
 
-    if known != wanted {
-        let written =
+    if recorded != wanted {
+        let result =
             if wanted.is_empty() { std::fs::remove_file(file.path()) } else { file.write(&wanted) };
-        written.with_context(|| format!("failed to write {}", file.path().display()))?;
+        result.with_context(|| format!("failed to write {}", file.path().display()))?;
     }
 
     let mut first_error = None;
@@ -72,7 +74,8 @@ async fn add(requests: &Requests, route: &Record) -> Result<()> {
     let action = format!("add the route to {}/{}", route.network, route.prefix);
     let message = RouteNetlinkMessage::NewRoute(route.message());
 
-    // Without `NLM_F_REPLACE`, an existing IPv4 route stays behind this one (`fib_table_insert`).
+    // Without `NLM_F_REPLACE`, another IPv4 route to the same destination is kept, and this one takes precedence (Linux
+    // `fib_table_insert`).
     match requests.change(&action, message, NLM_F_CREATE).await {
         Err(error) if error.errno() != Some(libc::EEXIST) => Err(error.into()),
         _ => Ok(()),
@@ -80,10 +83,10 @@ async fn add(requests: &Requests, route: &Record) -> Result<()> {
 }
 
 /// The routes that the state file lists. A file from another boot lists none, and a corrupt one is deleted.
-fn recorded(file: &StateFile) -> Result<Vec<Record>> {
+fn read_recorded_routes(file: &StateFile) -> Result<Vec<Record>> {
     let path = file.path().display();
     match file.read() {
-        Ok((records, _)) => return Ok(records),
+        Ok((records, _age)) => return Ok(records),
         Err(StateFileError::Missing | StateFileError::OtherBoot) => {}
         Err(StateFileError::Io(error)) => {
             return Err(error).context(format!("failed to read {path}"));

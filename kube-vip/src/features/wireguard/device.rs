@@ -7,7 +7,7 @@ use anyhow::Context as _;
 use tokio::task::spawn_blocking;
 
 use super::{kernel, userspace};
-use crate::config::{Tunnel, TunnelOptions};
+use crate::config::{Tunnel, TunnelKey, TunnelOptions};
 use crate::plan::TunnelDevice;
 
 /// What a device reports about its peer.
@@ -58,12 +58,10 @@ pub(super) async fn renew_session(
     tunnel: Arc<Tunnel>,
     keepalive: u16,
 ) -> anyhow::Result<()> {
-    // Any other key will do. This bit is one that Curve25519's clamping does not overwrite.
-    let mut other_key = tunnel.private_key;
-    other_key.0[16] ^= 1;
-    let peer = tunnel.peer_public_key;
+    const KEEPALIVES_OFF: u16 = 0;
 
-    let expire_session = (other_key, 0);
+    let peer = tunnel.peer_public_key;
+    let expire_session = (different_key(tunnel.private_key), KEEPALIVES_OFF);
     let start_handshake = (tunnel.private_key, keepalive);
     for (key, keepalive) in [expire_session, start_handshake] {
         let result = if device.is_userspace {
@@ -74,6 +72,13 @@ pub(super) async fn renew_session(
         result.context("cannot start a handshake")?;
     }
     Ok(())
+}
+
+/// Returns some other private key, by flipping a bit in the middle. Curve25519 ignores certain bits of the first and
+/// last byte.
+fn different_key(TunnelKey(mut bytes): TunnelKey) -> TunnelKey {
+    bytes[16] ^= 1;
+    TunnelKey(bytes)
 }
 
 /// Reads the handshake time and byte counters of a WireGuard device's peer. Returns `None` if the device has no peer.

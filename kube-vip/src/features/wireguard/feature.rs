@@ -71,12 +71,14 @@ impl Driver for Tunnels {
     /// Removes the WireGuard tunnels when the agent stops. Their fence, the nftables rules that let a tunnel send only
     /// while this host owns its VIP, is removed only after that has succeeded.
     fn close<'a>(&'a mut self, fence: &'a Fence, outcome: &'a mut Outcome) -> Step<'a> {
-        let close = async {
-            self.clear(&links::snapshot().await?).await?;
+        let remove_tunnels_and_fence = async {
+            let links = links::snapshot().await?;
+            self.clear(&links).await?;
             anyhow::Ok(fence.close_tunnels()?)
         };
         Box::pin(async {
-            outcome.fail(close.await.context("failed to remove WireGuard tunnels").err());
+            let result = remove_tunnels_and_fence.await;
+            outcome.fail(result.context("failed to remove WireGuard tunnels").err());
         })
     }
 }
@@ -100,7 +102,7 @@ impl Feature for Tunnels {
         let error = if lacks_tunnel {
             wireguard.errors.first().cloned()
         } else {
-            wireguard.tunnels.values().find_map(|tunnel| describe(self, applied, tunnel).error)
+            wireguard.tunnels.values().find_map(|tunnel| tunnel_status(self, applied, tunnel).error)
         };
         Some(Code::FeatureFailed.about(HOST, error?))
     }
@@ -124,7 +126,8 @@ impl Feature for Tunnels {
     fn report(&self, applied: &Applied<'_>, status: &mut Status) {
         let Some(wireguard) = &applied.config.wireguard else { return };
         let tunnels = wireguard.tunnels.iter().filter(|(vip, _)| is_selected(applied, **vip));
-        status.wireguard = tunnels.map(|(_, tunnel)| describe(self, applied, tunnel)).collect();
+        status.wireguard =
+            tunnels.map(|(_, tunnel)| tunnel_status(self, applied, tunnel)).collect();
     }
 
     fn render(out: &mut String, status: &Status, style: Style) {
@@ -146,8 +149,9 @@ impl Feature for Tunnels {
     /// Returns the task that removes a killed agent's WireGuard tunnels, and then the nftables rules that fence them.
     fn clean_up<'a>(instance: &'a str, links: &'a Links) -> Option<Cleanup<'a>> {
         let remove = async {
-            let found = Self::new(instance).clear(links).await?;
-            Ok(remove_tunnel_fence(instance)? || found)
+            let had_tunnels = Self::new(instance).clear(links).await?;
+            let had_fence = remove_tunnel_fence(instance)?;
+            Ok(had_tunnels || had_fence)
         };
         Some(("WireGuard tunnels", Box::pin(remove)))
     }
@@ -162,12 +166,13 @@ fn is_selected(applied: &Applied<'_>, vip: IpAddr) -> bool {
 
 /// Builds the status of a WireGuard tunnel. It is `unused` if its address is not a VIP of this agent, and on `standby`
 /// while this host does not own that VIP.
-fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelStatus {
+fn tunnel_status(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelStatus {
     let address = tunnel.vip.addr();
     let session = driver.session(&tunnel.name);
     let stats = session.and_then(|session| session.stats);
-    let age = session.and_then(|session| session.liveness.handshake_age(Instant::now()));
+    let handshake_age = session.and_then(|session| session.liveness.handshake_age(Instant::now()));
 
+    // A failure to set the tunnel up takes precedence over the error of a running one.
     let error = match driver.errors().find(|(vip, _)| **vip == address) {
         Some((_, error)) => Some(error.clone()),
         None => session.and_then(|session| session.error.clone()),
@@ -178,7 +183,7 @@ fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelS
         "unused"
     } else if !applied.fence.is_tunnel_open(&address) {
         "standby"
-    } else if age.is_none() {
+    } else if handshake_age.is_none() {
         "connecting"
     } else {
         "up"
@@ -190,7 +195,7 @@ fn describe(driver: &Tunnels, applied: &Applied<'_>, tunnel: &Tunnel) -> TunnelS
         endpoint: tunnel.endpoint,
         listen_port: tunnel.listen_port,
         state: state.to_owned(),
-        handshake_seconds: age.map(|age| age.as_secs()),
+        handshake_seconds: handshake_age.map(|age| age.as_secs()),
         received_bytes: stats.map(|stats| stats.received),
         sent_bytes: stats.map(|stats| stats.sent),
         error,

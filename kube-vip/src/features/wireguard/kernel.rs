@@ -22,18 +22,29 @@ use rtnetlink::sys::{Socket, SocketAddr};
 use super::device::PeerStats;
 use crate::config::{Tunnel, TunnelKey, TunnelOptions};
 
-/// Replaces the device's key, port and peer; `None` erases them.
+/// Replaces the private key, listen port and peer of the kernel's WireGuard device `index` with those of `tunnel`. If
+/// that is `None`, they are erased.
 pub(super) fn configure(
     index: u32,
     tunnel: Option<&(Arc<Tunnel>, TunnelOptions)>,
 ) -> io::Result<()> {
+    // A key of zeros erases the device's key.
+    let mut private_key = [0; 32];
+    let mut listen_port = 0;
+    let mut peers = Vec::new();
+    if let Some((tunnel, options)) = tunnel {
+        private_key = tunnel.private_key.0;
+        listen_port = tunnel.listen_port;
+        peers.push(peer_attributes(tunnel, options));
+    }
+
     let attributes = vec![
         Device::IfIndex(index),
         Device::Flags(WireguardDeviceFlags::ReplacePeers),
         Device::Fwmark(Tunnel::MARK),
-        Device::PrivateKey(tunnel.map_or([0; 32], |(tunnel, _)| tunnel.private_key.0)),
-        Device::ListenPort(tunnel.map_or(0, |(tunnel, _)| tunnel.listen_port)),
-        Device::Peers(tunnel.map(peer).into_iter().collect()),
+        Device::PrivateKey(private_key),
+        Device::ListenPort(listen_port),
+        Device::Peers(peers),
     ];
     request(WireguardCmd::SetDevice, attributes, NLM_F_ACK).map(drop)
 }
@@ -53,14 +64,18 @@ pub(super) fn set_key(
 }
 
 /// The netlink attributes that describe a tunnel's peer.
-fn peer((tunnel, options): &(Arc<Tunnel>, TunnelOptions)) -> WireguardPeer {
+fn peer_attributes(tunnel: &Tunnel, options: &TunnelOptions) -> WireguardPeer {
     let mut attributes = vec![
         Peer::PublicKey(tunnel.peer_public_key.0),
         Peer::PersistentKeepalive(options.keepalive),
         Peer::AllowedIps(tunnel.allowed_ips.iter().map(allowed_ip).collect()),
     ];
-    attributes.extend(tunnel.endpoint.map(Peer::Endpoint));
-    attributes.extend(options.preshared_key.map(|key| Peer::PresharedKey(key.0)));
+    if let Some(endpoint) = tunnel.endpoint {
+        attributes.push(Peer::Endpoint(endpoint));
+    }
+    if let Some(TunnelKey(key)) = options.preshared_key {
+        attributes.push(Peer::PresharedKey(key));
+    }
     WireguardPeer(attributes)
 }
 
@@ -97,7 +112,8 @@ pub(super) fn stats(index: u32) -> io::Result<Option<PeerStats>> {
 /// Sends a WireGuard command to the kernel over generic netlink, and returns the attributes of the reply, if any.
 fn request(cmd: WireguardCmd, attributes: Vec<Device>, flags: u16) -> io::Result<Vec<Device>> {
     let socket = Socket::new(libc::NETLINK_GENERIC)?;
-    socket.connect(&SocketAddr::new(0, 0))?;
+    let kernel_address = SocketAddr::new(0, 0);
+    socket.connect(&kernel_address)?;
 
     let mut message = GenlMessage::from_payload(WireguardMessage { cmd, attributes });
     message.set_resolved_family_id(family_id(&socket)?);
@@ -120,7 +136,8 @@ fn family_id(socket: &Socket) -> io::Result<u16> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Sends a generic netlink request. Returns the first reply. Later parts of a dump only continue the allowed IPs.
+/// Sends a generic netlink request, and returns the first reply, or `None` if that is only an acknowledgement. The
+/// later parts of a dump are not read, since they only continue a WireGuard peer's list of allowed IPs.
 fn exchange<F>(socket: &Socket, message: GenlMessage<F>, flags: u16) -> io::Result<Option<F>>
 where
     F: GenlFamily + Emitable + ParseableParametrized<[u8], GenlHeader> + Debug,
@@ -134,11 +151,12 @@ where
     socket.send(&bytes, 0)?;
 
     let (bytes, _) = socket.recv_from_full()?;
-    // A decoding error may quote the reply, which contains the private key.
+    // The text of a decoding error is discarded: it may quote the reply, which contains the private key.
     let reply = NetlinkMessage::<GenlMessage<F>>::deserialize(&bytes)
         .map_err(|_| io::ErrorKind::InvalidData)?;
     match reply.payload {
         NetlinkPayload::InnerMessage(message) => Ok(Some(message.payload)),
+        // Netlink also uses the error message, without a code, as its acknowledgement.
         NetlinkPayload::Error(error) if error.code.is_some() => Err(error.to_io()),
         _ => Ok(None),
     }

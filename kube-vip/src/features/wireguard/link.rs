@@ -35,18 +35,29 @@ pub(super) async fn set_up(name: &str, group: u32, mtu: u16) -> anyhow::Result<(
         "another interface has this name; rename the tunnel, or mount {socket} for a userspace device"
     );
 
-    // The main table has no route to most clients through this device, which strict filtering (1) requires. The kernel
-    // uses the larger of the device's `rp_filter` and that of `all`, so only loose filtering (2) overrides it.
-    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
-        .is_ok_and(|value| value.trim() != "0");
-    let rp_filter = if is_filtered { 2 } else { 0 };
-    set_ipv4_parameter(index, RP_FILTER, rp_filter).context("cannot set rp_filter")?;
+    disable_strict_rp_filter(index)?;
 
     let message =
         LinkUnspec::new_with_ifindex(index).link_group(group).mtu(mtu.into()).up().build();
     Ok(requests.change("bring it up", SetLink(message), 0).await?)
 }
 
+/// Turns off strict reverse path filtering on the WireGuard device `index`. It would drop most clients' packets,
+/// because the main routing table has no route to them through that device.
+///
+/// The kernel uses the larger of the device's `rp_filter` and that of `all`. If `all` filters, only loose mode
+/// overrides it.
+fn disable_strict_rp_filter(index: u32) -> anyhow::Result<()> {
+    const OFF: u32 = 0;
+    const LOOSE: u32 = 2;
+
+    let is_filtered = fs::read_to_string("/proc/sys/net/ipv4/conf/all/rp_filter")
+        .is_ok_and(|value| value.trim() != "0");
+    let rp_filter = if is_filtered { LOOSE } else { OFF };
+    set_ipv4_parameter(index, RP_FILTER, rp_filter).context("cannot set rp_filter")
+}
+
+/// Creates a WireGuard device in the kernel. It is down, and in the link `group`.
 async fn create(requests: &Requests, name: &str, group: u32) -> anyhow::Result<()> {
     let message = NewLink(LinkWireguard::new(name).link_group(group).down().build());
     match requests.change("create it", message, NLM_F_CREATE | NLM_F_EXCL).await {
@@ -67,9 +78,11 @@ async fn is_in_group(requests: &Requests, index: u32, group: u32) -> anyhow::Res
 /// Deletes a WireGuard device, and with it its routes. A userspace device is only set down and taken out of the agent's
 /// link group, because deleting it would end its process.
 pub(super) async fn remove(name: &str, device: TunnelDevice) -> Result<(), NetlinkError> {
+    const DEFAULT_GROUP: u32 = 0;
+
     let link = LinkUnspec::new_with_ifindex(device.index);
     let message = if device.is_userspace {
-        SetLink(link.link_group(0).down().build())
+        SetLink(link.link_group(DEFAULT_GROUP).down().build())
     } else {
         DelLink(link.build())
     };

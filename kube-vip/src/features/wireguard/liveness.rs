@@ -19,7 +19,7 @@ pub(super) struct Liveness {
     interval: Duration,
     last: PeerStats,
     handshake_at: Option<Instant>,
-    probe_at: Instant,
+    force_handshake_at: Instant,
     /// The first handshake that has had no reply.
     unanswered_since: Option<Instant>,
 }
@@ -33,7 +33,7 @@ impl Liveness {
             interval,
             last: PeerStats::default(),
             handshake_at: None,
-            probe_at: now + interval,
+            force_handshake_at: now + interval,
             unanswered_since: Some(now),
         }
     }
@@ -42,22 +42,23 @@ impl Liveness {
     /// postpones the next forced handshake.
     pub(super) fn observe(&mut self, stats: PeerStats, now: Instant) {
         let last = std::mem::replace(&mut self.last, stats);
-        let has_handshake = stats.handshake != last.handshake && stats.handshake != 0;
-        if has_handshake {
+        // The time of the last handshake is zero if there has been none.
+        let has_new_handshake = stats.handshake != last.handshake && stats.handshake != 0;
+        if has_new_handshake {
             self.handshake_at = Some(now);
             self.unanswered_since = None;
         }
-        if has_handshake || stats.received > last.received {
-            self.probe_at = now + self.interval;
+        if has_new_handshake || stats.received > last.received {
+            self.force_handshake_at = now + self.interval;
         }
     }
 
     /// Whether the tunnel has been silent for so long that a handshake must be forced now. If so, the handshake counts
     /// as sent, and the next one is scheduled.
-    pub(super) fn take_probe(&mut self, now: Instant) -> bool {
-        let is_due = self.probe_at <= now;
+    pub(super) fn take_due_handshake(&mut self, now: Instant) -> bool {
+        let is_due = self.force_handshake_at <= now;
         if is_due {
-            self.probe_at = now + self.interval;
+            self.force_handshake_at = now + self.interval;
             self.unanswered_since.get_or_insert(now);
         }
         is_due
@@ -86,7 +87,7 @@ mod tests {
             let now = start + Duration::from_secs(second);
             let (handshake, received) = stats(second);
             liveness.observe(PeerStats { handshake, received, sent: 0 }, now);
-            result.0.extend(liveness.take_probe(now).then_some(second));
+            result.0.extend(liveness.take_due_handshake(now).then_some(second));
             result.1 = result.1.or(liveness.is_down(now).then_some(second));
         }
         result

@@ -50,7 +50,7 @@ pub struct Tunnels {
     sessions: BTreeMap<String, Session>,
     failures: BTreeMap<IpAddr, Failure>,
     /// A routing table may have lost its routes.
-    has_stale_rules: bool,
+    may_have_unused_routing_rules: bool,
 }
 
 /// Consecutive failures to set up a tunnel.
@@ -83,7 +83,7 @@ impl Tunnels {
             rules: rules::Rules::new(instance),
             sessions: BTreeMap::new(),
             failures: BTreeMap::new(),
-            has_stale_rules: false,
+            may_have_unused_routing_rules: false,
         }
     }
 
@@ -95,7 +95,7 @@ impl Tunnels {
         for tunnel in plan.owned.values().filter(|tunnel| tunnel.device.is_none()) {
             let mtu = options_of(&self.options, &tunnel.config).mtu;
             if let Err(error) = link::set_up(&tunnel.config.name, self.group, mtu).await {
-                self.fail(&tunnel.config, &error);
+                self.record_failure(&tunnel.config, &error);
             }
         }
 
@@ -121,22 +121,26 @@ impl Tunnels {
         });
     }
 
-    /// Erases the keys and peers of the stale devices, and of those whose session no longer matches the plan.
+    /// Ends the WireGuard sessions that no longer match the plan. It erases the keys and peers of their devices, and of
+    /// the devices that the plan wants removed.
     async fn disconnect_outdated(&mut self, plan: &WireGuardPlan) {
-        let ended = self.sessions.extract_if(.., |name, session| {
+        let ended_sessions = self.sessions.extract_if(.., |name, session| {
             let options = options_of(&self.options, &session.config);
             let is_current =
                 plan.owned.get(name).is_some_and(|tunnel| session.matches(tunnel, options));
             !is_current
         });
-        let mut outdated: BTreeMap<_, _> =
-            ended.map(|(name, session)| (name, session.device)).collect();
-        outdated.extend(plan.stale.clone());
-        self.has_stale_rules |= !outdated.is_empty();
 
-        // A device that fails here is gone, or will be removed or reconfigured.
-        let erasures = outdated.iter().map(|(name, device)| device::configure(name, *device, None));
-        join_all(erasures).await;
+        let mut devices = BTreeMap::new();
+        for (name, session) in ended_sessions {
+            devices.insert(name, session.device);
+        }
+        devices.extend(plan.stale.clone());
+        self.may_have_unused_routing_rules |= !devices.is_empty();
+
+        // Configuring a device without a tunnel erases its settings. Errors are ignored, because such a device is gone,
+        // or will be removed or reconfigured.
+        join_all(devices.iter().map(|(name, device)| device::configure(name, *device, None))).await;
     }
 
     /// Connects each planned tunnel whose device exists and has its address, and records the failures.
@@ -156,38 +160,55 @@ impl Tunnels {
                 Ok(()) => {
                     self.failures.remove(&vip);
                 }
-                Err(error) => self.fail(&tunnel.config, &error),
+                Err(error) => self.record_failure(&tunnel.config, &error),
             }
         }
     }
 
-    /// Sets up a tunnel's routes and peer, and starts its session. `is_fence_open` says whether nftables lets the
-    /// tunnel send, which it does once it has the VIP's lease.
+    /// Connects a WireGuard tunnel, unless it is running. For a running one, an audit (the periodic comparison with the
+    /// kernel) restores the routes, and connects it again if the device has lost its peer.
     ///
-    /// A running tunnel is left alone, except in an audit, which restores its routes and a lost peer.
+    /// `is_fence_open` says whether nftables lets the tunnel send, which it does once it knows that this host owns the
+    /// VIP.
     async fn connect_one(
         &mut self,
-        OwnedTunnel { config, epoch, .. }: &OwnedTunnel,
+        tunnel: &OwnedTunnel,
         device: TunnelDevice,
         is_audit: bool,
         is_fence_open: bool,
     ) -> anyhow::Result<()> {
-        self.rules.check()?;
-        let options = options_of(&self.options, config);
+        self.rules.ensure_last_write_succeeded()?;
+        let options = options_of(&self.options, &tunnel.config);
 
-        if let Some(session) = self.sessions.get(&config.name) {
+        if let Some(session) = self.sessions.get(&tunnel.config.name) {
             if !is_audit {
                 return Ok(());
             }
 
-            routes::add(config, options.mark, device.index).await?;
-            // The device reports statistics only while it has its peer. If that is gone, the tunnel is set up again.
+            routes::add(&tunnel.config, options.mark, device.index).await?;
+            // The device reports statistics only while it has its peer.
             let has_peer = session.stats.is_some();
             if has_peer {
                 return Ok(());
             }
         }
 
+        self.start_session(tunnel, device, options, is_fence_open).await
+    }
+
+    /// Sets up a WireGuard tunnel's device, routes and peer, which starts the handshake with the hub, and stores its
+    /// session.
+    ///
+    /// It fails without changing anything if the hub's address is not resolved yet, or if nftables does not let the
+    /// tunnel send yet (`is_fence_open`).
+    async fn start_session(
+        &mut self,
+        tunnel: &OwnedTunnel,
+        device: TunnelDevice,
+        options: TunnelOptions,
+        is_fence_open: bool,
+    ) -> anyhow::Result<()> {
+        let config = &tunnel.config;
         let endpoint = config.endpoint.context("peerEndpoint has not been resolved")?;
         ensure!(is_fence_open, "its lease has not reached nftables");
 
@@ -205,7 +226,7 @@ impl Tunnels {
             config: Arc::clone(config),
             device,
             options,
-            epoch: *epoch,
+            epoch: tunnel.epoch,
             liveness: Liveness::new(options.keepalive, Instant::now()),
             stats,
             error: None,
@@ -216,7 +237,7 @@ impl Tunnels {
 
     /// Records a failure to set up a tunnel. Once the failures have lasted longer than [`SETUP_TIMEOUT`], the tunnel is
     /// marked as abandoned, so that this host leaves its VIP to another.
-    fn fail(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
+    fn record_failure(&mut self, tunnel: &Tunnel, error: &anyhow::Error) {
         let vip = tunnel.vip.addr();
         let since = self.failures.get(&vip).map_or_else(Instant::now, |failure| failure.since);
         let error = format!("failed to set up WireGuard tunnel {}: {error:#}", tunnel.name);
@@ -235,9 +256,9 @@ impl Tunnels {
         for (name, device) in stale {
             link::remove(name, *device).await?;
         }
-        if self.has_stale_rules {
+        if self.may_have_unused_routing_rules {
             routes::remove_unused_rules().await?;
-            self.has_stale_rules = false;
+            self.may_have_unused_routing_rules = false;
         }
         Ok(())
     }
@@ -247,17 +268,23 @@ impl Tunnels {
     /// # Errors
     /// The kernel refused.
     pub async fn clear(&mut self, links: &BTreeMap<String, Link>) -> anyhow::Result<bool> {
-        let own = links.iter().filter(|(_, link)| link.group == self.group);
-        let stale = own.map(|(name, link)| (name.clone(), TunnelDevice::of(link))).collect();
+        let mut stale = BTreeMap::new();
+        for (name, link) in links {
+            if link.group == self.group {
+                stale.insert(name.clone(), TunnelDevice::of(link));
+            }
+        }
         let plan = WireGuardPlan { stale, ..WireGuardPlan::default() };
 
         // Applying a plan without tunnels disconnects the devices, and deletes the nftables tables.
         let is_audit = true;
         self.build(&plan, is_audit).await;
+
         // This deletes the devices and their routing rules.
         self.retire(&plan.stale).await?;
-        // `build` only records a failure to delete the tables.
-        self.rules.check()?;
+
+        // `build` returns no error, so check here whether it has deleted the tables.
+        self.rules.ensure_last_write_succeeded()?;
         Ok(!plan.stale.is_empty())
     }
 
@@ -309,8 +336,8 @@ impl Session {
 
         let now = Instant::now();
         self.liveness.observe(stats, now);
-        let is_probe_due = self.liveness.take_probe(now);
-        if is_probe_due {
+        let is_handshake_due = self.liveness.take_due_handshake(now);
+        if is_handshake_due {
             device::renew_session(self.device, Arc::clone(&self.config), self.options.keepalive)
                 .await?;
         }

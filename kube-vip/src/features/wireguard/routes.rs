@@ -25,7 +25,8 @@ const METRIC: u32 = 1 << 21;
 /// Go kube-vip and version 0.1.0 use this number plus the table's as a tunnel's mark.
 const LEGACY_MARK_BASE: u32 = 0x1_0000;
 
-/// If `rule` is the routing rule of a kube-vip tunnel, returns its routing table and its firewall mark.
+/// If `rule` is the routing rule of a kube-vip tunnel, returns its routing table and its firewall mark. Such a rule has
+/// kube-vip's priority, and either its protocol number or the mark that older versions used.
 fn tunnel_table_and_mark(rule: &RuleMessage) -> Option<(u32, u32)> {
     let mut table = 0;
     let mut mark = 0;
@@ -37,11 +38,11 @@ fn tunnel_table_and_mark(rule: &RuleMessage) -> Option<(u32, u32)> {
         }
     }
 
-    // The rules of Go kube-vip and of version 0.1.0 are recognised by their mark.
-    let is_ours = rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL))
-        || mark.checked_sub(table) == Some(LEGACY_MARK_BASE);
+    let has_our_protocol = rule.attributes.contains(&RuleAttribute::Protocol(PROTOCOL));
+    // Go kube-vip and version 0.1.0 add the table's number to a fixed base to get the mark.
+    let has_legacy_mark = mark.checked_sub(table) == Some(LEGACY_MARK_BASE);
     let has_our_priority = rule.attributes.contains(&RuleAttribute::Priority(PRIORITY));
-    (is_ours && has_our_priority).then_some((table, mark))
+    (has_our_priority && (has_our_protocol || has_legacy_mark)).then_some((table, mark))
 }
 
 /// Sets up a tunnel's routes and routing rule afresh. It first deletes the earlier routes of its device, whose
@@ -84,10 +85,18 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
 
     let vip = tunnel.vip.addr();
     if is_network(&tunnel.vip) {
+        // Tunnels may share a subnet, so each one's route gets a metric of its own.
         let route = link_route(&tunnel.vip, index).pref_source(vip).priority(METRIC + table);
         create(&requests, "route the VIP's network", NewRoute(route.build())).await?;
     }
 
+    let rule = routing_rule(vip, mark, table);
+    Ok(create(&requests, "add its routing rule", NewRule(rule)).await?)
+}
+
+/// Builds the routing rule that makes packets with the firewall `mark` use the routing `table`, in the IP family of
+/// `vip`. It ignores the bit that kube-proxy may add to the mark.
+fn routing_rule(vip: IpAddr, mark: u8, table: u32) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = if vip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     rule.header.action = RuleAction::ToTable;
@@ -98,7 +107,7 @@ pub(super) async fn add(tunnel: &Tunnel, mark: u8, index: u32) -> anyhow::Result
         RuleAttribute::Table(table),
         RuleAttribute::Protocol(PROTOCOL),
     ];
-    Ok(create(&requests, "add its routing rule", NewRule(rule)).await?)
+    rule
 }
 
 /// Starts to build an on-link route to the network `to` through the interface `index`.

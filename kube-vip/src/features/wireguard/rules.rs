@@ -86,26 +86,28 @@ impl Rules {
     }
 
     /// Replaces the nftables tables if the tunnels have changed, or the last attempt failed. An audit, the periodic
-    /// comparison with the kernel, also restores deleted tables. The result is kept for [`check`](Self::check).
+    /// comparison with the kernel, also restores deleted tables. The result is kept for
+    /// [`Self::ensure_last_write_succeeded`].
     pub(super) fn apply(&mut self, tunnels: &Tunnels, is_audit: bool) {
-        let is_same = matches!(&self.written, Some(Ok(written)) if written == tunnels);
-        if !is_same || (is_audit && !tunnels.is_empty()) {
-            let result = self.write(tunnels, is_same);
+        let are_tunnels_unchanged =
+            matches!(&self.written, Some(Ok(written)) if written == tunnels);
+        if !are_tunnels_unchanged || (is_audit && !tunnels.is_empty()) {
+            let result = self.write(tunnels, are_tunnels_unchanged);
             self.written = Some(result.map(|()| tunnels.clone()));
         }
     }
 
     /// Fails if the last attempt to write the nftables tables has failed.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    pub(super) fn ensure_last_write_succeeded(&self) -> anyhow::Result<()> {
         match &self.written {
             Some(Err(error)) => bail!("cannot write table {}: {error}", self.name),
             _ => Ok(()),
         }
     }
 
-    /// Replaces the table of each IP family. If the tunnels are the same as at the last write (`is_same`), it only
-    /// restores a missing table.
-    fn write(&self, tunnels: &Tunnels, is_same: bool) -> Result<(), NetfilterError> {
+    /// Replaces the nftables table of each IP family. A family without tunnels has its table deleted. If the tunnels
+    /// are unchanged since the last write, it only restores a missing table.
+    fn write(&self, tunnels: &Tunnels, are_tunnels_unchanged: bool) -> Result<(), NetfilterError> {
         let filter = match Filter::open() {
             Ok(filter) => filter,
             // A kernel without nftables has nothing to remove.
@@ -115,10 +117,11 @@ impl Rules {
 
         for family in [Family::Ipv4, Family::Ipv6] {
             let table = Table { family, name: &self.name };
-            let own = tunnels_of(family, tunnels);
+            let family_tunnels = tunnels_of(family, tunnels);
 
             let exists = filter.has(table)?;
-            let is_up_to_date = if exists { is_same } else { own.is_empty() };
+            let is_up_to_date =
+                if exists { are_tunnels_unchanged } else { family_tunnels.is_empty() };
             if is_up_to_date {
                 continue;
             }
@@ -127,8 +130,8 @@ impl Rules {
             if exists {
                 batch.delete_table(table);
             }
-            if !own.is_empty() {
-                add_table(&mut batch, table, &own);
+            if !family_tunnels.is_empty() {
+                add_table(&mut batch, table, &family_tunnels);
             }
             filter.change(batch)?;
         }
@@ -138,7 +141,8 @@ impl Rules {
 
 /// Adds `table` with its chains and the rules of `tunnels`.
 fn add_table(batch: &mut Batch, table: Table<'_>, tunnels: &[DeviceTunnel<'_>]) {
-    batch.add_table(table, false);
+    let is_owned_by_socket = false;
+    batch.add_table(table, is_owned_by_socket);
     for (name, hook) in CHAINS {
         batch.add_chain(table, name, Some(hook));
     }
@@ -156,14 +160,14 @@ struct DeviceTunnel<'a> {
 
 /// The tunnels that have a device and a VIP of `family`.
 fn tunnels_of(family: Family, tunnels: &Tunnels) -> Vec<DeviceTunnel<'_>> {
-    let mut own = Vec::new();
+    let mut matching = Vec::new();
     for (tunnel, options) in tunnels {
         let is_of_family = tunnel.config.vip.addr().is_ipv4() == (family == Family::Ipv4);
         if is_of_family && let Some(device) = tunnel.device {
-            own.push(DeviceTunnel { tunnel, options, index: device.index });
+            matching.push(DeviceTunnel { tunnel, options, index: device.index });
         }
     }
-    own
+    matching
 }
 
 const fn equals(value: &[u8]) -> Expression<'_> {
@@ -207,30 +211,36 @@ fn add_tunnel_rules(
     let vip = tunnel.config.vip.addr();
     let index = index.to_ne_bytes();
     let mark = u32::from(options.mark).to_ne_bytes();
-    let inbound = &[Load(Meta::InputInterface, ONE), equals(&index)];
+    let from_tunnel = &[Load(Meta::InputInterface, ONE), equals(&index)];
     let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
 
     // With the mark, a firewall's reverse path check uses the tunnel's routing table.
-    add_rule(batch, table, "early", &[inbound, set_mark]);
+    add_rule(batch, table, "early", &[from_tunnel, set_mark]);
 
-    add_admission_rules(batch, table, inbound, vip, &balanced_ports, options);
-    add_reply_rules(batch, table, inbound, vip, options);
+    add_admission_rules(batch, table, from_tunnel, vip, &balanced_ports, options);
+    add_reply_rules(batch, table, from_tunnel, vip, options);
 
-    // Connections to Pods on other nodes are masqueraded, so that their replies return to this one.
-    let destination = &destination(vip.is_ipv4());
-    add_rule(batch, table, "leaving", &[inbound, destination, &[In(ONE, &local_pods), ACCEPT]]);
-    add_rule(batch, table, "leaving", &[inbound, &[Masquerade]]);
+    // Connections to local Pods keep their source. The others are masqueraded, so that their replies return to this
+    // node.
+    let load_destination = &destination(vip.is_ipv4());
+    add_rule(
+        batch,
+        table,
+        "leaving",
+        &[from_tunnel, load_destination, &[In(ONE, &local_pods), ACCEPT]],
+    );
+    add_rule(batch, table, "leaving", &[from_tunnel, &[Masquerade]]);
 }
 
-/// Adds the rules that drop the packets from a tunnel, which `inbound` matches, except those for balanced ports, known
-/// connections, ICMP and, if enabled, the host's own ports.
+/// Adds the rules that drop the packets from a WireGuard tunnel, except those for the load balancer's ports (the set
+/// `balanced_ports`), known connections, ICMP and, if enabled, the host's own ports.
 ///
-/// A packet for a balanced port is labelled by setting its priority to [`BALANCED`]. The eBPF programs do that for the
-/// packets that they pass on.
+/// A packet for one of the load balancer's ports is labelled by setting its priority to [`BALANCED`]. The packets that
+/// the eBPF programs have passed on arrive with that label.
 fn add_admission_rules(
     batch: &mut Batch,
     table: Table<'_>,
-    inbound: &[Expression<'_>],
+    from_tunnel: &[Expression<'_>],
     vip: IpAddr,
     balanced_ports: &str,
     options: &TunnelOptions,
@@ -239,38 +249,41 @@ fn add_admission_rules(
     // The protocol number of ICMP or ICMPv6.
     let icmp = [if vip.is_ipv4() { 1 } else { 58 }];
 
-    let destination = &destination(vip.is_ipv4());
-    let load_destination_address = destination[0];
+    // These expressions load the destination address, the protocol and the destination port.
+    let load_destination = destination(vip.is_ipv4());
+    let [load_destination_address, ..] = load_destination;
     let to_vip = &[load_destination_address, equals(&address)];
-    let to_balanced_port = &[&destination[..], &[In(ONE, balanced_ports)]].concat();
+    let to_balanced_port = &[&load_destination[..], &[In(ONE, balanced_ports)]].concat();
     let has_label = &[Load(Meta::Priority, ONE), equals(&BALANCED)];
     let is_icmp = &[Load(Meta::Transport, ONE), equals(&icmp)];
     let set_label = &set_priority(&BALANCED);
     let clear_label = &set_priority(&NO_LABEL);
 
-    let mut rule = |parts: &[&[Expression<'_>]]| add_rule(batch, table, "admit", parts);
+    let mut add = |parts: &[&[Expression<'_>]]| add_rule(batch, table, "admit", parts);
 
-    rule(&[inbound, to_vip, to_balanced_port, set_label]);
-    rule(&[inbound, has_label, to_balanced_port, &[ACCEPT]]);
-    rule(&[inbound, has_label, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
+    add(&[from_tunnel, to_vip, to_balanced_port, set_label]);
+    add(&[from_tunnel, has_label, to_balanced_port, &[ACCEPT]]);
+    add(&[from_tunnel, has_label, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
 
     // A rule runs from left to right, so this one clears the label of every remaining packet, even if it then fails to
     // match.
-    rule(&[inbound, clear_label, to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
-    rule(&[inbound, to_vip, is_icmp, &[ACCEPT]]);
+    add(&[from_tunnel, clear_label, to_vip, &IS_ESTABLISHED_OR_RELATED, &[ACCEPT]]);
+    add(&[from_tunnel, to_vip, is_icmp, &[ACCEPT]]);
     if options.host_ports {
-        rule(&[inbound, &IS_NODE_PORT, &[DROP]]);
-        rule(&[inbound, to_vip, &[ACCEPT]]);
+        // Kubernetes' node ports stay closed.
+        add(&[from_tunnel, &IS_NODE_PORT, &[DROP]]);
+        add(&[from_tunnel, to_vip, &[ACCEPT]]);
     }
-    rule(&[inbound, &[DROP]]);
+    add(&[from_tunnel, &[DROP]]);
 }
 
-/// Adds the rules that run after destination NAT. They mark each connection from a tunnel, which `inbound` matches, so
-/// that its replies are routed into the tunnel, and clamp its MSS in both directions.
+/// Adds the rules that run after destination NAT. They mark each connection from a WireGuard tunnel, so that its
+/// replies are routed into the tunnel, and clamp its MSS in both directions. They also drop the new connections that
+/// were translated although they are not for the load balancer.
 fn add_reply_rules(
     batch: &mut Batch,
     table: Table<'_>,
-    inbound: &[Expression<'_>],
+    from_tunnel: &[Expression<'_>],
     vip: IpAddr,
     options: &TunnelOptions,
 ) {
@@ -282,21 +295,24 @@ fn add_reply_rules(
     let lacks_label = &[Load(Meta::Priority, ONE), equals(&NO_LABEL)];
     let has_connection_mark = &[Track(ConntrackKey::Mark, ONE), equals(&mark)];
     let set_mark = &[Put(ONE, &mark), SetMark(ONE)];
+    let set_connection_mark = &[Put(ONE, &mark), SetConnectionMark(ONE)];
+    let clear_mark_and_label = &[Put(ONE, &[0; 4]), SetMark(ONE), SetPriority(ONE)];
     let clamp_mss = &[Put(ONE, &mss), ClampMss(ONE)];
 
-    let mut rule = |chain, parts: &[&[Expression<'_>]]| add_rule(batch, table, chain, parts);
+    let mut add = |chain, parts: &[&[Expression<'_>]]| add_rule(batch, table, chain, parts);
 
-    // Only the packets that were labelled as being for a balanced port may open a connection through destination NAT.
-    rule("late", &[inbound, lacks_label, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
-    rule("late", &[inbound, &IS_SYN, clamp_mss]);
+    // An earlier chain has labelled the packets for the load balancer's ports, by setting their priority.
+    add("late", &[from_tunnel, lacks_label, &IS_NEW, &IS_TRANSLATED, &[DROP]]);
+    add("late", &[from_tunnel, &IS_SYN, clamp_mss]);
 
     // Move the mark from the packet to its connection, and clear the label.
-    rule("late", &[inbound, &[Put(ONE, &mark), SetConnectionMark(ONE)]]);
-    rule("late", &[inbound, &[Put(ONE, &[0; 4]), SetMark(ONE), SetPriority(ONE), ACCEPT]]);
+    add("late", &[from_tunnel, set_connection_mark]);
+    add("late", &[from_tunnel, clear_mark_and_label, &[ACCEPT]]);
 
-    // Forwarded and local replies get the mark back. Only SYNs go on to the end of the rule.
+    // Forwarded and local replies get the mark back. A rule runs from left to right, so all of them are marked, but
+    // only SYNs are clamped.
     for chain in ["late", "output"] {
-        rule(chain, &[has_connection_mark, &IS_REPLY, set_mark, &IS_SYN, clamp_mss]);
+        add(chain, &[has_connection_mark, &IS_REPLY, set_mark, &IS_SYN, clamp_mss]);
     }
 }
 

@@ -36,9 +36,15 @@ pub(super) async fn configure(
 
     if let Some((tunnel, options)) = tunnel {
         lines.push(format!("public_key={}", hex(tunnel.peer_public_key)));
-        lines.extend(tunnel.endpoint.map(|endpoint| format!("endpoint={endpoint}")));
-        lines.extend(tunnel.allowed_ips.iter().map(|network| format!("allowed_ip={network}")));
-        lines.extend(options.preshared_key.map(|key| format!("preshared_key={}", hex(key))));
+        if let Some(endpoint) = tunnel.endpoint {
+            lines.push(format!("endpoint={endpoint}"));
+        }
+        for network in &tunnel.allowed_ips {
+            lines.push(format!("allowed_ip={network}"));
+        }
+        if let Some(key) = options.preshared_key {
+            lines.push(format!("preshared_key={}", hex(key)));
+        }
         lines.push(format!("persistent_keepalive_interval={}", options.keepalive));
     }
     request(name, &lines.join("\n")).await.map(drop)
@@ -52,7 +58,8 @@ pub(super) async fn set_key(
     peer: TunnelKey,
     keepalive: u16,
 ) -> io::Result<()> {
-    let [key, peer] = [key, peer].map(hex);
+    let key = hex(key);
+    let peer = hex(peer);
     let text = format!(
         "set=1\nprivate_key={key}\npublic_key={peer}\npersistent_keepalive_interval={keepalive}"
     );
@@ -85,7 +92,8 @@ fn value<'a>(reply: &'a str, key: &str) -> Option<&'a str> {
     reply.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='))
 }
 
-/// Sends a command to the device's socket, and returns the reply if its `errno` is 0.
+/// Sends a command to the control socket of the userspace WireGuard device `name`, and returns the reply if its `errno`
+/// is 0. It fails if that takes longer than [`TIMEOUT`].
 async fn request(name: &str, text: &str) -> io::Result<String> {
     let mut reply = String::new();
     let exchange = async {

@@ -19,15 +19,19 @@ const CONFIRMATION: Duration = Duration::from_secs(7);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Macs {
-    wanted: watch::Sender<BTreeSet<IpAddr>>,
-    hops: Option<watch::Receiver<Hops>>,
+    /// The addresses that are looked up in the neighbour table.
+    unconfirmed: watch::Sender<BTreeSet<IpAddr>>,
+    next_hops: Option<watch::Receiver<Hops>>,
     /// By sandbox and address.
     entries: BTreeMap<((String, i64), IpAddr), Entry>,
 }
 
 #[derive(Clone, Copy)]
 enum Entry {
-    Seen((Mac, u32), Instant),
+    Seen {
+        mac_and_interface: (Mac, u32),
+        since: Instant,
+    },
     /// `None` for a Pod behind a gateway.
     Confirmed(Option<(Mac, u32)>),
 }
@@ -36,25 +40,27 @@ impl Macs {
     /// Starts to follow the kernel's neighbour table, in which the Pods' MAC addresses are looked up. If that fails, it
     /// logs a warning, and no MAC address is ever learned.
     pub(super) async fn start() -> Self {
-        let wanted = watch::Sender::default();
-        let hops = neighbours::follow(wanted.subscribe())
+        let unconfirmed = watch::Sender::default();
+        let next_hops = neighbours::follow(unconfirmed.subscribe())
             .await
             .inspect_err(|error| warn!("failed to look up the MAC addresses of Pods: {error}"));
-        Self { wanted, hops: hops.ok(), entries: BTreeMap::new() }
+        Self { unconfirmed, next_hops: next_hops.ok(), entries: BTreeMap::new() }
     }
 
     /// Gives each Pod address its MAC address and interface, once the neighbour table has shown the same ones for long
     /// enough. The addresses that are not yet confirmed are looked up further.
     pub(super) fn update(&mut self, pods: &mut [EgressPod]) {
-        let Some(neighbours) = &self.hops else { return };
-        let neighbours = neighbours.borrow().clone();
+        let Some(next_hops) = &self.next_hops else { return };
+        let next_hops = next_hops.borrow().clone();
         let old_entries = std::mem::take(&mut self.entries);
 
         let mut unconfirmed = BTreeSet::new();
         for EgressPod { sandbox, addresses, .. } in pods {
             for (address, pod_mac) in addresses {
+                // A Pod with a new sandbox has a new network namespace, so its MAC address is learned again.
                 let key = (sandbox.clone(), *address);
-                let entry = next_entry(old_entries.get(&key).copied(), neighbours.get(address));
+                let entry = next_entry(old_entries.get(&key).copied(), next_hops.get(address));
+
                 if let Some(Entry::Confirmed(confirmed_mac)) = entry {
                     *pod_mac = confirmed_mac;
                 } else {
@@ -65,13 +71,13 @@ impl Macs {
                 }
             }
         }
-        send_if_changed(&self.wanted, unconfirmed);
+        send_if_changed(&self.unconfirmed, unconfirmed);
     }
 
     /// Waits until it is worth calling [`update`](Self::update) again. That is never while all MAC addresses are
     /// confirmed.
     pub(super) async fn wait_for_next_lookup(&self) {
-        if self.wanted.borrow().is_empty() {
+        if self.unconfirmed.borrow().is_empty() {
             std::future::pending::<()>().await;
         }
         sleep(POLL_INTERVAL).await;
@@ -87,17 +93,17 @@ fn next_entry(entry: Option<Entry>, hop: Option<&Hop>) -> Option<Entry> {
         return entry;
     }
 
-    let link = match hop {
+    let current = match hop {
         Some(&Hop::Neighbour { mac, interface }) => (mac, interface),
         Some(Hop::Routed { .. }) => return Some(Entry::Confirmed(None)),
         _ => return None,
     };
 
     match entry {
-        Some(Entry::Seen(seen, since)) if seen == link => {
+        Some(Entry::Seen { mac_and_interface, since }) if mac_and_interface == current => {
             let is_confirmed = since.elapsed() >= CONFIRMATION;
-            if is_confirmed { Some(Entry::Confirmed(Some(link))) } else { entry }
+            if is_confirmed { Some(Entry::Confirmed(Some(current))) } else { entry }
         }
-        _ => Some(Entry::Seen(link, Instant::now())),
+        _ => Some(Entry::Seen { mac_and_interface: current, since: Instant::now() }),
     }
 }

@@ -37,10 +37,10 @@ type Watch<T> = Option<watch::Receiver<Option<T>>>;
 /// Service has egress.
 pub fn follow(
     api: NodePods,
-    requests: watch::Receiver<Arc<Egress>>,
+    egress_updates: watch::Receiver<Arc<Egress>>,
 ) -> watch::Receiver<Arc<EgressPods>> {
     let (_, is_strict) = watch::channel(false);
-    follow_strictly(api, requests, is_strict)
+    follow_strictly(api, egress_updates, is_strict)
 }
 
 /// Spawns a task that publishes this node's Pods that Services with egress select. While `is_strict` is true, the
@@ -49,18 +49,19 @@ pub fn follow(
 /// The task uses the API server only while a Service has egress.
 pub(super) fn follow_strictly(
     mut api: NodePods,
-    mut requests: watch::Receiver<Arc<Egress>>,
+    mut egress_updates: watch::Receiver<Arc<Egress>>,
     mut is_strict: watch::Receiver<bool>,
 ) -> watch::Receiver<Arc<EgressPods>> {
     let (sender, receiver) = watch::channel(Arc::default());
     tokio::spawn(async move {
-        while requests.wait_for(|egress| !egress.services.is_empty()).await.is_ok() {
-            // The follower reads the Pods from the API server. `saved::publish` saves each result and passes it on, or
-            // substitutes the saved Pods until there is one. Both end when no Service has egress any more.
+        while egress_updates.wait_for(|egress| !egress.services.is_empty()).await.is_ok() {
+            // The follower reads the Pods from the API server, until no Service has egress any more. `saved::publish`
+            // saves each result and passes it on. Before the first result, it sends the Pods that were saved earlier.
             let saved_state = api.saved().clone();
             let (live_sender, live_pods) = watch::channel(EgressPods::default());
+            let follower = Follower::default();
             tokio::select! {
-                () = Follower::default().run(&mut api, &mut requests, &mut is_strict, &live_sender) => {}
+                () = follower.run(&mut api, &mut egress_updates, &mut is_strict, &live_sender) => {}
                 () = saved::publish(&saved_state, live_pods, &sender) => {}
             }
 
@@ -69,6 +70,25 @@ pub(super) fn follow_strictly(
         }
     });
     receiver
+}
+
+/// When Pods are listed, where they cannot be watched.
+struct ListSchedule {
+    last_at: Instant,
+    next_at: Instant,
+}
+
+impl ListSchedule {
+    fn due_now() -> Self {
+        let now = Instant::now();
+        Self { last_at: now, next_at: now }
+    }
+
+    /// Whether the next list follows at the longest interval. An earlier one has a reason: a changed EndpointSlice, a
+    /// failure or a strict Service.
+    fn is_routine(&self) -> bool {
+        self.next_at >= self.last_at + MAX_LIST_INTERVAL
+    }
 }
 
 #[derive(Default)]
@@ -91,54 +111,66 @@ impl Follower {
     async fn run(
         mut self,
         api: &mut NodePods,
-        requests: &mut watch::Receiver<Arc<Egress>>,
+        egress_updates: &mut watch::Receiver<Arc<Egress>>,
         is_strict: &mut watch::Receiver<bool>,
         sender: &watch::Sender<EgressPods>,
     ) {
         let mut macs = Macs::start().await;
-        let mut last_list_at = Instant::now();
-        let mut next_list_at = last_list_at;
+        let mut schedule = ListSchedule::due_now();
 
         loop {
-            let egress = Arc::clone(&requests.borrow_and_update());
+            let egress = Arc::clone(&egress_updates.borrow_and_update());
             if egress.services.is_empty() {
                 return;
             }
             self.watch_slices(api, &egress);
 
-            // A strict Service blocks all unknown Pods, so every Pod must be reported, and soon.
+            // While a Service is strict, the connections of unknown Pods are dropped, so every Pod must be reported
+            // soon.
             let has_strict_service = *is_strict.borrow_and_update();
             let interval =
                 if has_strict_service { STRICT_LIST_INTERVAL } else { MAX_LIST_INTERVAL };
-            // The interval may have become shorter since the next list was scheduled.
-            next_list_at = next_list_at.min(last_list_at + interval);
-
-            if self.pod_watch.is_none() && next_list_at <= Instant::now() {
-                self.error = self.list(api).await.err();
-                last_list_at = Instant::now();
-                next_list_at = last_list_at + if self.error.is_some() { RETRY } else { interval };
-            }
-
+            self.list_if_due(api, &mut schedule, interval).await;
             send_if_changed(sender, self.select(&egress, has_strict_service, &mut macs));
 
-            // The slowest, routine list only serves to notice Pods that have ended, so it is skipped while there are
-            // none. An earlier one was scheduled for a reason: a changed slice, a failure or a strict Service.
+            // A routine list only serves to notice Pods that have ended, so it is skipped while there are none.
             let may_have_pods = sender.borrow().pods.as_ref().is_none_or(|pods| !pods.is_empty());
-            let is_due_early = next_list_at < last_list_at + MAX_LIST_INTERVAL;
-            let polls = self.pod_watch.is_none() && (may_have_pods || is_due_early);
+            let must_list = self.pod_watch.is_none() && (may_have_pods || !schedule.is_routine());
 
             tokio::select! {
-                Ok(()) = requests.changed() => {}
+                Ok(()) = egress_updates.changed() => {}
                 Ok(()) = is_strict.changed() => {}
-                Some(pods) = next(&mut self.pod_watch) => self.pods = Some(pods),
-                Some(slices) = next(&mut self.slice_watch) => {
+                Some(pods) = next_value(&mut self.pod_watch) => self.pods = Some(pods),
+                Some(slices) = next_value(&mut self.slice_watch) => {
                     self.slices = Some(slices);
-                    next_list_at = last_list_at + MIN_LIST_INTERVAL;
+                    schedule.next_at = schedule.last_at + MIN_LIST_INTERVAL;
                 }
-                () = sleep_until(next_list_at), if polls => {}
+                () = sleep_until(schedule.next_at), if must_list => {}
                 () = macs.wait_for_next_lookup() => {}
             }
         }
+    }
+
+    /// Lists this node's Pods if they are not watched and a list is due, at the latest `interval` after the last one.
+    /// It then keeps any error, and schedules the next list: after `interval`, or after [`RETRY`] if this one has
+    /// failed.
+    async fn list_if_due(
+        &mut self,
+        api: &mut NodePods,
+        schedule: &mut ListSchedule,
+        interval: Duration,
+    ) {
+        // The interval may have become shorter since the next list was scheduled.
+        schedule.next_at = schedule.next_at.min(schedule.last_at + interval);
+        if self.pod_watch.is_some() || Instant::now() < schedule.next_at {
+            return;
+        }
+
+        self.error = self.list(api).await.err();
+
+        let delay = if self.error.is_some() { RETRY } else { interval };
+        schedule.last_at = Instant::now();
+        schedule.next_at = schedule.last_at + delay;
     }
 
     /// Restarts the watch of EndpointSlices if the set of Services with egress has changed.
@@ -180,7 +212,7 @@ impl Follower {
 
 /// Waits for the next value of an optional watch. Returns `None` if there is no watch, if it has ended, or if it has no
 /// value yet.
-async fn next<T: Clone>(watch: &mut Watch<T>) -> Option<T> {
+async fn next_value<T: Clone>(watch: &mut Watch<T>) -> Option<T> {
     let watch = watch.as_mut()?;
     watch.changed().await.ok()?;
     watch.borrow_and_update().clone()

@@ -42,15 +42,15 @@ pub(super) async fn publish(
     let mut saved_changes = saved_pods.subscribe();
 
     loop {
-        let mut new = live.borrow_and_update().clone();
-        if let Some(pods) = &new.pods {
+        let mut published = live.borrow_and_update().clone();
+        if let Some(pods) = &published.pods {
             let pods = pods.iter().cloned().map(SavedPod::from).collect();
-            saved_pods.set(SavedPods { pods, networks: new.networks.clone() });
+            saved_pods.set(SavedPods { pods, networks: published.networks.clone() });
         } else if let Some(SavedPods { pods, networks }) = saved_pods.get() {
-            new.pods = Some(pods.into_iter().map(SavedPod::into_pod).collect());
-            new.networks = networks;
+            published.pods = Some(pods.into_iter().map(SavedPod::into_pod).collect());
+            published.networks = networks;
         }
-        send_if_changed(sender, Arc::new(new));
+        send_if_changed(sender, Arc::new(published));
 
         tokio::select! {
             result = live.changed() => if result.is_err() { return },
@@ -62,20 +62,21 @@ pub(super) async fn publish(
 impl From<EgressPod> for SavedPod {
     /// Converts a Pod to its saved form, in which each MAC address is plain bytes.
     fn from(EgressPod { sandbox, services, addresses }: EgressPod) -> Self {
-        let addresses = addresses.into_iter();
-        let addresses =
-            addresses.map(|(ip, link)| (ip, link.map(|(Mac(mac), index)| (mac, index))));
-        Self { sandbox, services, addresses: addresses.collect() }
+        let mut saved_addresses = BTreeMap::new();
+        for (address, link) in addresses {
+            saved_addresses.insert(address, link.map(|(Mac(mac), interface)| (mac, interface)));
+        }
+        Self { sandbox, services, addresses: saved_addresses }
     }
 }
 
 impl SavedPod {
     /// Converts a saved Pod back, turning the bytes of each MAC address into a [`Mac`].
     fn into_pod(self) -> EgressPod {
-        let Self { sandbox, services, addresses } = self;
-        let addresses = addresses.into_iter();
-        let addresses =
-            addresses.map(|(ip, link)| (ip, link.map(|(mac, index)| (Mac(mac), index))));
-        EgressPod { sandbox, services, addresses: addresses.collect() }
+        let mut addresses = BTreeMap::new();
+        for (address, link) in self.addresses {
+            addresses.insert(address, link.map(|(mac, interface)| (Mac(mac), interface)));
+        }
+        EgressPod { sandbox: self.sandbox, services: self.services, addresses }
     }
 }

@@ -17,13 +17,13 @@ pub(super) fn select(
     slices: &BTreeMap<Name, Endpoints>,
     includes_unselected: bool,
 ) -> Vec<EgressPod> {
-    let mut by_age: Vec<_> = egress.services.iter().collect();
-    by_age.sort_by_key(|(_, service)| &service.created);
+    let mut oldest_first: Vec<_> = egress.services.iter().collect();
+    oldest_first.sort_by_key(|(_, service)| &service.created);
 
     let mut selected = Vec::new();
     for (pod_name, pod) in pods {
         let mut services = Vec::new();
-        for &(name, service) in &by_age {
+        for &(name, service) in &oldest_first {
             if name.namespace == pod_name.namespace && selects(name, service, pod, slices) {
                 services.push(name.clone());
             }
@@ -32,11 +32,11 @@ pub(super) fn select(
             continue;
         }
 
-        let owned = pod.addresses.iter().filter(|address| owns(pod, address, pods));
+        let own_addresses = pod.addresses.iter().filter(|address| owns_address(pod, address, pods));
         selected.push(EgressPod {
             sandbox: (pod.uid.clone(), pod.restarts),
             services,
-            addresses: owned.map(|address| (*address, None)).collect(),
+            addresses: own_addresses.map(|address| (*address, None)).collect(),
         });
     }
     selected
@@ -62,11 +62,11 @@ fn selects(
 ///
 /// If several Pods report one address, some of their statuses are stale. The address then counts only for a Pod that is
 /// not terminating while all the others are.
-fn owns(pod: &Pod, address: &IpAddr, pods: &Pods) -> bool {
-    let mut rivals =
+fn owns_address(pod: &Pod, address: &IpAddr, pods: &Pods) -> bool {
+    let mut other_users =
         pods.values().filter(|other| other.uid != pod.uid && other.addresses.contains(address));
     if pod.is_terminating {
-        return rivals.next().is_none();
+        return other_users.next().is_none();
     }
-    rivals.all(|rival| rival.is_terminating)
+    other_users.all(|other| other.is_terminating)
 }
