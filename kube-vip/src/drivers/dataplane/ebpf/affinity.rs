@@ -46,7 +46,7 @@ pub struct Sessions(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    table_state: Mutex<SessionTable>,
+    session_table: Mutex<SessionTable>,
     /// The flow maps from which sessions are read, once set.
     flow_maps: OnceLock<Records>,
     /// Notified when `AFFINITIES` needs an update.
@@ -94,6 +94,15 @@ enum Change {
     NewBackend,
 }
 
+/// The flows from which sessions are read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FlowKind {
+    /// Flows to backends on this host.
+    Local,
+    /// Flows with a NAT record.
+    Nat,
+}
+
 /// The desired `AFFINITIES` entries of a frontend.
 pub(crate) struct Entries {
     pub(crate) port: TransportAddr,
@@ -103,8 +112,8 @@ pub(crate) struct Entries {
 }
 
 impl Sessions {
-    fn table_state(&self) -> MutexGuard<'_, SessionTable> {
-        self.0.table_state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn session_table(&self) -> MutexGuard<'_, SessionTable> {
+        self.0.session_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Enables session affinity for a frontend, or updates its timeout and the inputs of its Maglev table. If those
@@ -115,59 +124,70 @@ impl Sessions {
         timeout: Duration,
         table_spec: &Arc<TableSpec>,
     ) {
-        let mut table_state = self.table_state();
-        let clients = table_state.frontends.entry(frontend).or_default();
+        let mut session_table = self.session_table();
+        let clients = session_table.frontends.entry(frontend).or_default();
         clients.timeout = timeout.as_secs() as u32;
 
         let previous = clients.table_spec.replace(Arc::clone(table_spec));
         if previous.is_none_or(|previous| previous != *table_spec) {
-            table_state.outdated_frontends.insert(frontend);
+            session_table.outdated_frontends.insert(frontend);
         }
     }
 
     /// Disables session affinity for a frontend, and marks its entries in the eBPF map `AFFINITIES` for removal.
     pub(crate) fn remove_frontend(&self, port: &TransportAddr) {
-        let mut table_state = self.table_state();
-        if table_state.frontends.remove(port).is_some() {
-            table_state.outdated_frontends.insert(*port);
+        let mut session_table = self.session_table();
+        if session_table.frontends.remove(port).is_some() {
+            session_table.outdated_frontends.insert(*port);
         }
     }
 
     /// Restores a session from a previous agent's map entry.
     pub(crate) fn adopt(&self, Session { port, client, server, seen }: Session) {
         let last = LastConnection { server, seen, replicated_at: seen, is_local: false };
-        self.table_state().frontends.entry(port).or_default().last_connections.insert(client, last);
+        self.session_table()
+            .frontends
+            .entry(port)
+            .or_default()
+            .last_connections
+            .insert(client, last);
     }
 
     /// Whether any frontend's entries need an update.
     pub(crate) fn has_outdated_entries(&self) -> bool {
-        !self.table_state().outdated_frontends.is_empty()
+        !self.session_table().outdated_frontends.is_empty()
     }
 
-    /// Returns the desired entries of the frontends that need an update, and marks them as up to date.
+    /// Returns the desired entries of the eBPF map `AFFINITIES` for each frontend that needs an update, and marks those
+    /// frontends as up to date. A frontend that no longer has session affinity gets an empty set of entries.
     pub(crate) fn take_outdated_entries(&self) -> Vec<Entries> {
-        let mut table_state = self.table_state();
-        let outdated = std::mem::take(&mut table_state.outdated_frontends);
-        let entries = outdated.into_iter().map(|port| match table_state.frontends.get_mut(&port) {
-            Some(clients) => clients.entries(port),
-            None => Entries { port, size: None, by_client: BTreeMap::new() },
-        });
-        entries.collect()
+        let mut session_table = self.session_table();
+        let outdated_frontends = std::mem::take(&mut session_table.outdated_frontends);
+
+        let mut all_entries = Vec::with_capacity(outdated_frontends.len());
+        for port in outdated_frontends {
+            let entries = match session_table.frontends.get_mut(&port) {
+                Some(clients) => clients.rebuild_map_entries(port),
+                None => Entries { port, size: None, by_client: BTreeMap::new() },
+            };
+            all_entries.push(entries);
+        }
+        all_entries
     }
 
     /// Marks frontends as needing an update again, after a failed write.
     pub(crate) fn mark_outdated(&self, ports: impl Iterator<Item = TransportAddr>) {
-        self.table_state().outdated_frontends.extend(ports);
+        self.session_table().outdated_frontends.extend(ports);
     }
 
     /// The ports that have session affinity.
     pub fn ports(&self) -> BTreeSet<TransportAddr> {
-        self.table_state().frontends.keys().copied().collect()
+        self.session_table().frontends.keys().copied().collect()
     }
 
     /// Whether no port has session affinity.
     pub fn are_unused(&self) -> bool {
-        self.table_state().frontends.is_empty()
+        self.session_table().frontends.is_empty()
     }
 
     /// Sets the flow maps from which sessions are read.
@@ -180,24 +200,26 @@ impl Sessions {
         let Some(flow_maps) = self.0.flow_maps.get() else { return Ok(()) };
         let ports = self.ports();
 
-        for is_local in [true, false] {
-            self.scan_flows(flow_maps, &ports, is_local)?;
-        }
+        self.scan_flows(flow_maps, &ports, FlowKind::Local)?;
+        self.scan_flows(flow_maps, &ports, FlowKind::Nat)?;
         self.scan_half_open_udp(flow_maps, ports)?;
         self.expire();
         Ok(())
     }
 
-    /// Records the sessions of the flows from clients of `ports`: those to backends on this host if `is_local`, and
-    /// otherwise the NAT flows. Only the former are sent to peers, because the NAT flows themselves are replicated.
+    /// Reads the flows of one `kind` to the frontends in `ports`, and records each flow's backend as its client's
+    /// affinity session. Flows that the client's known session supersedes are ignored.
     fn scan_flows(
         &self,
         flow_maps: &Records,
         ports: &BTreeSet<TransportAddr>,
-        is_local: bool,
+        kind: FlowKind,
     ) -> Result<(), SysError> {
-        let mut sessions = read_sessions(flow_maps, ports, is_local)?;
-        self.table_state().remove_superseded(&mut sessions);
+        let mut sessions = read_sessions(flow_maps, ports, kind)?;
+        self.session_table().remove_superseded(&mut sessions);
+
+        // Only local sessions are sent to peers, because NAT flows are replicated themselves.
+        let is_local = kind == FlowKind::Local;
         self.note(sessions, is_local);
         Ok(())
     }
@@ -214,18 +236,19 @@ impl Sessions {
             return Ok(());
         }
 
-        let mut found = Vec::new();
+        let mut sessions = Vec::new();
         flow_maps.for_each_half_open_flow(|flow, server, seen| {
-            if let Some(session) = session(flow, server, seen)
+            if let Some(session) = session_of_flow(flow, server, seen)
                 && ports.contains(&session.port)
             {
-                found.push(session);
+                sessions.push(session);
             }
         })?;
 
-        self.table_state().limit_half_open_sessions(&mut found, clock::seconds());
+        // The source of a single datagram may be forged, so only a limited number of new clients is admitted.
+        self.session_table().limit_half_open_sessions(&mut sessions, clock::seconds());
         let is_local = true;
-        self.note(found, is_local);
+        self.note(sessions, is_local);
         Ok(())
     }
 
@@ -238,7 +261,7 @@ impl Sessions {
         }
 
         let Ok(Some((flow, server, seen))) = flow_maps.delivery(key) else { return false };
-        let Some(session) = session(&flow, server, seen) else { return false };
+        let Some(session) = session_of_flow(&flow, server, seen) else { return false };
         let is_local = true;
         self.note([session], is_local);
         true
@@ -247,9 +270,9 @@ impl Sessions {
     /// Records that clients have connected to backends, and wakes the waiting task if the eBPF map `AFFINITIES` needs
     /// an update as a result. `is_local` is true if the backends are on this host.
     pub fn note(&self, found: impl IntoIterator<Item = Session>, is_local: bool) {
-        let mut table_state = self.table_state();
-        let sessions = table_state.copy_to_sibling_ports(found);
-        let needs_map_update = table_state.record_sessions(sessions, is_local);
+        let mut session_table = self.session_table();
+        let sessions = session_table.copy_to_sibling_ports(found);
+        let needs_map_update = session_table.record_sessions(sessions, is_local);
         if needs_map_update {
             self.0.update_needed.notify_one();
         }
@@ -257,14 +280,14 @@ impl Sessions {
 
     /// Takes the sessions that have yet to be replicated.
     pub fn news(&self) -> Vec<Session> {
-        std::mem::take(&mut self.table_state().unreplicated)
+        std::mem::take(&mut self.session_table().unreplicated)
     }
 
     /// The sessions whose backend is on this host.
     pub fn delivered(&self) -> Vec<Session> {
-        let table_state = self.table_state();
+        let session_table = self.session_table();
         let mut sessions = Vec::new();
-        for (port, clients) in &table_state.frontends {
+        for (port, clients) in &session_table.frontends {
             for (client, last) in &clients.last_connections {
                 if last.is_local {
                     sessions.push(last.to_session(*port, *client));
@@ -276,7 +299,7 @@ impl Sessions {
 
     /// Removes timed-out sessions, and wakes the waiting task if their entries must leave the eBPF map `AFFINITIES`.
     fn expire(&self) {
-        let needs_map_update = self.table_state().expire(clock::seconds());
+        let needs_map_update = self.session_table().expire(clock::seconds());
         if needs_map_update {
             self.0.update_needed.notify_one();
         }
@@ -290,7 +313,7 @@ impl Sessions {
 }
 
 impl SessionTable {
-    /// Returns the `found` sessions, and copies of them for the other ports of the same VIP.
+    /// Returns the `found` affinity sessions, followed by copies of them for the other ports of the same VIP.
     ///
     /// Copies are made only among frontends that [share sessions](crate::plan::shares_sessions), where a client must
     /// reach the same Pod at every port.
@@ -298,12 +321,7 @@ impl SessionTable {
         let mut sessions = Vec::new();
         let mut last_seen_by_pod = BTreeMap::new();
         for session in found {
-            let is_shared = self
-                .frontends
-                .get(&session.port)
-                .and_then(Clients::table_if_sessions_are_shared)
-                .is_some();
-            if is_shared {
+            if self.shares_sessions(&session.port) {
                 let (vip, _port_number, _protocol) = session.port;
                 let pod = session.server.ip();
                 let seen = last_seen_by_pod.entry((vip, session.client, pod)).or_default();
@@ -312,19 +330,21 @@ impl SessionTable {
             sessions.push(session);
         }
 
-        // Each sharing frontend that has the Pod gets a session with the latest time, also the frontend at which the
-        // session was found.
+        // The frontend at which a session was found gets a copy too, so that all ports have the latest time.
         for ((vip, client, pod), seen) in last_seen_by_pod {
             for (port, clients) in self.ports_of(vip) {
-                if let Some(table) = clients.table_if_sessions_are_shared()
-                    && let Some(entry) = table.entries().find(|entry| entry.address == pod)
-                {
-                    let server = SocketAddr::new(pod, entry.port);
+                if let Some(server) = clients.shared_backend_of_pod(pod) {
                     sessions.push(Session { port: *port, client, server, seen });
                 }
             }
         }
         sessions
+    }
+
+    /// Whether this frontend shares its affinity sessions with the other ports of its VIP.
+    fn shares_sessions(&self, port: &TransportAddr) -> bool {
+        let Some(clients) = self.frontends.get(port) else { return false };
+        clients.table_if_sessions_are_shared().is_some()
     }
 
     /// The frontends with session affinity at one VIP, each with its clients.
@@ -334,9 +354,9 @@ impl SessionTable {
         ports.take_while(move |((address, ..), _)| *address == vip)
     }
 
-    /// Keeps only the `found` sessions that may replace what is known about their client. An unknown client's session is
-    /// always kept. A known client must stay with its last backend while that serves, and may only move to a backend
-    /// that serves.
+    /// Removes those of the `found` affinity sessions that must not replace their client's known session. A known
+    /// client must stay with its last backend while that accepts connections ("serves"), and may only move to a backend
+    /// that serves. The session of an unknown client is always kept.
     ///
     /// The timestamps cannot decide this: a NAT or UDP flow has the time of its last packet, and a closed connection
     /// that of its end. An old flow would thus seem newer than the client's latest one.
@@ -348,8 +368,9 @@ impl SessionTable {
 
             let serving =
                 serving_by_port.entry(session.port).or_insert_with(|| clients.serving_backends());
-            let may_use_backend = session.server == last.server || !serving.contains(&last.server);
-            may_use_backend && serving.contains(&session.server)
+            let leaves_serving_backend =
+                session.server != last.server && serving.contains(&last.server);
+            !leaves_serving_backend && serving.contains(&session.server)
         });
     }
 
@@ -383,68 +404,77 @@ impl SessionTable {
         self.frontends.values().map(|clients| clients.last_connections.len()).sum()
     }
 
-    /// Stores each session as its client's last connection, and returns whether the eBPF map `AFFINITIES` needs an
-    /// update. If `is_local`, the backends are on this host, and the sessions are queued for replication to peers.
+    /// Stores each affinity session as its client's last connection, and evicts the oldest if there are too many. If
+    /// `is_local`, the backends are on this host, and the sessions that peers need are queued for replication.
+    ///
+    /// Returns whether the eBPF map `AFFINITIES`, which overrides the Maglev table for single clients, needs an update.
     fn record_sessions(
         &mut self,
         found: impl IntoIterator<Item = Session>,
         is_local: bool,
     ) -> bool {
-        let mut moved = BTreeMap::<TransportAddr, Vec<Session>>::new();
-        let mut needs_update = false;
+        let mut with_new_backend = BTreeMap::<TransportAddr, Vec<Session>>::new();
+        let mut needs_map_update = false;
 
         for session in found {
             let Some(clients) = self.frontends.get_mut(&session.port) else { continue };
-            let Some(change) = clients.record(&session, is_local) else { continue };
-
-            match change {
-                Change::Unchanged => continue,
-                Change::NeedsReplication => {}
-                Change::NewBackend => moved.entry(session.port).or_default().push(session),
+            match clients.record(&session, is_local) {
+                None | Some(Change::Unchanged) => continue,
+                Some(Change::NeedsReplication) => {}
+                Some(Change::NewBackend) => {
+                    with_new_backend.entry(session.port).or_default().push(session);
+                }
             }
+
             if is_local {
                 self.unreplicated.push(session);
             }
-
-            // If the client is in `AFFINITIES`, its entry needs the new timestamp, from which a restarted agent
-            // restores the session.
+            // An existing map entry needs the new timestamp, from which a restarted agent restores the session.
             if clients.clients_in_map.contains(&session.client) {
                 self.outdated_frontends.insert(session.port);
-                needs_update = true;
+                needs_map_update = true;
             }
         }
+        needs_map_update |= self.mark_outdated_if_remapped(with_new_backend);
 
-        // A client with a new backend needs an entry in `AFFINITIES` only if the Maglev table selects another one.
-        for (port, sessions) in moved {
+        // Without peers, the replication queue is never drained.
+        self.unreplicated.truncate(MAX_SESSIONS);
+        self.evict_oldest();
+        needs_map_update
+    }
+
+    /// Marks a frontend's entries in the eBPF map `AFFINITIES` as outdated if its Maglev table would send the client of
+    /// one of these sessions to another backend. Such a client needs an entry. Returns whether any frontend was marked.
+    fn mark_outdated_if_remapped(
+        &mut self,
+        sessions_by_port: BTreeMap<TransportAddr, Vec<Session>>,
+    ) -> bool {
+        let mut has_marked = false;
+        for (port, sessions) in sessions_by_port {
             if self.frontends.get(&port).is_some_and(|clients| clients.would_remap(&sessions)) {
                 self.outdated_frontends.insert(port);
-                needs_update = true;
+                has_marked = true;
             }
         }
-
-        self.evict_oldest();
-        needs_update
+        has_marked
     }
 
     /// Once there are more than [`MAX_SESSIONS`], evicts the oldest until about three quarters of that number remain.
     fn evict_oldest(&mut self) {
-        // Without peers, this queue is never drained.
-        self.unreplicated.truncate(MAX_SESSIONS);
-
         let count = self.count();
         if count <= MAX_SESSIONS {
             return;
         }
 
-        // Break ties by frontend and client, so that all hosts evict the same sessions.
+        // Sessions are ranked by time. The frontend and the client break ties, so that all hosts evict the same ones.
         let mut ranks = Vec::new();
         for (port, clients) in &self.frontends {
-            ranks.extend(
-                clients.last_connections.iter().map(|(client, last)| (last.seen, *port, *client)),
-            );
+            for (client, last) in &clients.last_connections {
+                ranks.push((last.seen, *port, *client));
+            }
         }
         let excess = count - MAX_SESSIONS * 3 / 4;
-        let (_, youngest_evicted, _) = ranks.select_nth_unstable(excess);
+        let (_older, youngest_evicted, _younger) = ranks.select_nth_unstable(excess);
 
         for (port, clients) in &mut self.frontends {
             clients
@@ -478,26 +508,28 @@ impl SessionTable {
     }
 }
 
-/// The sessions at `ports`: those of the flows to local backends if `is_local`, otherwise those of the NAT flows.
+/// Reads the flows of one `kind` from the eBPF maps, and returns an affinity session (a client and its backend) for
+/// each flow to one of the frontends in `ports`.
 fn read_sessions(
-    records: &Records,
+    flow_maps: &Records,
     ports: &BTreeSet<TransportAddr>,
-    is_local: bool,
+    kind: FlowKind,
 ) -> Result<Vec<Session>, SysError> {
-    let mut found = Vec::new();
-    records.visits(is_local, |flow, server, seen| {
-        if let Some(session) = session(flow, server, seen)
+    let mut sessions = Vec::new();
+    let reads_local_flows = kind == FlowKind::Local;
+    flow_maps.visits(reads_local_flows, |flow, server, seen| {
+        if let Some(session) = session_of_flow(flow, server, seen)
             && ports.contains(&session.port)
         {
-            found.push(session);
+            sessions.push(session);
         }
     })?;
-    Ok(found)
+    Ok(sessions)
 }
 
 /// Builds the affinity session for a flow to `server` that began at the second `seen`. Returns `None` if the flow's
 /// protocol is not one that is balanced.
-fn session(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
+fn session_of_flow(flow: &Flow, server: SocketAddr, seen: u32) -> Option<Session> {
     // Treat a flow without a start time as current.
     let seen = if seen == 0 { clock::seconds() } else { seen };
     Some(Session { port: flow.port()?, client: flow.client.ip(), server, seen })
@@ -516,6 +548,14 @@ impl Clients {
         self.table_spec.as_deref().filter(|table| table.ignores_ports)
     }
 
+    /// The address and port at which `pod` is a backend of this frontend. Returns `None` if it is not one, or if the
+    /// frontend does not share its sessions with the other ports of its VIP.
+    fn shared_backend_of_pod(&self, pod: IpAddr) -> Option<SocketAddr> {
+        let table_spec = self.table_if_sessions_are_shared()?;
+        let backend = table_spec.entries().find(|entry| entry.address == pod)?;
+        Some(SocketAddr::new(pod, backend.port))
+    }
+
     /// The backends that accept new connections: those that have a weight and are not down.
     fn serving_backends(&self) -> HashSet<SocketAddr> {
         let entries = self.table_spec.iter().flat_map(|table_spec| table_spec.entries());
@@ -523,12 +563,15 @@ impl Clients {
         serving.map(|entry| SocketAddr::new(entry.address, entry.port)).collect()
     }
 
-    /// Stores a session as its client's last connection, and returns how that changes the client's affinity. Returns
-    /// `None`, and stores nothing, if the session is outdated. `is_local` is true if its backend is on this host.
+    /// Stores a session as its client's last connection, and returns how that changes the client's affinity. `is_local`
+    /// is true if the session's backend is on this host.
+    ///
+    /// Returns `None`, and stores nothing, if the session is no more recent than the stored one, or if it would move
+    /// the client to a local backend that the frontend no longer has.
     fn record(&mut self, session: &Session, is_local: bool) -> Option<Change> {
         let Session { client, server, seen, .. } = *session;
         let previous = self.last_connections.get(&client).copied();
-        if previous.is_some_and(|last| !self.is_later(session, is_local, &last)) {
+        if previous.is_some_and(|previous| !self.is_later(session, is_local, &previous)) {
             return None;
         }
 
@@ -579,27 +622,32 @@ impl Clients {
 
     /// Computes this frontend's entries for the eBPF map `AFFINITIES`: one for each client whose last backend is not
     /// the one that the Maglev table selects. Remembers those clients in `clients_in_map`.
-    fn entries(&mut self, port: TransportAddr) -> Entries {
-        let mut by_client = BTreeMap::new();
-        if let Some(table_spec) = &self.table_spec
-            && !self.last_connections.is_empty()
-        {
-            let sessions =
-                self.last_connections.iter().map(|(client, last)| last.to_session(port, *client));
-            for (Session { client, .. }, slot) in remapped_sessions(table_spec, sessions) {
-                // The replication time changes less often than the time of the last connection, so the entry needs
-                // fewer writes.
-                let seen = self.last_connections.get(&client).map_or(0, |last| last.replicated_at);
-                by_client.insert(client, Affinity { slot, seen });
-            }
+    fn rebuild_map_entries(&mut self, port: TransportAddr) -> Entries {
+        let by_client = self.table_overrides(port);
+        self.clients_in_map = by_client.keys().copied().collect();
+
+        let size = self.table_spec.as_ref().map(|table_spec| table_spec.size);
+        Entries { port, size, by_client }
+    }
+
+    /// Returns a map entry for each client of the frontend `port` that must bypass the Maglev table, because the table
+    /// would move it away from its last backend.
+    fn table_overrides(&self, port: TransportAddr) -> BTreeMap<IpAddr, Affinity> {
+        let mut overrides = BTreeMap::new();
+        let Some(table_spec) = &self.table_spec else { return overrides };
+        if self.last_connections.is_empty() {
+            return overrides;
         }
 
-        self.clients_in_map = by_client.keys().copied().collect();
-        Entries {
-            port,
-            size: self.table_spec.as_ref().map(|table_spec| table_spec.size),
-            by_client,
+        let sessions =
+            self.last_connections.iter().map(|(client, last)| last.to_session(port, *client));
+        for (Session { client, .. }, slot) in remapped_sessions(table_spec, sessions) {
+            // The entry holds the time at which the session was last replicated. That changes less often than the time
+            // of the last connection, so the entry needs fewer writes.
+            let seen = self.last_connections.get(&client).map_or(0, |last| last.replicated_at);
+            overrides.insert(client, Affinity { slot, seen });
         }
+        overrides
     }
 
     /// Whether the table maps any of these clients to a different backend.
@@ -615,27 +663,32 @@ fn remapped_sessions(
     table_spec: &TableSpec,
     sessions: impl Iterator<Item = Session>,
 ) -> impl Iterator<Item = (Session, Slot)> {
-    let mut slot_by_serving_backend = HashMap::new();
-    for entry in table_spec.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
-        let server = SocketAddr::new(entry.address, entry.port);
-        slot_by_serving_backend.insert(server, Slot::on_any_node(entry.backend, entry.node));
-    }
-
+    let slot_by_backend = slots_of_serving_backends(table_spec);
     let maglev_table = table_spec.table().slots;
-    sessions.filter_map(move |session| {
-        let wanted = *slot_by_serving_backend.get(&session.server)?;
-        let index = hash::of_client(table_spec.seed, session.client).slot(table_spec.size.slots());
-        let selected_by_table = maglev_table.get(index as usize)?;
 
-        if selected_by_table.backend() == wanted.backend() {
+    sessions.filter_map(move |session| {
+        let session_slot = *slot_by_backend.get(&session.server)?;
+        let index = hash::of_client(table_spec.seed, session.client).slot(table_spec.size.slots());
+        let table_slot = maglev_table.get(index as usize)?;
+        if table_slot.backend() == session_slot.backend() {
             return None;
         }
 
         // The host that the table selects may have older connections of this client. The history flag makes the
         // programs try other hosts for segments of unknown connections.
         let history_includes_this_host = false;
-        Some((session, wanted.with_history(history_includes_this_host)))
+        Some((session, session_slot.with_history(history_includes_this_host)))
     })
+}
+
+/// For each backend that accepts new connections, the value of a Maglev table slot that selects it.
+fn slots_of_serving_backends(table_spec: &TableSpec) -> HashMap<SocketAddr, Slot> {
+    let mut slot_by_backend = HashMap::new();
+    for entry in table_spec.entries().filter(|entry| entry.weight > 0 && !entry.is_down) {
+        let server = SocketAddr::new(entry.address, entry.port);
+        slot_by_backend.insert(server, Slot::on_any_node(entry.backend, entry.node));
+    }
+    slot_by_backend
 }
 
 #[cfg(test)]
@@ -757,7 +810,7 @@ mod tests {
         for (servers, expected) in [(&[1, 2][..], stayed), (&[2], moved)] {
             sessions.configure_frontend(PORT, DAY, &table_spec(servers));
             let mut found = vec![stayed, moved];
-            sessions.table_state().remove_superseded(&mut found);
+            sessions.session_table().remove_superseded(&mut found);
             assert_eq!(found, [expected]);
         }
     }
@@ -793,8 +846,8 @@ mod tests {
         let (sessions, _) = visited(&[1, 2, 3]);
         sessions.configure_frontend(PORT, Duration::from_secs(50), &table_spec(&[1, 2, 3, 4]));
         assert!(!sessions.take_outdated_entries().remove(0).by_client.is_empty());
-        assert!(!sessions.table_state().expire(150));
-        assert!(sessions.table_state().expire(151), "some had entries");
+        assert!(!sessions.session_table().expire(150));
+        assert!(sessions.session_table().expire(151), "some had entries");
         assert!(sessions.take_outdated_entries().remove(0).by_client.is_empty());
         sessions.remove_frontend(&PORT);
         assert!(sessions.take_outdated_entries().remove(0).size.is_none() && sessions.are_unused());
@@ -810,7 +863,7 @@ mod tests {
         }
         found.extend(&came);
 
-        sessions.table_state().limit_half_open_sessions(&mut found, 200);
+        sessions.session_table().limit_half_open_sessions(&mut found, 200);
         assert_eq!(found.len(), MAX_SESSIONS_FOR_DATAGRAMS);
         assert!(found.ends_with(&came));
     }

@@ -38,6 +38,26 @@ fn open(path: &Path) -> Result<MapData> {
     MapData::from_pin(path).with_context(|| format!("failed to open {}", path.display()))
 }
 
+/// The directory in which an instance's maps are pinned. Fails if there is none, or if the instance runs the programs
+/// of another build.
+fn find_map_directory(instance: &str) -> Result<PathBuf> {
+    let Some(pins) = Pins::of(instance).filter(|pins| pins.maps().exists()) else {
+        return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
+    };
+
+    let runs_other_programs = has_other_object(pins.maps(), &object::fingerprint());
+    ensure!(!runs_other_programs, "{}; use the agent's binary", DryRunError::Other);
+    Ok(pins.maps().clone())
+}
+
+/// Excludes other captures until the returned file is closed, because the ring buffer can have only one consumer.
+fn lock_capture(directory: &Path) -> Result<File> {
+    let lock =
+        File::open(directory).with_context(|| format!("failed to open {}", directory.display()))?;
+    lock.try_lock().context("another capture is running; stop it first")?;
+    Ok(lock)
+}
+
 /// The value by which the programs preselect the frames to capture: the last four bytes of `address`, in network order.
 /// Without an address it is 0, which matches all frames.
 fn pattern(address: Option<IpAddr>) -> u32 {
@@ -51,25 +71,16 @@ fn pattern(address: Option<IpAddr>) -> u32 {
 impl Capture {
     /// Switches capturing on in an instance's data plane. The kernel skips most frames that do not contain `address`.
     pub(crate) fn start(instance: &str, address: Option<IpAddr>) -> Result<Self> {
-        let Some(pins) = Pins::of(instance).filter(|pins| pins.maps().exists()) else {
-            return Err(DryRunError::NotPinned(Pins::all().join(instance)).into());
-        };
-        let path = pins.maps();
-        let runs_other_programs = has_other_object(path, &object::fingerprint());
-        ensure!(!runs_other_programs, "{}; use the agent's binary", DryRunError::Other);
-
-        // The ring buffer can have only one consumer.
-        let lock =
-            File::open(path).with_context(|| format!("failed to open {}", path.display()))?;
-        lock.try_lock().context("another capture is running; stop it first")?;
+        let directory = find_map_directory(instance)?;
+        let lock = lock_capture(&directory)?;
 
         // `control` switches capturing on, `drafts` counts the lost records, and `ring` carries the packets.
-        let control_pin = path.join(PIN);
+        let control_pin = directory.join(PIN);
         let control = open(&control_pin)?;
         let control_id = control.info()?.id();
         let control = Map::Array(control).try_into()?;
-        let drafts = Map::PerCpuArray(open(&path.join("CAPTURE_DRAFT"))?).try_into()?;
-        let ring = RingBuf::try_from(Map::RingBuf(open(&path.join("CAPTURED"))?))?;
+        let drafts = Map::PerCpuArray(open(&directory.join("CAPTURE_DRAFT"))?).try_into()?;
+        let ring = RingBuf::try_from(Map::RingBuf(open(&directory.join("CAPTURED"))?))?;
 
         let mut capture = Self {
             control,
@@ -83,19 +94,21 @@ impl Capture {
             _lock: lock,
         };
 
-        // Discard what an earlier capture has left.
+        // Discard the packets that an earlier capture has left, and exclude its losses from the count.
         while capture.ring.get_mut().next().is_some() {}
         capture.lost_earlier = capture.lost()?;
 
+        // The first renewal switches capturing on.
         capture.renew()?;
         Ok(capture)
     }
 
-    /// Keeps capturing on for another [`LIFETIME_NS`]. Must be called at least once a second.
+    /// Keeps capturing on for another [`LIFETIME_NS`]. Must be called at least once a second. Fails if the pinned
+    /// control map is no longer the one with which the capture started.
     pub(crate) fn renew(&mut self) -> Result<()> {
-        let pinned = open(&self.control_pin).ok().and_then(|map| map.info().ok());
+        let pinned_control = open(&self.control_pin).ok().and_then(|map| map.info().ok());
         ensure!(
-            pinned.is_some_and(|info| info.id() == self.control_id),
+            pinned_control.is_some_and(|info| info.id() == self.control_id),
             "the data plane was removed or replaced; start the capture again"
         );
 
@@ -108,13 +121,19 @@ impl Capture {
     pub(crate) async fn next(&mut self) -> Result<CapturedPacket> {
         loop {
             let mut ready = self.ring.readable_mut().await?;
-            let packet =
+            let record =
                 ready.get_inner_mut().next().map(|bytes| sys::read::<CapturedPacket>(&bytes));
-            match packet {
-                Some(Some(packet)) if packet.time >= self.started => return Ok(packet),
-                // Skip a truncated record, or one that the programs began for an earlier capture.
-                Some(_) => {}
-                None => ready.clear_ready(),
+            let Some(packet) = record else {
+                // The ring buffer is empty.
+                ready.clear_ready();
+                continue;
+            };
+
+            // Skip a truncated record, or one that the programs began for an earlier capture.
+            if let Some(packet) = packet
+                && packet.time >= self.started
+            {
+                return Ok(packet);
             }
         }
     }

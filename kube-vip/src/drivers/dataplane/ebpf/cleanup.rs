@@ -29,7 +29,8 @@ pub fn left_instances() -> io::Result<BTreeSet<String>> {
     Pins::instances()
 }
 
-/// Detaches and removes an instance's eBPF objects, of any layout version.
+/// Detaches and removes the eBPF objects that an instance has pinned, of any layout version. Also removes its clsact
+/// filters, which have no pins, from the named `interfaces`.
 pub fn remove_left<'a>(
     instance: &str,
     interfaces: impl Iterator<Item = &'a String>,
@@ -37,16 +38,7 @@ pub fn remove_left<'a>(
     let mut report = CleanupReport::default();
 
     if let Some(pins) = Pins::of(instance).filter(Pins::exists) {
-        // First stop the programs from answering for the VIPs, by ending their leases. Removing the pins is not
-        // enough: the kernel detaches an unpinned link from a work queue, which can take long on a busy host.
-        for version in entries(&Pins::all().join(instance)) {
-            let pin = version.join("LEASES");
-            if pin.exists()
-                && let Err(error) = end_leases(&pin)
-            {
-                warn!(path = %pin.display(), %error, "failed to end the leases; this host may answer for a few more seconds");
-            }
-        }
+        end_instance_leases(instance);
 
         report.qdiscs = pins.qdiscs();
         match pins.remove() {
@@ -56,13 +48,28 @@ pub fn remove_left<'a>(
     }
 
     for name in interfaces {
-        match detach_clsact(name, tag(instance)) {
-            Ok(false) => {}
+        let had_filters = detach_clsact(name, tag(instance));
+        match had_filters {
             Ok(true) => report.removed.push(format!("clsact filters of {name}")),
+            Ok(false) => {}
             Err(error) => report.failed.push(format!("clsact filters of {name}: {error:#}")),
         }
     }
     report
+}
+
+/// Makes an instance's programs stop answering for their VIPs at once, by ending the leases in its maps of all layout
+/// versions. Removing the pins is not enough: the kernel detaches an unpinned link from a work queue, which can take
+/// long on a busy host.
+fn end_instance_leases(instance: &str) {
+    for map_directory in entries(&Pins::all().join(instance)) {
+        let pin = map_directory.join("LEASES");
+        if pin.exists()
+            && let Err(error) = end_leases(&pin)
+        {
+            warn!(path = %pin.display(), %error, "failed to end the leases; this host may answer for a few more seconds");
+        }
+    }
 }
 
 /// Makes the programs stop answering for their VIPs, by clearing every deadline in the lease map at `pin`.
@@ -76,15 +83,22 @@ fn end_leases(pin: &Path) -> Result<(), MapError> {
     Ok(())
 }
 
-/// Removes the clsact filters that an earlier agent of this instance left. `ingress` and `egress` hold the indices of
-/// the interfaces that keep their filter in that direction.
-pub(crate) fn remove_filters(
+/// Removes the clsact filters that an earlier agent of this instance left, from all interfaces.
+pub(crate) fn remove_all_filters(pins: &Pins, tag: u32) {
+    let no_interfaces = BTreeSet::new();
+    remove_filters_except(pins, tag, &no_interfaces, &no_interfaces);
+}
+
+/// Removes the clsact filters that an earlier agent of this instance left; `tag` is their handle. `kept_ingress` and
+/// `kept_egress` hold the indices of the interfaces that keep their filter in that direction.
+pub(crate) fn remove_filters_except(
     pins: &Pins,
     tag: u32,
-    ingress: &BTreeSet<u32>,
-    egress: &BTreeSet<u32>,
+    kept_ingress: &BTreeSet<u32>,
+    kept_egress: &BTreeSet<u32>,
 ) {
-    for (direction, kept) in [(Direction::Ingress, ingress), (Direction::Egress, egress)] {
+    for (direction, kept) in [(Direction::Ingress, kept_ingress), (Direction::Egress, kept_egress)]
+    {
         for &ifindex in pins.interfaces_with_filters().difference(kept) {
             let Some(interface) = interface_name(ifindex) else { continue };
             let filters = Filters::read(&interface, direction, tag);

@@ -45,16 +45,18 @@ pub(crate) fn add(object: &[u8]) -> Option<Vec<u8>> {
 
     let mut types = btf.types.to_vec();
     for (function_id, record) in (1..).zip(&btf.records) {
-        for (position, offset) in contexts(&btf, record) {
-            // Change the parameter's type in place, and append its tag.
-            let parameter_type_id = types.get_mut(offset..)?.first_chunk_mut()?;
+        for (position, type_id_offset) in context_parameters(&btf, record) {
+            // Change the parameter's type to `void *` in place, and append its tag.
+            let parameter_type_id: &mut [u8; 4] =
+                types.get_mut(type_id_offset..)?.first_chunk_mut()?;
             *parameter_type_id = void_pointer_id.to_ne_bytes();
             added_types.extend(parameter_tag(tag_name_offset, function_id, position));
         }
     }
 
     types.extend(added_types.into_iter().flat_map(u32::to_ne_bytes));
-    btf::replace(object, &types, &[btf.names, TAG].concat())
+    let names = [btf.names, TAG].concat();
+    btf::replace(object, &types, &names)
 }
 
 /// The words of a BTF declaration tag for the parameter of a function at `position`.
@@ -64,9 +66,10 @@ fn parameter_tag(name_offset: u32, function_id: u32, position: u32) -> [u32; 4] 
 
 /// Finds the parameters of a global BTF function that point to a program context (`xdp_md` or `__sk_buff`). Returns
 /// each one's position, and the byte offset of its type id in the BTF types. Other records have none.
-fn contexts(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
-    // A function's record holds its linkage in place of a count.
-    if function.kind != kind::FUNC || function.count != GLOBAL {
+fn context_parameters(btf: &Btf<'_>, function: &Record) -> Vec<(u32, usize)> {
+    // In a function's record, the field `count` holds its linkage, and `size_or_type` the type id of its prototype.
+    let is_global_function = function.kind == kind::FUNC && function.count == GLOBAL;
+    if !is_global_function {
         return Vec::new();
     }
     let Some(prototype) = btf.get(function.size_or_type) else { return Vec::new() };
@@ -102,7 +105,7 @@ mod tests {
         let tagged = add(&object).unwrap();
         let before = Btf::of(&object).unwrap();
         let after = Btf::of(&tagged).unwrap();
-        assert!(after.records.iter().all(|it| contexts(&after, it).is_empty()));
+        assert!(after.records.iter().all(|it| context_parameters(&after, it).is_empty()));
 
         let mut functions = Vec::new();
         for tag in after.records.iter().filter(|it| it.kind == kind::DECL_TAG) {

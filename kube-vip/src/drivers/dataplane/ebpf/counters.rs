@@ -93,14 +93,15 @@ pub fn backend(maps: &Maps, id: u32) -> BackendTraffic {
     maps.traffic.backend(id)
 }
 
-/// Resets the counters of a reused id.
+/// Resets the per-CPU counters of an id that is given to another frontend or backend. A failure is ignored, because it
+/// only leaves stale counts.
 pub fn clear<T: aya::Pod + Default>(map: &mut PerCpuArray<MapData, T>, id: u32) {
-    // The lookup yields the number of possible CPUs. A failure only leaves stale counts.
-    if let Ok(values) = map.get(&id, 0) {
-        let zeros = values.iter().map(|_| T::default()).collect::<Vec<_>>();
-        if let Ok(zeros) = PerCpuValues::try_from(zeros) {
-            let _ = map.set(id, zeros, 0);
-        }
+    // A write needs one value for each possible CPU, and a lookup returns that many.
+    let Ok(per_cpu) = map.get(&id, 0) else { return };
+    let zeros: Vec<_> = per_cpu.iter().map(|_| T::default()).collect();
+
+    if let Ok(zeros) = PerCpuValues::try_from(zeros) {
+        let _ = map.set(id, zeros, 0);
     }
 }
 

@@ -30,56 +30,69 @@ impl Devices {
     /// Computes the contents of the maps that describe this host's interfaces to the programs.
     pub(crate) fn of(desired: &DataPlane) -> Self {
         let mut contents = Self { mirror: desired.mirror.unwrap_or_default(), ..Self::default() };
+        contents.add_uplinks(desired);
+        contents.set_device_flags(desired);
+        contents
+    }
 
-        // An uplink without an Ethernet header is a tunnel, of which there may be hundreds. Tunnels are added last, and
-        // only while `UPLINKS` has room. Leaving one out affects only `kube-vip explain`, not the programs.
-        let (tunnels, ethernet): (Vec<_>, Vec<_>) =
+    /// Adds the planned uplinks. One without an Ethernet header is a tunnel, of which there may be hundreds, so tunnels
+    /// are added last, and only while the map `UPLINKS` has room. Leaving one out affects only `kube-vip explain`, not
+    /// the programs.
+    fn add_uplinks(&mut self, desired: &DataPlane) {
+        let (tunnels, ethernet_uplinks): (Vec<_>, Vec<_>) =
             desired.uplinks.values().partition(|uplink| uplink.lacks_ethernet);
-        for uplink in ethernet.into_iter().chain(tunnels) {
-            if uplink.lacks_ethernet && contents.uplinks.len() >= MAX_UPLINKS {
+
+        for uplink in ethernet_uplinks {
+            self.add_uplink(uplink);
+        }
+        for tunnel in tunnels {
+            if self.uplinks.len() >= MAX_UPLINKS {
                 break;
             }
-            contents.add_uplink(uplink);
+            self.add_uplink(tunnel);
         }
+    }
 
+    /// Sets the flags in the map `DEVICES` for the uplinks and the reply devices, which are the other interfaces that
+    /// may carry replies to clients.
+    fn set_device_flags(&mut self, desired: &DataPlane) {
         for link in desired.uplinks.values().chain(desired.reply_devices.values()) {
             if link.lacks_ethernet {
-                contents.device(link.index).flags |= NO_ETHERNET;
+                self.device(link.index).flags |= NO_ETHERNET;
             }
             // Another uplink, such as a VLAN, is stacked on this interface.
             if link.has_upper_uplink {
-                contents.device(link.index).flags |= HAS_UPPER_UPLINK;
+                self.device(link.index).flags |= HAS_UPPER_UPLINK;
             }
         }
+
         for link in desired.reply_devices.values() {
             // A side device is no uplink, but runs the balancer for the clients behind it.
             if is_side_device(link) {
-                contents.device(link.index).flags |= SIDE_DEVICE;
+                self.device(link.index).flags |= SIDE_DEVICE;
             }
         }
-        contents
     }
 
     /// Adds the MAC addresses of an uplink and its VIPs. If the uplink is a bond or bridge, also adds its ports.
     fn add_uplink(&mut self, uplink: &plan::Uplink) {
-        let own = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
-        self.uplinks.insert(uplink.index, own);
+        let uplink_entry = Uplink { mac: MacAddress::new(uplink.mac.0), pad: [0; 2] };
+        self.uplinks.insert(uplink.index, uplink_entry);
 
         for vip in &uplink.macvlan_vips {
-            self.vip_macs.insert(Address::from(*vip), own);
+            self.vip_macs.insert(Address::from(*vip), uplink_entry);
         }
         for (vip, mac) in &uplink.virtual_macs {
-            let entry = Uplink { mac: MacAddress::new(mac.0), ..own };
+            let entry = Uplink { mac: MacAddress::new(mac.0), ..uplink_entry };
             self.vip_macs.insert(Address::from(*vip), entry);
         }
 
-        // XDP runs on the ports, so they need the uplink's MAC address too. An earlier agent's native XDP program may
-        // be
-        // kept even if the plan asks for TC.
+        // XDP runs on the ports, so they need the uplink's MAC address too. Even if the plan asks for TC,
+        // `keeps_native` may leave an earlier agent's native XDP program attached.
         let may_use_xdp = uplink.xdp != XdpMode::Tc || uplink.keeps_native;
         for port in &uplink.ports {
             if may_use_xdp {
-                self.uplinks.insert(*port, own);
+                self.uplinks.insert(*port, uplink_entry);
             }
             self.devices.insert(*port, Device { bond: uplink.index, flags: 0 });
         }

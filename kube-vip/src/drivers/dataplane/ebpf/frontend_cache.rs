@@ -16,26 +16,26 @@ use crate::linux::memory::pack;
 /// Tracks the frontend in each cache bucket.
 #[derive(Default)]
 pub(crate) struct FrontendCache {
-    taken: BTreeMap<u32, FrontendKey>,
-    /// The maps may differ from `taken`.
-    unknown: bool,
+    frontend_by_bucket: BTreeMap<u32, FrontendKey>,
+    /// The maps may differ from `frontend_by_bucket`.
+    is_unknown: bool,
 }
 
 impl FrontendCache {
     /// The initial state for maps inherited from a previous agent.
     pub(crate) fn unknown() -> Self {
-        Self { unknown: true, ..Self::default() }
+        Self { is_unknown: true, ..Self::default() }
     }
 
     /// Whether the maps' contents are unknown, after a restart or a failed update. If so, the next update must
     /// include all frontends.
     pub(crate) fn are_unknown(&self) -> bool {
-        self.unknown
+        self.is_unknown
     }
 
     /// Releases spare memory after a bulk update.
     pub(crate) fn pack(&mut self) {
-        pack(&mut self.taken);
+        pack(&mut self.frontend_by_bucket);
     }
 
     /// Updates the direct-mapped cache in front of the eBPF map `FRONTENDS`, after the frontends in `changed` were
@@ -47,29 +47,45 @@ impl FrontendCache {
         gone: &[FrontendKey],
     ) -> Result<(), SysError> {
         // Mark the cache's contents as unknown until all writes have succeeded. An unknown cache is emptied first.
-        let was_unknown = std::mem::replace(&mut self.unknown, true);
+        let was_unknown = std::mem::replace(&mut self.is_unknown, true);
         if was_unknown {
-            self.taken.clear();
-            let all: Vec<u32> = (0..CACHE_BUCKETS as u32).collect();
-            clear_buckets(maps, &all)?;
+            self.evict_all(maps)?;
         }
 
-        // Changed frontends leave their buckets too, so that the programs never read a half-written entry.
-        let mut vacated = Vec::new();
-        for key in gone.iter().chain(changed.iter().map(|(key, _)| key)) {
+        // Changed frontends are evicted too, so that the programs never read a half-written entry.
+        let changed_keys = changed.iter().map(|(key, _)| key);
+        self.evict(maps, gone.iter().chain(changed_keys))?;
+        self.insert(maps, changed)?;
+
+        self.is_unknown = false;
+        Ok(())
+    }
+
+    fn evict_all(&mut self, maps: &Maps) -> Result<(), SysError> {
+        self.frontend_by_bucket.clear();
+        let all_buckets: Vec<u32> = (0..CACHE_BUCKETS as u32).collect();
+        clear_buckets(maps, &all_buckets)
+    }
+
+    /// Removes the frontends with these keys from the cache. A hash bucket that holds another frontend stays as it is.
+    fn evict<'a>(
+        &mut self,
+        maps: &Maps,
+        keys: impl Iterator<Item = &'a FrontendKey>,
+    ) -> Result<(), SysError> {
+        let mut buckets = Vec::new();
+        for key in keys {
             let bucket = bucket_of(key);
-            let is_cached = self.taken.get(&bucket) == Some(key);
+            let is_cached = self.frontend_by_bucket.get(&bucket) == Some(key);
             if is_cached {
-                vacated.push(bucket);
+                buckets.push(bucket);
             }
         }
-        clear_buckets(maps, &vacated)?;
-        for bucket in vacated {
-            self.taken.remove(&bucket);
-        }
 
-        self.insert(maps, changed)?;
-        self.unknown = false;
+        clear_buckets(maps, &buckets)?;
+        for bucket in buckets {
+            self.frontend_by_bucket.remove(&bucket);
+        }
         Ok(())
     }
 
@@ -81,15 +97,15 @@ impl FrontendCache {
         frontends: &[(FrontendKey, Frontend)],
     ) -> Result<(), SysError> {
         let mut ids = Vec::new();
-        let mut listed = Vec::new();
+        let mut list_entries = Vec::new();
         let mut buckets = Vec::new();
         let mut bucket_values = Vec::new();
 
         for (key, frontend) in frontends {
             // On a collision, the later frontend stays uncached.
-            if let Entry::Vacant(bucket) = self.taken.entry(bucket_of(key)) {
+            if let Entry::Vacant(bucket) = self.frontend_by_bucket.entry(bucket_of(key)) {
                 ids.push(frontend.id);
-                listed.push(Listed { key: *key, frontend: *frontend });
+                list_entries.push(Listed { key: *key, frontend: *frontend });
                 buckets.push(*bucket.key());
                 // A bucket holds the id plus one, because 0 marks it as empty.
                 bucket_values.push(frontend.id + 1);
@@ -97,7 +113,7 @@ impl FrontendCache {
             }
         }
 
-        update_batch(maps.frontend_list_fd.as_fd(), "FRONTEND_LIST", &ids, &listed)?;
+        update_batch(maps.frontend_list_fd.as_fd(), "FRONTEND_LIST", &ids, &list_entries)?;
         write_buckets(maps, &buckets, &bucket_values)
     }
 }

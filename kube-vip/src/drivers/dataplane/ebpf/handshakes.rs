@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
-use aya::Ebpf;
+use aya::{Ebpf, Pod};
 use kube_vip_common::address::Address;
 use kube_vip_common::backend::{Backend, IN_USE};
 use kube_vip_common::frontend::FrontendKey;
@@ -47,8 +47,7 @@ impl HandshakeCounters {
         let wanted: BTreeSet<FrontendKey> = ports.iter().map(frontend_key).collect();
         let mut present = BTreeSet::new();
         self.no_retry.read(|keys, _| {
-            let keys = keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>);
-            present.extend(keys);
+            present.extend(decode_array::<FrontendKey>(keys));
             Ok(())
         })?;
 
@@ -57,25 +56,27 @@ impl HandshakeCounters {
             sys::remove(map, NO_RETRY, key)?;
         }
         for key in wanted.difference(&present) {
+            // The map is used as a set, so the value has no meaning.
             sys::update(map, NO_RETRY, key, &0_u32)?;
         }
         Ok(())
     }
 
-    /// The counts by backend id, summed over all CPUs.
+    /// Reads the TCP handshake counters of each backend, summed over all CPUs, and returns them with the backend's id.
     pub(crate) fn read(&self) -> Result<Vec<(u32, Handshakes)>, SysError> {
         let (key_size, value_size) = self.counters.sizes();
         let mut all = Vec::new();
         self.counters.read(|keys, values| {
             let ids = keys.chunks(key_size).filter_map(sys::read::<u32>);
-            let counts = values.chunks(value_size).map(sum);
+            let counts = values.chunks(value_size).map(sum_over_cpus);
             all.extend(ids.zip(counts));
             Ok(())
         })?;
         Ok(all)
     }
 
-    /// The backend that has this id now.
+    /// Looks up the address, port and protocol of the backend with this id in the eBPF map `BACKENDS`. Returns `None`
+    /// if the id is unused.
     pub(crate) fn backend(&self, id: u32) -> Option<TransportAddr> {
         let backend: Backend = sys::lookup(self.backends.as_fd(), "BACKENDS", &id).ok()??;
         if backend.flags & IN_USE == 0 {
@@ -106,13 +107,14 @@ impl HandshakeCounters {
         let servers = Servers::new(&self.backends);
         let mut newest = None;
 
-        // Any recent client will do, and so will a partial read.
+        // A read error is ignored, because any recent client is good enough.
         let _ = table.read_batches(|flows: &[V::Tuple], endpoints: &[V::Endpoint]| {
             for (flow, endpoint) in flows.iter().zip(endpoints) {
                 if let Some((server, time)) = servers.of::<V>(endpoint)
                     && server == backend
                 {
-                    let (client, ..) = V::parts(flow);
+                    let (client, _vip, _protocol) = V::parts(flow);
+                    // Tuples are compared by their first field, so this keeps the client with the latest time.
                     newest = newest.max(Some((time, client.ip())));
                 }
             }
@@ -135,10 +137,11 @@ impl HandshakeCounters {
         let mut clients = BTreeSet::new();
         let table = self.flows.half_open::<V>();
 
-        // A partial read will do.
+        // A read error is ignored, because a sample is good enough. The table has a record for each flow's reply
+        // direction, whose source is the server.
         let _ = table.read_batches(|replies: &[V::Tuple], _: &[V::Endpoint]| {
             for reply in replies {
-                let (server, client, _) = V::parts(reply);
+                let (server, client, _protocol) = V::parts(reply);
                 if servers.contains(&server) && clients.len() < MAX_CLIENTS {
                     clients.insert(client.ip());
                 }
@@ -156,34 +159,44 @@ impl HandshakeCounters {
         &self,
         is_gone: impl Fn(&TransportAddr) -> bool,
     ) -> Result<Vec<(TransportAddr, IpAddr)>, SysError> {
-        let mut entries = Vec::new();
-        self.unrouted.read(|keys, values| {
-            let keys = keys.chunks(size_of::<FrontendKey>()).filter_map(sys::read::<FrontendKey>);
-            let clients = values.chunks(size_of::<Address>()).filter_map(sys::read::<Address>);
-            entries.extend(keys.zip(clients));
-            Ok(())
-        })?;
-
         let map = self.unrouted.map().as_fd();
         let mut clients = Vec::new();
-        for (key, client) in entries {
+
+        for (key, client) in self.read_unrouted()? {
             let port = frontend_port(&key);
             if is_gone(&port) {
                 sys::remove(map, UNROUTED, &key)?;
             } else if client != Address::default() {
-                // The zero address marks the client as taken.
+                // Reset the entry to the zero address, so that the next call does not return this client again.
                 sys::update(map, UNROUTED, &key, &Address::default())?;
                 clients.push((port, client.to_ip()));
             }
         }
         Ok(clients)
     }
+
+    /// Reads the eBPF map `UNROUTED`, which holds for each frontend the last client to which this host had no route.
+    fn read_unrouted(&self) -> Result<Vec<(FrontendKey, Address)>, SysError> {
+        let mut entries = Vec::new();
+        self.unrouted.read(|keys, values| {
+            let frontends = decode_array::<FrontendKey>(keys);
+            let clients = decode_array::<Address>(values);
+            entries.extend(frontends.zip(clients));
+            Ok(())
+        })?;
+        Ok(entries)
+    }
+}
+
+/// Decodes the bytes of a packed array of `T`.
+fn decode_array<T: Pod>(bytes: &[u8]) -> impl Iterator<Item = T> {
+    bytes.chunks(size_of::<T>()).filter_map(sys::read::<T>)
 }
 
 /// Sums the handshake counters in the bytes of a per-CPU map value.
-fn sum(per_cpu: &[u8]) -> Handshakes {
+fn sum_over_cpus(per_cpu: &[u8]) -> Handshakes {
     let mut sum = Handshakes::default();
-    for counts in per_cpu.chunks(size_of::<Handshakes>()).filter_map(sys::read::<Handshakes>) {
+    for counts in decode_array::<Handshakes>(per_cpu) {
         sum.opened = sum.opened.wrapping_add(counts.opened);
         sum.answered = sum.answered.wrapping_add(counts.answered);
         sum.completed = sum.completed.wrapping_add(counts.completed);

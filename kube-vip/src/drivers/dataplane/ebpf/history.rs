@@ -12,14 +12,23 @@ use super::tables::Table;
 /// One element of a table map, as raw words.
 pub(crate) type Words = [u32; SLOTS_PER_LINE as usize];
 
+/// The index into `NODES` that stands for no host.
+const NO_HOST: u16 = 0;
+
+/// The number of results that [`PreviousTable::carry_over`] caches.
+const CACHE_SIZE: usize = 256;
+
 /// The slots of the table being replaced, with their histories.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PreviousTable(Vec<PreviousSlot>);
+pub(crate) struct PreviousTable {
+    slots: Vec<PreviousSlot>,
+}
 
 impl PreviousTable {
     /// A table without history, from the nodes of its slots.
     pub(crate) fn of(nodes: &[u16]) -> Self {
-        Self(nodes.iter().map(|&node| PreviousSlot { node, ..PreviousSlot::default() }).collect())
+        let slots = nodes.iter().map(|&node| PreviousSlot { node, ..PreviousSlot::default() });
+        Self { slots: slots.collect() }
     }
 
     /// Parses the Maglev table that is being replaced from the elements of its kernel map; `None` if it does not have
@@ -34,24 +43,25 @@ impl PreviousTable {
     ) -> Option<Self> {
         const FIRST_SLOT_LINE: u32 = 1;
 
-        let [stored_slot_count, _, first_history_line, ..] = *lines.first()?;
+        let [stored_slot_count, _local_backend_count, first_history_line, ..] = *lines.first()?;
         if stored_slot_count != slot_count {
             return None;
         }
 
         let words = words_from(lines, FIRST_SLOT_LINE, slot_count)?;
-        let mut table: Vec<_> = words
+        let mut slots: Vec<_> = words
             .iter()
             .map(|word| decode_slot(Slot::from_bits(*word), Past::NONE, &node_of))
             .collect();
 
-        if first_history_line != 0 {
+        let has_histories = first_history_line != 0;
+        if has_histories {
             let packed_histories = words_from(lines, first_history_line, slot_count)?;
-            for (slot, packed) in table.iter_mut().zip(packed_histories) {
+            for (slot, packed) in slots.iter_mut().zip(packed_histories) {
                 slot.history = History::from(Past { nodes: packed.to_ne_bytes() });
             }
         }
-        Some(Self(table))
+        Some(Self { slots })
     }
 
     /// Decodes the slots of the Maglev table that is being replaced, if that is stored in the compact form of the
@@ -66,33 +76,39 @@ impl PreviousTable {
             let Some(&Entry { slot, past: packed_history }) = table.entry(index) else { break };
             slots.push(decode_slot(slot, packed_history, &node_of));
         }
-        Self(slots)
+        Self { slots }
     }
 
-    /// Converts this old table into a predecessor for a new table with another size or hash function.
-    ///
-    /// Any flow may then land in any of the `new_slot_count` slots. So every slot of the result names the same previous
-    /// hosts, which are collected from the whole old table.
+    /// Adapts this old Maglev table to a new one with another size or hash function, in which any flow may land in any
+    /// of the `new_slot_count` slots. All slots of the result are therefore equal, and name hosts from the whole old
+    /// table. `is_nat_hop` selects the nodes that are NAT next hops.
     pub(crate) fn rehashed(&self, new_slot_count: u32, is_nat_hop: impl Fn(u16) -> bool) -> Self {
-        let current = self.0.iter().map(|slot| slot.node);
-        let earlier = self.0.iter().flat_map(|slot| slot.history.0);
+        let current_hosts = self.slots.iter().map(|slot| slot.node);
+        let all_hosts = current_hosts.chain(self.previous_hosts());
 
-        let mut was_here = self.0.iter().any(|slot| slot.was_here);
-        // A slot has room for `DEPTH + 1` hosts. Any further hosts are left out, and report their connections instead.
+        // A slot has room for its own host and `DEPTH` previous ones. Any further hosts are left out, and report their
+        // connections instead.
         let mut hosts = Vec::new();
-        for node in current.chain(earlier).filter(|node| *node != 0) {
+        let mut had_local_flows = self.slots.iter().any(|slot| slot.was_here);
+        for host in all_hosts.filter(|host| *host != NO_HOST) {
             // The flows through a NAT next hop are recorded on this host, like those to local backends.
-            if node == THIS_NODE || is_nat_hop(node) {
-                was_here = true;
-            } else if hosts.len() <= DEPTH && !hosts.contains(&node) {
-                hosts.push(node);
+            if host == THIS_NODE || is_nat_hop(host) {
+                had_local_flows = true;
+            } else if hosts.len() <= DEPTH && !hosts.contains(&host) {
+                hosts.push(host);
             }
         }
 
-        // The first host becomes each slot's node and the rest its history. Node 0 means none.
-        hosts.resize(DEPTH + 1, 0);
+        // The first host becomes the slot's own, and the rest its history.
+        hosts.resize(DEPTH + 1, NO_HOST);
         let history = History(std::array::from_fn(|index| hosts[index + 1]));
-        Self(vec![PreviousSlot { history, node: hosts[0], was_here }; new_slot_count as usize])
+        let slot = PreviousSlot { node: hosts[0], history, was_here: had_local_flows };
+        Self { slots: vec![slot; new_slot_count as usize] }
+    }
+
+    /// The entries of all slots' histories, including duplicates and [`NO_HOST`].
+    fn previous_hosts(&self) -> impl Iterator<Item = u16> {
+        self.slots.iter().flat_map(|slot| slot.history.0)
     }
 
     /// Adds a standby host to the history of each slot that the new table gives to this host, if the history has room.
@@ -102,20 +118,22 @@ impl PreviousTable {
     /// If peers lose contact with this host, they send the slot's new connections to the standby. This host may never
     /// notice that, so it must always be able to look for connections there.
     pub(crate) fn add_standbys(&mut self, new_nodes: &[u16], standbys: &[u16]) {
-        for ((slot, &new_node), &standby) in self.0.iter_mut().zip(new_nodes).zip(standbys) {
+        for ((slot, &new_node), &standby) in self.slots.iter_mut().zip(new_nodes).zip(standbys) {
             let is_in_history = slot.history.names(standby);
             if new_node != THIS_NODE || is_in_history {
                 continue;
             }
-            if let Some(free) = slot.history.0.iter_mut().find(|host| **host == 0) {
-                *free = standby;
+
+            let History(previous_hosts) = &mut slot.history;
+            if let Some(free_entry) = previous_hosts.iter_mut().find(|host| **host == NO_HOST) {
+                *free_entry = standby;
             }
         }
     }
 
     /// Makes this host look for a local flow before it forwards a packet of any slot.
     pub(crate) fn add_this_host(&mut self) {
-        for slot in &mut self.0 {
+        for slot in &mut self.slots {
             slot.was_here = true;
         }
     }
@@ -123,7 +141,7 @@ impl PreviousTable {
     /// Makes this host look for a local flow before it forwards a packet of one of these Maglev `slots`.
     pub(crate) fn add_this_host_to(&mut self, slots: &BTreeSet<u32>) {
         for index in slots {
-            if let Some(slot) = self.0.get_mut(*index as usize) {
+            if let Some(slot) = self.slots.get_mut(*index as usize) {
                 slot.was_here = true;
             }
         }
@@ -141,7 +159,7 @@ impl PreviousTable {
 
     /// Whether any slot's history names a host that `is_kept` rejects.
     pub(crate) fn references_removed_host(&self, is_kept: impl Fn(u16) -> bool) -> bool {
-        self.0.iter().flat_map(|slot| slot.history.0).any(|node| node != 0 && !is_kept(node))
+        self.previous_hosts().any(|host| host != NO_HOST && !is_kept(host))
     }
 
     /// Derives the history (the list of previous hosts) of each slot of a new table from the same slot of this old one.
@@ -151,36 +169,42 @@ impl PreviousTable {
     /// Hosts that `is_kept` rejects leave the histories. `is_nat_hop` selects the nodes that are NAT next hops.
     pub(crate) fn carry_over(
         &self,
-        Table { slots, nodes, .. }: &mut Table,
+        new_table: &mut Table,
         is_kept: impl Fn(u16) -> bool,
         is_nat_hop: impl Fn(u16) -> bool,
     ) -> Vec<Past> {
         // A table has few distinct pairs of an old and a new slot, so their results are cached.
-        let mut cache = [None; 256];
-        let mut histories = Vec::with_capacity(slots.len());
+        let mut cache: [Option<(_, Slot, Past)>; CACHE_SIZE] = [None; CACHE_SIZE];
+        let mut histories = Vec::with_capacity(new_table.slots.len());
 
-        for ((old_slot, new_slot), new_node) in self.0.iter().zip(slots).zip(nodes) {
-            let key = (*old_slot, *new_slot, *new_node);
-            // Any cheap hash will do, because a hit is confirmed by the whole key.
-            let latest_previous_host = old_slot.history.0[0];
-            let hosts_hash = u32::from(old_slot.node) * 37 + u32::from(latest_previous_host) * 101;
-            let entry = &mut cache[(new_slot.backend() + hosts_hash) as usize % 256];
+        let new_slots = new_table.slots.iter_mut().zip(&new_table.nodes);
+        for (old_slot, (new_slot, &new_node)) in self.slots.iter().zip(new_slots) {
+            let key = (*old_slot, *new_slot, new_node);
+            let cache_entry = &mut cache[cache_index(old_slot, *new_slot)];
 
-            if let Some((cached_key, cached_slot, history)) = entry
+            if let Some((cached_key, flagged_slot, history)) = cache_entry
                 && *cached_key == key
             {
-                *new_slot = *cached_slot;
+                *new_slot = *flagged_slot;
                 histories.push(*history);
             } else {
                 // This computes the history, and also sets the flags in `new_slot`.
-                let history = old_slot.follow(new_slot, *new_node, &is_kept, &is_nat_hop);
-                *entry = Some((key, *new_slot, history));
+                let history = old_slot.follow(new_slot, new_node, &is_kept, &is_nat_hop);
+                *cache_entry = Some((key, *new_slot, history));
                 histories.push(history);
             }
         }
 
         if histories.iter().any(|history| history.is_some()) { histories } else { Vec::new() }
     }
+}
+
+/// Hashes an old and a new slot to a position in the cache of [`PreviousTable::carry_over`]. Any cheap hash will do,
+/// because a hit is confirmed by the whole key.
+fn cache_index(old_slot: &PreviousSlot, new_slot: Slot) -> usize {
+    let History([latest_previous_host, ..]) = old_slot.history;
+    let hosts_hash = u32::from(old_slot.node) * 37 + u32::from(latest_previous_host) * 101;
+    (new_slot.backend() + hosts_hash) as usize % CACHE_SIZE
 }
 
 /// The first `count` words from the start of a line.
@@ -261,7 +285,7 @@ mod tests {
     fn removed_hosts_are_dropped_from_slot_history() {
         let but = |gone: u16| move |node| node != gone;
         let old = |node, nodes| PreviousSlot { node, history: past(nodes).into(), was_here: false };
-        let before = PreviousTable(vec![old(2, &[4, 3]), old(3, &[])]);
+        let before = PreviousTable { slots: vec![old(2, &[4, 3]), old(3, &[])] };
         assert!(before.references_removed_host(but(4)));
         assert!(!before.references_removed_host(but(5)));
         let mut now = table(&[2, 3]);
@@ -278,7 +302,7 @@ mod tests {
             assert!(now.slots[0].was_here() && now.slots[0].has_history(), "{other}");
             before = read_back(&now, &pasts);
         }
-        assert!(before.0.iter().all(|slot| !slot.history.names(HERE)));
+        assert!(before.slots.iter().all(|slot| !slot.history.names(HERE)));
         let mut back = table(&[HERE]);
         follow(&before, &mut back);
         assert!(!back.slots[0].was_here(), "the slot is local again");
@@ -299,7 +323,7 @@ mod tests {
                 let mut now = Table { locals: vec![Slot::new(1, HERE); locals], ..table(nodes) };
                 let pasts = follow(&before, &mut now);
                 let read = read_back(&now, &pasts);
-                for (index, (old, new)) in before.0.iter().zip(&read.0).enumerate() {
+                for (index, (old, new)) in before.slots.iter().zip(&read.slots).enumerate() {
                     let past = pasts.get(index).copied().unwrap_or_default();
                     let slot = now.slots[index];
                     let node = nodes[index];

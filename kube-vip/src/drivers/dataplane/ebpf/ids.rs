@@ -9,7 +9,8 @@ use kube_vip_base::CowMap;
 pub(crate) struct Ids<K> {
     first: u32,
     limit: u32,
-    next: u32,
+    /// The lowest id that has never been used. All higher ones are unused too.
+    next_unused: u32,
     taken: CowMap<K, u32>,
     free: BTreeSet<u32>,
     /// The most recently released ids, oldest first. They are reused only if no other id is left.
@@ -46,7 +47,7 @@ impl<K: Ord + Clone> Ids<K> {
         Self {
             first,
             limit,
-            next: first,
+            next_unused: first,
             taken: CowMap::new(),
             free: BTreeSet::new(),
             quarantined: VecDeque::new(),
@@ -78,18 +79,20 @@ impl<K: Ord + Clone> Ids<K> {
         }
     }
 
-    /// Allocates an id for a key that has none, preferring the lowest released id. `what` names the resource in the
-    /// error if all ids are in use.
+    /// Allocates an id for a key that has none. It prefers the lowest free id, then a new one, and last an id in
+    /// quarantine, which was released only recently. `what` names the resource in the error if all ids are in use.
     pub(crate) fn take(&mut self, key: K, what: &'static str) -> Result<u32, CapacityError> {
-        let id = if self.free.is_empty() && self.next < self.limit {
-            self.next += 1;
-            self.next - 1
+        let id = if self.free.is_empty() && self.next_unused < self.limit {
+            let new_id = self.next_unused;
+            self.next_unused += 1;
+            new_id
         } else {
-            let released = self.free.pop_first().or_else(|| self.quarantined.pop_front());
-            let id = released.ok_or(CapacityError { limit: self.limit, what })?;
-            self.reused.insert(id);
-            id
+            let released_id = self.free.pop_first().or_else(|| self.quarantined.pop_front());
+            let released_id = released_id.ok_or(CapacityError { limit: self.limit, what })?;
+            self.reused.insert(released_id);
+            released_id
         };
+
         self.taken.insert(key, id);
         Ok(id)
     }
@@ -105,37 +108,40 @@ impl<K: Ord + Clone> Ids<K> {
         self.is_inherited = true;
     }
 
-    /// Restores a key's id after a restart, unless either is already in use.
+    /// Gives `key` the id that it had before a restart. Does nothing if the id is out of range or in use, or if the key
+    /// has one already.
     pub(crate) fn adopt(&mut self, key: K, id: u32) {
-        // During a restart, every id below `next` is either in `free` or taken.
-        let is_taken = id < self.next && !self.free.contains(&id);
+        // During a restart, every id below `next_unused` is either in `free` or taken.
+        let is_taken = id < self.next_unused && !self.free.contains(&id);
         let is_in_range = (self.first..self.limit).contains(&id);
         if !is_in_range || is_taken || self.taken.contains_key(&key) {
             return;
         }
 
-        // Any ids that `next` skips to get past this one become free.
-        self.free.extend(self.next..id);
+        // Any ids that `next_unused` skips to get past this one become free.
+        self.free.extend(self.next_unused..id);
         self.free.remove(&id);
-        self.next = self.next.max(id + 1);
+        self.next_unused = self.next_unused.max(id + 1);
         self.taken.insert(key, id);
     }
 
-    /// Quarantines the lowest unused ids, which a previous process has most likely released last. Call this after
-    /// adopting its ids.
+    /// Fills the quarantine, which delays the reuse of ids, with the lowest unused ids. A previous process has most
+    /// likely released those last. Call this after adopting the ids that it still used.
     pub(crate) fn quarantine_inherited(&mut self) {
         while self.quarantined.len() < self.quarantine_size as usize {
             if let Some(id) = self.free.pop_first() {
                 self.quarantined.push_back(id);
-            } else if self.next < self.limit {
-                self.quarantined.push_back(self.next);
-                self.next += 1;
+            } else if self.next_unused < self.limit {
+                self.quarantined.push_back(self.next_unused);
+                self.next_unused += 1;
             } else {
                 break;
             }
         }
     }
 
+    /// Takes a key's id away and returns it. The id enters the quarantine, which delays its reuse. If that overflows,
+    /// its oldest id becomes free.
     pub(crate) fn release(&mut self, key: &K) -> Option<u32> {
         let id = self.get(key)?;
         self.taken.remove(key);

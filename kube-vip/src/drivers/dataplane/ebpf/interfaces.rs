@@ -7,7 +7,7 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 use super::attach::{Attachment, BridgePorts, Egress, Ingress, Role, Target};
-use super::cleanup::remove_filters;
+use super::cleanup::remove_filters_except;
 use super::devices::Devices;
 use super::object::Object;
 use super::pins::Pins;
@@ -23,6 +23,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Felix creates this when it manages XDP. The plan sees only Calico's devices, and with Canal a node without Pods
 /// has none.
 const CALICO_PINS: &str = "/sys/fs/bpf/calico/xdp";
+
+/// The interfaces that need programs, by name, each with its plan and its role.
+type WantedInterfaces<'a> = BTreeMap<&'a String, (&'a Uplink, Role)>;
 
 /// The attachments of all interfaces.
 #[derive(Default)]
@@ -67,7 +70,9 @@ impl Interfaces {
 
     /// Whether the XDP program is attached anywhere.
     pub(crate) fn uses_xdp(&self) -> bool {
-        self.attachments.values().any(|at| matches!(at.ingress, Ingress::Native | Ingress::Generic))
+        self.attachments
+            .values()
+            .any(|attachment| matches!(attachment.ingress, Ingress::Native | Ingress::Generic))
     }
 
     /// Attaches and detaches programs to match `desired`.
@@ -79,32 +84,29 @@ impl Interfaces {
         mut context: AttachContext<'_>,
         desired: &DataPlane,
     ) -> Result<(), SyncError> {
-        let wanted = wanted(desired);
-        let ports = BridgePorts::wanted(desired);
-        self.release(&context, &wanted, &ports);
+        let wanted = wanted_interfaces(desired);
+        let wanted_bridge_ports = BridgePorts::wanted(desired);
+        let is_audit_due = !self.is_audited;
 
-        let devices = Devices::of(desired);
-        if self.devices.as_ref() != Some(&devices) {
-            devices.write(&mut context.object.maps)?;
-            self.devices = Some(devices);
-        }
+        self.detach_unwanted(&context, &wanted, &wanted_bridge_ports);
+        self.update_interface_maps(context.object, desired)?;
 
         self.fall_back_to_tc_if_xdp_is_harmful(desired);
-        // Side devices are the interfaces other than uplinks behind which there may be clients.
-        self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
-        let is_audit_due = !self.is_audited;
-        self.bridge_ports.attach(&mut context, &ports, is_audit_due);
+        self.decide_on_side_devices(&context, desired);
 
+        self.bridge_ports.attach(&mut context, &wanted_bridge_ports, is_audit_due);
         self.attach_all(&mut context, desired, &wanted);
         // If XDP has just failed on one interface, all of them must use TC.
         self.spread_tc_fallback(&mut context, desired, &wanted);
 
+        // While an unused XDP program stays pinned, the next agent would have to load a replacement for it.
         if is_audit_due
             && !self.uses_xdp()
             && let Some(pins) = context.pins
         {
             xdp_chain::unpin_program(pins.maps());
         }
+        // Packets that large receive offload (LRO) has merged cannot be forwarded to backends.
         if !desired.frontends.is_empty() {
             self.disable_lro();
         }
@@ -113,16 +115,38 @@ impl Interfaces {
         Ok(())
     }
 
-    /// Attaches the programs to the `wanted` interfaces. The primary uplink, which this node's own IPv4 next hop names,
-    /// comes last: as soon as it answers their probes, peers forward packets here on all links.
+    /// Writes the eBPF maps that describe this host's interfaces, unless their contents are unchanged.
+    fn update_interface_maps(
+        &mut self,
+        object: &mut Object,
+        desired: &DataPlane,
+    ) -> Result<(), SyncError> {
+        let devices = Devices::of(desired);
+        if self.devices.as_ref() != Some(&devices) {
+            devices.write(&mut object.maps)?;
+            self.devices = Some(devices);
+        }
+        Ok(())
+    }
+
+    /// Decides whether side devices get the load-balancing program. Those are the interfaces other than uplinks behind
+    /// which there may be clients.
+    fn decide_on_side_devices(&mut self, context: &AttachContext<'_>, desired: &DataPlane) {
+        self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
+    }
+
+    /// Attaches the programs to the `wanted` interfaces. The primary uplink, which is the interface of this node's own
+    /// IPv4 next hop in the plan, comes last. As soon as it answers the peers' probes, they forward packets to this
+    /// host on all links, so the others must be ready.
     fn attach_all(
         &mut self,
         context: &mut AttachContext<'_>,
         desired: &DataPlane,
-        wanted: &BTreeMap<&String, (&Uplink, Role)>,
+        wanted: &WantedInterfaces<'_>,
     ) {
-        let local = desired.nodes.values().find(|node| node.local);
-        let primary_index = local.and_then(|node| node.hop4.as_ref()).map(|hop| hop.interface);
+        let this_node = desired.nodes.values().find(|node| node.local);
+        let own_ipv4_hop = this_node.and_then(|node| node.hop4.as_ref());
+        let primary_index = own_ipv4_hop.map(|hop| hop.interface);
         let (primary, others): (Vec<_>, Vec<_>) =
             wanted.iter().partition(|(_, (uplink, _))| Some(uplink.index) == primary_index);
 
@@ -136,13 +160,14 @@ impl Interfaces {
         &mut self,
         context: &mut AttachContext<'_>,
         desired: &DataPlane,
-        wanted: &BTreeMap<&String, (&Uplink, Role)>,
+        wanted: &WantedInterfaces<'_>,
     ) {
         if self.fallback.is_none()
             && let Some(fallback) = self.find_fallback()
         {
             self.fallback = Some(fallback);
-            self.balances_on_side_devices = context.has_frontends && self.uses_only_tc(desired);
+            self.decide_on_side_devices(context, desired);
+            // `attach` applies `self.fallback` to each interface's plan.
             for (name, (uplink, role)) in wanted {
                 self.attach(context, name, uplink, *role);
             }
@@ -161,7 +186,8 @@ impl Interfaces {
         None
     }
 
-    /// Switches LRO off once for each uplink that has the balancer.
+    /// Switches large receive offload (LRO) off on each uplink that runs the load-balancing program, unless that has
+    /// been done before.
     fn disable_lro(&mut self) {
         for (name, attachment) in &mut self.attachments {
             let is_balancing =
@@ -177,7 +203,8 @@ impl Interfaces {
         desired.uplinks.iter().all(|(name, uplink)| {
             let planned = self.with_tc_fallback(name, uplink);
             let attached = self.attachments.get(name);
-            let is_native = attached.is_some_and(|at| at.ingress == Ingress::Native);
+            let is_native =
+                attached.is_some_and(|attachment| attachment.ingress == Ingress::Native);
             // An attached native XDP program may be kept despite the plan, because detaching it might reset the link.
             let stays_at_xdp = planned.keeps_native && is_native;
             planned.xdp == XdpMode::Tc && !stays_at_xdp
@@ -197,38 +224,40 @@ impl Interfaces {
         }
     }
 
-    /// Detaches from all interfaces. Returns those to which this instance added a clsact qdisc.
+    /// Detaches the programs from all interfaces. Returns the indices of the interfaces to which this kube-vip instance
+    /// added a clsact qdisc. The qdiscs themselves stay.
     pub(crate) fn clear(&mut self) -> BTreeSet<u32> {
-        let mut qdiscs = self.bridge_ports.qdiscs();
-        self.bridge_ports.retain(&BTreeSet::new());
+        let mut with_own_qdisc = self.bridge_ports.qdiscs();
+        self.bridge_ports.detach_all();
 
         for (name, attachment) in std::mem::take(&mut self.attachments) {
             if attachment.added_clsact {
-                qdiscs.insert(attachment.uplink.index);
+                with_own_qdisc.insert(attachment.uplink.index);
             }
             detach(&name, attachment);
         }
-        qdiscs
+        with_own_qdisc
     }
 
     /// Detaches the programs from the interfaces that are no longer `wanted` or have another index or role, and from
-    /// the bridge ports that are not in `ports`. The first call also detaches those that only a previous agent used.
-    fn release(
+    /// the bridge ports that are not in `bridge_ports`. The first call also detaches them from the interfaces that only
+    /// a previous agent used.
+    fn detach_unwanted(
         &mut self,
         context: &AttachContext<'_>,
-        wanted: &BTreeMap<&String, (&Uplink, Role)>,
-        ports: &BTreeSet<u32>,
+        wanted: &WantedInterfaces<'_>,
+        bridge_ports: &BTreeSet<u32>,
     ) {
-        self.bridge_ports.retain(ports);
+        self.bridge_ports.retain(bridge_ports);
 
-        let gone: Vec<_> = self
+        let unwanted: Vec<_> = self
             .attachments
             .extract_if(.., |name, attachment| {
                 let Some((uplink, role)) = wanted.get(name) else { return true };
                 uplink.index != attachment.uplink.index || *role != attachment.role
             })
             .collect();
-        for (name, attachment) in gone {
+        for (name, attachment) in unwanted {
             // The removed uplink may have been the reason for falling back from XDP to TC.
             if attachment.role == Role::Uplink {
                 self.fallback = None;
@@ -239,31 +268,22 @@ impl Interfaces {
         if !self.has_detached_inherited
             && let Some(pins) = context.pins
         {
-            detach_inherited(pins, context.tag, wanted, ports);
+            detach_inherited(pins, context.tag, wanted, bridge_ports);
             self.has_detached_inherited = true;
         }
     }
 
-    /// Creates or refreshes an interface's attachment, and logs any change.
+    /// Attaches the programs to an interface, or refreshes its existing attachment, and logs any change.
     fn attach(&mut self, context: &mut AttachContext<'_>, name: &str, uplink: &Uplink, role: Role) {
         let mut uplink = self.with_tc_fallback(name, uplink);
-        // A side device is no uplink, but may have clients behind it. It gets the balancer only if all uplinks use TC.
-        let may_have_clients = role == Role::Replies && is_side_device(&uplink);
-        if may_have_clients && !self.balances_on_side_devices {
-            uplink.xdp = XdpMode::None;
-            if context.has_frontends && !self.attachments.contains_key(name) {
-                info!(
-                    interface = name,
-                    "with XDP, clients on this interface do not reach the VIPs' balanced ports; \
-                     if it has any, set xdpMode: tc"
-                );
-            }
+        if role == Role::Replies && is_side_device(&uplink) {
+            self.restrict_side_device(name, &mut uplink, context.has_frontends);
         }
-
-        let old = self.attachments.remove(name);
-        let before = old.as_ref().map(state);
         let target = Target { pins: context.pins, tag: context.tag, name, ifindex: uplink.index };
-        let attachment = match old {
+
+        let existing = self.attachments.remove(name);
+        let old_state = existing.as_ref().map(logged_state);
+        let attachment = match existing {
             Some(mut attachment) => {
                 self.refresh(&mut attachment, context.object, &target, uplink);
                 attachment
@@ -271,10 +291,29 @@ impl Interfaces {
             None => Attachment::new(context.object, &target, uplink, role),
         };
 
-        if before != Some(state(&attachment)) {
+        if old_state != Some(logged_state(&attachment)) {
             log_attachment(name, &attachment, role);
         }
         self.attachments.insert(name.to_owned(), attachment);
+    }
+
+    /// Removes the load-balancing program from the `plan` of a side device, an interface other than an uplink behind
+    /// which there may be clients. The program stays only if there are frontends and all uplinks use TC. If XDP is the
+    /// obstacle, that is logged before the device is first attached.
+    fn restrict_side_device(&self, name: &str, plan: &mut Uplink, has_frontends: bool) {
+        if self.balances_on_side_devices {
+            return;
+        }
+
+        // This mode disables the load-balancing program at every hook, including TC.
+        plan.xdp = XdpMode::None;
+        if has_frontends && !self.attachments.contains_key(name) {
+            info!(
+                interface = name,
+                "with XDP, clients on this interface do not reach the VIPs' balanced ports; \
+                 if it has any, set xdpMode: tc"
+            );
+        }
     }
 
     /// Attaches an interface's programs again if its plan (`uplink`) has changed or a program is missing. During an
@@ -305,12 +344,10 @@ impl Interfaces {
         }
     }
 
-    /// Sets `fallback`, which moves all uplinks from XDP to TC, if native XDP would conflict with Calico or cost an
-    /// uplink its offloads. The planner cannot see either, because they show only in the host's `/sys`.
+    /// Sets `fallback`, which moves all uplinks from XDP to TC, if native XDP would do harm on one of them. Clears a
+    /// fallback that existed only because there was nothing to balance, once the plan allows XDP again.
     fn fall_back_to_tc_if_xdp_is_harmful(&mut self, desired: &DataPlane) {
         for (name, uplink) in &desired.uplinks {
-            // The planner also chooses TC while there is nothing to balance. That fallback ends once it allows XDP
-            // again.
             let was_only_idle =
                 self.fallback.as_ref().is_some_and(|fallback| fallback.reason == NOT_BALANCING);
             if was_only_idle && uplink.xdp == XdpMode::Auto {
@@ -319,19 +356,28 @@ impl Interfaces {
 
             // `keeps_native` means that an earlier agent's native XDP program would stay attached.
             let may_use_xdp = uplink.xdp == XdpMode::Auto || uplink.keeps_native;
-            if !may_use_xdp || self.fallback.is_some() {
-                continue;
+            if may_use_xdp
+                && self.fallback.is_none()
+                && let Some(reason) = self.reason_to_avoid_xdp(name, uplink)
+            {
+                self.fallback =
+                    Some(TcFallback { uplink: name.clone(), reason: reason.to_owned() });
             }
+        }
+    }
 
-            let is_attached = self.attachments.get(name).is_some_and(|at| at.uplink == *uplink);
-            let reason = if Path::new(CALICO_PINS).exists() {
-                "Calico manages the XDP hook on this host"
-            } else if !is_attached && offloads::are_lost_under_xdp(name) {
-                "XDP would turn off the hypervisor's receive offloads for the whole host"
-            } else {
-                continue;
-            };
-            self.fallback = Some(TcFallback { uplink: name.clone(), reason: reason.to_owned() });
+    /// Why native XDP would do harm on an uplink, if it would: it may conflict with Calico, or cost the host its
+    /// offloads. The planner cannot see either, because they show only in the host's `/sys`.
+    fn reason_to_avoid_xdp(&self, name: &str, uplink: &Uplink) -> Option<&'static str> {
+        let is_attached_as_planned =
+            self.attachments.get(name).is_some_and(|attachment| attachment.uplink == *uplink);
+
+        if Path::new(CALICO_PINS).exists() {
+            Some("Calico manages the XDP hook on this host")
+        } else if !is_attached_as_planned && offloads::are_lost_under_xdp(name) {
+            Some("XDP would turn off the hypervisor's receive offloads for the whole host")
+        } else {
+            None
         }
     }
 
@@ -355,7 +401,7 @@ impl Interfaces {
 
 /// The interfaces that need programs, by name, each with its role. One that is both an uplink and a reply device counts
 /// as an uplink.
-fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
+fn wanted_interfaces(desired: &DataPlane) -> WantedInterfaces<'_> {
     let mut wanted = BTreeMap::new();
     for (name, device) in &desired.reply_devices {
         wanted.insert(name, (device, Role::Replies));
@@ -367,31 +413,34 @@ fn wanted(desired: &DataPlane) -> BTreeMap<&String, (&Uplink, Role)> {
 }
 
 /// Detaches a previous agent's programs from the hooks that are no longer wanted. All `wanted` interfaces keep their
-/// egress program. The ingress program stays on the bridge `ports`, and where clients' packets may arrive.
+/// egress program. The ingress program stays on the `bridge_ports`, and where clients' packets may arrive.
 fn detach_inherited(
     pins: &Pins,
     tag: u32,
-    wanted: &BTreeMap<&String, (&Uplink, Role)>,
-    ports: &BTreeSet<u32>,
+    wanted: &WantedInterfaces<'_>,
+    bridge_ports: &BTreeSet<u32>,
 ) {
-    let mut ingress = ports.clone();
-    let mut egress = BTreeSet::new();
+    let mut kept_ingress = bridge_ports.clone();
+    let mut kept_egress = BTreeSet::new();
     for (device, role) in wanted.values() {
-        if *role == Role::Uplink || is_side_device(device) {
-            ingress.insert(device.index);
+        let receives_clients = *role == Role::Uplink || is_side_device(device);
+        if receives_clients {
+            kept_ingress.insert(device.index);
         }
-        egress.insert(device.index);
+        kept_egress.insert(device.index);
     }
 
-    pins.keep_links(&ingress, &egress);
-    remove_filters(pins, tag, &ingress, &egress);
+    // A program is attached either by a pinned link (XDP, TCX) or as a clsact filter.
+    pins.unpin_links_except(&kept_ingress, &kept_egress);
+    remove_filters_except(pins, tag, &kept_ingress, &kept_egress);
 }
 
 /// The part of an attachment whose changes are logged.
-fn state(attachment: &Attachment) -> (Ingress, Egress, Option<String>) {
+fn logged_state(attachment: &Attachment) -> (Ingress, Egress, Option<String>) {
     (attachment.ingress, attachment.egress, attachment.reason.clone())
 }
 
+/// Logs at which hooks an interface's programs are attached, as a warning if the attachment is degraded.
 fn log_attachment(name: &str, attachment: &Attachment, role: Role) {
     let ingress = match attachment.ingress {
         Ingress::None if role == Role::Replies => "replies only",
@@ -406,7 +455,8 @@ fn log_attachment(name: &str, attachment: &Attachment, role: Role) {
         Egress::None => "none",
     };
 
-    // At TC, a reason that only explains the choice of hook is no fault.
+    // `reason` combines all problems. If it only explains why TC is used instead of XDP (`hook_reason`), nothing is
+    // wrong.
     let is_healthy =
         attachment.ingress == Ingress::Tc && attachment.reason == attachment.hook_reason;
     match &attachment.reason {

@@ -41,16 +41,22 @@ impl Ipv6Upgrade {
     /// IPv6, unless that is in progress or has failed recently.
     pub fn is_pending(&mut self, driver: &Driver, ipv6: bool) -> bool {
         let is_pending = driver.lacks(ipv6);
-        if let Some(retry_at) = self.retry_at
-            && (retry_at <= Instant::now() || memory::tight_limit() != self.tight_limit)
-        {
-            self.retry_at = None;
-        }
+        self.end_retry_delay_if_due();
 
         if is_pending && self.loading.is_none() && self.retry_at.is_none() {
             self.loading = driver.reload(ipv6);
         }
         is_pending
+    }
+
+    /// Allows another attempt to load the programs once the delay after a failure has passed. A changed memory limit
+    /// ends the delay early, because the old limit may have caused the failure.
+    fn end_retry_delay_if_due(&mut self) {
+        if let Some(retry_at) = self.retry_at
+            && (retry_at <= Instant::now() || memory::tight_limit() != self.tight_limit)
+        {
+            self.retry_at = None;
+        }
     }
 
     /// The time until a failed load is retried.
@@ -84,7 +90,8 @@ impl Ipv6Upgrade {
         }
     }
 
-    /// Waits for the programs; `None` if loading failed. Never completes if no load is running.
+    /// Waits for the programs with IPv6 that are being loaded in the background. If loading fails, stores the reason in
+    /// `refused`, schedules a retry and returns `None`. Never completes if no load is running.
     pub async fn loaded(&mut self) -> Option<Loaded> {
         let Some(Loading { task, limits }) = &mut self.loading else { return pending().await };
         let result = task.await;
@@ -101,12 +108,17 @@ impl Ipv6Upgrade {
         };
         self.refused =
             Some(format!("failed to load the programs with IPv6; only IPv4 is served: {reason}"));
+        self.schedule_retry();
+        None
+    }
 
+    /// Sets when a failed load is retried. The delay is much longer if the memory limit is so tight that the kernel's
+    /// verifier may exceed it.
+    fn schedule_retry(&mut self) {
         self.tight_limit = memory::tight_limit();
         let delay =
             if self.tight_limit.is_some() { RETRY_INTERVAL_WITHOUT_MEMORY } else { RETRY_INTERVAL };
         self.retry_at = Some(Instant::now() + delay);
-        None
     }
 }
 

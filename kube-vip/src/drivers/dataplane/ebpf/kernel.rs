@@ -1,6 +1,5 @@
 //! Loads an instance's eBPF programs and maps, or takes them over from a previous agent.
 
-use std::collections::BTreeSet;
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -9,13 +8,14 @@ use kube_vip_common::settings::VACATED;
 use tracing::{info, warn};
 
 use super::attach::chain;
-use super::cleanup::remove_filters;
+use super::cleanup::remove_all_filters;
 use super::closed_port::ClosedPort;
 use super::flow_tables::{FlowTables, Monitor, sizes};
-use super::object::{Hook, LoadError, Object, Unloaded, XDP, fingerprint, load_error};
+use super::object::{Hook, LoadError, Object, TemplateMaps, XDP, fingerprint, load_error};
 use super::pins::{Leftover, Pins};
 use super::preload::PreloadedPrograms;
 use super::sync::{Changes, MapSync, SyncError};
+use super::sys::MapInfo;
 use super::table_pins::TablePins;
 use super::takeover::{pin_layout, pinned_layout, read_layout, take_over};
 use super::{verified, xdp_chain};
@@ -48,24 +48,22 @@ impl Kernel {
         preloaded: Option<PreloadedPrograms>,
     ) -> Result<Self, LoadError> {
         let mut pins = secure_pins(instance);
-        let preloaded = preloaded
-            .zip(pins.as_ref())
-            .and_then(|(programs, pins)| programs.promote(pins, limits));
+        let preloaded = match (preloaded, &pins) {
+            (Some(programs), Some(pins)) => programs.promote(pins, limits),
+            _ => None,
+        };
 
-        // Without pins, programs with IPv6 could not replace these later.
+        // Programs without IPv6 can be replaced later only if their maps are pinned. Otherwise include IPv6 at once.
         let ipv6 = limits.ipv6 || pins.is_none();
         let mut limits = Limits { ipv6, ..limits.clone() };
         let tag = tag(instance);
 
+        // Programs are preloaded only if no previous agent has left any pins.
         let inheritance = match preloaded {
             Some(_) => Inheritance::Nothing,
             None => prepare_pins(&mut pins, &limits, hook, tag)?,
         };
-        // The previous agent had not yet replaced its programs with those for IPv6, perhaps for lack of memory. Continue
-        // like it, because a failure here would end all connections.
-        if matches!(inheritance, Inheritance::Maps)
-            && pins.as_ref().is_some_and(|pins| verified::has_ipv4_programs(pins.maps()))
-        {
+        if must_resume_without_ipv6(&inheritance, pins.as_ref()) {
             limits.ipv6 = false;
         }
 
@@ -76,24 +74,11 @@ impl Kernel {
                 load(preloaded, hook, &limits, pins.as_ref())?
             }
         };
-        if started_empty
-            && let Some(pins) = &pins
-            && let Err(error) = pin_layout(pins, &pinned_layout(pins))
-        {
-            warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
+        if started_empty && let Some(pins) = &pins {
+            pin_layout_of_new_maps(pins);
         }
 
-        let mut map_sync = MapSync::new(&object.maps, &limits).map_err(LoadError::Mirror)?;
-        if let Some(pins) = &pins {
-            pins.record_object(&fingerprint());
-            object.pin_programs(&limits, pins.maps());
-            map_sync.pin_tables(TablePins::create(pins));
-        }
-        if !started_empty {
-            info!("taking over the previous agent's data plane");
-            map_sync.recover(&object.maps);
-        }
-
+        let map_sync = start_map_sync(&object, &limits, pins.as_ref(), started_empty)?;
         let closed = reserve_closed_port();
         let monitor = watch_flow_tables(&mut object, pins.as_ref(), &mut limits)?;
 
@@ -108,8 +93,8 @@ impl Kernel {
             tag,
             _monitor: monitor,
         };
-        // Clear the previous agent's exit flag now, because addresses are added before the first plan rewrites the
-        // settings.
+        // An exiting agent may set the flag "vacated", which makes the programs yield to other load balancers. Clear it
+        // here, because addresses are added before the first plan rewrites the settings.
         kernel.set_vacated(false);
         Ok(kernel)
     }
@@ -198,6 +183,7 @@ fn prepare_pins(
 /// Decides what becomes of the data plane that a previous agent has pinned. Its maps are reused if they are compatible.
 /// Otherwise their entries are migrated to new maps, and if that fails too, everything is removed.
 fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inheritance, LoadError> {
+    // The previous agent may have exited while it was growing a flow table.
     if let Err(error) = FlowTables::recover(pins.maps()) {
         warn!(error = %chain(&error), "failed to finish growing a flow table; recent connections may be lost");
     }
@@ -212,7 +198,10 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
     if leftovers.is_empty() {
         return Ok(Inheritance::Nothing);
     }
-    if pins.is_only_leftover(&leftovers) && can_reuse_maps(pins, &leftovers[0], limits)? {
+    if let [only_leftover] = leftovers.as_slice()
+        && pins.has_current_version(only_leftover)
+        && can_reuse_maps(pins, only_leftover, limits)?
+    {
         return Ok(Inheritance::Maps);
     }
 
@@ -229,6 +218,43 @@ fn inherit(pins: &Pins, limits: &Limits, hook: Hook, tag: u32) -> Result<Inherit
             Ok(Inheritance::Nothing)
         }
     }
+}
+
+/// Whether the programs must be loaded without IPv6 at first, because the maps are inherited from an agent that ran
+/// such programs. It may have lacked the memory to load those with IPv6, and a failure to load them at startup would
+/// end all connections.
+fn must_resume_without_ipv6(inheritance: &Inheritance, pins: Option<&Pins>) -> bool {
+    matches!(inheritance, Inheritance::Maps)
+        && pins.is_some_and(|pins| verified::has_ipv4_programs(pins.maps()))
+}
+
+/// Pins a description of the new maps' fields, which a later version needs to convert their entries. Logs a failure.
+fn pin_layout_of_new_maps(pins: &Pins) {
+    if let Err(error) = pin_layout(pins, &pinned_layout(pins)) {
+        warn!(error = %chain(&error), "failed to pin the map layout; an upgrade will drop connections");
+    }
+}
+
+/// Creates the [`MapSync`] that keeps the eBPF maps in line with the plan, and pins the programs for the next agent.
+/// Unless the maps `started_empty`, it recovers the previous agent's state from them.
+fn start_map_sync(
+    object: &Object,
+    limits: &Limits,
+    pins: Option<&Pins>,
+    started_empty: bool,
+) -> Result<MapSync, LoadError> {
+    let mut map_sync = MapSync::new(&object.maps, limits).map_err(LoadError::Mirror)?;
+
+    if let Some(pins) = pins {
+        pins.record_object(&fingerprint());
+        object.pin_programs(limits, pins.maps());
+        map_sync.pin_tables(TablePins::create(pins));
+    }
+    if !started_empty {
+        info!("taking over the previous agent's data plane");
+        map_sync.recover(&object.maps);
+    }
+    Ok(map_sync)
 }
 
 /// Loads the programs unless they are preloaded, and publishes the XDP program so that other kube-vip instances can
@@ -258,13 +284,15 @@ fn reserve_closed_port() -> Option<ClosedPort> {
         .ok()
 }
 
-/// Starts the thread that resizes the flow tables. If that fails, they get their full size at once.
+/// Starts the thread that resizes the flow tables. If that fails, clears `limits.grows`, gives the tables their full
+/// size at once, and returns `None`.
 fn watch_flow_tables(
     object: &mut Object,
     pins: Option<&Pins>,
     limits: &mut Limits,
 ) -> Result<Option<Monitor>, LoadError> {
     let maps = &mut object.maps;
+    // The handles to the initial tables would keep those allocated after a resize.
     maps.release_flow_tables().map_err(|source| LoadError::Map { name: "FLOWS4", source })?;
     maps.flow_tables.set_pins(pins.map(Pins::maps));
 
@@ -279,14 +307,17 @@ fn watch_flow_tables(
     }
 }
 
-/// Removes the instance's pin directory, and any programs of a previous agent.
+/// Removes what a previous agent of this instance has left in the kernel: its clsact filters, and its pin directory,
+/// which detaches its other programs. The pins stay if other kube-vip instances exist and this process lacks the
+/// capabilities for eBPF.
 pub(crate) fn clear(instance: &str) {
     let Some(pins) = Pins::of(instance) else { return };
-    remove_filters(&pins, tag(instance), &BTreeSet::new(), &BTreeSet::new());
+    remove_all_filters(&pins, tag(instance));
 
     let has_other_instances = Pins::instance_dirs().len() > 1;
     if has_other_instances && capabilities::missing_for_ebpf().is_some() {
-        // Another instance may be chained behind the old program, and unlinking it safely needs BPF capabilities.
+        // The old XDP program may tail-call that of another instance. Taking it out of that chain without cutting the
+        // other program off needs the eBPF capabilities.
         info!(
             path = %pins,
             "keeping a previous agent's eBPF programs; they yield once this host announces a VIP"
@@ -326,14 +357,14 @@ fn replace_xdp_program(
     Ok(())
 }
 
-/// Whether the maps that a previous agent has pinned have the layout and sizes that this build needs. Pins the layout
-/// description if it is missing.
+/// Whether the maps that a previous agent has pinned (`leftover`) have the layout and sizes that this build needs. Pins
+/// the layout description if it is missing.
 fn can_reuse_maps(pins: &Pins, leftover: &Leftover, limits: &Limits) -> Result<bool, LoadError> {
     // These are this build's maps, created without programs only for this comparison.
-    let template_maps = Unloaded::make(limits)?;
+    let template_maps = TemplateMaps::create(limits)?;
     let layout = template_maps.layout();
     let has_same_layout = match read_layout(leftover) {
-        Some(pinned) => pinned == layout,
+        Some(old_layout) => old_layout == layout,
         // Early releases pinned no description, but the version in their directory's name implies this layout. So the
         // maps can be reused, provided that the description can be added.
         None => pin_layout(pins, &layout).is_ok(),
@@ -342,15 +373,26 @@ fn can_reuse_maps(pins: &Pins, leftover: &Leftover, limits: &Limits) -> Result<b
         return Ok(false);
     }
 
-    let expected_info = |name: &str, pinned_size: u32| {
-        let mut info = template_maps.info(name)?;
-        if let Some((group, spec)) = sizes::all().find(|(_, spec)| spec.name == name) {
-            // A flow table may have grown, so any size between its initial and its full size is acceptable.
-            let initial_size = info.max_entries;
-            let full_size = sizes::full_size(group, spec, limits);
-            info.max_entries = pinned_size.max(initial_size).min(full_size);
-        }
-        Some(info)
-    };
-    Ok(pins.maps_match(expected_info))
+    Ok(pins.maps_match(|name, pinned_size| {
+        expected_map_info(&template_maps, name, pinned_size, limits)
+    }))
+}
+
+/// The properties that the pinned map `name`, which has room for `pinned_size` entries, must have to be reused. They
+/// are those of this build's map, except that a flow table may have any size between its initial and its full one.
+fn expected_map_info(
+    template_maps: &TemplateMaps,
+    name: &str,
+    pinned_size: u32,
+    limits: &Limits,
+) -> Option<MapInfo> {
+    let mut info = template_maps.info(name)?;
+
+    let flow_table = sizes::all().find(|(_, spec)| spec.name == name);
+    if let Some((group, spec)) = flow_table {
+        let initial_size = info.max_entries;
+        let full_size = sizes::full_size(group, spec, limits);
+        info.max_entries = pinned_size.max(initial_size).min(full_size);
+    }
+    Some(info)
 }

@@ -38,27 +38,26 @@ pub fn living(instance: &str) -> Option<RunningAgent> {
     directories.iter().find_map(|directory| find_clock_writer(&directory.join("CLOCK")))
 }
 
-/// Finds the running agent that updates the `CLOCK` map pinned at this path, which is its heartbeat. If the clock is
-/// recent but no visible process has the map open, blocks for up to [`HEARTBEAT_TIMEOUT`] to see whether it ticks.
-fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
-    let data = MapData::from_pin(clock).ok()?;
-    let id = map_info(data.fd().as_fd(), "CLOCK").ok()?.id;
-    let clock: Array<_, Clock> = Map::Array(data).try_into().ok()?;
+/// Finds the running agent that updates the `CLOCK` map pinned at `pin`, which is its heartbeat. If the clock is recent
+/// but no visible process has the map open, blocks for up to [`HEARTBEAT_TIMEOUT`] to see whether it ticks.
+fn find_clock_writer(pin: &Path) -> Option<RunningAgent> {
+    let map = MapData::from_pin(pin).ok()?;
+    let clock_map_id = map_info(map.fd().as_fd(), "CLOCK").ok()?.id;
+    let clock: Array<_, Clock> = Map::Array(map).try_into().ok()?;
 
-    let read_seconds = || clock.get(&0, 0).ok().map(|clock| clock.seconds);
-    let last_heartbeat = read_seconds()?;
+    let last_heartbeat = read_heartbeat(&clock)?;
     if seconds().saturating_sub(last_heartbeat) >= AGENT_TIMEOUT_SECONDS {
         return None;
     }
 
-    if let Some(pid) = holder(id) {
+    if let Some(pid) = find_process_with_map(clock_map_id) {
         return Some(RunningAgent { pid: Some(pid) });
     }
 
     // The agent may be in another PID namespace, or have just exited. Only a tick of the clock tells which.
-    let until = Instant::now() + HEARTBEAT_TIMEOUT;
-    while Instant::now() < until {
-        if read_seconds()? != last_heartbeat {
+    let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+    while Instant::now() < deadline {
+        if read_heartbeat(&clock)? != last_heartbeat {
             return Some(RunningAgent { pid: None });
         }
         sleep(POLL_INTERVAL);
@@ -66,26 +65,31 @@ fn find_clock_writer(clock: &Path) -> Option<RunningAgent> {
     None
 }
 
-/// The PID of another process that has the map with this id open.
-fn holder(map: u32) -> Option<u32> {
+/// The time of the agent's last update of `CLOCK`, in seconds since boot.
+fn read_heartbeat(clock: &Array<MapData, Clock>) -> Option<u32> {
+    Some(clock.get(&0, 0).ok()?.seconds)
+}
+
+/// The PID of another process that has the eBPF map with this id open.
+fn find_process_with_map(map_id: u32) -> Option<u32> {
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        if pid != std::process::id() && has_open(pid, map) {
+        if pid != std::process::id() && has_map_open(pid, map_id) {
             return Some(pid);
         }
     }
     None
 }
 
-fn has_open(pid: u32, map: u32) -> bool {
+fn has_map_open(pid: u32, map_id: u32) -> bool {
     let Ok(descriptors) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    descriptors.flatten().any(|descriptor| map_id(pid, &descriptor) == Some(map))
+    descriptors.flatten().any(|descriptor| map_id_of(pid, &descriptor) == Some(map_id))
 }
 
-/// The id of the map to which an entry of `/proc/<pid>/fd` refers.
-fn map_id(pid: u32, descriptor: &fs::DirEntry) -> Option<u32> {
+/// The id of the eBPF map to which an entry of `/proc/<pid>/fd` refers; `None` if it refers to something else.
+fn map_id_of(pid: u32, descriptor: &fs::DirEntry) -> Option<u32> {
     let target = fs::read_link(descriptor.path()).ok()?;
     if !target.to_str()?.contains("bpf-map") {
         return None;
@@ -94,7 +98,7 @@ fn map_id(pid: u32, descriptor: &fs::DirEntry) -> Option<u32> {
     let path = format!("/proc/{pid}/fdinfo/{}", descriptor.file_name().to_str()?);
     let info = fs::read_to_string(path).ok()?;
 
-    // Linux kernel/bpf/syscall.c, bpf_map_show_fdinfo.
+    // Linux writes this line in `bpf_map_show_fdinfo` (kernel/bpf/syscall.c).
     let id = info.lines().find_map(|line| line.strip_prefix("map_id:"))?;
     id.trim().parse().ok()
 }

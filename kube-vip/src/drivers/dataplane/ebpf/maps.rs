@@ -226,18 +226,19 @@ impl Maps {
         Ok(())
     }
 
-    /// Creates a fence over `LEASES`, which can be used while the other maps are being written.
+    /// Creates the fence, which writes the deadlines in `LEASES` after which the programs stop answering for a VIP. It
+    /// has descriptors of its own, and so can be used while the other maps are being written.
     ///
     /// # Errors
     ///
     /// The descriptor could not be duplicated.
     pub fn fence(&self) -> Result<Fence, LoadError> {
         let error = |source| LoadError::Map { name: "LEASES", source };
-        let fd = || self.leases_fd.try_clone().map_err(MapError::IoError).map_err(error);
+        let duplicate_fd = || self.leases_fd.try_clone().map_err(MapError::IoError).map_err(error);
 
-        let data = MapData::from_fd(fd()?).map_err(error)?;
+        let data = MapData::from_fd(duplicate_fd()?).map_err(error)?;
         let leases = Map::Array(data).try_into().map_err(error)?;
-        Ok(Fence::new(leases, fd()?))
+        Ok(Fence::new(leases, duplicate_fd()?))
     }
 }
 
@@ -267,15 +268,18 @@ pub(crate) fn configured_sizes(limits: &Limits) -> impl Iterator<Item = (&'stati
         ("POOL_CELLS", limits.frontends),
     ];
 
-    // Node maps for the largest possible cluster take 2 MiB. They get that size only if the limit of backends has been
-    // raised, and otherwise keep the smaller size that the object declares.
+    // The maps of nodes and peers take 2 MiB for the largest possible cluster. They get that size only if the limit of
+    // backends has been raised, and otherwise keep the smaller size that the eBPF object declares.
     let large_node_maps =
         [("NODES", MAX_ENTRIES), ("PEERS", 4 * MAX_ENTRIES), ("PEER_IPS", 2 * MAX_ENTRIES)];
     let is_large_cluster = limits.backends > Limits::default().backends;
     let node_maps = is_large_cluster.then_some(large_node_maps).into_iter().flatten();
 
-    let flow_tables =
-        sizes::all().map(|(group, spec)| (spec.name, sizes::entries(group, spec, limits, 0)));
+    // The flow tables get their initial size, which is the one that they need while empty.
+    let stored_flows = 0;
+    let flow_tables = sizes::all()
+        .map(move |(group, spec)| (spec.name, sizes::entries(group, spec, limits, stored_flows)));
+
     frontend_and_backend_maps.into_iter().chain(node_maps).chain(flow_tables)
 }
 

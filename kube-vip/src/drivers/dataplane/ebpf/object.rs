@@ -125,6 +125,7 @@ impl Object {
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
         match Self::load_object(&object()?, hook, limits, pins) {
+            // The kernel rejects a program for multi-buffer XDP (`xdp.frags`).
             Err(LoadError::Frames) => {
                 Self::load_object(&without_frags(&object()?), hook, limits, pins)
             }
@@ -146,65 +147,56 @@ impl Object {
         Self::load_object(object, Hook::Xdp, limits, pins)
     }
 
-    /// Loads an object with tail calls, or without them if the kernel refuses.
+    /// Loads the programs of an ELF `object`. If the kernel cannot combine tail calls and subprograms, tries again
+    /// without tail calls, which only serve to chain the XDP programs of several kube-vip instances.
     fn load_object(
         object: &[u8],
         hook: Hook,
         limits: &Limits,
         pins: Option<&PathBuf>,
     ) -> Result<Self, LoadError> {
-        let load_with_tail_calls =
-            |has_tail_calls| Self::load_as(object, limits, pins, hook, has_tail_calls);
-        match load_with_tail_calls(true) {
-            Err(LoadError::TailCalls) => load_with_tail_calls(false),
+        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls: true };
+        match Self::load_variant(object, limits, pins, hook, variant) {
+            Err(LoadError::TailCalls) => {
+                let without_tail_calls = Variant { has_tail_calls: false, ..variant };
+                Self::load_variant(object, limits, pins, hook, without_tail_calls)
+            }
             result => result,
         }
     }
 
-    /// Creates or reopens the maps, and loads the ingress program for `hook` and the egress program into the kernel.
-    fn load_as(
+    /// Creates the maps of an ELF `object`, or reopens those in the directory `pins`. Then loads the ingress program
+    /// for `hook` and the egress program into the kernel, with the features that `variant` selects.
+    fn load_variant(
         object: &[u8],
         limits: &Limits,
         pins: Option<&PathBuf>,
         hook: Hook,
-        has_tail_calls: bool,
+        variant: Variant,
     ) -> Result<Self, LoadError> {
+        let Variant { has_ipv6, has_tail_calls } = variant;
         let mut loader = loader(limits);
         set_flag(&mut loader, "HAS_TAIL_CALLS", has_tail_calls);
         if let Some(pins) = pins {
-            loader.map_pin_path(capture::SECTION, pins.join(capture::PIN));
-            for name in maps::names() {
-                loader.map_pin_path(name, pins.join(name));
-            }
+            set_map_pin_paths(&mut loader, pins);
         }
-
-        let mut programs = loader.load(&for_ip_versions(object, limits.ipv6))?;
+        let mut programs = loader.load(&for_ip_versions(object, has_ipv6))?;
 
         // If a previous agent of this build has pinned its programs, use those and skip the verifier. The unloaded
         // programs that they replace are kept, because only those can be loaded again.
-        let variant = Variant { has_ipv6: limits.ipv6, has_tail_calls };
         let unloaded_originals = match pins {
             Some(pins) => verified::reuse(&mut programs, hook, variant, pins),
             None => Originals::new(),
         };
 
-        // Installing the flow tables waits for the kernel, so it runs while the verifier works.
-        let tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
-        thread::scope(|scope| {
-            let installed = scope.spawn(|| tables.install());
-            with_signals_blocked(|| load_ingress_and_egress(&mut programs, hook))?;
-            installed.join().unwrap_or_else(|panic| resume_unwind(panic)).map_err(LoadError::from)
-        })?;
+        let flow_tables = Arc::new(FlowTables::new(&programs, limits, pins)?);
+        load_programs_and_install_tables(&mut programs, hook, &flow_tables)?;
 
         // If tracing is on, pass the programs' trace records to the log.
         trace::forward(&mut programs);
-        let maps = Maps::take(&mut programs, tables)?;
+        let maps = Maps::take(&mut programs, flow_tables)?;
         if limits.grows {
-            // A growing flow table gets a new map. Close the object's descriptors, which would keep the first maps
-            // allocated.
-            for (_, spec) in sizes::all() {
-                drop(programs.take_map(spec.name));
-            }
+            close_initial_flow_tables(&mut programs);
         }
 
         memory::return_freed();
@@ -297,39 +289,93 @@ const NO_TAIL_CALLS: &str = "tail_calls are not allowed";
 /// The verifier's error if the kernel has no BTF (kernel/bpf/btf.c, `btf_is_prog_ctx_type`).
 const NO_BTF: &str = "btf_vmlinux is malformed";
 
-/// Loads the ingress and egress programs in parallel, to shorten verification.
-fn load_ingress_and_egress(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
-    // For TC, a small XDP program checks the kernel features that the balancer would need at XDP.
-    let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
-
-    let mut xdp = None;
-    let mut tc = None;
-    let mut egress = None;
-    for (name, program) in programs.programs_mut() {
-        match program {
-            Program::Xdp(program) if name == xdp_name => xdp = Some(program),
-            Program::SchedClassifier(program) => match name {
-                EGRESS => egress = Some(program),
-                TC if hook == Hook::Tc => tc = Some(program),
-                _ => {}
-            },
-            _ => {}
-        }
+/// Makes the loader pin the maps in `directory`, or reopen those that are pinned there already.
+fn set_map_pin_paths(loader: &mut EbpfLoader<'_>, directory: &Path) {
+    loader.map_pin_path(capture::SECTION, directory.join(capture::PIN));
+    for name in maps::names() {
+        loader.map_pin_path(name, directory.join(name));
     }
-    let xdp = xdp.ok_or(LoadError::Missing(xdp_name))?;
-    let egress = egress.ok_or(LoadError::Missing(EGRESS))?;
+}
+
+/// Loads the ingress program for `hook` and the egress program into the kernel. Installing the flow tables mostly waits
+/// for the kernel, so another thread does that while the verifier works.
+fn load_programs_and_install_tables(
+    programs: &mut Ebpf,
+    hook: Hook,
+    flow_tables: &FlowTables,
+) -> Result<(), LoadError> {
+    thread::scope(|scope| {
+        let installer = scope.spawn(|| flow_tables.install());
+        with_signals_blocked(|| load_ingress_and_egress(programs, hook))?;
+
+        let installed = installer.join().unwrap_or_else(|panic| resume_unwind(panic));
+        installed.map_err(LoadError::from)
+    })
+}
+
+/// Closes the object's descriptors of the flow tables. A table grows by moving to a new map, and these descriptors
+/// would keep the first map allocated.
+fn close_initial_flow_tables(programs: &mut Ebpf) {
+    for (_, spec) in sizes::all() {
+        drop(programs.take_map(spec.name));
+    }
+}
+
+/// The programs that are verified at startup.
+struct StartupPrograms<'a> {
+    xdp: &'a mut Xdp,
+    /// Only for [`Hook::Tc`].
+    tc_ingress: Option<&'a mut SchedClassifier>,
+    egress: &'a mut SchedClassifier,
+}
+
+impl<'a> StartupPrograms<'a> {
+    /// Borrows the egress program, and the load-balancing program for `hook`. For TC, that comes with a small XDP
+    /// program, which checks the kernel features that load balancing at XDP would need.
+    fn find(programs: &'a mut Ebpf, hook: Hook) -> Result<Self, LoadError> {
+        let xdp_name = if hook == Hook::Xdp { XDP } else { CHECK };
+
+        // Only this iterator can borrow several programs mutably at once.
+        let mut xdp = None;
+        let mut tc_ingress = None;
+        let mut egress = None;
+        for (name, program) in programs.programs_mut() {
+            match program {
+                Program::Xdp(program) if name == xdp_name => xdp = Some(program),
+                Program::SchedClassifier(program) => match name {
+                    EGRESS => egress = Some(program),
+                    TC if hook == Hook::Tc => tc_ingress = Some(program),
+                    _ => {}
+                },
+                _ => {}
+            }
+        }
+
+        Ok(Self {
+            xdp: xdp.ok_or(LoadError::Missing(xdp_name))?,
+            tc_ingress,
+            egress: egress.ok_or(LoadError::Missing(EGRESS))?,
+        })
+    }
+}
+
+/// Loads the ingress programs for `hook` and the egress program into the kernel. The egress program is loaded in
+/// another thread, so that the verifier checks it in parallel.
+fn load_ingress_and_egress(programs: &mut Ebpf, hook: Hook) -> Result<(), LoadError> {
+    let StartupPrograms { xdp, tc_ingress, egress } = StartupPrograms::find(programs, hook)?;
 
     thread::scope(|scope| {
-        let egress = scope.spawn(|| load_tc(EGRESS, egress));
-        let mut loaded = load_xdp(xdp);
-        if loaded.is_ok()
-            && let Some(tc) = tc
+        let egress_thread = scope.spawn(|| load_tc(EGRESS, egress));
+
+        let mut ingress_result = load_xdp(xdp);
+        if ingress_result.is_ok()
+            && let Some(tc_ingress) = tc_ingress
         {
-            loaded = load_tc(TC, tc);
+            ingress_result = load_tc(TC, tc_ingress);
         }
 
-        let egress = egress.join().unwrap_or_else(|panic| resume_unwind(panic));
-        loaded.and(egress)
+        let egress_result = egress_thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        ingress_result.and(egress_result)
     })
 }
 
@@ -341,8 +387,9 @@ fn load_tc(name: &'static str, program: &mut SchedClassifier) -> Result<(), Load
     program.load().map_err(|error| load_error(name, &error))
 }
 
-/// Loads the program unless it is loaded. An `EINVAL` without a verifier log means that the kernel does not know the
-/// multi-buffer flag.
+/// Loads an XDP program into the kernel, unless it is loaded already. A kernel that lacks multi-buffer XDP yields
+/// [`LoadError::Frames`], and one that cannot combine tail calls and subprograms [`LoadError::TailCalls`], so that the
+/// caller can try again without that feature.
 fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     if program.fd().is_ok() {
         return Ok(());
@@ -351,6 +398,7 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
 
     if let ProgramError::LoadError { io_error, verifier_log } = &error {
         let log = verifier_log.to_string();
+        // A kernel that does not know the multi-buffer flag rejects it before the verifier runs, and so writes no log.
         if io_error.raw_os_error() == Some(libc::EINVAL) && log.is_empty() {
             return Err(LoadError::Frames);
         }
@@ -361,7 +409,8 @@ fn load_xdp(program: &mut Xdp) -> Result<(), LoadError> {
     Err(load_error(XDP, &error))
 }
 
-/// Loads only the XDP program, without multi-buffer support.
+/// Creates the maps with `loader`, installs the flow tables, and loads only the XDP program into the kernel, without
+/// multi-buffer support.
 pub(crate) fn load_xdp_alone(
     loader: &mut EbpfLoader<'_>,
     has_ipv6: bool,
@@ -385,7 +434,8 @@ fn for_ip_versions(object: &[u8], has_ipv6: bool) -> Cow<'_, [u8]> {
     ipv6_stages::unlink(object).map_or(Cow::Borrowed(object), Cow::Owned)
 }
 
-/// Turns off multi-buffer support by renaming the `xdp.frags` section in place.
+/// Returns a copy of the ELF object without multi-buffer XDP, which aya enables for programs in a section named
+/// `xdp.frags`. Each occurrence of that name becomes `xdp`, padded to the same length so that no offset changes.
 fn without_frags(object: &[u8]) -> Vec<u8> {
     const NAME: &[u8] = b"xdp.frags\0";
     const PLAIN: &[u8] = b"xdp\0\0\0\0\0\0\0";
@@ -431,6 +481,7 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
     // Leaving out IPv6 halves the verifier's work, which saves half a second at startup.
     set_flag(&mut loader, "HAS_IPV6", limits.ipv6);
 
+    // The socket programs may call `bpf_set_retval` only if the kernel has that helper.
     let has_set_retval =
         is_helper_supported(ProgramType::CgroupSockAddr, BpfHelper::BPF_FUNC_set_retval);
     set_flag(&mut loader, "HAS_SET_RETVAL", has_set_retval.unwrap_or(false));
@@ -440,7 +491,8 @@ fn loader<'a>(limits: &Limits) -> EbpfLoader<'a> {
 /// Overrides a boolean global variable of the programs.
 pub(super) fn set_flag(loader: &mut EbpfLoader<'_>, name: &'static str, is_set: bool) {
     let value = if is_set { &1_u8 } else { &0 };
-    loader.override_global(name, value, false);
+    let must_exist = false;
+    loader.override_global(name, value, must_exist);
 }
 
 /// Reads the key and value fields of this build's maps from the embedded object's BTF. `info` looks up a map's
@@ -455,7 +507,7 @@ pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
             && let Some(key) = types.fields(info.btf_key_type_id)
             && let Some(value) = types.fields(info.btf_value_type_id)
         {
-            layout.0.insert(name.to_owned(), Elements { key, value });
+            layout.maps.insert(name.to_owned(), Elements { key, value });
         }
     }
     layout
@@ -463,15 +515,15 @@ pub(crate) fn layout_of(info: impl Fn(&str) -> Option<MapInfo>) -> Layout {
 
 /// This build's maps without programs, for comparison with pinned ones. Each has one element, because full-size
 /// copies would double the agent's memory.
-pub(crate) struct Unloaded {
+pub(crate) struct TemplateMaps {
     maps: Ebpf,
     sizes: BTreeMap<&'static str, u32>,
 }
 
-impl Unloaded {
+impl TemplateMaps {
     /// Creates this build's maps without loading any program, for comparison with pinned ones. To save memory, the maps
     /// that `limits` sizes get only one element, and their real sizes are remembered separately.
-    pub(crate) fn make(limits: &Limits) -> Result<Self, LoadError> {
+    pub(crate) fn create(limits: &Limits) -> Result<Self, LoadError> {
         let sizes: BTreeMap<_, _> = maps::configured_sizes(limits).collect();
         let mut loader = loader(limits);
         for name in sizes.keys() {
@@ -492,7 +544,8 @@ impl Unloaded {
     }
 }
 
-/// Summarises a load error on one line. The full verifier log goes to the debug log.
+/// Converts aya's error for the program `name` to a [`LoadError`] of one line, which tells a kernel without BTF and
+/// missing privileges from other rejections. The full verifier log goes to the debug log.
 pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError {
     let ProgramError::LoadError { io_error, verifier_log } = error else {
         return LoadError::Program { name, said: error.to_string() };
@@ -500,7 +553,8 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
 
     let log = verifier_log.to_string();
     debug!(program = name, %log, "verification failed");
-    // This error means that the kernel lacks BTF, unless the context tags already make up for that.
+    // The verifier complains about the kernel's missing BTF. That is not the cause if the programs were loaded with the
+    // `arg:ctx` tags, which make that BTF unnecessary.
     if log.contains(NO_BTF) && !context_tags::are_needed() {
         return LoadError::NoBtf(name);
     }
@@ -514,19 +568,26 @@ pub(crate) fn load_error(name: &'static str, error: &ProgramError) -> LoadError 
         return LoadError::Aya(ProgramError::from(error).into());
     }
 
+    LoadError::Program { name, said: describe_rejection(io_error, &log) }
+}
+
+/// Describes why the kernel rejected a program: its error, the last message of the `verifier_log`, and advice if a lack
+/// of memory is or may be the cause.
+fn describe_rejection(io_error: &io::Error, verifier_log: &str) -> String {
     if io_error.raw_os_error() == Some(libc::ENOMEM) {
         let remedy =
             "raise the memory limit, since the kernel's verifier briefly needs more than the agent";
-        return LoadError::Program { name, said: format!("{io_error}; {remedy}") };
+        return format!("{io_error}; {remedy}");
     }
 
-    let conclusion = conclusion(&log).unwrap_or("no verifier log");
-    let mut said = format!("{io_error}: {conclusion}");
+    let conclusion = conclusion(verifier_log).unwrap_or("no verifier log");
+    let mut message = format!("{io_error}: {conclusion}");
     // A verifier that is short of memory can also reject a valid program.
-    if let Some(limit) = memory::tight_limit() {
-        said += &format!("; the memory limit of {} MiB may be the cause, so raise it", limit >> 20);
+    if let Some(limit_bytes) = memory::tight_limit() {
+        let mebibytes = limit_bytes >> 20;
+        message += &format!("; the memory limit of {mebibytes} MiB may be the cause, so raise it");
     }
-    LoadError::Program { name, said }
+    message
 }
 
 /// The last line of a verifier log before its statistics.

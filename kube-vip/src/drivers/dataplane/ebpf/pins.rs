@@ -22,7 +22,7 @@ use super::{capture, handshakes, hidden_pins, maps, xdp_chain};
 const BPFFS: &str = "/sys/fs/bpf";
 
 /// Marks an interface whose clsact qdisc is ours.
-const CLSACT: &str = "clsact";
+const QDISC_MARKER: &str = "clsact";
 
 /// Marks an interface with clsact filters, which have no link to pin.
 const FILTER_MARKER: &str = "egress-clsact";
@@ -36,30 +36,32 @@ pub(crate) const XDP_GENERIC: &str = "xdp-generic";
 /// downgrade does not leave that program attached.
 pub(crate) const TCX_INGRESS: &str = "ingress/tcx";
 pub(crate) const TCX_EGRESS: &str = "egress-tcx";
-const INGRESS: &str = "ingress";
+const INGRESS_DIRECTORY: &str = "ingress";
 
 /// Holds a directory named after the fingerprint of the running programs, with their pins.
 const OBJECT: &str = "object";
 
 /// The staging directory of the new data plane during a takeover.
-const NEXT: &str = "next";
+const STAGING: &str = "next";
 
 /// The directory of a takeover that was interrupted after it began to handle traffic.
-const LAST: &str = "last";
+const INTERRUPTED: &str = "last";
 
 /// A marker in `next` or `last`: its programs are handling traffic.
-const LIVE: &str = "live";
+const LIVE_MARKER: &str = "live";
 
 /// The pins of one instance.
 #[derive(Clone, Debug)]
 pub(crate) struct Pins {
-    instance: PathBuf,
-    version: PathBuf,
+    /// Has a subdirectory for each map layout version, and for a takeover.
+    instance_directory: PathBuf,
+    /// The subdirectory that holds the pins of one data plane.
+    map_directory: PathBuf,
 }
 
 impl fmt::Display for Pins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.instance.display().fmt(f)
+        self.instance_directory.display().fmt(f)
     }
 }
 
@@ -69,9 +71,9 @@ impl Pins {
         if !Self::is_bpffs_mounted() {
             return None;
         }
-        let instance = Self::all().join(instance);
-        let version = instance.join(format!("v{LAYOUT_VERSION}"));
-        Some(Self { instance, version })
+        let instance_directory = Self::all().join(instance);
+        let map_directory = instance_directory.join(format!("v{LAYOUT_VERSION}"));
+        Some(Self { instance_directory, map_directory })
     }
 
     /// Whether bpffs is mounted.
@@ -132,18 +134,18 @@ impl Pins {
 
     /// Whether the instance has a pin directory, of any layout version.
     pub(crate) fn exists(&self) -> bool {
-        self.instance.exists()
+        self.instance_directory.exists()
     }
 
     /// The directory maps are pinned in.
     pub(crate) fn maps(&self) -> &PathBuf {
-        &self.version
+        &self.map_directory
     }
 
     /// The pin path of an interface's link. It uses the ifindex, because bpffs forbids the dots that names may
     /// contain.
     pub(crate) fn link(&self, hook: &str, ifindex: u32) -> PathBuf {
-        self.version.join(format!("{hook}-{ifindex}"))
+        self.map_directory.join(format!("{hook}-{ifindex}"))
     }
 
     /// Whether another process has detached the interface's pinned link. False if none is pinned.
@@ -153,12 +155,12 @@ impl Pins {
 
     /// The pin path of a socket program's link to the cgroup with this id.
     pub(crate) fn socket_link(&self, program: &str, cgroup: u64) -> PathBuf {
-        self.version.join(format!("{program}-{cgroup}"))
+        self.map_directory.join(format!("{program}-{cgroup}"))
     }
 
     /// The pin paths of a program's links to cgroups other than `cgroup`.
     pub(crate) fn other_socket_links(&self, program: &str, cgroup: Option<u64>) -> Vec<PathBuf> {
-        let mut links = entries(&self.version);
+        let mut links = entries(&self.map_directory);
         links.retain(|link| number(link, program).is_some_and(|id: u64| Some(id) != cgroup));
         links
     }
@@ -166,13 +168,13 @@ impl Pins {
     /// Records that this instance created the interface's clsact qdisc, for cleanup after `kill -9`. The marker is a
     /// directory, because bpffs has no regular files.
     pub(crate) fn record_qdisc(&self, ifindex: u32) {
-        let _ = std::fs::create_dir(self.link(CLSACT, ifindex));
+        let _ = std::fs::create_dir(self.link(QDISC_MARKER, ifindex));
     }
 
     /// The interfaces whose clsact qdisc is ours.
     pub(crate) fn qdiscs(&self) -> BTreeSet<u32> {
-        let versions = entries(&self.instance).into_iter();
-        versions.flat_map(|version| entry_numbers(&version, CLSACT)).collect()
+        let versions = entries(&self.instance_directory).into_iter();
+        versions.flat_map(|version| entry_numbers(&version, QDISC_MARKER)).collect()
     }
 
     /// Records that the interface has one of our clsact filters.
@@ -184,125 +186,138 @@ impl Pins {
     /// `<FILTER_MARKER>-<ifindex>` in one of the instance's pin directories, of which there is one per map layout
     /// version.
     pub(crate) fn interfaces_with_filters(&self) -> BTreeSet<u32> {
-        let directories = entries(&self.instance);
+        let directories = entries(&self.instance_directory);
         directories.iter().flat_map(|directory| entry_numbers(directory, FILTER_MARKER)).collect()
     }
 
     /// Records which programs run, for [`has_other_object`].
     pub(crate) fn record_object(&self, fingerprint: &str) {
-        let _ = remove_tree(&self.version.join(OBJECT));
-        let _ = std::fs::create_dir_all(object_directory(&self.version, fingerprint));
+        let _ = remove_tree(&self.map_directory.join(OBJECT));
+        let _ = std::fs::create_dir_all(object_directory(&self.map_directory, fingerprint));
     }
 
-    /// Unpins, and so detaches, this instance's XDP and TCX links. `ingress` and `egress` hold the indices of the
-    /// interfaces that keep their link in that direction.
-    pub(crate) fn keep_links(&self, ingress: &BTreeSet<u32>, egress: &BTreeSet<u32>) {
-        if let Err(error) = xdp_chain::leave_all(&self.version, |index| ingress.contains(&index)) {
+    /// Unpins, and so detaches, this instance's XDP and TCX links. `kept_ingress` and `kept_egress` hold the indices of
+    /// the interfaces that keep their link in that direction.
+    pub(crate) fn unpin_links_except(
+        &self,
+        kept_ingress: &BTreeSet<u32>,
+        kept_egress: &BTreeSet<u32>,
+    ) {
+        // An XDP link may have to pass to another kube-vip instance, whose program is chained behind ours.
+        let keeps_xdp = |ifindex| kept_ingress.contains(&ifindex);
+        if let Err(error) = xdp_chain::leave_all(&self.map_directory, keeps_xdp) {
             warn!(error = %chain(&error), "failed to detach an XDP program");
         }
 
-        for (hook, kept) in [(TCX_INGRESS, ingress), (TCX_EGRESS, egress)] {
-            for ifindex in entry_numbers(&self.version, hook) {
-                if kept.contains(&ifindex) {
-                    continue;
-                }
+        self.unpin_tcx_links_except(TCX_INGRESS, kept_ingress);
+        self.unpin_tcx_links_except(TCX_EGRESS, kept_egress);
+    }
 
-                let link = self.link(hook, ifindex);
-                if let Err(error) = std::fs::remove_file(&link) {
-                    warn!(path = %link.display(), %error, "failed to remove a pinned link");
-                }
+    /// Unpins the TCX links at `hook` of all interfaces whose index is not in `kept`.
+    fn unpin_tcx_links_except(&self, hook: &str, kept: &BTreeSet<u32>) {
+        for ifindex in entry_numbers(&self.map_directory, hook) {
+            if kept.contains(&ifindex) {
+                continue;
+            }
+
+            let link = self.link(hook, ifindex);
+            if let Err(error) = std::fs::remove_file(&link) {
+                warn!(path = %link.display(), %error, "failed to remove a pinned link");
             }
         }
     }
 
     pub(crate) fn create(&self) -> io::Result<()> {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.version)
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.map_directory)
     }
 
     /// Restricts the pin directories to root. By default bpffs is world-writable, so another user could have created
     /// them first.
     pub(crate) fn restrict_to_root(&self) -> io::Result<()> {
         restrict_or_remove(&Self::all())?;
-        restrict_or_remove(&self.instance)
+        restrict_or_remove(&self.instance_directory)
     }
 
-    /// Lists the pin directories that hold previous agents' data planes, oldest first, and removes those without maps.
-    ///
-    /// An upgrade builds its data plane in the staging directory `next`. If it was interrupted, that directory is
-    /// removed, unless it was already handling traffic. It is then kept, and renamed to `last`.
+    /// Lists the pin directories that hold previous agents' data planes, with that of an interrupted upgrade last.
+    /// Removes the directories that have no maps, and that of an upgrade which never handled traffic.
     pub(crate) fn leftovers(&self) -> io::Result<Vec<Leftover>> {
-        let next = self.instance.join(NEXT);
-        let last = self.instance.join(LAST);
-        if next.join(LIVE).exists() {
-            remove_tree(&last)?;
-            std::fs::rename(&next, &last)?;
-        } else {
-            remove_tree(&next)?;
-        }
+        let interrupted_upgrade = self.instance_directory.join(INTERRUPTED);
+        self.vacate_staging_directory(&interrupted_upgrade)?;
 
-        let mut left = Vec::new();
-        for directory in entries(&self.instance) {
-            if directory.join("VIPS").exists() {
-                left.push(Leftover(directory));
+        let mut leftovers = Vec::new();
+        for directory in entries(&self.instance_directory) {
+            let has_maps = directory.join("VIPS").exists();
+            if has_maps {
+                leftovers.push(Leftover { directory });
             } else {
                 remove_tree(&directory)?;
             }
         }
 
-        // An interrupted takeover is the newest, so it goes to the end.
-        left.sort_by_key(|Leftover(directory)| *directory == last);
-        Ok(left)
+        // The interrupted upgrade is the newest data plane. It sorts last, because `false` is less than `true`.
+        leftovers.sort_by_key(|leftover| leftover.directory == interrupted_upgrade);
+        Ok(leftovers)
     }
 
-    /// Whether `left` consists of exactly the current layout version's directory.
-    pub(crate) fn is_only_leftover(&self, left: &[Leftover]) -> bool {
-        matches!(left, [Leftover(directory)] if *directory == self.version)
+    /// Clears the staging directory in which an interrupted upgrade was building its data plane. If that data plane
+    /// already handled traffic, it is moved to `destination`, and otherwise it is removed.
+    fn vacate_staging_directory(&self, destination: &Path) -> io::Result<()> {
+        let staging = self.instance_directory.join(STAGING);
+        if staging.join(LIVE_MARKER).exists() {
+            remove_tree(destination)?;
+            std::fs::rename(&staging, destination)
+        } else {
+            remove_tree(&staging)
+        }
+    }
+
+    /// Whether `leftover` is the directory of the current layout version.
+    pub(crate) fn has_current_version(&self, leftover: &Leftover) -> bool {
+        leftover.directory == self.map_directory
     }
 
     /// Creates the staging directory for a takeover.
     pub(crate) fn create_staging(&self) -> io::Result<Self> {
-        let next = Self { instance: self.instance.clone(), version: self.instance.join(NEXT) };
-        next.create()?;
-        Ok(next)
+        let staging = Self {
+            instance_directory: self.instance_directory.clone(),
+            map_directory: self.instance_directory.join(STAGING),
+        };
+        staging.create()?;
+        Ok(staging)
     }
 
     /// Removes all pins in this version's directory.
     pub(crate) fn empty(&self) -> io::Result<()> {
-        remove_tree(&self.version)?;
+        remove_tree(&self.map_directory)?;
         self.create()
     }
 
     /// Marks a staged data plane as handling traffic.
     pub(crate) fn go_live(&self) -> io::Result<()> {
-        std::fs::create_dir(self.version.join(LIVE))
+        std::fs::create_dir(self.map_directory.join(LIVE_MARKER))
     }
 
-    /// Completes an upgrade: moves the pinned links from the previous agents' directories (`left`) to the staging
-    /// directory `next`, removes those directories, and renames `next` to the current one.
+    /// Completes an upgrade: moves the pinned links from the previous agents' directories (`leftovers`) to the
+    /// `staging` directory of the new data plane, and removes those directories. The staging directory then takes the
+    /// name of the current layout version.
     ///
     /// # Errors
     ///
     /// A file system operation failed. The next agent can resume from that state.
-    pub(crate) fn promote(&self, next: &Self, left: &[Leftover]) -> io::Result<()> {
-        for Leftover(old) in left {
-            for path in entries(old) {
-                let name = path.file_name().unwrap_or_default();
-                // Unlike map names, the names of links and interface markers contain a dash.
-                let is_link_or_marker = name.as_encoded_bytes().contains(&b'-');
-                if name == INGRESS || is_link_or_marker {
-                    std::fs::rename(&path, next.version.join(name))?;
-                }
-            }
-            remove_tree(old)?;
+    pub(crate) fn promote(&self, staging: &Self, leftovers: &[Leftover]) -> io::Result<()> {
+        for leftover in leftovers {
+            move_links_and_markers(&leftover.directory, &staging.map_directory)?;
+            remove_tree(&leftover.directory)?;
         }
 
-        std::fs::rename(&next.version, &self.version)?;
-        std::fs::remove_dir(self.version.join(LIVE))
+        std::fs::rename(&staging.map_directory, &self.map_directory)?;
+        // This marker only said that the staged data plane was handling traffic.
+        std::fs::remove_dir(self.map_directory.join(LIVE_MARKER))
     }
 
-    /// Whether each pinned map has the type and size that `wanted` returns for its name and present size. aya reuses
-    /// pinned maps without checking.
-    pub(crate) fn maps_match(&self, wanted: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
+    /// Whether each pinned map has the type and size that this build needs; aya reuses pinned maps without checking.
+    /// `expected_info` returns those properties, given a map's name and the `max_entries` of the pinned map.
+    pub(crate) fn maps_match(&self, expected_info: impl Fn(&str, u32) -> Option<MapInfo>) -> bool {
         // Earlier releases lack these maps. They may be missing, because loading creates them.
         let optional_maps = [
             handshakes::NAME,
@@ -313,51 +328,62 @@ impl Pins {
             cache::SEEDS,
         ];
 
-        maps::names().all(|name| {
-            let pin = self.version.join(name);
+        for name in maps::names() {
+            let pin = self.map_directory.join(name);
             if optional_maps.contains(&name) && !pin.exists() {
-                return true;
+                continue;
             }
 
             let Some(pinned) = pinned_map_info(&pin) else { return false };
-            wanted(name, pinned.max_entries).is_some_and(|wanted| pinned.shape() == wanted.shape())
-        })
+            let Some(expected) = expected_info(name, pinned.max_entries) else { return false };
+            if pinned.shape() != expected.shape() {
+                return false;
+            }
+        }
+        true
     }
 
     /// Removes the instance's pins of all layout versions, which detaches its programs.
     pub(crate) fn remove(&self) -> io::Result<()> {
-        // Other instances' XDP programs may be chained behind ours, so leave those chains in an orderly way first.
-        let stays_on_interface = |_ifindex: u32| false;
-        for version in entries(&self.instance) {
-            if let Err(error) = xdp_chain::leave_all(&version, stays_on_interface) {
-                warn!(path = %version.display(), error = %chain(&error), "failed to leave an XDP chain");
-            }
-        }
+        self.leave_xdp_chains();
 
         // Listing a directory needs a free file descriptor. If that fails, remove the pins whose names are known, and
         // report the error only if something remains.
-        let result = remove_tree(&self.instance).or_else(|error| self.remove_known_pins(error));
-        if let Some(instance) = self.instance.file_name().and_then(|name| name.to_str()) {
+        let result =
+            remove_tree(&self.instance_directory).or_else(|error| self.remove_known_pins(error));
+
+        // A file in the run directory records in which bpffs mount the instance has pins.
+        if let Some(instance) = self.instance_directory.file_name().and_then(|name| name.to_str()) {
             hidden_pins::remove_record(instance);
         }
-
-        // The parent is shared, so this succeeds only for the last instance.
-        if let Some(parent) = self.instance.parent() {
+        // All instances share the parent directory, so this succeeds only for the last one.
+        if let Some(parent) = self.instance_directory.parent() {
             let _ = std::fs::remove_dir(parent);
         }
         result
+    }
+
+    /// Takes this instance's XDP programs, of all layout versions, off every interface. The programs of other instances
+    /// that are chained behind them keep running.
+    fn leave_xdp_chains(&self) {
+        let stays_on_interface = |_ifindex: u32| false;
+        for map_directory in entries(&self.instance_directory) {
+            if let Err(error) = xdp_chain::leave_all(&map_directory, stays_on_interface) {
+                warn!(path = %map_directory.display(), error = %chain(&error), "failed to leave an XDP chain");
+            }
+        }
     }
 
     /// Removes the pins by name, for when no file descriptor is left to list the directory. Returns `error`, the
     /// failure of that listing, only if the instance's directory remains.
     fn remove_known_pins(&self, error: io::Error) -> io::Result<()> {
         for name in maps::names().chain([capture::PIN]) {
-            let _ = std::fs::remove_file(self.version.join(name));
+            let _ = std::fs::remove_file(self.map_directory.join(name));
         }
-        let _ = std::fs::remove_dir(&self.version);
+        let _ = std::fs::remove_dir(&self.map_directory);
 
-        match std::fs::remove_dir(&self.instance) {
-            Err(_) if self.instance.exists() => Err(error),
+        match std::fs::remove_dir(&self.instance_directory) {
+            Err(_) if self.instance_directory.exists() => Err(error),
             _ => Ok(()),
         }
     }
@@ -370,26 +396,28 @@ pub(crate) fn can_pin() -> bool {
 
 /// A previous agent's pin directory, of any layout version.
 #[derive(Clone, Debug)]
-pub(crate) struct Leftover(PathBuf);
+pub(crate) struct Leftover {
+    directory: PathBuf,
+}
 
 impl Leftover {
     pub(crate) fn path(&self) -> &PathBuf {
-        &self.0
+        &self.directory
     }
 
     /// The pin path of a map, which may not exist.
     pub(crate) fn map(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.directory.join(name)
     }
 
     pub(crate) fn tables(&self) -> TablePins {
-        TablePins::at(&self.0)
+        TablePins::at(&self.directory)
     }
 
     /// The pinned links at a hook, each with its ifindex or cgroup id.
     pub(crate) fn links(&self, hook: &str) -> Vec<(u64, PathBuf)> {
-        let link = |number: u64| (number, self.0.join(format!("{hook}-{number}")));
-        entry_numbers(&self.0, hook).into_iter().map(link).collect()
+        let link = |number: u64| (number, self.directory.join(format!("{hook}-{number}")));
+        entry_numbers(&self.directory, hook).into_iter().map(link).collect()
     }
 
     /// The indices of the interfaces on which the previous agent had clsact filters. Each has a marker
@@ -397,6 +425,20 @@ impl Leftover {
     pub(crate) fn interfaces_with_filters(&self) -> Vec<u32> {
         entry_numbers(self.path(), FILTER_MARKER)
     }
+}
+
+/// Moves the pinned links, and the markers for clsact qdiscs and filters, from one pin directory to another. The maps
+/// stay behind.
+fn move_links_and_markers(from: &Path, to: &Path) -> io::Result<()> {
+    for path in entries(from) {
+        let name = path.file_name().unwrap_or_default();
+        // Unlike map names, the names of links and markers contain a dash. TCX ingress links have a subdirectory.
+        let is_link_or_marker = name.as_encoded_bytes().contains(&b'-');
+        if is_link_or_marker || name == INGRESS_DIRECTORY {
+            std::fs::rename(&path, to.join(name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether a pinned XDP or TCX link has been detached. False if the pin does not exist.
@@ -446,7 +488,7 @@ pub(crate) fn entries(directory: &Path) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).collect()
 }
 
-/// The numbers of the directory entries named `<name>-<number>`.
+/// The numbers of the entries named `<name>-<number>` in a directory. `name` may begin with a subdirectory.
 pub(crate) fn entry_numbers<N: std::str::FromStr>(directory: &Path, name: &str) -> Vec<N> {
     let (subdirectory, name) = name.rsplit_once('/').unwrap_or(("", name));
     entries(&directory.join(subdirectory)).iter().filter_map(|path| number(path, name)).collect()
@@ -458,29 +500,33 @@ fn number<N: std::str::FromStr>(path: &Path, name: &str) -> Option<N> {
     file_name.strip_prefix(name)?.strip_prefix('-')?.parse().ok()
 }
 
-/// Restricts a directory to root. If another user owns it, removes it with its contents.
+/// Restricts a directory to root, if it exists. If another user owns it, or it is no directory, removes it instead,
+/// with any contents.
 fn restrict_or_remove(directory: &Path) -> io::Result<()> {
-    let found = match std::fs::symlink_metadata(directory) {
+    const GROUP_OR_OTHER_ACCESS: u32 = 0o077;
+    const GROUP_OR_OTHER_WRITE: u32 = 0o022;
+
+    let metadata = match std::fs::symlink_metadata(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        found => found?,
+        result => result?,
     };
 
-    if found.uid() != 0 || !found.is_dir() {
-        warn!(path = %directory.display(), uid = found.uid(), "removing an untrusted pin directory");
-        return if found.is_dir() {
+    let is_trusted = metadata.uid() == 0 && metadata.is_dir();
+    if !is_trusted {
+        warn!(path = %directory.display(), uid = metadata.uid(), "removing an untrusted pin directory");
+        return if metadata.is_dir() {
             remove_tree(directory)
         } else {
             std::fs::remove_file(directory)
         };
     }
 
-    let is_private = found.mode() & 0o077 == 0;
-    if is_private {
+    if metadata.mode() & GROUP_OR_OTHER_ACCESS == 0 {
         return Ok(());
     }
     match std::fs::set_permissions(directory, std::fs::Permissions::from_mode(0o700)) {
         // The failure is harmless if only root has write access.
-        Err(_) if found.mode() & 0o022 == 0 => Ok(()),
+        Err(_) if metadata.mode() & GROUP_OR_OTHER_WRITE == 0 => Ok(()),
         result => result,
     }
 }

@@ -11,7 +11,8 @@ use crate::linux::capabilities::{FORBIDDEN, is_in_user_namespace, missing_for_eb
 use crate::linux::locked_memory;
 use crate::manifest::capabilities::FOR_PROGRAMS;
 
-/// Adds the likely cause to the error of a failed load.
+/// Explains why the programs failed to load. A user namespace or a missing capability is reported instead of the error.
+/// For any other permission error, the likely cause is put before its message.
 pub(crate) fn explain(error: &LoadError) -> String {
     if is_in_user_namespace() {
         return "the kernel allows no eBPF in a user namespace, such as an unprivileged container"
@@ -27,7 +28,8 @@ pub(crate) fn explain(error: &LoadError) -> String {
     }
     match locked_memory::binding_limit() {
         Some(bytes) => {
-            format!("locked memory is limited to {} KiB (RLIMIT_MEMLOCK): {message}", bytes >> 10)
+            let kibibytes = bytes >> 10;
+            format!("locked memory is limited to {kibibytes} KiB (RLIMIT_MEMLOCK): {message}")
         }
         None => format!("{FORBIDDEN}: {message}"),
     }
@@ -51,11 +53,11 @@ pub(crate) fn find() -> Option<String> {
         return Some(advice(has_bpffs, has_cgroup));
     }
 
-    // The only remaining obstacle is a limit on locked memory.
+    // The only other known obstacle is a limit on locked memory. Without one, there is no advice.
     locked_memory::binding_limit()?;
-    let advice = "grant the capability SYS_RESOURCE (in a manifest: securityContext.capabilities.add), \
+    let memory_advice = "grant the capability SYS_RESOURCE (in a manifest: securityContext.capabilities.add), \
                   or use Linux 5.11 or newer";
-    Some(advice.into())
+    Some(memory_advice.into())
 }
 
 /// Tells the operator which capabilities eBPF needs, and to mount bpffs and the cgroup hierarchy if they are missing.

@@ -148,21 +148,23 @@ impl MapSnapshot {
     /// packets on another.
     pub(crate) fn path_to(&self, peer: &str, vip: IpAddr) -> Option<u32> {
         let default_path = *self.nodes.get(peer)?;
-        let Some((vip_interface, _)) = self.uplink_of(vip) else { return Some(default_path) };
-        let stays_on_link = |path: u32| {
-            self.next_hop(path as u16, vip).is_some_and(|link| link.interface == vip_interface)
-        };
-
-        if stays_on_link(default_path) {
+        let Some((vip_interface, _mac)) = self.uplink_of(vip) else { return Some(default_path) };
+        if self.leaves_through(default_path, vip_interface, vip) {
             return Some(default_path);
         }
-        for (path, name) in &self.names {
-            let path = u32::from(*path);
-            if name.as_str() == peer && stays_on_link(path) {
+
+        for (&path, peer_of_path) in &self.names {
+            let path = u32::from(path);
+            if peer_of_path.as_str() == peer && self.leaves_through(path, vip_interface, vip) {
                 return Some(path);
             }
         }
         Some(default_path)
+    }
+
+    /// Whether `path`, an index into the map `NODES`, leaves through this interface for the IP version of `vip`.
+    fn leaves_through(&self, path: u32, ifindex: u32, vip: IpAddr) -> bool {
+        self.next_hop(path as u16, vip).is_some_and(|link| link.interface == ifindex)
     }
 
     /// The name of the peer for each index into the map `NODES`. This merges two lists that overlap: `names` also

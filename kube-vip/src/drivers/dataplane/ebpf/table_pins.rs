@@ -48,16 +48,16 @@ impl TablePins {
         table: BorrowedFd<'_>,
         is_first_table: bool,
     ) -> bool {
-        let Some(path) = self.table_path(id) else { return false };
-        if is_first_table && sys::pin(&path, table).is_ok() {
+        let Some(final_pin) = self.table_path(id) else { return false };
+        if is_first_table && sys::pin(&final_pin, table).is_ok() {
             return false;
         }
 
-        let Some(staging) = self.staging_path(id) else { return false };
+        let Some(temporary_pin) = self.temporary_path(id) else { return false };
         // An interrupted agent may have left a temporary pin.
-        let _ = std::fs::remove_file(&staging);
-        if let Err(error) = sys::pin(&staging, table) {
-            warn!(path = %staging.display(), %error, "failed to pin a Maglev table");
+        let _ = std::fs::remove_file(&temporary_pin);
+        if let Err(error) = sys::pin(&temporary_pin, table) {
+            warn!(path = %temporary_pin.display(), %error, "failed to pin a Maglev table");
             return false;
         }
         true
@@ -65,10 +65,10 @@ impl TablePins {
 
     /// Renames the temporary pin over that of the previous table.
     pub(crate) fn commit_temporary_pin(&self, id: u32) {
-        let Some(staging) = self.staging_path(id) else { return };
+        let Some(temporary_pin) = self.temporary_path(id) else { return };
         let Some(path) = self.table_path(id) else { return };
-        if let Err(error) = std::fs::rename(&staging, path) {
-            warn!(path = %staging.display(), %error, "failed to pin a Maglev table");
+        if let Err(error) = std::fs::rename(&temporary_pin, path) {
+            warn!(path = %temporary_pin.display(), %error, "failed to pin a Maglev table");
         }
     }
 
@@ -104,13 +104,13 @@ impl TablePins {
         Some(self.directory.as_ref()?.join(id.to_string()))
     }
 
-    fn staging_path(&self, id: u32) -> Option<PathBuf> {
+    fn temporary_path(&self, id: u32) -> Option<PathBuf> {
         Some(self.directory.as_ref()?.join(format!("{id}-new")))
     }
 
     /// Opens the Maglev table of frontend `id` that is the kernel's map `map_id`, through its final or temporary pin.
     pub(crate) fn get(&self, id: u32, map_id: u32) -> Option<OwnedFd> {
-        for path in [self.table_path(id)?, self.staging_path(id)?] {
+        for path in [self.table_path(id)?, self.temporary_path(id)?] {
             let Ok(table) = sys::open_pinned(&path) else { continue };
             if map_info(table.as_fd(), "a pinned table").is_ok_and(|info| info.id == map_id) {
                 return Some(table);

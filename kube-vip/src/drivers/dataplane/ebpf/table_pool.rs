@@ -35,28 +35,29 @@ impl TablePool {
         self.chunks = pins.chunks();
         let cell_count = self.chunks.len() as u32 * CHUNK_CELLS;
 
-        let mut used = HashSet::new();
+        let mut used_cells = HashSet::new();
         let mut frontends_without_chunk = Vec::new();
         sys::read_batches(maps.pool_cells.as_fd(), "POOL_CELLS", |ids: &[u32], values: &[u32]| {
             for (id, value) in ids.iter().zip(values) {
                 // `POOL_CELLS` holds the cell plus one, so that 0 means none.
                 let Some(cell) = value.checked_sub(1) else { continue };
-                used.insert(cell);
+                used_cells.insert(cell);
                 if cell >= cell_count {
                     frontends_without_chunk.push(*id);
                 }
             }
         })?;
         // Running programs may still read the unused cells, so those do not become free at once.
-        self.pending_free = (0..cell_count).filter(|cell| !used.contains(cell)).collect();
+        self.pending_free = (0..cell_count).filter(|cell| !used_cells.contains(cell)).collect();
 
         // Reset the frontends whose cell is in a chunk that has no pin. That chunk will be recreated, and its cells
         // will hold the tables of other frontends.
+        let no_cells = vec![0_u32; frontends_without_chunk.len()];
         sys::update_batch(
             maps.pool_cells.as_fd(),
             "POOL_CELLS",
             &frontends_without_chunk,
-            &vec![0_u32; frontends_without_chunk.len()],
+            &no_cells,
         )
     }
 
@@ -77,11 +78,11 @@ impl TablePool {
         pins: &TablePins,
         tables: &[(u32, Option<&PooledTable>)],
     ) -> Result<(), SysError> {
-        let pooled = tables.iter().filter(|(_, table)| table.is_some()).count();
-        self.reserve(maps, pins, pooled)?;
+        let needed_cells = tables.iter().filter(|(_, table)| table.is_some()).count();
+        self.reserve(maps, pins, needed_cells)?;
 
-        let mut with_obsolete_map = Vec::new();
         let standalone_tables = maps.tables_sized.fd().as_fd();
+        let mut with_obsolete_map = Vec::new();
         for &(id, table) in tables {
             let old_cell = cell_of(maps, id)?;
             let new_cell = match table {
@@ -89,25 +90,39 @@ impl TablePool {
                 None => None,
             };
 
+            // A frontend that enters the pool may leave a standalone map behind.
             let enters_pool = old_cell.is_none() && new_cell.is_some();
             if enters_pool && sys::inner_id(standalone_tables, "TABLES_SIZED", id)?.is_some() {
                 with_obsolete_map.push(id);
             }
 
-            // `POOL_CELLS` holds the cell plus one, so that 0 means none.
-            let value = new_cell.map_or(0, |cell| cell + 1);
-            sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &id, &value)?;
+            set_cell(maps, id, new_cell)?;
+            // Running programs may still read the old cell, so it does not become free at once.
             self.pending_free.extend(old_cell);
         }
 
-        if !with_obsolete_map.is_empty() {
-            // These frontends have moved into the pool, but running programs may still look for their standalone maps.
-            // Rewriting a part of the pool makes the kernel wait for those programs.
-            self.install_chunks_and_free_cells(maps, self.chunks.len() - 1)?;
-            sys::remove_batch(standalone_tables, "TABLES_SIZED", &with_obsolete_map)?;
-            for id in with_obsolete_map {
-                pins.remove(id);
-            }
+        self.remove_standalone_maps(maps, pins, &with_obsolete_map)
+    }
+
+    /// Removes the standalone Maglev table maps, and their pins, of frontends that have moved into the shared pool.
+    fn remove_standalone_maps(
+        &mut self,
+        maps: &Maps,
+        pins: &TablePins,
+        frontend_ids: &[u32],
+    ) -> Result<(), SysError> {
+        if frontend_ids.is_empty() {
+            return Ok(());
+        }
+
+        // Running programs may still look for the standalone maps. Writing one of the pool's arrays (chunks) to its
+        // outer map again makes the kernel wait until those programs have finished.
+        let last_chunk = self.chunks.len() - 1;
+        self.install_chunks_and_free_cells(maps, last_chunk)?;
+
+        sys::remove_batch(maps.tables_sized.fd().as_fd(), "TABLES_SIZED", frontend_ids)?;
+        for id in frontend_ids {
+            pins.remove(*id);
         }
         Ok(())
     }
@@ -130,23 +145,40 @@ impl TablePool {
         }
 
         while self.free.len() + self.pending_free.len() < cells + SPARE_CELLS {
-            let chunk = self.template.create(CHUNK_CELLS, Length::One)?;
-            let index = self.chunks.len() as u32;
-            pins.pin_chunk(index, chunk.as_fd());
-            self.chunks.push(chunk);
-            self.pending_free.extend(index * CHUNK_CELLS..(index + 1) * CHUNK_CELLS);
+            self.add_chunk(pins)?;
         }
 
-        // The chunks that `POOL` lacks are at the end. The last one is written even if it is installed, for the wait.
-        let mut first_to_write = self.chunks.len() - 1;
-        for index in (0..first_to_write).rev() {
-            let is_installed = sys::inner_id(maps.pool.as_fd(), "POOL", index as u32)?.is_some();
+        let first_to_write = self.first_chunk_to_write(maps)?;
+        self.install_chunks_and_free_cells(maps, first_to_write)
+    }
+
+    /// Creates and pins another array of Maglev tables (a chunk). Its elements (cells) become free once it is written
+    /// to the outer map `POOL`.
+    fn add_chunk(&mut self, pins: &TablePins) -> Result<(), SysError> {
+        let chunk = self.template.create(CHUNK_CELLS, Length::One)?;
+        let index = self.chunks.len() as u32;
+        pins.pin_chunk(index, chunk.as_fd());
+        self.chunks.push(chunk);
+
+        let first_cell = index * CHUNK_CELLS;
+        self.pending_free.extend(first_cell..first_cell + CHUNK_CELLS);
+        Ok(())
+    }
+
+    /// The index from which the pool's arrays (chunks) must be written to the outer map `POOL`. The chunks that it
+    /// lacks are at the end. The last one is always included, because the write itself is needed: it makes the kernel
+    /// wait for running programs.
+    fn first_chunk_to_write(&self, maps: &Maps) -> Result<usize, SysError> {
+        let mut first = self.chunks.len() - 1;
+        while first > 0 {
+            let preceding = (first - 1) as u32;
+            let is_installed = sys::inner_id(maps.pool.as_fd(), "POOL", preceding)?.is_some();
             if is_installed {
                 break;
             }
-            first_to_write = index;
+            first -= 1;
         }
-        self.install_chunks_and_free_cells(maps, first_to_write)
+        Ok(first)
     }
 
     /// Writes the pool's arrays of tables (chunks), from index `first` on, to the outer map `POOL`. That write waits
@@ -171,4 +203,11 @@ fn cell_of(maps: &Maps, frontend_id: u32) -> Result<Option<u32>, SysError> {
     // `POOL_CELLS` holds the cell plus one, so that 0 means none.
     let value: Option<u32> = sys::lookup(maps.pool_cells.as_fd(), "POOL_CELLS", &frontend_id)?;
     Ok(value.and_then(|value| value.checked_sub(1)))
+}
+
+/// Points a frontend to the pool's element ("cell") that holds its Maglev table, or marks the table as not pooled.
+fn set_cell(maps: &Maps, frontend_id: u32, cell: Option<u32>) -> Result<(), SysError> {
+    // `POOL_CELLS` holds the cell plus one, so that 0 means none.
+    let value = cell.map_or(0, |cell| cell + 1);
+    sys::update(maps.pool_cells.as_fd(), "POOL_CELLS", &frontend_id, &value)
 }

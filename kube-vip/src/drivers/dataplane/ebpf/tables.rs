@@ -78,6 +78,9 @@ struct SlotTarget {
     is_down: bool,
 }
 
+/// The index into `NODES` that an empty slot has.
+const NO_NODE: u16 = 0;
+
 /// A computed Maglev table.
 pub(crate) struct Table {
     /// Indexed by flow hash.
@@ -120,30 +123,31 @@ impl TableSpec {
         let (members, member_by_slot) = self.run_maglev();
         Table {
             slots: per_slot(&members, &member_by_slot, Entry::slot_value, Slot::NONE),
-            nodes: per_slot(&members, &member_by_slot, |entry| entry.node, 0),
+            nodes: per_slot(&members, &member_by_slot, |entry| entry.node, NO_NODE),
             locals: self.local_backends(&members),
         }
     }
 
     /// Computes the host of each slot of the Maglev table, as an index into the map `NODES`; 0 for an empty slot.
     pub(crate) fn nodes(&self) -> Vec<u16> {
-        // If all serving backends are on one node, the table need not be computed.
+        // Only backends with a weight get slots. If they are all on one node, the table need not be computed.
         let mut serving = self.entries().take(MAX_MEMBERS).filter(|entry| entry.weight > 0);
-        let first = serving.next().map_or(0, |entry| entry.node);
-        if serving.all(|entry| entry.node == first) {
-            return vec![first; self.size.slots() as usize];
+        let first_node = serving.next().map_or(NO_NODE, |entry| entry.node);
+        if serving.all(|entry| entry.node == first_node) {
+            return vec![first_node; self.size.slots() as usize];
         }
 
         let (members, member_by_slot) = self.run_maglev();
-        per_slot(&members, &member_by_slot, |entry| entry.node, 0)
+        per_slot(&members, &member_by_slot, |entry| entry.node, NO_NODE)
     }
 
-    /// Runs the Maglev algorithm. Returns the backends in the order in which it leaves them, and for each slot the
-    /// index of its backend in that list.
+    /// Distributes the table's slots among the first `MAX_MEMBERS` backends with the Maglev algorithm. Returns those
+    /// backends, which the algorithm reorders, and for each slot the index of its backend in that list.
     fn run_maglev(&self) -> (Vec<Entry>, Vec<u16>) {
         let entries: Vec<Entry> = self.entries().take(MAX_MEMBERS).collect();
         let mut candidates = Vec::with_capacity(entries.len());
         for (tag, &Entry { address, port, weight, .. }) in (0..).zip(&entries) {
+            // Without the port in the hash, all ports of a Service give a client the same Pod.
             let port = if self.ignores_ports { 0 } else { port };
             let candidate = Candidate::new(address.into(), port, weight, tag, self.seed, self.size);
             candidates.push(candidate);
@@ -161,12 +165,14 @@ impl TableSpec {
     fn local_backends(&self, members: &[Entry]) -> Vec<Slot> {
         let local = members.iter().filter(|entry| entry.node == THIS_NODE);
 
-        // If all local backends are draining, keep them: they still answer, and peers may not have seen the change.
-        let any_serves = local.clone().any(|entry| entry.weight > 0);
+        // A backend without a weight is draining or down. If no local backend has a weight, keep the draining ones:
+        // they still answer, and peers may not have seen the change.
+        let any_has_weight = local.clone().any(|entry| entry.weight > 0);
         let usable =
-            local.filter(|entry| if any_serves { entry.weight > 0 } else { !entry.is_down });
+            local.filter(|entry| if any_has_weight { entry.weight > 0 } else { !entry.is_down });
 
-        let room = if self.size.is_usual() { DEFAULT_TABLE_LOCALS } else { MAX_MEMBERS };
+        let has_default_size = self.size.is_usual();
+        let room = if has_default_size { DEFAULT_TABLE_LOCALS } else { MAX_MEMBERS };
         usable.take(room).map(Entry::slot_value).collect()
     }
 
@@ -174,7 +180,7 @@ impl TableSpec {
     /// retries.
     pub(crate) fn has_spare_backend(&self) -> bool {
         let mut serving = self.entries().filter(|entry| entry.weight > 0);
-        let Some(first) = serving.next() else { return false };
+        let Some(first_serving) = serving.next() else { return false };
         let has_second_serving_backend = serving.next().is_some();
 
         // A backend that is marked as down counts as a spare too, because it may have recovered since its last check.
@@ -184,7 +190,7 @@ impl TableSpec {
 
         // Only one backend serves. If it is on another host, it is the spare for a draining backend on this host, to
         // which a peer with an older table may still send connections.
-        first.node != THIS_NODE && self.entries().any(|entry| entry.node == THIS_NODE)
+        first_serving.node != THIS_NODE && self.entries().any(|entry| entry.node == THIS_NODE)
     }
 
     /// The inputs of the same table without the backends on this host, which is the table that peers use while this

@@ -16,7 +16,8 @@ pub(super) fn is_enabled() -> bool {
 /// Turns on tracing in the eBPF programs if the log filter asks for it. Otherwise shrinks their unused log buffer.
 pub(super) fn configure(loader: &mut EbpfLoader<'_>) {
     if is_enabled() {
-        loader.override_global("TRACES", &1_u8, false);
+        let must_exist = false;
+        loader.override_global("TRACES", &1_u8, must_exist);
     } else {
         // aya rounds a ring buffer's size up to one page.
         loader.map_max_entries("AYA_LOGS", 1);

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use ipnet::IpNet;
+
 use crate::config::is_network;
 use crate::drivers::dataplane::sysctl::parameters::{IPV4, read};
 use crate::plan::DataPlane;
@@ -18,9 +20,7 @@ pub(crate) fn attracts_traffic(desired: &DataPlane, links: &BTreeMap<String, Lin
     }
 
     let has_strict_arp = desired.uplinks.keys().all(|name| has_strict_arp(name));
-    let uplinks = desired.uplinks.keys().filter_map(|name| links.get(name));
-    let networks: Vec<_> =
-        uplinks.flat_map(|link| &link.addresses).filter(|address| is_network(address)).collect();
+    let uplink_subnets = uplink_subnets(desired, links);
 
     for (name, link) in links {
         for assigned in &link.addresses {
@@ -31,8 +31,9 @@ pub(crate) fn attracts_traffic(desired: &DataPlane, links: &BTreeMap<String, Lin
                 continue;
             }
 
+            // Clients look for a routed VIP on the link only if it lies in the subnet of an uplink.
             let is_on_link =
-                !vip.routed || networks.iter().any(|network| network.contains(&address));
+                !vip.routed || uplink_subnets.iter().any(|subnet| subnet.contains(&address));
             // Without strict ARP, the kernel answers on an uplink for the IPv4 addresses of all interfaces. That
             // includes the dummy interface on which kube-proxy in IPVS mode puts every Service's address.
             let is_answered =
@@ -43,6 +44,15 @@ pub(crate) fn attracts_traffic(desired: &DataPlane, links: &BTreeMap<String, Lin
         }
     }
     false
+}
+
+/// The subnets of the uplinks' addresses. Single addresses, and loopback and link-local ones, are left out.
+fn uplink_subnets<'a>(desired: &DataPlane, links: &'a BTreeMap<String, Link>) -> Vec<&'a IpNet> {
+    let mut subnets = Vec::new();
+    for uplink in desired.uplinks.keys().filter_map(|name| links.get(name)) {
+        subnets.extend(uplink.addresses.iter().filter(|address| is_network(address)));
+    }
+    subnets
 }
 
 /// Whether the kernel answers ARP on an interface only for that interface's addresses.

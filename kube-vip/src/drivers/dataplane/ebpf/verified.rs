@@ -46,9 +46,16 @@ impl Variant {
 
 /// Whether a previous agent, of any build, has pinned programs without IPv6 beside the maps in `maps`.
 pub(super) fn has_ipv4_programs(maps: &Path) -> bool {
-    let variants = object_directories(maps).into_iter().flat_map(|build| entries(&build));
-    let mut names = variants.filter_map(|variant| variant.file_name()?.to_str().map(str::to_owned));
-    names.any(|name| name.starts_with(IPV4))
+    // Each build has a directory, with a subdirectory for the variant of the programs that it has loaded.
+    for build in object_directories(maps) {
+        for variant in entries(&build) {
+            let name = variant.file_name().and_then(|name| name.to_str());
+            if name.is_some_and(|name| name.starts_with(IPV4)) {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// The unloaded programs for which pinned ones were substituted. Only they can be loaded again.
@@ -96,11 +103,15 @@ fn replace_pins(programs: &Ebpf, variant: Variant, maps: &Path) -> io::Result<()
     remove_tree(&all_variants)?;
     std::fs::create_dir_all(&all_variants)?;
 
+    // While tracing, there is no directory, and nothing is pinned.
     let Some(directory) = variant.directory(maps) else { return Ok(()) };
     std::fs::create_dir(&directory)?;
 
     for name in [XDP, TC, EGRESS] {
-        if let Some(Ok(fd)) = programs.program(name).map(Program::fd) {
+        // Only a loaded program has a descriptor.
+        if let Some(program) = programs.program(name)
+            && let Ok(fd) = program.fd()
+        {
             sys::pin(&directory.join(name), fd.as_fd())?;
         }
     }

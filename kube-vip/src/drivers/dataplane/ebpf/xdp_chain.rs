@@ -124,6 +124,37 @@ impl Member {
         }
         last
     }
+
+    /// Passes this instance's XDP link of an interface to the next instance in the chain of tail calls, whose program
+    /// then runs first. Removes the link if there is no next instance, or if it is detached. Only the first instance in
+    /// a chain has a link.
+    fn hand_over_link(&self, members: &[Self], ifindex: u32) -> Result<(), ChainError> {
+        for link in self.links(ifindex) {
+            if let Some(successor) = self.successor(members, ifindex)
+                && let Some(name) = link.file_name()
+                && !pins::is_detached(&link)
+            {
+                sys::update_link(&link, successor.program.as_fd())?;
+                fs::rename(&link, successor.map_directory.join(name))
+                    .map_err(|error| ChainError::pins(&link, error))?;
+            } else {
+                remove_link(&link)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes this instance's XDP program out of an interface's chain of tail calls, by making the program before it
+    /// call the one after it.
+    fn bypass(&self, members: &[Self], ifindex: u32) -> Result<(), SysError> {
+        let successor = self.successor(members, ifindex);
+        let successor_program = successor.map(|successor| successor.program.as_fd());
+
+        for predecessor in members.iter().filter(|member| member.precedes(self, ifindex)) {
+            predecessor.set_next(ifindex, successor_program)?;
+        }
+        self.set_next(ifindex, None)
+    }
 }
 
 fn link_path(directory: &Path, hook: &str, ifindex: u32) -> PathBuf {
@@ -144,6 +175,23 @@ fn members() -> Vec<Member> {
     Pins::map_dirs().filter_map(|directory| Member::at(&directory)).collect()
 }
 
+/// Finds the kube-vip instance, other than `own`, whose XDP program is attached to the interface by a link, and so runs
+/// first. Returns it with the name of that link's pin.
+fn find_chain_head<'a>(
+    members: &'a [Member],
+    ifindex: u32,
+    own: &Member,
+) -> Option<(&'a Member, &'static str)> {
+    for member in members {
+        if member.id != own.id
+            && let Some(hook) = member.attached_hook(ifindex)
+        {
+            return Some((member, hook));
+        }
+    }
+    None
+}
+
 /// Locks the XDP program chains against changes by other kube-vip instances, until the returned file is dropped.
 fn lock() -> Result<File, ChainError> {
     let path = Pins::all();
@@ -152,13 +200,17 @@ fn lock() -> Result<File, ChainError> {
     Ok(directory)
 }
 
-/// The interface and, for a bond, its members, on which the XDP program actually runs.
+/// Returns `ifindex`, followed by the indices of that interface's ports if it is a bond. An XDP program that is
+/// attached to a bond actually runs on its ports.
 fn interface_and_bond_ports(ifindex: u32) -> Vec<u32> {
     let mut indices = vec![ifindex];
     let Ok(interfaces) = if_nameindex() else { return indices };
-    let own = interfaces.iter().find(|interface| interface.index() == ifindex);
-    let Some(name) = own.and_then(|own| own.name().to_str().ok()) else { return indices };
+    let Some(bond) = interfaces.iter().find(|interface| interface.index() == ifindex) else {
+        return indices;
+    };
+    let Ok(name) = bond.name().to_str() else { return indices };
 
+    // This file lists the names of the ports. It exists only for a bond.
     let path = format!("/sys/class/net/{name}/bonding/slaves");
     let ports = fs::read_to_string(path).unwrap_or_default();
     for interface in &interfaces {
@@ -177,17 +229,14 @@ impl ChainPosition {
         let _lock = lock()?;
         let members = members();
         let Some(own) = self.member(&members) else { return Ok(None) };
+        let Some((first, hook)) = find_chain_head(&members, self.ifindex, own) else {
+            return Ok(None);
+        };
 
-        let others = members.iter().filter(|member| member.id != own.id);
-        // The chain begins with the member whose link is attached to the interface.
-        let first = others.clone().find_map(|member| {
-            let hook = member.attached_hook(self.ifindex)?;
-            Some((member, hook))
-        });
-        let Some((first, hook)) = first else { return Ok(None) };
-
+        // On a bond, the programs run on each port, and each port has its own chain.
         for ifindex in interface_and_bond_ports(self.ifindex) {
-            let is_chained = others.clone().any(|member| member.precedes(own, ifindex));
+            let is_chained =
+                members.iter().any(|member| member.id != own.id && member.precedes(own, ifindex));
             if !is_chained {
                 let last = first.last_in_chain(&members, ifindex, own);
                 last.set_next(ifindex, Some(own.program.as_fd()))?;
@@ -203,7 +252,7 @@ impl ChainPosition {
     /// Whether the interface's frames reach this instance's XDP program. They do if the instance has a link that is
     /// still attached, or if another instance's program tail-calls it.
     pub(crate) fn receives_frames(&self) -> bool {
-        // Another instance may be midway through leaving the chain.
+        // Take the lock, because another instance may be midway through leaving the chain.
         let Ok(_lock) = lock() else { return false };
         // An instance that was first in the chain passes its link on when it leaves, so this one may have a link now.
         if let Some(link) = link_paths(&self.map_directory, self.ifindex).find(|link| link.exists())
@@ -228,36 +277,17 @@ impl ChainPosition {
     /// pinned program. The caller holds the lock.
     fn leave_among(&self, members: &[Member]) -> Result<(), ChainError> {
         let Some(own) = self.member(members) else {
-            // Without a pinned program, the instance has no successor.
+            // Without a pinned program, this instance is in no chain, so it only has to remove its link.
             for link in link_paths(&self.map_directory, self.ifindex).filter(|link| link.exists()) {
                 remove_link(&link)?;
             }
             return Ok(());
         };
 
-        // The first instance in the chain has the link that attaches it. Pass the link to the next instance, or remove
-        // it if there is none.
-        for link in own.links(self.ifindex) {
-            if let Some(successor) = own.successor(members, self.ifindex)
-                && let Some(name) = link.file_name()
-                && !pins::is_detached(&link)
-            {
-                sys::update_link(&link, successor.program.as_fd())?;
-                fs::rename(&link, successor.map_directory.join(name))
-                    .map_err(|error| ChainError::pins(&link, error))?;
-            } else {
-                remove_link(&link)?;
-            }
-        }
-
-        // Make the program before this one call the program after it. Each port of a bond has its own chain.
-        for receiver in interface_and_bond_ports(self.ifindex) {
-            let next_program =
-                own.successor(members, receiver).map(|successor| successor.program.as_fd());
-            for predecessor in members.iter().filter(|member| member.precedes(own, receiver)) {
-                predecessor.set_next(receiver, next_program)?;
-            }
-            own.set_next(receiver, None)?;
+        own.hand_over_link(members, self.ifindex)?;
+        // On a bond, the programs run on each port, and each port has its own chain.
+        for ifindex in interface_and_bond_ports(self.ifindex) {
+            own.bypass(members, ifindex)?;
         }
         Ok(())
     }
@@ -274,7 +304,11 @@ pub(crate) fn leave_all(directory: &Path, stays: impl Fn(u32) -> bool) -> Result
     let members = members();
 
     let mut result = Ok(());
-    for ifindex in known_interfaces(directory).into_iter().filter(|ifindex| !stays(*ifindex)) {
+    for ifindex in known_interfaces(directory) {
+        if stays(ifindex) {
+            continue;
+        }
+
         let position = ChainPosition { map_directory: directory.to_owned(), ifindex };
         result = result.and(position.leave_among(&members));
     }
@@ -298,8 +332,9 @@ fn known_interfaces(directory: &Path) -> BTreeSet<u32> {
     indices
 }
 
-/// Gives `new_program` the place of this instance's old XDP programs in the chain of every interface, and then pins it
-/// in `directory`. The old programs are those that are pinned in `old_directories`.
+/// Gives `new_program` the place of this instance's old XDP programs in each interface's chain of tail calls, which
+/// links the programs of several kube-vip instances. The old programs are those pinned in `old_directories`. Finally
+/// pins the new one in `directory`.
 pub(crate) fn replace_old_programs(
     old_directories: &[PathBuf],
     directory: &Path,
@@ -312,8 +347,8 @@ pub(crate) fn replace_old_programs(
 
     for old in members.iter().filter(|member| old_directories.contains(&member.map_directory)) {
         for ifindex in known_interfaces(directory) {
-            // The new program must call whatever the old one called. In the same directory they share the map `NEXT`,
-            // which holds those calls; otherwise its entry is copied.
+            // The new program must tail-call whatever the old one called. The map `NEXT` holds those calls. Programs in
+            // the same directory share that map, and otherwise its entry is copied.
             if old.map_directory != directory
                 && let Some(successor) = old.successor(&members, ifindex)
             {
@@ -321,8 +356,8 @@ pub(crate) fn replace_old_programs(
                 sys::update(new_next_map.as_fd(), NEXT, &ifindex, &fd)?;
             }
             // Whatever called the old program must call the new one.
-            for member in members.iter().filter(|member| member.precedes(old, ifindex)) {
-                member.set_next(ifindex, Some(new_program))?;
+            for predecessor in members.iter().filter(|member| member.precedes(old, ifindex)) {
+                predecessor.set_next(ifindex, Some(new_program))?;
             }
         }
     }

@@ -13,9 +13,12 @@ use crate::drivers::dataplane::ebpf::object::{Direction, Object};
 use crate::drivers::dataplane::ebpf::pins::interface_name;
 use crate::plan::DataPlane;
 
-/// Each port's link or error, by interface index.
+/// The bridge ports to which the program has been attached, or failed to attach.
 #[derive(Default)]
-pub(crate) struct BridgePorts(BTreeMap<u32, Result<TcLink, String>>);
+pub(crate) struct BridgePorts {
+    /// Each port's link or error, by interface index.
+    links: BTreeMap<u32, Result<TcLink, String>>,
+}
 
 impl BridgePorts {
     /// The interface indices of the ports of those bridge uplinks that pass their frames to netfilter (`br_netfilter`).
@@ -31,13 +34,19 @@ impl BridgePorts {
 
     /// Detaches the program from every bridge port whose interface index is not in `wanted`.
     pub(crate) fn retain(&mut self, wanted: &BTreeSet<u32>) {
-        for (ifindex, link) in self.0.extract_if(.., |index, _| !wanted.contains(index)) {
+        for (ifindex, link) in self.links.extract_if(.., |index, _| !wanted.contains(index)) {
             if let Ok(link) = link
                 && let Err(error) = link.detach()
             {
                 warn!(ifindex, %error, "failed to detach from a bridge port");
             }
         }
+    }
+
+    /// Detaches the program from all bridge ports.
+    pub(crate) fn detach_all(&mut self) {
+        let no_ports = BTreeSet::new();
+        self.retain(&no_ports);
     }
 
     /// Attaches the program that hides our packets from `br_netfilter` to the `wanted` bridge ports that have not been
@@ -50,20 +59,20 @@ impl BridgePorts {
         is_audit: bool,
     ) {
         for &ifindex in wanted {
-            if !is_audit && self.0.contains_key(&ifindex) {
+            if !is_audit && self.links.contains_key(&ifindex) {
                 continue;
             }
 
             let Some(name) = &interface_name(ifindex) else { continue };
             let target = Target { pins: context.pins, tag: context.tag, name, ifindex };
-            if let Some(Ok(link)) = self.0.get(&ifindex)
+            if let Some(Ok(link)) = self.links.get(&ifindex)
                 && !link.is_detached(&target)
             {
                 continue;
             }
 
-            // Dropping a clsact link later would remove its replacement.
-            self.0.remove(&ifindex);
+            // Drop the old link first. Dropping a clsact link removes the port's filter, even if that is a new one.
+            self.links.remove(&ifindex);
 
             let link = attach_port(context.object, &target).map_err(|error| {
                 format!(
@@ -71,25 +80,25 @@ impl BridgePorts {
                      before the balancer: {error:#}; bpftool net show dev {name}"
                 )
             });
-            self.0.insert(ifindex, link);
+            self.links.insert(ifindex, link);
         }
     }
 
     /// Leaves the programs to the next agent.
     pub(crate) fn keep_attached(&mut self) {
-        for link in std::mem::take(&mut self.0).into_values().flatten() {
+        for link in std::mem::take(&mut self.links).into_values().flatten() {
             link.keep_attached();
         }
     }
 
     pub(crate) fn errors(&self) -> impl Iterator<Item = &String> {
-        self.0.values().filter_map(|link| link.as_ref().err())
+        self.links.values().filter_map(|link| link.as_ref().err())
     }
 
-    /// The ports to which this instance added a clsact qdisc.
+    /// The interface indices of the bridge ports to which this kube-vip instance added a clsact qdisc.
     pub(crate) fn qdiscs(&self) -> BTreeSet<u32> {
         let mut ports = BTreeSet::new();
-        for (ifindex, link) in &self.0 {
+        for (ifindex, link) in &self.links {
             if let Ok(link) = link
                 && link.added_qdisc
             {

@@ -42,7 +42,7 @@ impl Filters {
 
     /// The filters of this kube-vip instance. Their handle is the instance's tag, or the tag's complement: while a
     /// filter is being replaced, two may share a priority, and then need different handles.
-    fn own(&self) -> impl Iterator<Item = &Filter> {
+    fn own_filters(&self) -> impl Iterator<Item = &Filter> {
         let handles = [self.tag, !self.tag];
         self.all.iter().filter(move |filter| filter.is_kube_vip && handles.contains(&filter.handle))
     }
@@ -50,22 +50,25 @@ impl Filters {
     /// Whether this instance's filter is missing, runs behind another product's filter, or has only kube-vip filters
     /// ahead of it.
     pub(crate) fn order(&self) -> Order {
-        let Some(own) = self.own().next() else { return Order::Detached };
+        let Some(own) = self.own_filters().next() else { return Order::Detached };
         let mut ahead = self.all.iter().take_while(|filter| *filter != own);
         if ahead.all(|filter| filter.is_kube_vip) { Order::First } else { Order::Behind }
     }
 
-    /// Replaces the program of the instance's filter, or adds a filter. The qdisc must exist.
+    /// Puts `program` into this kube-vip instance's clsact filter, or adds a filter if it has none. If the instance has
+    /// several, only the one that runs last is kept. The qdisc must exist.
     pub(crate) fn install(
         &self,
         program: &mut SchedClassifier,
     ) -> Result<SchedClassifierLink, ProgramError> {
-        let Some(last) = self.own().last() else { return self.add(program, PRIORITY, self.tag) };
-        let id = program.attach_to_link(self.link(last)?)?;
-        let link = program.take_link(id)?;
+        let Some(kept) = self.own_filters().last() else {
+            return self.add(program, PRIORITY, self.tag);
+        };
+        let link_id = program.attach_to_link(self.link(kept)?)?;
+        let link = program.take_link(link_id)?;
 
         // Remove the duplicate that an agent leaves if it is killed while moving its filter.
-        for duplicate in self.own().filter(|filter| *filter != last) {
+        for duplicate in self.own_filters().filter(|filter| *filter != kept) {
             self.link(duplicate)?.detach()?;
         }
         Ok(link)
@@ -77,7 +80,9 @@ impl Filters {
         &self,
         program: &mut SchedClassifier,
     ) -> Result<SchedClassifierLink, ProgramError> {
-        let Some(own) = self.own().next() else { return self.add(program, FIRST, self.tag) };
+        let Some(own) = self.own_filters().next() else {
+            return self.add(program, FIRST, self.tag);
+        };
 
         if own.priority == FIRST {
             // There is no earlier priority, but within a priority the newest filter runs first. The two filters need
@@ -93,13 +98,14 @@ impl Filters {
 
     /// Removes the instance's filters, and returns whether there were any.
     pub(crate) fn remove(&self) -> Result<bool, ProgramError> {
-        let had_filters = self.own().next().is_some();
-        for filter in self.own() {
+        let had_filters = self.own_filters().next().is_some();
+        for filter in self.own_filters() {
             self.link(filter)?.detach()?;
         }
         Ok(had_filters)
     }
 
+    /// Attaches `program` as a new clsact filter with this priority and handle.
     fn add(
         &self,
         program: &mut SchedClassifier,

@@ -95,7 +95,7 @@ pub struct Attachment {
     order_error: Option<String>,
     last_move: Option<MoveToFront>,
     /// When the driver last reset the link because of us.
-    reset: Option<Instant>,
+    last_link_reset: Option<Instant>,
     xdp: Option<XdpLink>,
     tc_ingress: Option<TcLink>,
     tc_egress: Option<TcLink>,
@@ -134,7 +134,7 @@ impl Attachment {
             egress_error: None,
             order_error: None,
             last_move: None,
-            reset: None,
+            last_link_reset: None,
             xdp: None,
             tc_ingress: None,
             tc_egress: None,
@@ -143,11 +143,13 @@ impl Attachment {
         attachment
     }
 
-    /// Attaches what is missing, and moves the balancer to the hook that `self.uplink` asks for.
+    /// Attaches the programs that this interface lacks, and moves the load-balancing program to the hook (XDP or TC)
+    /// that the plan in `self.uplink` asks for. Failures are recorded in `reason`.
     pub(crate) fn attach(&mut self, object: &mut Object, target: &Target<'_>) {
         self.tried = Instant::now();
 
-        // Egress first: peers forward connections here as soon as the balancer answers their probes.
+        // The egress program, which rewrites replies, comes first. Peers forward connections to this host as soon as
+        // the load-balancing program answers their probes.
         if self.tc_egress.is_none() {
             self.attach_egress(object, target);
         }
@@ -159,6 +161,7 @@ impl Attachment {
         self.restore_order(object, target);
     }
 
+    /// Attaches the egress program, and records a failure in `egress_error`.
     fn attach_egress(&mut self, object: &mut Object, target: &Target<'_>) {
         match TcLink::attach(object, target, Direction::Egress) {
             Ok(link) => {
@@ -174,22 +177,22 @@ impl Attachment {
     /// Attaches the load-balancing program to an uplink. Some NIC drivers reset the link when XDP is attached or
     /// detached, so this records such a carrier loss, to tell it from a link failure.
     fn attach_uplink(&mut self, object: &mut Object, target: &Target<'_>) {
-        let losses_before = carrier_losses(target.name);
+        let carrier_losses_before = carrier_losses(target.name);
         let was_native =
             self.ingress == Ingress::Native || xdp::pinned_mode(target) == Some(Ingress::Native);
 
         self.hook_reason = match self.attach_balancer(object, target) {
-            Ok(reason) => reason,
+            Ok(reason_for_no_xdp) => reason_for_no_xdp,
             Err(error) => Some(format!("{error:#}")),
         };
 
         let involves_xdp = was_native || self.xdp.is_some();
-        if involves_xdp && carrier_losses(target.name) != losses_before {
+        if involves_xdp && carrier_losses(target.name) != carrier_losses_before {
             info!(
                 interface = target.name,
                 "the driver reset the link for XDP; this is not a link failure"
             );
-            self.reset = Some(Instant::now());
+            self.last_link_reset = Some(Instant::now());
         }
     }
 
@@ -215,8 +218,8 @@ impl Attachment {
                 continue;
             }
 
-            // Some drivers reset the link for this.
-            self.reset = Some(Instant::now());
+            // Some drivers reset the link when an offload changes. That must not count as a link failure.
+            self.last_link_reset = Some(Instant::now());
             match offloads::switch_off(&interface, LRO) {
                 Ok(()) => info!(interface, "switched off LRO, which breaks forwarding"),
                 Err(error) => {
@@ -226,33 +229,49 @@ impl Attachment {
         }
     }
 
-    /// Moves the balancer to the planned hook, and returns the reason if that is not XDP. The new hook is attached
-    /// before the old one is detached: a packet of an established connection may pass both, but the kernel would reset
-    /// one that passes neither.
+    /// Moves the load-balancing program to the planned hook, and returns the reason if that is not XDP. The new hook is
+    /// attached before the old one is detached: a packet of an established connection may pass both, but the kernel
+    /// would reset one that passes neither.
     fn attach_balancer(
         &mut self,
         object: &mut Object,
         target: &Target<'_>,
     ) -> Result<Option<String>> {
-        // Detaching an earlier agent's native program might reset the link.
-        let stays_native = self.uplink.xdp == XdpMode::Tc
-            && self.uplink.keeps_native
-            && xdp::pinned_mode(target) == Some(Ingress::Native);
-        let mode = if stays_native { XdpMode::Auto } else { self.uplink.xdp };
-
-        let hook = match mode {
-            XdpMode::Auto | XdpMode::Native => Ingress::Native,
-            XdpMode::Generic => Ingress::Generic,
+        let mode = self.effective_xdp_mode(target);
+        match mode {
+            XdpMode::Auto | XdpMode::Native | XdpMode::Generic => {
+                self.try_xdp(object, target, mode)
+            }
             XdpMode::Tc => {
                 self.use_tc(object, target)?;
-                return Ok(self.uplink.reason.clone());
+                Ok(self.uplink.reason.clone())
             }
             XdpMode::None => {
                 self.detach_xdp(target)?;
                 self.detach_tc(target)?;
-                return Ok(Some("xdpMode: none".to_owned()));
+                Ok(Some("xdpMode: none".to_owned()))
             }
-        };
+        }
+    }
+
+    /// The planned `xdpMode`, or `auto` if the plan asks for TC but allows an earlier agent's native XDP program to
+    /// stay. Detaching that program might reset the link.
+    fn effective_xdp_mode(&self, target: &Target<'_>) -> XdpMode {
+        let stays_native = self.uplink.xdp == XdpMode::Tc
+            && self.uplink.keeps_native
+            && xdp::pinned_mode(target) == Some(Ingress::Native);
+        if stays_native { XdpMode::Auto } else { self.uplink.xdp }
+    }
+
+    /// Moves the load-balancing program to XDP, and returns `None` if that works. If it fails, the mode `auto` falls
+    /// back to TC and returns the reason. Any other mode detaches from TC too, and returns an error.
+    fn try_xdp(
+        &mut self,
+        object: &mut Object,
+        target: &Target<'_>,
+        mode: XdpMode,
+    ) -> Result<Option<String>> {
+        let hook = if mode == XdpMode::Generic { Ingress::Generic } else { Ingress::Native };
 
         match self.use_xdp(object, target, hook) {
             Ok(()) => {
@@ -273,11 +292,15 @@ impl Attachment {
         }
     }
 
-    /// Attaches the balancer at XDP in `mode`, replacing a program in the other mode.
+    /// Attaches the load-balancing program at XDP in `mode` (native or generic), replacing a program in the other mode.
     fn use_xdp(&mut self, object: &mut Object, target: &Target<'_>, mode: Ingress) -> Result<()> {
-        let current = self.xdp.as_ref().map(|link| link.mode).or_else(|| xdp::pinned_mode(target));
-        if current.is_some_and(|current| current != mode) {
-            // The two XDP modes exclude each other, so TC bridges the gap.
+        let current_mode = match &self.xdp {
+            Some(link) => Some(link.mode),
+            None => xdp::pinned_mode(target),
+        };
+        if current_mode.is_some_and(|current_mode| current_mode != mode) {
+            // The two XDP modes exclude each other, so the old program must be detached first. Moving to TC does that,
+            // and keeps packets flowing meanwhile.
             self.use_tc(object, target)?;
         }
 
@@ -314,28 +337,32 @@ impl Attachment {
         result.context("failed to detach from TC ingress")
     }
 
-    /// Moves our TC programs to the front if another product has attached ahead of them.
+    /// Moves our TC programs to the front if another product has attached ahead of them, and then updates the fields
+    /// that report this attachment's status.
     ///
     /// Moves are rate-limited, because that product may do the same. Meanwhile, `order_error` reports the problem.
     pub(crate) fn restore_order(&mut self, object: &mut Object, target: &Target<'_>) {
         let links = self.tc_egress.iter_mut().chain(&mut self.tc_ingress);
-        let behind: Vec<_> = links.filter(|link| link.order(target) == Order::Behind).collect();
+        let displaced_links: Vec<_> =
+            links.filter(|link| link.order(target) == Order::Behind).collect();
         let is_backing_off = self.last_move.is_some_and(|last| last.at.elapsed() < last.backoff);
 
-        if behind.is_empty() {
+        if displaced_links.is_empty() {
             self.order_error = None;
         } else if is_backing_off {
+            // Keep the error of a failed move, if there is one.
             self.order_error
                 .get_or_insert_with(|| format!("{BEHIND}, and keeps taking that position"));
         } else {
             info!(interface = target.name, "{BEHIND}; moving ours to the front");
-            let result = behind.into_iter().try_for_each(|link| link.move_first(object, target));
+            let result =
+                displaced_links.into_iter().try_for_each(|link| link.move_first(object, target));
             self.order_error =
                 result.err().map(|error| format!("{BEHIND}, and moving ours failed: {error:#}"));
             self.delay_next_move();
         }
 
-        self.summarize();
+        self.update_status();
     }
 
     /// Records that our programs have just been moved to the front of their TC chains, and sets how long the next such
@@ -354,7 +381,7 @@ impl Attachment {
 
     /// Updates the fields that report this attachment's status (the hooks in use, and the reason for any degradation)
     /// from the links that are attached.
-    fn summarize(&mut self) {
+    fn update_status(&mut self) {
         self.ingress = match (&self.xdp, &self.tc_ingress) {
             (Some(link), _) => link.mode,
             (None, Some(_)) => Ingress::Tc,
@@ -390,14 +417,20 @@ impl Attachment {
 
     /// For how much longer a missing carrier is the result of our own attach or detach.
     pub fn reset_remaining(&self) -> Option<Duration> {
-        RESET_TIMEOUT.checked_sub(self.reset?.elapsed())
+        RESET_TIMEOUT.checked_sub(self.last_link_reset?.elapsed())
     }
 
-    /// Detaches the programs, but leaves the clsact qdisc in place.
+    /// Detaches the programs, but leaves the clsact qdisc in place. The TC programs are detached even if that fails for
+    /// XDP, and the first error is returned.
     pub fn detach(self) -> Result<(), String> {
-        let xdp = self.xdp.map_or(Ok(()), XdpLink::detach);
-        let tc = self.tc_ingress.into_iter().chain(self.tc_egress).try_for_each(TcLink::detach);
-        xdp.and(tc).map_err(|error| format!("{error:#}"))
+        let xdp_result = match self.xdp {
+            Some(link) => link.detach(),
+            None => Ok(()),
+        };
+        let tc_result =
+            self.tc_ingress.into_iter().chain(self.tc_egress).try_for_each(TcLink::detach);
+
+        xdp_result.and(tc_result).map_err(|error| format!("{error:#}"))
     }
 
     /// Leaves the programs attached for the next attachment to replace.
@@ -424,13 +457,13 @@ impl Attachment {
     pub(crate) fn drop_detached_links(&mut self, target: &Target<'_>) -> bool {
         let mut has_dropped = false;
 
-        // If a pin cannot be removed, the next attach reports it.
+        // `detach` removes the pins that such a link leaves. If that fails, the next attempt to attach reports it.
         if let Some(link) = self.xdp.take_if(|link| link.is_detached(target)) {
             let _ = link.detach();
             has_dropped = true;
         }
-        for slot in [&mut self.tc_ingress, &mut self.tc_egress] {
-            if let Some(link) = slot.take_if(|link| link.is_detached(target)) {
+        for tc_link in [&mut self.tc_ingress, &mut self.tc_egress] {
+            if let Some(link) = tc_link.take_if(|link| link.is_detached(target)) {
                 let _ = link.detach();
                 has_dropped = true;
             }
@@ -441,7 +474,7 @@ impl Attachment {
 
 /// Takes over the BPF link that an earlier agent pinned at `pin`, by replacing its program with `program`. If that
 /// fails, as it does when the link's interface is gone, removes the pin and returns `None`.
-fn adopt(pin: &Path, program: BorrowedFd<'_>) -> Option<FdLink> {
+fn adopt_link(pin: &Path, program: BorrowedFd<'_>) -> Option<FdLink> {
     if update_link(pin, program).is_err() {
         let _ = fs::remove_file(pin);
         return None;

@@ -10,7 +10,7 @@ use aya::programs::tc::{SchedClassifierLink, TcAttachOptions, qdisc_add_clsact};
 use aya::programs::{LinkOrder, SchedClassifier, TcAttachType};
 
 use super::clsact::Filters;
-use super::{Target, adopt};
+use super::{Target, adopt_link};
 use crate::drivers::dataplane::ebpf::object::{Direction, Object};
 use crate::drivers::dataplane::ebpf::pins::{Pins, TCX_EGRESS, TCX_INGRESS};
 use crate::drivers::dataplane::ebpf::sys;
@@ -44,7 +44,7 @@ pub(super) struct TcLink {
 }
 
 enum Handle {
-    Tcx { _link: FdLink, program: u32, pin: Option<PathBuf> },
+    Tcx { _link: FdLink, program_id: u32, pin: Option<PathBuf> },
     Clsact(SchedClassifierLink),
 }
 
@@ -72,29 +72,33 @@ impl TcLink {
         Self::attach_clsact(program, target, direction)
     }
 
-    /// Takes over an earlier agent's TCX link, or attaches at the front. `None` if TCX is unavailable, as before Linux
-    /// 6.6.
+    /// Attaches `program` with TCX: takes over the link that an earlier agent has pinned, or else attaches a new link
+    /// ahead of all other programs. Returns `None` if the kernel refuses the new link, as it does before Linux 6.6.
     fn attach_tcx(
         program: &mut SchedClassifier,
         target: &Target<'_>,
         direction: Direction,
     ) -> Result<Option<Self>> {
-        let pin = pin(target, direction);
-        let fd = program.fd()?.as_fd();
+        let pin = tcx_pin_path(target, direction);
+        let program_fd = program.fd()?.as_fd();
 
-        let link = if let Some(inherited) = pin.as_deref().and_then(|pin| adopt(pin, fd)) {
-            inherited
-        } else if let Ok(new) = attach_first(program, target.name, direction) {
-            replace_pin(new, pin.as_deref())?
-        } else {
-            return Ok(None);
+        let inherited_link = pin.as_deref().and_then(|pin| adopt_link(pin, program_fd));
+        let link = match inherited_link {
+            Some(link) => link,
+            None => {
+                let Ok(link) = attach_first(program, target.name, direction) else {
+                    return Ok(None);
+                };
+                replace_pin(link, pin.as_deref())?
+            }
         };
 
-        let handle = Handle::Tcx { _link: link, program: id(program)?, pin };
+        let handle = Handle::Tcx { _link: link, program_id: kernel_id(program)?, pin };
         Ok(Some(Self { direction, handle, added_qdisc: false }))
     }
 
-    /// Installs the program as a clsact filter, and adds the qdisc if it is missing.
+    /// Installs the program as a clsact filter, and adds the qdisc if it is missing. Fails for egress if the interface
+    /// has an ingress qdisc, which excludes a clsact qdisc.
     fn attach_clsact(
         program: &mut SchedClassifier,
         target: &Target<'_>,
@@ -105,6 +109,7 @@ impl TcLink {
         }
 
         let added_qdisc = qdisc_add_clsact(target.name).is_ok();
+        // Filters and qdiscs cannot be pinned, so markers in the pin directory tell a later agent what to clean up.
         if let Some(pins) = target.pins {
             pins.record_filter(target.ifindex);
             if added_qdisc {
@@ -114,7 +119,7 @@ impl TcLink {
 
         let link = Filters::read(target.name, direction, target.tag)?.install(program)?;
         // The filter replaces any TCX link of an earlier agent.
-        if let Some(tcx_pin) = pin(target, direction) {
+        if let Some(tcx_pin) = tcx_pin_path(target, direction) {
             let _ = fs::remove_file(tcx_pin);
         }
         Ok(Self { direction, handle: Handle::Clsact(link), added_qdisc })
@@ -127,49 +132,44 @@ impl TcLink {
     /// Asks the kernel for the program's position in its chain. A failed query counts as [`Order::First`], which needs
     /// no repair.
     pub(super) fn order(&self, target: &Target<'_>) -> Order {
-        let Handle::Tcx { program, .. } = self.handle else {
-            let filters = Filters::read(target.name, self.direction, target.tag);
-            return filters.map_or(Order::First, |filters| filters.order());
-        };
-
-        let is_ingress = self.direction == Direction::Ingress;
-        let Ok(chain) = sys::tcx_programs(target.ifindex, is_ingress) else {
-            return Order::First;
-        };
-        let Some(position) = chain.iter().position(|id| *id == program) else {
-            return Order::Detached;
-        };
-
-        let is_ours =
-            |id| Pins::attached_programs(pin_name(self.direction), target.ifindex).contains(id);
-        if chain[..position].iter().all(is_ours) { Order::First } else { Order::Behind }
+        match self.handle {
+            Handle::Tcx { program_id, .. } => tcx_order(program_id, target.ifindex, self.direction),
+            Handle::Clsact(_) => match Filters::read(target.name, self.direction, target.tag) {
+                Ok(filters) => filters.order(),
+                Err(_) => Order::First,
+            },
+        }
     }
 
     pub(super) fn is_detached(&self, target: &Target<'_>) -> bool {
         self.order(target) == Order::Detached
     }
 
-    /// Attaches the program at the front, and only then detaches it from its old position.
+    /// Moves the program to the front of its TC chain. It is attached there before it is detached from its old
+    /// position, so that no packet misses it.
     pub(super) fn move_first(&mut self, object: &mut Object, target: &Target<'_>) -> Result<()> {
         let mut program = object.classifier(self.direction)?;
 
-        self.handle = match &self.handle {
+        let new_handle = match &self.handle {
             Handle::Clsact(_) => {
                 let filters = Filters::read(target.name, self.direction, target.tag)?;
                 Handle::Clsact(filters.prepend(program)?)
             }
-            Handle::Tcx { program: attached, pin, .. } => {
+            Handle::Tcx { program_id: attached_id, pin, .. } => {
                 // TCX takes no program twice (kernel/bpf/mprog.c, `bpf_mprog_attach`), so a copy is loaded.
-                if id(program)? == *attached {
+                if kernel_id(program)? == *attached_id {
                     object.unload_classifier(self.direction)?;
                     program = object.classifier(self.direction)?;
                 }
 
                 let link = attach_first(program, target.name, self.direction)?;
                 let link = replace_pin(link, pin.as_deref())?;
-                Handle::Tcx { _link: link, program: id(program)?, pin: pin.clone() }
+                Handle::Tcx { _link: link, program_id: kernel_id(program)?, pin: pin.clone() }
             }
         };
+
+        // Dropping the old handle detaches the program from its old position.
+        self.handle = new_handle;
         Ok(())
     }
 
@@ -190,6 +190,24 @@ impl TcLink {
     }
 }
 
+/// Whether a program is missing from an interface's TCX chain, runs behind another product's program, or has only
+/// kube-vip programs ahead of it. A failed query counts as [`Order::First`], which needs no repair.
+fn tcx_order(program_id: u32, ifindex: u32, direction: Direction) -> Order {
+    let is_ingress = direction == Direction::Ingress;
+    let Ok(chain) = sys::tcx_programs(ifindex, is_ingress) else { return Order::First };
+    let Some(position) = chain.iter().position(|id| *id == program_id) else {
+        return Order::Detached;
+    };
+
+    for id_ahead in &chain[..position] {
+        let kube_vip_programs = Pins::attached_programs(pin_name(direction), ifindex);
+        if !kube_vip_programs.contains(id_ahead) {
+            return Order::Behind;
+        }
+    }
+    Order::First
+}
+
 /// Why the egress program cannot be attached to an interface, if that is known in advance.
 pub(crate) fn egress_attach_error(name: &str, ifindex: u32) -> Option<String> {
     let is_ingress = false;
@@ -204,11 +222,12 @@ fn ingress_qdisc_error(name: &str) -> String {
     )
 }
 
-/// Detaches the program that an earlier agent left, if there is one.
+/// Detaches the TCX link or clsact filter that an earlier agent left in this direction, if there is one.
 pub(super) fn detach_inherited(target: &Target<'_>, direction: Direction) -> Result<()> {
-    if let Some(pin) = pin(target, direction).filter(|pin| pin.exists()) {
-        // Closing the last descriptor detaches at once; removing a pin alone does so later.
-        let _link = sys::open_pinned(&pin);
+    if let Some(pin) = tcx_pin_path(target, direction).filter(|pin| pin.exists()) {
+        // Hold the link open while its pin is removed. Closing the last descriptor detaches the program at once,
+        // whereas the kernel would do so only later if the pin were the last reference.
+        let _open_link = sys::open_pinned(&pin);
         fs::remove_file(pin)?;
     }
     Filters::read(target.name, direction, target.tag)?.remove()?;
@@ -237,7 +256,7 @@ fn replace_pin(link: FdLink, pin: Option<&Path>) -> Result<FdLink> {
     Ok(link.pin(pin)?.into())
 }
 
-fn pin(target: &Target<'_>, direction: Direction) -> Option<PathBuf> {
+fn tcx_pin_path(target: &Target<'_>, direction: Direction) -> Option<PathBuf> {
     target.pins.map(|pins| pins.link(pin_name(direction), target.ifindex))
 }
 
@@ -248,7 +267,7 @@ fn pin_name(direction: Direction) -> &'static str {
     }
 }
 
-fn id(program: &SchedClassifier) -> Result<u32> {
+fn kernel_id(program: &SchedClassifier) -> Result<u32> {
     Ok(sys::program_id(program.fd()?.as_fd())?)
 }
 

@@ -7,7 +7,7 @@ use aya::programs::ProgramError;
 use aya::programs::links::FdLink;
 use aya::programs::xdp::XdpMode;
 
-use super::{Ingress, Target, adopt};
+use super::{Ingress, Target, adopt_link};
 use crate::drivers::dataplane::ebpf::kernel::publish_xdp_program;
 use crate::drivers::dataplane::ebpf::object::Object;
 use crate::drivers::dataplane::ebpf::pins::{XDP_GENERIC, XDP_NATIVE};
@@ -38,20 +38,20 @@ impl XdpLink {
         let position = chain_position(target);
         let pin = target.pins.map(|pins| pins.link(pin_name(mode), target.ifindex));
         if let Some(pin) = &pin
-            && let Some(link) = adopt(pin, program.fd()?.as_fd())
+            && let Some(inherited_link) = adopt_link(pin, program.fd()?.as_fd())
         {
-            return Ok(Self { mode, position, link: Some(link) });
+            return Ok(Self { mode, position, link: Some(inherited_link) });
         }
 
         let flags = if mode == Ingress::Native { XdpMode::Driver } else { XdpMode::Skb };
-        let id = match program.attach_to_if_index(target.ifindex, flags) {
-            Err(error) if is_occupied(&error) => return Self::share(position),
+        let link_id = match program.attach_to_if_index(target.ifindex, flags) {
+            Err(error) if is_occupied(&error) => return Self::chain_behind_occupant(position),
             result => result.context(pin_name(mode))?,
         };
 
-        // If the kernel rejects a link, aya falls back to netlink. That attachment cannot be pinned, so it fails
-        // here.
-        let mut link = FdLink::try_from(program.take_link(id)?)?;
+        // If the kernel rejects a BPF link, aya falls back to netlink. Such an attachment cannot be pinned, and makes
+        // this conversion fail.
+        let mut link = FdLink::try_from(program.take_link(link_id)?)?;
         if let Some(pin) = pin {
             link = link.pin(pin)?.into();
         }
@@ -60,7 +60,7 @@ impl XdpLink {
 
     /// Chains this instance's program behind that of the kube-vip instance which occupies the interface's XDP hook, and
     /// takes on its mode (native or generic). Fails if the occupant is not kube-vip.
-    fn share(position: Option<ChainPosition>) -> Result<Self> {
+    fn chain_behind_occupant(position: Option<ChainPosition>) -> Result<Self> {
         let mut occupied_hook = None;
         if let Some(position) = &position {
             occupied_hook =
@@ -95,7 +95,7 @@ impl XdpLink {
     }
 }
 
-/// The mode of the instance's pinned link.
+/// Whether this instance's pinned XDP link on the interface is native or generic; `None` if it has no such link.
 pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
     let pins = target.pins?;
     [Ingress::Native, Ingress::Generic]
@@ -103,14 +103,14 @@ pub(super) fn pinned_mode(target: &Target<'_>) -> Option<Ingress> {
         .find(|mode| pins.link(pin_name(*mode), target.ifindex).exists())
 }
 
-/// Detaches the program that an earlier agent left, if there is one.
+/// Detaches the XDP program that an earlier agent left on the interface, if there is one.
 pub(super) fn detach_inherited(target: &Target<'_>) -> Result<()> {
     let Some(pins) = target.pins else { return Ok(()) };
 
     // Keep the link open until this function returns. Closing its last descriptor detaches the program at once, whereas
     // the kernel would do so only later if the pin were the last reference.
     let pin = pinned_mode(target).map(|mode| pins.link(pin_name(mode), target.ifindex));
-    let _link = pin.map(|pin| sys::open_pinned(&pin));
+    let _open_link = pin.map(|pin| sys::open_pinned(&pin));
 
     // Leaving the interface's chain of XDP programs removes the link's pin, or passes the link to the next instance.
     if let Some(position) = chain_position(target) {

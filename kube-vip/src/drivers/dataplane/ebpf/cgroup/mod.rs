@@ -76,7 +76,7 @@ impl Sockets {
 
         if clients.whose == LocalClients::None {
             self.detach();
-            remove_other_cgroup_links(pins, None);
+            remove_all_cgroup_links(pins);
             self.reason = Some("localClients: none".to_owned());
         } else {
             self.attach(object, pins, clients);
@@ -87,6 +87,7 @@ impl Sockets {
         }
     }
 
+    /// Logs whether the socket programs balance the connections of local clients, with the reason for any limitation.
     fn log_state(&self) {
         match (self.cgroup(), &self.reason) {
             (Some(cgroup), None) => {
@@ -107,27 +108,29 @@ impl Sockets {
     /// Attaches the socket programs to the cgroup that covers `clients`, after detaching them from any other cgroup.
     /// Sets `reason` on a failure or limitation.
     fn attach(&mut self, object: &mut Object, pins: Option<&Pins>, clients: &Clients) {
-        let found = root::find(clients.cgroup.as_deref());
+        let wanted_cgroup = root::find(clients.cgroup.as_deref());
         let is_attached_elsewhere =
-            self.attached.is_some() && found.as_deref().ok() != self.cgroup();
+            self.attached.is_some() && wanted_cgroup.as_deref().ok() != self.cgroup();
         if is_attached_elsewhere {
             self.detach();
         }
 
         if self.attached.is_none() {
-            match found.and_then(|cgroup| Attached::new(object, pins, &cgroup)) {
+            match wanted_cgroup.and_then(|cgroup| Attached::new(object, pins, &cgroup)) {
                 Ok(attached) => {
                     self.attached = Some(attached);
+                    // Return the memory that loading the programs has used to the operating system.
                     memory::return_freed();
                 }
                 Err(reason) => {
-                    remove_other_cgroup_links(pins, None);
+                    remove_all_cgroup_links(pins);
                     self.reason = Some(reason);
                     return;
                 }
             }
         }
 
+        // To balance only the host's own processes, the programs must know the cookie of its network namespace.
         if clients.whose == LocalClients::Host && network_namespace().is_none() {
             self.reason = Some(
                 "this kernel has no network namespace cookies (added in Linux 5.14): clients \
@@ -149,16 +152,16 @@ impl Attached {
     /// Attaches the socket programs to `cgroup`. It attaches all or none, because some redirect a socket to a backend,
     /// and the others make that socket still see the VIP as its peer.
     fn new(object: &mut Object, pins: Option<&Pins>, cgroup: &Path) -> Result<Self, String> {
-        let error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
-        let directory = File::open(cgroup).map_err(error)?;
-        // The inode number is the cgroup id (kernfs).
-        let cgroup_id = directory.metadata().map_err(error)?.ino();
+        let describe_error = |error: std::io::Error| format!("{}: {error}", cgroup.display());
+        let directory = File::open(cgroup).map_err(describe_error)?;
+        // A cgroup's id is the inode number of its directory (kernfs).
+        let cgroup_id = directory.metadata().map_err(describe_error)?.ino();
         remove_other_cgroup_links(pins, Some(cgroup_id));
 
         let mut attached = Self { cgroup: cgroup.to_owned(), links: Vec::new() };
         for name in PROGRAMS {
             let pin = pins.map(|pins| pins.socket_link(name, cgroup_id));
-            match attach(object, name, &directory, pin.as_deref()) {
+            match attach_program(object, name, &directory, pin.as_deref()) {
                 Ok(link) => attached.links.push(link),
                 Err(error) => {
                     attached.detach();
@@ -172,8 +175,10 @@ impl Attached {
         Ok(attached)
     }
 
+    /// Detaches the socket programs from the cgroup, by unpinning and closing their links.
     fn detach(self) {
-        // Detach the redirecting programs before those that restore the VIP.
+        // The reverse order detaches the programs that redirect a socket to a backend before those that make it still
+        // see the VIP as its peer.
         for link in self.links.into_iter().rev() {
             if let CgroupLink::Pinned(link) = link
                 && let Err(error) = link.unpin()
@@ -184,8 +189,9 @@ impl Attached {
     }
 }
 
-/// Attaches one program to the cgroup `directory`, through a previous agent's link at `pin` if that still works.
-fn attach(
+/// Attaches the socket program `name` to the cgroup `directory`, and pins its link at `pin`. If a previous agent's link
+/// is pinned there and still works, that link gets the new program instead.
+fn attach_program(
     object: &mut Object,
     name: &'static str,
     directory: &File,
@@ -198,7 +204,7 @@ fn attach(
     {
         match update_link(pin, program.fd()?.as_fd()) {
             Ok(()) => return Ok(CgroupLink::Pinned(PinnedLink::from_pin(pin)?)),
-            // The cgroup it was attached to is gone.
+            // The cgroup of the pinned link is gone.
             Err(error) => {
                 info!(program = name, error = %chain(&error), "replacing a stale cgroup link");
                 std::fs::remove_file(pin)?;
@@ -208,10 +214,10 @@ fn attach(
 
     // `Single` sets no flag. Links always allow multiple programs, and the kernel rejects any flag with `EINVAL`
     // (kernel/bpf/cgroup.c, `cgroup_bpf_link_attach`).
-    let id = program
+    let link_id = program
         .attach(directory, CgroupAttachMode::Single)
         .map_err(|error| anyhow!("{}{}", chain(&error), hint(&error)))?;
-    let link = FdLink::try_from(program.take_link(id)?)?;
+    let link = FdLink::try_from(program.take_link(link_id)?)?;
 
     match pin {
         Some(pin) => Ok(CgroupLink::Pinned(link.pin(pin)?)),
@@ -233,14 +239,21 @@ fn hint(error: &aya::programs::ProgramError) -> &'static str {
     }
 }
 
-/// Removes a previous agent's links to any cgroup other than `cgroup`.
-fn remove_other_cgroup_links(pins: Option<&Pins>, cgroup: Option<u64>) {
-    let Some(pins) = pins else {
-        return;
-    };
-    for pin in PROGRAMS.iter().rev().flat_map(|name| pins.other_socket_links(name, cgroup)) {
-        if let Err(error) = std::fs::remove_file(&pin) {
-            warn!(path = %pin.display(), %error, "failed to remove a stale cgroup link");
+/// Unpins the socket programs' links to all cgroups, including those of a previous agent.
+fn remove_all_cgroup_links(pins: Option<&Pins>) {
+    let kept_cgroup_id = None;
+    remove_other_cgroup_links(pins, kept_cgroup_id);
+}
+
+/// Unpins, and so detaches, a previous agent's socket programs from every cgroup except the one with this id.
+fn remove_other_cgroup_links(pins: Option<&Pins>, kept_cgroup_id: Option<u64>) {
+    let Some(pins) = pins else { return };
+
+    for program in PROGRAMS.iter().rev() {
+        for pin in pins.other_socket_links(program, kept_cgroup_id) {
+            if let Err(error) = std::fs::remove_file(&pin) {
+                warn!(path = %pin.display(), %error, "failed to remove a stale cgroup link");
+            }
         }
     }
 }

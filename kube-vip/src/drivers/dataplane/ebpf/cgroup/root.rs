@@ -11,21 +11,22 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
-/// Returns the cgroup to attach to, or the reason why there is none.
-pub(crate) fn find(given: Option<&Path>) -> Result<PathBuf, String> {
-    if let Some(path) = given {
+/// Returns the cgroup to attach the socket programs to, or the reason why there is none. That is the `configured` path
+/// (`cgroupRoot`) if it is set, and otherwise the best of this process's cgroup2 mounts.
+pub(crate) fn find(configured: Option<&Path>) -> Result<PathBuf, String> {
+    if let Some(path) = configured {
         return match classify(path) {
-            CgroupKind::Root | CgroupKind::Part => Ok(path.to_owned()),
+            CgroupKind::Root | CgroupKind::Subtree => Ok(path.to_owned()),
             CgroupKind::Other => {
                 Err(format!("cgroupRoot: {} is not a cgroup2 directory", path.display()))
             }
         };
     }
 
-    let table = std::fs::read("/proc/self/mountinfo")
+    let mountinfo = std::fs::read("/proc/self/mountinfo")
         .map_err(|error| format!("/proc/self/mountinfo: {error}"))?;
     // Mount points need not be valid UTF-8.
-    choose(&mounts(&String::from_utf8_lossy(&table)), classify)
+    choose(&mounts(&String::from_utf8_lossy(&mountinfo)), classify)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +34,7 @@ enum CgroupKind {
     /// The root of the hierarchy.
     Root,
     /// A cgroup below the root.
-    Part,
+    Subtree,
     /// Not a cgroup2 directory.
     Other,
 }
@@ -45,7 +46,7 @@ fn classify(path: &Path) -> CgroupKind {
     }
     // Every cgroup has this file but the root (Linux Documentation/admin-guide/cgroup-v2.rst,
     // "Core Interface Files"), whatever a cgroup namespace shows as its root.
-    if path.join("cgroup.events").exists() { CgroupKind::Part } else { CgroupKind::Root }
+    if path.join("cgroup.events").exists() { CgroupKind::Subtree } else { CgroupKind::Root }
 }
 
 /// The standard cgroup mount point.
@@ -58,14 +59,16 @@ fn choose(mounts: &[PathBuf], classify: impl Fn(&Path) -> CgroupKind) -> Result<
         return Ok(root.clone());
     }
 
-    // A subtree mounted at another path comes from our manifest, and covers a containerised host.
-    let is_subtree = |mount: &Path| classify(mount) == CgroupKind::Part;
+    // A subtree outside /sys/fs/cgroup has been mounted by our manifest. It holds all processes of a host that is
+    // itself a container, such as a kind node.
+    let is_subtree = |mount: &Path| classify(mount) == CgroupKind::Subtree;
     let from_manifest =
         mounts.iter().find(|mount| is_subtree(mount) && !mount.starts_with(DEFAULT_MOUNT));
     if let Some(subtree) = from_manifest {
         return Ok(subtree.clone());
     }
 
+    // No mount is usable. What remains is to choose the error message.
     let Some(subtree) = mounts.iter().find(|mount| is_subtree(mount)) else {
         return Err(
             "no cgroup2 hierarchy is mounted (mount -t cgroup2 cgroup2 /sys/fs/cgroup/unified)"
@@ -88,7 +91,7 @@ pub(crate) fn mounts(table: &str) -> Vec<PathBuf> {
 
 /// The mount point in a line of `/proc/self/mountinfo`, if that line describes a cgroup2 mount.
 fn cgroup2_mount_point(line: &str) -> Option<PathBuf> {
-    // Any number of optional fields may precede the dash.
+    // The mount point is the fifth field. Any number of optional fields may follow, then a dash and the file system.
     let (before, after) = line.split_once(" - ")?;
     let mount_point = before.split(' ').nth(4)?;
     let file_system = after.split(' ').next()?;
@@ -184,12 +187,12 @@ mod tests {
         let container = mounts(CONTAINER);
         let host = |path: &Path| match path.to_str() {
             Some("/host/cgroup root") => CgroupKind::Root,
-            _ => CgroupKind::Part,
+            _ => CgroupKind::Subtree,
         };
         assert_eq!(choose(&container, host), Ok("/host/cgroup root".into()));
         // The mounts are hidden by later ones.
         assert!(choose(&container, |_| CgroupKind::Other).unwrap_err().contains("no cgroup2"));
-        let refused = choose(&container[..1], |_| CgroupKind::Part).unwrap_err();
+        let refused = choose(&container[..1], |_| CgroupKind::Subtree).unwrap_err();
         assert!(refused.starts_with("/sys/fs/cgroup is only a subtree"), "{refused}");
         assert!(choose(&mounts(LEGACY), |_| CgroupKind::Root).unwrap_err().contains("no cgroup2"));
     }
@@ -197,7 +200,7 @@ mod tests {
     #[test]
     fn a_containerised_host_uses_the_mounted_cgroup() {
         assert_eq!(
-            choose(&mounts(CONTAINER), |_| CgroupKind::Part),
+            choose(&mounts(CONTAINER), |_| CgroupKind::Subtree),
             Ok("/host/cgroup root".into())
         );
     }

@@ -76,16 +76,16 @@ impl Part {
         new_size: usize,
     ) -> Result<Self, ConversionError> {
         let mut moves = Vec::new();
-        for field in new.iter().filter(|field| !is_pad(field)) {
-            let Some(before) = find(old, &field.name) else { continue };
-            if before.size != field.size {
+        for field in new.iter().filter(|field| !is_padding(field)) {
+            let Some(old_field) = find(old, &field.name) else { continue };
+            if old_field.size != field.size {
                 return Err(ConversionError::Size(field.name.clone()));
             }
-            if !fits(before, old_size) || !fits(field, new_size) {
+            if !fits(old_field, old_size) || !fits(field, new_size) {
                 return Err(ConversionError::Outside(field.name.clone()));
             }
 
-            moves.push(FieldMove { from: before.at, to: field.at, length: field.size });
+            moves.push(FieldMove { from: old_field.offset, to: field.offset, length: field.size });
         }
         Ok(Self { moves, old_size, new_size })
     }
@@ -105,10 +105,10 @@ impl Part {
     }
 }
 
-/// Fails if one of `fields` is not among `others`.
+/// Fails if one of a key's `fields`, other than padding, has no field of the same name among `others`.
 fn check_key_fields(fields: &[Field], others: &[Field]) -> Result<(), ConversionError> {
     for field in fields {
-        if !is_pad(field) && find(others, &field.name).is_none() {
+        if !is_padding(field) && find(others, &field.name).is_none() {
             return Err(ConversionError::Key(field.name.clone()));
         }
     }
@@ -116,7 +116,7 @@ fn check_key_fields(fields: &[Field], others: &[Field]) -> Result<(), Conversion
 }
 
 fn fits(field: &Field, size: usize) -> bool {
-    field.at.checked_add(field.size).is_some_and(|end| end <= size)
+    field.offset.checked_add(field.size).is_some_and(|end| end <= size)
 }
 
 fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
@@ -124,7 +124,7 @@ fn find<'a>(fields: &'a [Field], name: &str) -> Option<&'a Field> {
 }
 
 /// Whether the field is padding, which is always zero.
-fn is_pad(field: &Field) -> bool {
+fn is_padding(field: &Field) -> bool {
     field.name.rsplit('.').next().is_some_and(|name| name.starts_with("pad"))
 }
 
@@ -139,7 +139,7 @@ mod tests {
         let mut at = 0;
         let field = |(name, size): &(&str, usize)| {
             at += size;
-            Field { name: (*name).to_owned(), at: at - size, size: *size }
+            Field { name: (*name).to_owned(), offset: at - size, size: *size }
         };
         (described.iter().map(field).collect(), at)
     }
@@ -187,7 +187,7 @@ mod tests {
         let elements = Elements { key, value };
         let refused = Conversion::new((&elements, [2, 3]), (&elements, [2, 4]));
         assert_eq!(refused, Err(ConversionError::Outside("x".to_owned())));
-        let far = Field { name: "x".to_owned(), at: usize::MAX, size: 4 };
+        let far = Field { name: "x".to_owned(), offset: usize::MAX, size: 4 };
         let far = Elements { value: vec![far], ..elements.clone() };
         assert!(Conversion::new((&far, [2, 4]), (&elements, [2, 4])).is_err());
     }
@@ -203,7 +203,7 @@ mod tests {
                 let size = n % 4 + 1;
                 let start = at + gap;
                 at = start + size;
-                Field { name: format!("f{n}"), at: start, size }
+                Field { name: format!("f{n}"), offset: start, size }
             };
             let last = gaps[8];
             let fields = names.into_iter().zip(gaps).map(field).collect();
@@ -229,11 +229,11 @@ mod tests {
             let elements = content.chunks(from).zip(converted.chunks(to)).zip(returned.chunks(from));
             for ((before, there), back) in elements {
                 for field in &old {
-                    let at = field.at..field.at + field.size;
+                    let at = field.offset..field.offset + field.size;
                     let known = find(&new, &field.name);
                     let expected = match known {
                         Some(other) => {
-                            prop_assert_eq!(&there[other.at..other.at + other.size], &before[at.clone()]);
+                            prop_assert_eq!(&there[other.offset..other.offset + other.size], &before[at.clone()]);
                             before[at.clone()].to_vec()
                         }
                         None => vec![0; field.size],
@@ -241,7 +241,7 @@ mod tests {
                     prop_assert_eq!(&back[at], &expected[..]);
                 }
                 for field in new.iter().filter(|field| find(&old, &field.name).is_none()) {
-                    prop_assert!(there[field.at..field.at + field.size].iter().all(|byte| *byte == 0));
+                    prop_assert!(there[field.offset..field.offset + field.size].iter().all(|byte| *byte == 0));
                 }
             }
         }

@@ -21,9 +21,9 @@ pub(crate) use self::types::Types;
 pub(crate) struct Field {
     /// Empty if the key or value is a scalar.
     pub(crate) name: String,
-    /// The offset in bytes.
-    pub(crate) at: usize,
-    /// The size in bytes.
+    /// In bytes.
+    pub(crate) offset: usize,
+    /// In bytes.
     pub(crate) size: usize,
 }
 
@@ -36,7 +36,9 @@ pub(crate) struct Elements {
 
 /// The layouts of all maps, by map name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Layout(pub(crate) BTreeMap<String, Elements>);
+pub(crate) struct Layout {
+    pub(crate) maps: BTreeMap<String, Elements>,
+}
 
 impl Layout {
     /// Parses the description of the maps' layouts; `None` if it is invalid. Each line describes one field, as `<map>
@@ -47,9 +49,9 @@ impl Layout {
             let mut words = line.splitn(5, ' ');
             let map = words.next()?;
             let part = words.next()?;
-            let at = words.next()?.parse().ok()?;
+            let offset = words.next()?.parse().ok()?;
             let size = words.next()?.parse().ok()?;
-            let field = Field { name: words.next()?.to_owned(), at, size };
+            let field = Field { name: words.next()?.to_owned(), offset, size };
 
             let elements = maps.entry(map.to_owned()).or_default();
             match part {
@@ -58,16 +60,16 @@ impl Layout {
                 _ => return None,
             }
         }
-        Some(Self(maps))
+        Some(Self { maps })
     }
 }
 
 impl fmt::Display for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (map, elements) in &self.0 {
+        for (map, elements) in &self.maps {
             for (part, fields) in [("key", &elements.key), ("value", &elements.value)] {
-                for Field { name, at, size } in fields {
-                    writeln!(f, "{map} {part} {at} {size} {name}")?;
+                for Field { name, offset, size } in fields {
+                    writeln!(f, "{map} {part} {offset} {size} {name}")?;
                 }
             }
         }
@@ -83,7 +85,7 @@ mod tests {
 
     fn fields() -> impl Strategy<Value = Vec<Field>> {
         let field = ("[a-z_.0-9]{0,12}", 0_usize..9000, 1_usize..9000)
-            .prop_map(|(name, at, size)| Field { name, at, size });
+            .prop_map(|(name, offset, size)| Field { name, offset, size });
         proptest::collection::vec(field, 1..8)
     }
 
@@ -93,7 +95,7 @@ mod tests {
             maps in proptest::collection::btree_map("[A-Z_0-9]{1,14}", (fields(), fields()), 0..6)
         ) {
             let maps = maps.into_iter().map(|(map, (key, value))| (map, Elements { key, value }));
-            let layout = Layout(maps.collect());
+            let layout = Layout { maps: maps.collect() };
             prop_assert_eq!(Layout::read(&layout.to_string()), Some(layout));
         }
 

@@ -54,18 +54,18 @@ impl Member {
         let start = record.data + 12 * index;
         let name = btf.word(start)?;
         let type_id = btf.word(start + 4)?;
-        let mut bits = btf.word(start + 8)?;
+        let mut bit_offset = btf.word(start + 8)?;
 
-        // With `kind_flag`, the high byte is a bitfield's width. The maps have no bitfields.
+        // With `kind_flag`, the offset's high byte holds a bitfield's width. Discard it: the maps have no bitfields.
         if record.kind_flag {
-            bits &= 0x00ff_ffff;
+            bit_offset &= 0x00ff_ffff;
         }
-        Some(Self { name, type_id, offset: bits as usize / 8 })
+        Some(Self { name, type_id, offset: bit_offset as usize / 8 })
     }
 }
 
 /// Limits nesting, so that a recursive type cannot loop.
-const DEPTH: usize = 16;
+const MAX_DEPTH: usize = 16;
 
 impl<'a> Types<'a> {
     /// Returns `None` if the ELF object has no BTF.
@@ -83,7 +83,7 @@ impl<'a> Types<'a> {
     /// Flattens a type into its fields. Returns `None` if it contains anything but integers and arrays.
     pub(crate) fn fields(&self, type_id: u32) -> Option<Vec<Field>> {
         let mut fields = Vec::new();
-        self.add(type_id, "", 0, DEPTH, &mut fields)?;
+        self.append_fields(type_id, "", 0, MAX_DEPTH, &mut fields)?;
         Some(fields)
     }
 
@@ -91,34 +91,34 @@ impl<'a> Types<'a> {
         self.types.get((number as usize).checked_sub(1)?)
     }
 
-    /// Appends the fields of a type that lies at `offset`, naming them below `name`. `None` if the type is unsupported
-    /// or nests deeper than `depth`.
-    fn add(
+    /// Flattens the BTF type `type_id`, which lies at the byte `offset`, and appends the result to `fields`. A number
+    /// or array becomes one field called `name`, and each member of a struct or union becomes `name.member`.
+    ///
+    /// Returns `None` if the type is unsupported, or nests more than `max_depth` levels deep.
+    fn append_fields(
         &self,
         type_id: u32,
         name: &str,
         offset: usize,
-        depth: usize,
+        max_depth: usize,
         fields: &mut Vec<Field>,
     ) -> Option<()> {
         let Type::Composite { members, .. } = self.get(type_id)? else {
-            fields.push(Field {
-                name: name.to_owned(),
-                at: offset,
-                size: self.size(type_id, depth)?,
-            });
+            let size = self.size(type_id, max_depth)?;
+            fields.push(Field { name: name.to_owned(), offset, size });
             return Some(());
         };
 
-        let depth = depth.checked_sub(1)?;
+        let remaining_depth = max_depth.checked_sub(1)?;
         for member in members {
             let member_name = self.btf.name(member.name)?;
-            let name = if name.is_empty() {
+            let full_name = if name.is_empty() {
                 member_name.to_owned()
             } else {
                 format!("{name}.{member_name}")
             };
-            self.add(member.type_id, &name, offset + member.offset, depth, fields)?;
+            let member_offset = offset + member.offset;
+            self.append_fields(member.type_id, &full_name, member_offset, remaining_depth, fields)?;
         }
         Some(())
     }
@@ -128,7 +128,8 @@ impl<'a> Types<'a> {
         match self.get(type_id)? {
             Type::Number { size } | Type::Composite { size, .. } => Some(*size),
             Type::Array { element, length } => {
-                self.size(*element, depth.checked_sub(1)?)?.checked_mul(*length)
+                let element_size = self.size(*element, depth.checked_sub(1)?)?;
+                element_size.checked_mul(*length)
             }
             Type::Other => None,
         }
@@ -197,7 +198,7 @@ mod tests {
     fn nested_structs_are_flattened() {
         let bytes = example();
         let types = Btf::read(&bytes).and_then(Types::read).expect("types");
-        let field = |name: &str, at, size| Field { name: name.to_owned(), at, size };
+        let field = |name: &str, offset, size| Field { name: name.to_owned(), offset, size };
         assert_eq!(
             types.fields(6),
             Some(vec![field("a", 0, 2), field("b.c", 4, 1), field("b.d", 8, 12)])

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 
-use super::elements::{BATCH_SIZE, Batch, NO_EXIST, Update, is_unsupported};
+use super::elements::{BATCH_SIZE, Batch, ElementAttr, NO_EXIST, is_unsupported, lookup_batch};
 use super::{
     ARRAY, MapCreate, MapInfo, SysError, TRIE, bpf, command, fd_number, map_info, open_pinned,
     owned,
@@ -45,7 +45,9 @@ impl RawMap {
 
     /// Creates an array with one element of `length` bytes.
     pub(crate) fn single(name: &'static str, length: usize) -> Result<Self, SysError> {
-        Self::array(name, length, 1, 0)
+        let max_entries = 1;
+        let map_flags = 0;
+        Self::array(name, length, max_entries, map_flags)
     }
 
     /// Creates an array whose elements have `length` bytes.
@@ -95,45 +97,33 @@ impl RawMap {
         &self,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
     ) -> Result<(), SysError> {
+        // LPM tries may lack batch operations.
         if self.info.kind == TRIE {
             return self.read_singly(each);
         }
 
-        // Per-CPU values are large, and are read often, so their batches are smaller.
         let (key_size, value_size) = self.sizes();
-        let is_per_cpu = value_size > self.info.value_size as usize;
-        let limit = if is_per_cpu { BATCH_SIZE / 32 } else { BATCH_SIZE };
-        let capacity = limit.min(self.info.max_entries as usize);
+        let capacity = self.entries_per_batch();
         let mut keys = vec![0_u8; key_size * capacity];
         let mut values = vec![0_u8; value_size * capacity];
 
-        // The cursor is an array index or a hash bucket, so it is a `u32` for any key type.
-        let mut cursor: Option<u32> = None;
+        let map = self.map.as_fd();
+        let mut cursor = None;
         loop {
-            let mut next = 0_u32;
-            let mut attr = Batch {
-                in_batch: cursor.as_ref().map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
-                out_batch: std::ptr::from_mut(&mut next) as u64,
-                keys: keys.as_mut_ptr() as u64,
-                values: values.as_mut_ptr() as u64,
-                count: capacity as u32,
-                map_fd: fd_number(self.map.as_fd()),
-                ..Batch::default()
-            };
-            // `ENOENT` marks the end of the map. That call may still return entries.
-            let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
-                Ok(_) => false,
-                Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
-                Err(source) => return Err(self.error("BPF_MAP_LOOKUP_BATCH", source)),
-            };
-
-            let count = (attr.count as usize).min(capacity);
-            each(&keys[..count * key_size], &values[..count * value_size])?;
-            if is_last {
+            let batch = lookup_batch(map, self.what, cursor, &mut keys, &mut values, capacity)?;
+            each(&keys[..batch.count * key_size], &values[..batch.count * value_size])?;
+            if batch.is_last {
                 return Ok(());
             }
-            cursor = Some(next);
+            cursor = Some(batch.next_cursor);
         }
+    }
+
+    /// How many entries are read at once. Per-CPU values are large, and are read often, so their batches are smaller.
+    fn entries_per_batch(&self) -> usize {
+        let is_per_cpu = self.value_size > self.info.value_size as usize;
+        let limit = if is_per_cpu { BATCH_SIZE / 32 } else { BATCH_SIZE };
+        limit.min(self.info.max_entries as usize)
     }
 
     pub(crate) fn count(&self) -> Result<u32, SysError> {
@@ -145,21 +135,22 @@ impl RawMap {
         Ok(count)
     }
 
-    /// Reads one entry at a time, because LPM tries lack batch operations before Linux 5.13.
+    /// Reads the map one entry at a time, passing each key and value to `each`. This is for LPM tries, which lack batch
+    /// operations before Linux 5.13.
     fn read_singly(
         &self,
         mut each: impl FnMut(&[u8], &[u8]) -> Result<(), SysError>,
     ) -> Result<(), SysError> {
-        let mut key: Option<Vec<u8>> = None;
-        let mut next = vec![0_u8; self.info.key_size as usize];
+        let mut previous_key: Option<Vec<u8>> = None;
+        let mut key = vec![0_u8; self.info.key_size as usize];
 
         loop {
             // For this command, `value` receives the next key, and a null key asks for the first.
-            let mut attr = Update {
+            let mut attr = ElementAttr {
                 map_fd: fd_number(self.map.as_fd()),
                 pad: 0,
-                key: key.as_ref().map_or(0, |key| key.as_ptr() as u64),
-                value: next.as_mut_ptr() as u64,
+                key: previous_key.as_ref().map_or(0, |previous| previous.as_ptr() as u64),
+                value: key.as_mut_ptr() as u64,
                 flags: 0,
             };
             match bpf(command::MAP_GET_NEXT_KEY, &mut attr) {
@@ -168,14 +159,15 @@ impl RawMap {
                 Err(source) => return Err(self.error("BPF_MAP_GET_NEXT_KEY", source)),
             }
 
-            if let Some(value) = self.get(&next)? {
-                each(&next, &value)?;
+            // The entry may have been removed since its key was read.
+            if let Some(value) = self.get(&key)? {
+                each(&key, &value)?;
             }
-            key = Some(next.clone());
+            previous_key = Some(key.clone());
         }
     }
 
-    /// Inserts or overwrites packed entries.
+    /// Inserts or overwrites entries, whose keys and values are each packed into one byte slice.
     ///
     /// # Errors
     ///
@@ -221,7 +213,7 @@ impl RawMap {
         assert_eq!(key.len(), self.info.key_size as usize, "a whole key");
 
         let map_fd = fd_number(self.map.as_fd());
-        bpf(call, &mut Update { map_fd, pad: 0, key: key.as_ptr() as u64, value, flags })
+        bpf(call, &mut ElementAttr { map_fd, pad: 0, key: key.as_ptr() as u64, value, flags })
     }
 
     /// Inserts an entry; returns false if the key exists.

@@ -21,7 +21,7 @@ pub(super) const BATCH_SIZE: usize = 4096;
 /// `union bpf_attr` for `BPF_MAP_LOOKUP_ELEM`, `BPF_MAP_UPDATE_ELEM`, `BPF_MAP_DELETE_ELEM` and, with the
 /// next key in the place of the value, `BPF_MAP_GET_NEXT_KEY`.
 #[repr(C)]
-pub(super) struct Update {
+pub(super) struct ElementAttr {
     pub(super) map_fd: u32,
     pub(super) pad: u32,
     pub(super) key: u64,
@@ -112,7 +112,7 @@ fn write<K: Pod, V: Pod>(
     value: &V,
     flags: u64,
 ) -> Result<(), SysError> {
-    let mut attr = Update {
+    let mut attr = ElementAttr {
         map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
@@ -133,7 +133,7 @@ pub(crate) fn lookup<K: Pod, V: Pod + Default>(
     key: &K,
 ) -> Result<Option<V>, SysError> {
     let mut value = V::default();
-    let mut attr = Update {
+    let mut attr = ElementAttr {
         map_fd: fd_number(map),
         pad: 0,
         key: std::ptr::from_ref(key) as u64,
@@ -161,7 +161,8 @@ pub(crate) fn insert<K: Pod, V: Pod>(
     }
 }
 
-/// Reads a map in batches. Entries that change concurrently may be missed or seen twice.
+/// Reads a map in batches, passing the keys and values of each to `each`. Entries that change concurrently may be
+/// missed or seen twice.
 ///
 /// Minimum kernel: 5.6.
 pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
@@ -173,36 +174,62 @@ pub(crate) fn read_batches<K: Pod + Default, V: Pod + Default>(
     let mut keys = vec![K::default(); BATCH_SIZE / 32];
     let mut values = vec![V::default(); keys.len()];
 
-    // The cursor is an array index or a hash bucket.
-    let mut cursor: Option<u32> = None;
+    let mut cursor = None;
     loop {
-        let mut next = 0_u32;
-        let mut attr = Batch {
-            in_batch: cursor.as_ref().map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
-            out_batch: std::ptr::from_mut(&mut next) as u64,
-            keys: keys.as_mut_ptr() as u64,
-            values: values.as_mut_ptr() as u64,
-            count: keys.len() as u32,
-            map_fd: fd_number(map),
-            ..Batch::default()
-        };
-        // `ENOENT` marks the end of the map. That call may still return entries.
-        let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
-            Ok(_) => false,
-            Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
-            Err(source) => return Err(SysError { call: "BPF_MAP_LOOKUP_BATCH", what, source }),
-        };
-
-        let count = (attr.count as usize).min(keys.len());
-        each(&keys[..count], &values[..count]);
-        if is_last {
+        let capacity = keys.len();
+        let batch = lookup_batch(map, what, cursor, &mut keys, &mut values, capacity)?;
+        each(&keys[..batch.count], &values[..batch.count]);
+        if batch.is_last {
             return Ok(());
         }
 
-        cursor = Some(next);
+        cursor = Some(batch.next_cursor);
         keys.resize(BATCH_SIZE, K::default());
         values.resize(BATCH_SIZE, V::default());
     }
+}
+
+/// The result of [`lookup_batch`].
+pub(super) struct BatchRead {
+    /// The number of entries that were read. The last batch may have some too.
+    pub(super) count: usize,
+    pub(super) is_last: bool,
+    /// Where the next batch begins: an array index or a hash bucket, and so a `u32` for any key type.
+    pub(super) next_cursor: u32,
+}
+
+/// Reads up to `capacity` entries of a map into `keys` and `values`, which must have room for that many. It begins at
+/// `cursor`, or at the start of the map for `None`. `what` names the map in errors.
+pub(super) fn lookup_batch<K: Pod, V: Pod>(
+    map: BorrowedFd<'_>,
+    what: &'static str,
+    cursor: Option<u32>,
+    keys: &mut [K],
+    values: &mut [V],
+    capacity: usize,
+) -> Result<BatchRead, SysError> {
+    let mut next_cursor = 0_u32;
+    let mut attr = Batch {
+        // A null pointer asks for the first batch.
+        in_batch: cursor.as_ref().map_or(0, |cursor| std::ptr::from_ref(cursor) as u64),
+        out_batch: std::ptr::from_mut(&mut next_cursor) as u64,
+        keys: keys.as_mut_ptr() as u64,
+        values: values.as_mut_ptr() as u64,
+        count: capacity as u32,
+        map_fd: fd_number(map),
+        ..Batch::default()
+    };
+
+    // `ENOENT` marks the end of the map. That call may still return entries.
+    let is_last = match bpf(command::MAP_LOOKUP_BATCH, &mut attr) {
+        Ok(_) => false,
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
+        Err(source) => return Err(SysError { call: "BPF_MAP_LOOKUP_BATCH", what, source }),
+    };
+
+    // The kernel has replaced `attr.count` with the number of entries that it returned.
+    let count = (attr.count as usize).min(capacity);
+    Ok(BatchRead { count, is_last, next_cursor })
 }
 
 /// Removes an entry. A missing key is not an error.
@@ -212,7 +239,7 @@ pub(crate) fn remove<K: Pod>(
     key: &K,
 ) -> Result<(), SysError> {
     let key = std::ptr::from_ref(key) as u64;
-    let mut attr = Update { map_fd: fd_number(map), pad: 0, key, value: 0, flags: 0 };
+    let mut attr = ElementAttr { map_fd: fd_number(map), pad: 0, key, value: 0, flags: 0 };
     match bpf(command::MAP_DELETE_ELEM, &mut attr) {
         Err(source) if source.raw_os_error() != Some(libc::ENOENT) => {
             Err(SysError { call: "BPF_MAP_DELETE_ELEM", what, source })
@@ -221,7 +248,7 @@ pub(crate) fn remove<K: Pod>(
     }
 }
 
-/// Removes entries in one call, or else one by one.
+/// Removes entries in one call. If that fails for any reason, such as a missing key, removes them one by one.
 pub(crate) fn remove_batch<K: Pod>(
     map: BorrowedFd<'_>,
     what: &'static str,

@@ -22,23 +22,23 @@ pub(crate) fn loader() -> EbpfLoader<'static> {
 /// Installs a seccomp filter that makes every later `openat` in this thread fail with `ENOENT`.
 fn deny_openat() -> io::Result<()> {
     /// The offset of the system call number in `struct seccomp_data` (include/uapi/linux/seccomp.h).
-    const NUMBER: u32 = 0;
+    const SYSCALL_NUMBER_OFFSET: u32 = 0;
 
     // This classic BPF program loads the system call number, refuses `openat`, and allows everything else.
-    let instruction = |code: u32, k: u32| libc::sock_filter { code: code as u16, jt: 0, jf: 0, k };
-    let refused = libc::SECCOMP_RET_ERRNO | libc::ENOENT as u32;
+    let refusal = libc::SECCOMP_RET_ERRNO | libc::ENOENT as u32;
     let mut filter = [
-        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, NUMBER),
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, SYSCALL_NUMBER_OFFSET),
         libc::sock_filter {
-            // Any other system call skips the refusal.
+            // `jf` is the jump if the comparison is false: any other system call skips the refusal.
             jf: 1,
             ..instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, libc::SYS_openat as u32)
         },
-        instruction(libc::BPF_RET | libc::BPF_K, refused),
+        instruction(libc::BPF_RET | libc::BPF_K, refusal),
         instruction(libc::BPF_RET | libc::BPF_K, libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
 
+    // An unprivileged thread may install a filter only after setting `no_new_privs`. Each call returns 0 on success.
     // SAFETY: the only pointer is to the filter, which outlives the call that copies it.
     let results = unsafe {
         [
@@ -47,6 +47,11 @@ fn deny_openat() -> io::Result<()> {
         ]
     };
     if results == [0, 0] { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
+/// A classic BPF instruction that does not jump.
+fn instruction(opcode: u32, operand: u32) -> libc::sock_filter {
+    libc::sock_filter { code: opcode as u16, jt: 0, jf: 0, k: operand }
 }
 
 #[cfg(test)]

@@ -189,7 +189,9 @@ pub(crate) fn program_id(program: BorrowedFd<'_>) -> Result<u32, SysError> {
 
     let error = |source| SysError { call: "BPF_OBJ_GET_INFO_BY_FD", what: "a program", source };
     bpf(command::OBJ_GET_INFO_BY_FD, &mut attr).map_err(error)?;
-    Ok(info[1])
+
+    let [_program_type, id] = info;
+    Ok(id)
 }
 
 /// A template for creating maps with the same BTF, so that bpftool can decode them.
@@ -212,11 +214,11 @@ impl MapTemplate {
     pub(crate) fn of(map: BorrowedFd<'_>, what: &'static str) -> Result<Self, SysError> {
         let info = map_info(map, what)?;
         // BTF is optional; it only helps debugging.
-        let btf = if info.btf_id == 0 { None } else { types_by_id(info.btf_id) };
+        let btf = if info.btf_id == 0 { None } else { open_btf_by_id(info.btf_id) };
         Ok(Self { btf, info })
     }
 
-    /// Creates an inner map with `entries` elements.
+    /// Creates an inner map like the template, with `entries` elements.
     ///
     /// Minimum kernel: 5.10 for [`Length::Any`].
     ///
@@ -246,15 +248,15 @@ impl MapTemplate {
 
 /// Opens a BTF object by id. Without `CAP_SYS_ADMIN`, duplicates the descriptor that this process has from loading
 /// the programs.
-fn types_by_id(id: u32) -> Option<OwnedFd> {
+fn open_btf_by_id(id: u32) -> Option<OwnedFd> {
     let mut attr = GetById { id, next_id: 0, open_flags: 0 };
-    if let Ok(types) = bpf(command::BTF_GET_FD_BY_ID, &mut attr) {
-        return Some(owned(types));
+    if let Ok(btf_fd) = bpf(command::BTF_GET_FD_BY_ID, &mut attr) {
+        return Some(owned(btf_fd));
     }
 
-    let number = find_btf_descriptor(id)?;
+    let own_fd = find_btf_descriptor(id)?;
     // SAFETY: the call takes no pointers, and fails if the descriptor has been closed.
-    let copy = unsafe { libc::fcntl(number, libc::F_DUPFD_CLOEXEC, 0) };
+    let copy = unsafe { libc::fcntl(own_fd, libc::F_DUPFD_CLOEXEC, 0) };
     (copy >= 0).then(|| owned(copy.into()))
 }
 
@@ -349,6 +351,8 @@ pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> 
         ..Query::default()
     };
     bpf(command::PROG_QUERY, &mut attr)?;
+
+    // The kernel has replaced `attr.count` with the number of attached programs.
     ids.truncate(attr.count as usize);
     Ok(ids)
 }
@@ -357,6 +361,7 @@ pub(crate) fn tcx_programs(ifindex: u32, ingress: bool) -> io::Result<Vec<u32>> 
 ///
 /// `None` before Linux 5.14.
 pub(crate) fn network_namespace() -> Option<u64> {
+    // The cookie is read from a socket, and any socket of this namespace will do.
     let socket = UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0)).ok()?;
     let mut cookie = 0_u64;
     let mut length = size_of::<u64>() as libc::socklen_t;

@@ -7,10 +7,10 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use kube_vip_common::frontend::Frontend;
 use kube_vip_common::table::DEFAULT_TABLE_SLOTS;
 
-use super::TakeoverError;
-use crate::drivers::dataplane::ebpf::layout::{Conversion, Layout};
+use super::{NewDataPlane, OldDataPlane, TakeoverError};
+use crate::drivers::dataplane::ebpf::layout::Conversion;
 use crate::drivers::dataplane::ebpf::maps::Maps;
-use crate::drivers::dataplane::ebpf::pins::{Leftover, Pins};
+use crate::drivers::dataplane::ebpf::pins::Leftover;
 use crate::drivers::dataplane::ebpf::sys::{self, RawMap, SysError};
 use crate::drivers::dataplane::ebpf::table_pins::TablePins;
 use crate::drivers::dataplane::ebpf::table_pool;
@@ -23,10 +23,22 @@ pub(super) struct Transfer {
     from: RawMap,
     to: RawMap,
     conversion: Conversion,
+    copied: CopiedEntries,
+}
+
+/// Remembers hashes of the entries that have been copied, to tell the old programs' changes from the new programs'.
+struct CopiedEntries {
     hasher: RandomState,
-    /// By the hash of their keys.
-    copied_entries: HashMap<u64, CopiedEntry>,
+    by_key_hash: HashMap<u64, CopiedEntry>,
+    /// The number of the current round of copying, from 1.
     round: u32,
+}
+
+/// How an entry of the old map gets into the new one.
+enum CopyAction {
+    Skip,
+    InsertIfAbsent,
+    Overwrite,
 }
 
 struct CopiedEntry {
@@ -43,31 +55,26 @@ impl Transfer {
     ///
     /// The map cannot be opened, or the layouts are incompatible.
     pub(super) fn new(
-        (old, old_layout): (&Leftover, &Layout),
-        (new, new_layout): (&Pins, &Layout),
+        old: &OldDataPlane<'_>,
+        new: &NewDataPlane<'_>,
         name: &'static str,
     ) -> Result<Option<Self>, TakeoverError> {
-        let Some(old_elements) = old_layout.0.get(name) else { return Ok(None) };
-        let new_elements = new_layout.0.get(name).ok_or(TakeoverError::Untyped(name))?;
+        let Some(old_elements) = old.layout.maps.get(name) else { return Ok(None) };
+        let new_elements = new.layout.maps.get(name).ok_or(TakeoverError::Untyped(name))?;
 
-        let from = RawMap::open_pinned(&old.map(name), name)?;
-        let to = RawMap::open_pinned(&new.maps().join(name), name)?;
+        let from = RawMap::open_pinned(&old.pins.map(name), name)?;
+        let to = RawMap::open_pinned(&new.pins.maps().join(name), name)?;
         let conversion = Conversion::new((old_elements, sizes(&from)), (new_elements, sizes(&to)))
             .map_err(|why| TakeoverError::Conversion { map: name, why })?;
 
-        Ok(Some(Self {
-            from,
-            to,
-            conversion,
-            hasher: RandomState::new(),
-            copied_entries: HashMap::new(),
-            round: 0,
-        }))
+        let copied =
+            CopiedEntries { hasher: RandomState::new(), by_key_hash: HashMap::new(), round: 0 };
+        Ok(Some(Self { from, to, conversion, copied }))
     }
 
     /// The number of copied entries that still exist.
     pub(super) fn records(&self) -> usize {
-        self.copied_entries.len()
+        self.copied.by_key_hash.len()
     }
 
     /// Brings the new map up to date with the old one, by applying the changes and removals since the last call.
@@ -77,18 +84,15 @@ impl Transfer {
     ///
     /// A map operation failed, with `E2BIG` if the new map is too small.
     pub(super) fn round(&mut self) -> Result<(), SysError> {
-        self.round += 1;
+        self.copied.round += 1;
         self.copy_changes()?;
         self.remove_deleted_entries()
     }
 
-    /// Copies the entries of the old map that are new or have changed since the last round.
-    ///
-    /// From the second round on, the new programs may write to the new map too, and their entries must not be
-    /// overwritten. To recognise those, `copied_entries` remembers the hash of each value that was copied, by the hash
-    /// of its key.
+    /// Copies the entries of the old map that are new or have changed since the last round, converted to the new
+    /// layout. Entries that the new programs have written to the new map are not overwritten.
     fn copy_changes(&mut self) -> Result<(), SysError> {
-        let Self { from, to, conversion, hasher, copied_entries, round } = self;
+        let Self { from, to, conversion, copied } = self;
         let [key_size, value_size] = sizes(to);
 
         from.read(|keys, values| {
@@ -103,29 +107,16 @@ impl Transfer {
                     continue;
                 }
 
-                let value_hash = hasher.hash_one(value);
-                let entry = CopiedEntry { value_hash, last_seen_round: *round };
-                let earlier_copy = copied_entries.insert(hasher.hash_one(key), entry);
-                if let Some(earlier_copy) = earlier_copy {
-                    let is_original_unchanged = earlier_copy.value_hash == value_hash;
-                    if is_original_unchanged {
-                        continue;
+                match copied.record_and_decide(key, value, to)? {
+                    CopyAction::Skip => {}
+                    CopyAction::InsertIfAbsent => {
+                        to.insert(key, value)?;
                     }
-
-                    let hash_in_new_map = to.get(key)?.map(|value| hasher.hash_one(&value[..]));
-                    let is_changed_by_new_programs =
-                        hash_in_new_map != Some(earlier_copy.value_hash);
-                    if is_changed_by_new_programs {
-                        continue;
+                    CopyAction::Overwrite => {
+                        changed_keys.extend_from_slice(key);
+                        changed_values.extend_from_slice(value);
                     }
-                } else if *round > 1 {
-                    // The new programs may have this key by now. Unlike the batch, an insert would not overwrite it.
-                    to.insert(key, value)?;
-                    continue;
                 }
-
-                changed_keys.extend_from_slice(key);
-                changed_values.extend_from_slice(value);
             }
             to.write(&changed_keys, &changed_values)
         })
@@ -136,31 +127,63 @@ impl Transfer {
     fn remove_deleted_entries(&mut self) -> Result<(), SysError> {
         // An entry that this round has not seen is no longer in the old map. Only the hashes of its key and value are
         // known, so the new map must be searched for them.
-        let gone: HashMap<_, _> = self
-            .copied_entries
-            .extract_if(|_, copied| copied.last_seen_round != self.round)
-            .collect();
-        if gone.is_empty() {
+        let CopiedEntries { hasher, by_key_hash, round } = &mut self.copied;
+        let deleted: HashMap<_, _> =
+            by_key_hash.extract_if(|_, copied| copied.last_seen_round != *round).collect();
+        if deleted.is_empty() {
             return Ok(());
         }
 
         let [key_size, value_size] = sizes(&self.to);
-        let mut stale = Vec::new();
+        let mut stale_keys = Vec::new();
         self.to.read(|keys, values| {
             for (key, value) in keys.chunks(key_size).zip(values.chunks(value_size)) {
-                if let Some(copied) = gone.get(&self.hasher.hash_one(key))
-                    && copied.value_hash == self.hasher.hash_one(value)
+                if let Some(copied) = deleted.get(&hasher.hash_one(key))
+                    && copied.value_hash == hasher.hash_one(value)
                 {
-                    stale.push(key.to_vec());
+                    stale_keys.push(key.to_vec());
                 }
             }
             Ok(())
         })?;
 
-        for key in &stale {
+        for key in &stale_keys {
             self.to.remove(key)?;
         }
         Ok(())
+    }
+}
+
+impl CopiedEntries {
+    /// Records that the old map has this entry in the current round of copying, and decides how it gets into `new_map`.
+    /// From the second round on, the new programs may write to that map too, and their entries take precedence.
+    fn record_and_decide(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+        new_map: &RawMap,
+    ) -> Result<CopyAction, SysError> {
+        let value_hash = self.hasher.hash_one(value);
+        let entry = CopiedEntry { value_hash, last_seen_round: self.round };
+        let earlier_copy = self.by_key_hash.insert(self.hasher.hash_one(key), entry);
+
+        let Some(earlier_copy) = earlier_copy else {
+            // After the first round, the new programs may have added this key themselves.
+            return Ok(if self.round > 1 {
+                CopyAction::InsertIfAbsent
+            } else {
+                CopyAction::Overwrite
+            });
+        };
+
+        let is_unchanged_in_old_map = earlier_copy.value_hash == value_hash;
+        if is_unchanged_in_old_map {
+            return Ok(CopyAction::Skip);
+        }
+
+        let hash_in_new_map = new_map.get(key)?.map(|value| self.hasher.hash_one(&value[..]));
+        let is_changed_by_new_programs = hash_in_new_map != Some(earlier_copy.value_hash);
+        Ok(if is_changed_by_new_programs { CopyAction::Skip } else { CopyAction::Overwrite })
     }
 }
 
@@ -169,22 +192,23 @@ fn sizes(map: &RawMap) -> [usize; 2] {
     [map.info.key_size as usize, map.info.value_size as usize]
 }
 
-/// Inserts the old Maglev tables into the new outer maps. Installed tables are immutable, so they need no copy.
+/// Carries the old data plane's Maglev tables over to the new `maps`. A table never changes once it is installed, so
+/// the kernel maps that hold the tables are shared instead of copied.
 ///
 /// # Errors
 ///
 /// The table layout has changed, or a table cannot be opened.
 pub(super) fn reuse_tables(
-    (old, old_layout): (&Leftover, &Layout),
-    (new, new_layout): (&Pins, &Layout),
+    old: &OldDataPlane<'_>,
+    new: &NewDataPlane<'_>,
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
-    let old_pins = old.tables();
-    let new_pins = TablePins::create(new);
+    let old_pins = old.pins.tables();
+    let new_pins = TablePins::create(new.pins);
     let chunks = old_pins.chunks();
 
-    let has_changed = |name| old_layout.0.get(name) != new_layout.0.get(name);
-    if has_changed("TABLE") || (!chunks.is_empty() && has_changed("POOL_CHUNK")) {
+    let has_new_layout = |name| old.layout.maps.get(name) != new.layout.maps.get(name);
+    if has_new_layout("TABLE") || (!chunks.is_empty() && has_new_layout("POOL_CHUNK")) {
         return Err(TakeoverError::Tables);
     }
 
@@ -195,10 +219,10 @@ pub(super) fn reuse_tables(
     table_pool::install(maps, 0, &chunks)?;
 
     let frontends: Vec<_> = maps.frontends.iter().flatten().map(|(_, frontend)| frontend).collect();
-    copy_pool_cells(old, &frontends, maps)?;
+    copy_pool_cells(old.pins, &frontends, maps)?;
 
     // The other tables have a map each.
-    fill_outer_maps(old, &old_pins, &new_pins, &frontends, maps)
+    fill_outer_maps(old.pins, &old_pins, &new_pins, &frontends, maps)
 }
 
 /// Carries the previous agent's Maglev tables over to the new data plane: pins the table of each of `frontends` in the
@@ -210,8 +234,9 @@ fn fill_outer_maps(
     frontends: &[Frontend],
     maps: &Maps,
 ) -> Result<(), TakeoverError> {
-    let outer_maps = [(&maps.tables, "TABLES", true), (&maps.tables_sized, "TABLES_SIZED", false)];
-    for (new_outer, name, is_for_default_size) in outer_maps {
+    for (new_outer, name) in [(&maps.tables, "TABLES"), (&maps.tables_sized, "TABLES_SIZED")] {
+        // `TABLES` holds the tables of the default size, and `TABLES_SIZED` all others.
+        let is_for_default_size = name == "TABLES";
         let old_outer = RawMap::open_pinned(&old.map(name), name)?;
 
         for batch in frontends.chunks(TABLES_PER_BATCH) {
@@ -222,6 +247,7 @@ fn fill_outer_maps(
                 if has_default_size != is_for_default_size {
                     continue;
                 }
+                // A table that is stored in the shared pool has no map of its own.
                 if let Some(map_id) = sys::inner_id(old_outer.map().as_fd(), name, id)? {
                     ids.push(id);
                     tables.push(repin_table(old_pins, new_pins, id, map_id)?);

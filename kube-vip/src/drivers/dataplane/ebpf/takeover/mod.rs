@@ -26,7 +26,7 @@ use kube_vip_common::settings::MIGRATING_FLOWS;
 use tracing::{info, warn};
 
 use self::copy::{Transfer, reuse_tables};
-use self::second_egress::{SecondEgress, filters};
+use self::second_egress::{SecondEgress, old_clsact_filters};
 use super::attach::{Filters, chain, is_bridge_port};
 use super::flow_tables::{FlowTables, sizes};
 use super::kernel::publish_xdp_program;
@@ -90,6 +90,18 @@ pub(crate) enum TakeoverError {
     Pins(#[from] std::io::Error),
 }
 
+/// A previous agent's data plane, from which entries are copied.
+struct OldDataPlane<'a> {
+    pins: &'a Leftover,
+    layout: Layout,
+}
+
+/// The data plane that is being built in the staging directory.
+struct NewDataPlane<'a> {
+    pins: &'a Pins,
+    layout: Layout,
+}
+
 /// Reads the map layout that a previous agent pinned, if any.
 pub(crate) fn read_layout(leftover: &Leftover) -> Option<Layout> {
     let map = RawMap::open_pinned(&leftover.map(LAYOUT), LAYOUT).ok()?;
@@ -129,31 +141,22 @@ pub(crate) fn take_over(
     hook: Hook,
     tag: u32,
 ) -> Result<Object, TakeoverError> {
-    let old_layouts: Option<Vec<_>> = leftovers.iter().map(read_layout).collect();
-    let old_layouts = old_layouts.ok_or(TakeoverError::Unknown)?;
+    let old_data_planes = read_old_data_planes(leftovers)?;
 
     let began = Instant::now();
     let staging = pins.create_staging()?;
     let mut object = Object::load_for(hook, limits, Some(staging.maps()))?;
     // Load all programs before flows are copied. The verifier is slow, and the copies would fall behind meanwhile.
     let ingress_hooks = load_ingress(&mut object, leftovers, tag)?;
-    let layout = pinned_layout(&staging);
-    pin_layout(&staging, &layout)?;
+    let new = NewDataPlane { pins: &staging, layout: pinned_layout(&staging) };
+    pin_layout(&staging, &new.layout)?;
 
-    let new = (&staging, &layout);
-    for old in leftovers.iter().zip(&old_layouts) {
-        copy_config(old, new)?;
-        reuse_tables(old, new, &object.maps)?;
+    for old in &old_data_planes {
+        copy_config(old, &new)?;
+        reuse_tables(old, &new, &object.maps)?;
     }
     let has_sockets = load_sockets(&mut object, leftovers);
-    reserve(&object.maps.flow_tables, leftovers)?;
-
-    let mut transfers = flow_transfers(leftovers, &old_layouts, new)?;
-
-    // The first round copies everything and is slow. The second catches up with the changes of that time.
-    copy_round(&mut transfers)?;
-    set_migrating(&mut object, true)?;
-    copy_round(&mut transfers)?;
+    let mut transfers = start_copying_flows(&mut object, &old_data_planes, &new)?;
 
     // Attach the new egress program ahead of the old one, so that both run for a while. Do so as late as possible,
     // because the old balancer depends on the old egress program recording replies.
@@ -170,14 +173,12 @@ pub(crate) fn take_over(
         switch_sockets(&mut object, leftovers);
     }
 
-    log_failure(copy_round(&mut transfers));
-    // Another CPU may still have been running the old program.
-    log_failure(copy_round(&mut transfers));
+    finish_copying_flows(&mut transfers);
     let switchover = went_live.elapsed();
 
-    let program = object.egress()?;
+    let new_egress_program = object.egress()?;
     for egress in overlapping_egress_programs {
-        log_failure(egress.replace_old(program));
+        log_failure(egress.replace_old(new_egress_program));
     }
     log_failure(set_migrating(&mut object, false));
     log_failure(pins.promote(&staging, leftovers));
@@ -187,17 +188,50 @@ pub(crate) fn take_over(
     Ok(object)
 }
 
-/// Prepares the copies of the flow tables, which take several rounds because programs write them. The frontend cache
-/// and the counters are not copied.
+/// Pairs each previous agent's pin directory with the map layout that is pinned there. Fails if one has none.
+fn read_old_data_planes(leftovers: &[Leftover]) -> Result<Vec<OldDataPlane<'_>>, TakeoverError> {
+    let mut data_planes = Vec::new();
+    for leftover in leftovers {
+        let layout = read_layout(leftover).ok_or(TakeoverError::Unknown)?;
+        data_planes.push(OldDataPlane { pins: leftover, layout });
+    }
+    Ok(data_planes)
+}
+
+/// Copies the old data planes' flows to the new maps in `object`, and sets the flag that warns the new programs of
+/// missing flows. The old programs keep writing flows, so the returned transfers must be run again after the switch.
+fn start_copying_flows(
+    object: &mut Object,
+    old_data_planes: &[OldDataPlane<'_>],
+    new: &NewDataPlane<'_>,
+) -> Result<Vec<Transfer>, TakeoverError> {
+    grow_flow_tables(&object.maps.flow_tables, old_data_planes)?;
+    let mut transfers = flow_transfers(old_data_planes, new)?;
+
+    // The first round copies everything and is slow. The second catches up with the changes of that time.
+    copy_round(&mut transfers)?;
+    set_migrating(object, true)?;
+    copy_round(&mut transfers)?;
+    Ok(transfers)
+}
+
+/// Copies the last flows that the old programs have written, after the new ones have replaced them. Logs failures.
+fn finish_copying_flows(transfers: &mut [Transfer]) {
+    log_failure(copy_round(transfers));
+    // Another CPU may still have been running the old program.
+    log_failure(copy_round(transfers));
+}
+
+/// Prepares an incremental copy of each flow table of each old data plane. The frontend cache and the counters are not
+/// copied.
 fn flow_transfers(
-    leftovers: &[Leftover],
-    old_layouts: &[Layout],
-    new: (&Pins, &Layout),
+    old_data_planes: &[OldDataPlane<'_>],
+    new: &NewDataPlane<'_>,
 ) -> Result<Vec<Transfer>, TakeoverError> {
     let mut transfers = Vec::new();
-    for old in leftovers.iter().zip(old_layouts) {
-        // The reverse order puts the half-open tables first. Otherwise a connection whose handshake completes during
-        // a round could be missed in both tables.
+    for old in old_data_planes {
+        // The reverse order puts the tables of half-open connections before those of established ones. Otherwise a
+        // connection that moves from one to the other during a round of copying could be missed in both.
         for (_, spec) in sizes::all().rev() {
             transfers.extend(Transfer::new(old, new, spec.name)?);
         }
@@ -209,7 +243,7 @@ fn flow_transfers(
 struct IngressHooks {
     has_xdp: bool,
     has_tc: bool,
-    filters: Vec<Filters>,
+    clsact_filters: Vec<Filters>,
 }
 
 /// Loads the new balancer into the kernel for each hook, XDP or TC, at which previous agents have left theirs. Returns
@@ -219,25 +253,25 @@ fn load_ingress(
     leftovers: &[Leftover],
     tag: u32,
 ) -> Result<IngressHooks, LoadError> {
-    // A program that is chained behind another instance's has a pin, but no link of its own.
+    // An XDP program that is chained behind another kube-vip instance's has a pin, but no link of its own.
     let has_xdp = leftovers.iter().any(|leftover| leftover.path().join(PROGRAM).exists())
-        || XDP_HOOKS.iter().any(|hook| !pinned_links(leftovers, hook).is_empty());
+        || XDP_HOOKS.iter().any(|hook| has_pinned_links(leftovers, hook));
     if has_xdp {
         // The first access to a program loads it.
         object.xdp()?;
     }
 
-    let filters = filters(leftovers, Direction::Ingress, tag);
-    let has_tc = !filters.is_empty() || !pinned_links(leftovers, TCX_INGRESS).is_empty();
+    let clsact_filters = old_clsact_filters(leftovers, Direction::Ingress, tag);
+    let has_tc = !clsact_filters.is_empty() || has_pinned_links(leftovers, TCX_INGRESS);
     if has_tc {
         object.tc()?;
     }
-    Ok(IngressHooks { has_xdp, has_tc, filters })
+    Ok(IngressHooks { has_xdp, has_tc, clsact_filters })
 }
 
 /// Copies the configuration maps from a previous agent's data plane to the new one. Only agents write them, so one copy
 /// suffices.
-fn copy_config(old: (&Leftover, &Layout), new: (&Pins, &Layout)) -> Result<(), TakeoverError> {
+fn copy_config(old: &OldDataPlane<'_>, new: &NewDataPlane<'_>) -> Result<(), TakeoverError> {
     // The programs do write `DIRECT_FLOWS`, but a connection that this copy misses is recorded again by its next
     // packet.
     for name in CONFIG_MAPS.into_iter().chain(["DIRECT_FLOWS"]) {
@@ -256,8 +290,9 @@ fn switch_ingress(
     staging: &Pins,
     hooks: IngressHooks,
 ) -> Result<(), LoadError> {
-    let directories: Vec<_> = leftovers.iter().map(|old| old.path().clone()).collect();
-    publish_xdp_program(object, &directories, staging);
+    // Other kube-vip instances may tail-call the old XDP program. From here on, they call the new one.
+    let old_directories: Vec<_> = leftovers.iter().map(|old| old.path().clone()).collect();
+    publish_xdp_program(object, &old_directories, staging);
     if hooks.has_xdp
         && let Ok(program) = object.xdp()?.fd()
     {
@@ -271,7 +306,7 @@ fn switch_ingress(
     {
         switch_links(leftovers, TCX_INGRESS, program.as_fd());
     }
-    for filters in hooks.filters {
+    for filters in hooks.clsact_filters {
         let program = object.tc()?;
         let installed = filters.install(program);
         // Forget the link, because dropping it would detach the program.
@@ -291,16 +326,21 @@ fn switch_sockets(object: &mut Object, leftovers: &[Leftover]) {
     }
 }
 
-/// Grows the new tables to hold the entries of the old ones.
-fn reserve(tables: &FlowTables, leftovers: &[Leftover]) -> Result<(), SysError> {
+/// Grows the new flow tables, so that they can hold the entries of all old data planes together.
+fn grow_flow_tables(
+    tables: &FlowTables,
+    old_data_planes: &[OldDataPlane<'_>],
+) -> Result<(), SysError> {
     for (group, spec) in sizes::all() {
         let mut entries = 0;
-        for old in leftovers {
-            if let Ok(map) = RawMap::open_pinned(&old.map(spec.name), spec.name) {
+        for old in old_data_planes {
+            if let Ok(map) = RawMap::open_pinned(&old.pins.map(spec.name), spec.name) {
                 entries += map.count()?;
             }
         }
-        tables.reserve(group, entries / spec.entries_per_flow);
+
+        let flows = entries / spec.entries_per_flow;
+        tables.reserve(group, flows);
     }
     Ok(())
 }
@@ -328,6 +368,10 @@ fn pinned_links(leftovers: &[Leftover], hook: &str) -> Vec<(u64, PathBuf)> {
         links.retain(|(ifindex, _)| !is_port(*ifindex as u32));
     }
     links
+}
+
+fn has_pinned_links(leftovers: &[Leftover], hook: &str) -> bool {
+    !pinned_links(leftovers, hook).is_empty()
 }
 
 /// Switches the links at a hook to `program`. A link that fails is removed, and attached again later.
@@ -364,7 +408,7 @@ fn set_migrating(object: &mut Object, is_migrating: bool) -> Result<(), LoadErro
 /// Loads the cgroup socket programs into the kernel if previous agents have left theirs attached, so that the verifier
 /// does not delay the switchover. Returns whether they are needed and all were loaded.
 fn load_sockets(object: &mut Object, leftovers: &[Leftover]) -> bool {
-    let has_old_links = PROGRAMS.into_iter().any(|name| !pinned_links(leftovers, name).is_empty());
+    let has_old_links = PROGRAMS.into_iter().any(|name| has_pinned_links(leftovers, name));
     if !has_old_links {
         return false;
     }

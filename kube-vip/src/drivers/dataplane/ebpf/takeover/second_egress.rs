@@ -29,24 +29,25 @@ impl SecondEgress {
         staging: &Pins,
         tag: u32,
     ) -> Result<Vec<Self>> {
-        // After an interrupted takeover, an interface has two links.
-        let mut links = BTreeMap::<u32, Vec<PathBuf>>::new();
+        // An interface can have two old TCX links, if an earlier upgrade was interrupted while both programs ran.
+        let mut old_links_by_interface = BTreeMap::<u32, Vec<PathBuf>>::new();
         for (ifindex, pin) in super::pinned_links(leftovers, TCX_EGRESS) {
-            links.entry(ifindex as u32).or_default().push(pin);
+            old_links_by_interface.entry(ifindex as u32).or_default().push(pin);
         }
 
-        let mut all = Vec::new();
-        for (ifindex, old_link_pins) in links {
+        let mut attached = Vec::new();
+        for (ifindex, old_link_pins) in old_links_by_interface {
             let Some(name) = interface_name(ifindex) else { continue };
             let link = attach_first(program, &name, Direction::Egress).context(name)?;
             link.pin(staging.link(TCX_EGRESS, ifindex))?;
-            all.push(Self::Tcx { old_link_pins });
+            attached.push(Self::Tcx { old_link_pins });
         }
 
-        for old_filters in filters(leftovers, Direction::Egress, tag) {
-            all.push(Self::Clsact { _link: old_filters.prepend(program)?, old_filters });
+        // Kernels without TCX have clsact filters instead of links.
+        for old_filters in old_clsact_filters(leftovers, Direction::Egress, tag) {
+            attached.push(Self::Clsact { _link: old_filters.prepend(program)?, old_filters });
         }
-        Ok(all)
+        Ok(attached)
     }
 
     /// Ends the overlap of the two egress programs, so that only the new `program` runs, and only once.
@@ -69,23 +70,27 @@ impl SecondEgress {
 
 /// The clsact filters of each interface on which a previous agent has left one in `direction`. The ingress of bridge
 /// ports is skipped, because it runs a different program.
-pub(super) fn filters(leftovers: &[Leftover], direction: Direction, tag: u32) -> Vec<Filters> {
-    let names: BTreeSet<_> = leftovers
+pub(super) fn old_clsact_filters(
+    leftovers: &[Leftover],
+    direction: Direction,
+    tag: u32,
+) -> Vec<Filters> {
+    let interfaces: BTreeSet<_> = leftovers
         .iter()
         .flat_map(Leftover::interfaces_with_filters)
         .filter_map(interface_name)
         .collect();
 
-    let mut chains = Vec::new();
-    for name in &names {
+    let mut filters_per_interface = Vec::new();
+    for name in &interfaces {
         if direction == Direction::Ingress && is_bridge_port(name) {
             continue;
         }
         if let Ok(filters) = Filters::read(name, direction, tag)
             && filters.order() != Order::Detached
         {
-            chains.push(filters);
+            filters_per_interface.push(filters);
         }
     }
-    chains
+    filters_per_interface
 }
