@@ -51,7 +51,7 @@ impl Annotation {
     ) -> Self {
         let (end, ended) = oneshot::channel();
         let text = watch::Sender::new(text.to_owned());
-        // Each named installation of kube-vip has its own key for its Service agents.
+        // Several installations of kube-vip can share a cluster. Each writes its own variant of `SERVICES_PEER`.
         let written_key = match key {
             SERVICES_PEER => server.installation().peer_annotation(),
             _ => key.to_owned(),
@@ -103,7 +103,7 @@ impl Writer {
             () = self.maintain() => return,
             _ = ended => {}
         }
-        if self.is_published() == Some(true) {
+        if self.check_published() == Some(true) {
             let _ = self.write(None).await;
         }
     }
@@ -111,9 +111,9 @@ impl Writer {
     /// Rewrites the annotation whenever it is missing or different, until the Node watch ends.
     /// Retries a failed write, with exponential backoff while RBAC denies it.
     async fn maintain(&mut self) {
-        let mut pause = MIN_BACKOFF;
+        let mut backoff = MIN_BACKOFF;
         loop {
-            let is_outdated = self.is_published() == Some(false);
+            let is_outdated = self.check_published() == Some(false);
             if !is_outdated {
                 tokio::select! {
                     changed = self.nodes.changed() => if changed.is_err() { return },
@@ -126,31 +126,34 @@ impl Writer {
             let result = self.write(Some(&text)).await;
             let failed = result.is_err();
             let is_forbidden = result.as_ref().is_err_and(error::is_forbidden);
-            self.log(result.err().map(|error| error::of_request(&error)));
+            self.report_result(result.err().map(|error| error::of_request(&error)));
 
             if failed {
+                // The retry uses a new client, with reloaded credentials.
                 self.server.renew();
-                sleep(pause).await;
-                pause = if is_forbidden { (pause * 2).min(MAX_BACKOFF) } else { MIN_BACKOFF };
+                sleep(backoff).await;
+                backoff = if is_forbidden { (backoff * 2).min(MAX_BACKOFF) } else { MIN_BACKOFF };
                 continue;
             }
 
-            pause = MIN_BACKOFF;
+            backoff = MIN_BACKOFF;
+            // The annotation looks outdated until the watch shows the write.
             let _ = timeout(CONFIRM_TIMEOUT, self.wait_until_shown(&text)).await;
         }
     }
 
     /// Waits until the watch shows the `written` text, or another text is due.
     async fn wait_until_shown(&mut self, written: &str) {
-        while self.is_published() == Some(false) && *self.text.borrow() == written {
+        while self.check_published() == Some(false) && *self.text.borrow() == written {
             if self.nodes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Whether the Node has the current annotation; `None` if the Node is unknown.
-    fn is_published(&mut self) -> Option<bool> {
+    /// Whether this host's Node has the annotation with the current text; `None` if the Node is unknown. Marks the
+    /// watched Nodes as seen.
+    fn check_published(&mut self) -> Option<bool> {
         let nodes = self.nodes.borrow_and_update();
         let own = nodes.as_ref()?.get(&self.node)?;
         Some(own.peers.get(self.key) == Some(&*self.text.borrow()))
@@ -163,21 +166,21 @@ impl Writer {
         api.patch(&self.node, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
     }
 
-    /// Publishes the result of a write in `last_error`, and logs it if it differs from the previous
-    /// one.
-    fn log(&self, error: Option<String>) {
+    /// Publishes the `error` of a write in `last_error`, where `None` means success. Logs an error that differs from
+    /// the previous one, and the first success after an error.
+    fn report_result(&self, error: Option<String>) {
         let notice = error.as_ref().map(|error| {
             format!(
                 "failed to annotate this Node: {error}; peers find this agent once the API server accepts that"
             )
         });
-        let before = self.last_error.send_replace(notice);
+        let previous_notice = self.last_error.send_replace(notice);
 
         match error {
-            Some(error) if before != *self.last_error.borrow() => {
+            Some(error) if previous_notice != *self.last_error.borrow() => {
                 warn!(%error, "failed to annotate this Node; peers that do not know this agent yet cannot discover it");
             }
-            None if before.is_some() => info!("annotated this Node for peer discovery"),
+            None if previous_notice.is_some() => info!("annotated this Node for peer discovery"),
             _ => {}
         }
     }

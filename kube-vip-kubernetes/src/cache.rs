@@ -109,6 +109,7 @@ impl<K: Cached<Name: Clone> + Clone + Eq> Cache<K> for CowMap<K::Name, K> {
     /// applies only the differences to `before`, so that unchanged objects stay shared with
     /// readers.
     fn supersede(&mut self, before: Self) -> bool {
+        // Start again from `before`, and turn that into the listed content.
         let listed = std::mem::replace(self, before.clone());
         for Change { key, new, .. } in before.changes(&listed) {
             Self::set(self, key, new.cloned());
@@ -183,7 +184,7 @@ pub(crate) fn reflect<K: Cached, S: Cache<K>>(
         let mut events = pin!(events);
         loop {
             tokio::select! {
-                () = reflector.known.closed() => return,
+                () = reflector.cache.closed() => return,
                 event = events.next() => match event {
                     Some(event) => reflector.handle::<K>(event),
                     None => return,
@@ -193,7 +194,8 @@ pub(crate) fn reflect<K: Cached, S: Cache<K>>(
     });
 }
 
-/// An endless stream of watch events. After an oversized response, it lists with smaller pages.
+/// An endless stream of watch events for the objects that `api` and `config` select. The watch restarts after each
+/// error, and lists with smaller pages once a response has exceeded the size limit.
 pub(crate) fn events<O>(
     server: Access,
     api: impl Fn(Client) -> Api<O> + Send + Sync + 'static,
@@ -217,10 +219,10 @@ where
 
 /// Applies watch events to a cache.
 pub(crate) struct Reflector<S> {
-    pub(crate) known: watch::Sender<Option<S>>,
+    pub(crate) cache: watch::Sender<Option<S>>,
     what: &'static str,
     /// The list in progress.
-    listed: Option<S>,
+    partial_list: Option<S>,
     /// The last logged error.
     last_error: Option<String>,
     registration: Registration,
@@ -228,9 +230,9 @@ pub(crate) struct Reflector<S> {
 
 impl<S> Reflector<S> {
     pub(crate) fn new(what: &'static str) -> (Self, watch::Receiver<Option<S>>) {
-        let (known, receiver) = watch::channel(None);
+        let (cache, receiver) = watch::channel(None);
         let registration = Registration::default();
-        (Self { known, what, listed: None, last_error: None, registration }, receiver)
+        (Self { cache, what, partial_list: None, last_error: None, registration }, receiver)
     }
 
     /// A reflector whose cache is part of the [saved state](crate::saved).
@@ -244,16 +246,17 @@ impl<S> Reflector<S> {
         S: Clone + Send + Sync + 'static,
     {
         let (mut reflector, receiver) = Self::new(what);
-        reflector.registration = server.saved().register(spec, format, &reflector.known);
+        reflector.registration = server.saved().register(spec, format, &reflector.cache);
         (reflector, receiver)
     }
 
     /// Whether a list that will replace the cache is in progress.
     pub(crate) fn is_listing(&self) -> bool {
-        self.listed.is_some()
+        self.partial_list.is_some()
     }
 
-    /// Applies a watch event to the cache, and logs when the watch fails or recovers.
+    /// Applies a watch event to the cache, and logs when the watch fails or recovers. Changes and completed lists are
+    /// also reported to the saved state, which keeps a copy of the cache for restarts.
     pub(crate) fn handle<K: Cached>(&mut self, event: Result<Event<K::Object>, String>)
     where
         S: Cache<K>,
@@ -277,8 +280,9 @@ impl<S> Reflector<S> {
         }
 
         let completes_list = matches!(event, Event::InitDone);
-        let has_changed =
-            self.known.send_if_modified(|known| apply::<K, S>(known, &mut self.listed, event));
+        let has_changed = self
+            .cache
+            .send_if_modified(|cache| apply::<K, S>(cache, &mut self.partial_list, event));
         if has_changed {
             self.registration.changed();
         }
@@ -288,36 +292,40 @@ impl<S> Reflector<S> {
     }
 }
 
-/// Applies a watch event to the cache `known`, and returns whether that changed. The objects of a
-/// list are collected in `listed`, which replaces the cache only once the list is complete.
+/// Applies a watch event to `cache`, and returns whether that changed. The objects of a list are collected in
+/// `partial_list`, which replaces the cache only once the list is complete.
 fn apply<K: Cached, S: Cache<K>>(
-    known: &mut Option<S>,
-    listed: &mut Option<S>,
+    cache: &mut Option<S>,
+    partial_list: &mut Option<S>,
     event: Event<K::Object>,
 ) -> bool {
     match event {
         Event::Init => {
-            *listed = Some(S::default());
+            *partial_list = Some(S::default());
             false
         }
         Event::InitApply(object) => {
             if let Some(cached) = K::read(&object) {
-                listed.get_or_insert_default().add(K::name(&object), cached);
+                partial_list.get_or_insert_default().add(K::name(&object), cached);
             }
             false
         }
         Event::InitDone => {
-            let mut whole = listed.take().unwrap_or_default();
-            whole.pack();
-            let changed = known.take().is_none_or(|before| whole.supersede(before));
-            *known = Some(whole);
+            let mut complete_list = partial_list.take().unwrap_or_default();
+            complete_list.pack();
+
+            let changed = match cache.take() {
+                Some(old_cache) => complete_list.supersede(old_cache),
+                None => true,
+            };
+            *cache = Some(complete_list);
             changed
         }
         Event::Apply(object) => {
-            known.get_or_insert_default().set(K::name(&object), K::read(&object))
+            cache.get_or_insert_default().set(K::name(&object), K::read(&object))
         }
         Event::Delete(object) => {
-            known.as_mut().is_some_and(|cache| cache.set(K::name(&object), None))
+            cache.as_mut().is_some_and(|cache| cache.set(K::name(&object), None))
         }
     }
 }

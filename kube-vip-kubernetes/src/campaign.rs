@@ -85,7 +85,7 @@ pub(crate) struct Campaign<P: Protocol> {
     state: ElectionState,
     pending: Option<Pending<P::Response>>,
     /// The end of the last term.
-    until: Duration,
+    term_end: Duration,
 }
 
 impl<P: Protocol> Campaign<P> {
@@ -95,27 +95,27 @@ impl<P: Protocol> Campaign<P> {
         fence: Arc<dyn Fence>,
         state: ElectionState,
     ) -> Self {
-        Self { protocol, lease, fence, state, pending: None, until: Duration::ZERO }
+        Self { protocol, lease, fence, state, pending: None, term_end: Duration::ZERO }
     }
 
-    /// Runs the election: feeds responses, watch events, control changes and timers to the state
-    /// machine. Returns when the elector handle is dropped. After a request to stop, returns once
-    /// the lease is released, or after `grace` at the latest.
+    /// Runs the election: feeds responses, watch events, control changes and timers to the state machine, until the
+    /// sender of `controls` is dropped. After a request to stop, returns once the lease is released or kept for a
+    /// restart, or after `grace` at the latest.
     pub(crate) async fn run(&mut self, mut controls: watch::Receiver<Control>, grace: Duration) {
         let mut stop_deadline = None;
         self.step(P::WAKE).await;
 
         loop {
             let now = self.fence.now();
-            let has_finished_stopping =
-                stop_deadline.is_some_and(|deadline| deadline <= now || self.protocol.is_out());
-            if has_finished_stopping {
+            if let Some(deadline) = stop_deadline
+                && self.has_finished_stopping(deadline, now)
+            {
                 return;
             }
 
-            let wake = self.protocol.wake().min(stop_deadline.unwrap_or(Duration::MAX));
+            let wake_at = self.protocol.wake().min(stop_deadline.unwrap_or(Duration::MAX));
             let events = tokio::select! {
-                response = response(&mut self.pending) => {
+                response = wait_for_response(&mut self.pending) => {
                     self.pending = None;
                     let event = self.protocol.on_response(self.fence.now(), response).await;
                     vec![event]
@@ -125,21 +125,18 @@ impl<P: Protocol> Campaign<P> {
                     if changed.is_err() {
                         return;
                     }
+
                     let control = *controls.borrow_and_update();
-                    let starts_stopping = control.ends && stop_deadline.is_none();
-                    if starts_stopping {
-                        // An owner that will restart leaves its shortened lease in place, without a
-                        // release.
-                        if let Some(time) = control.restart_time
-                            && self.keep_lease_for_restart(time).await
-                        {
+                    let is_new_stop_request = control.is_stopping && stop_deadline.is_none();
+                    if is_new_stop_request {
+                        if self.keep_lease_for_restart(control.restart_time).await {
                             return;
                         }
                         stop_deadline = Some(self.fence.now() + grace);
                     }
                     self.protocol.on_control(control)
                 }
-                () = sleep(wake.saturating_sub(now)) => vec![P::WAKE],
+                () = sleep(wake_at.saturating_sub(now)) => vec![P::WAKE],
             };
 
             for event in events {
@@ -148,9 +145,16 @@ impl<P: Protocol> Campaign<P> {
         }
     }
 
-    /// Shortens this host's lease to `time`, so that it can keep the VIP while the agent restarts.
-    /// Returns whether the server has recorded the shorter lease.
-    async fn keep_lease_for_restart(&mut self, time: Duration) -> bool {
+    /// Whether the `deadline` for stopping has passed, or the lease has been released.
+    fn has_finished_stopping(&self, deadline: Duration, now: Duration) -> bool {
+        deadline <= now || self.protocol.is_out()
+    }
+
+    /// Shortens this host's lease to `restart_time`, so that it can keep the VIP while the agent restarts. Returns
+    /// whether the server has recorded the shorter lease. Does nothing without a `restart_time`, or unless the server
+    /// has confirmed this host as the owner.
+    async fn keep_lease_for_restart(&mut self, restart_time: Option<Duration>) -> bool {
+        let Some(restart_time) = restart_time else { return false };
         let now = self.fence.now();
         let Standing::Owner { epoch } = self.protocol.standing(now) else { return false };
         if !self.protocol.is_confirmed() {
@@ -159,7 +163,7 @@ impl<P: Protocol> Campaign<P> {
 
         // Shorten the kernel's deadline for answering for the VIP (the fence) first, because the
         // write below may take effect although its request fails.
-        let seconds = time.as_secs_f64().ceil() as u32;
+        let seconds = restart_time.as_secs_f64().ceil() as u32;
         let deadline = now + Timing::usable(Duration::from_secs(seconds.into()));
         if self.fence.end_by(deadline).is_err() {
             return false;
@@ -179,26 +183,30 @@ impl<P: Protocol> Campaign<P> {
     async fn step(&mut self, event: P::Event) {
         for action in self.protocol.step(self.fence.now(), event) {
             match action {
-                Action::Offer(term) => {
-                    self.until = term.until;
-                    let is_confirmed = self.protocol.is_confirmed();
-                    let result =
-                        if is_confirmed { self.fence.offer(term) } else { self.fence.keep(term) };
-                    if let Err(error) = result {
-                        error!(lease = %self.lease, %error, "failed to extend the fence deadline");
-                    }
-                }
-                Action::Withdraw => withdraw(&*self.fence, self.until).await,
+                Action::Offer(term) => self.extend_fence(term),
+                Action::Withdraw => withdraw(&*self.fence, self.term_end).await,
                 Action::Ask(request) => self.pending = self.protocol.send(request),
             }
         }
 
         self.state.publish(self.protocol.standing(self.fence.now()), &self.lease);
     }
+
+    /// Lets the kernel answer for the VIP until `term` ends, and logs a failure to do so.
+    fn extend_fence(&mut self, term: Term) {
+        self.term_end = term.until;
+
+        // `keep` is the variant of `offer` for a term that the server has not confirmed.
+        let is_confirmed = self.protocol.is_confirmed();
+        let result = if is_confirmed { self.fence.offer(term) } else { self.fence.keep(term) };
+        if let Err(error) = result {
+            error!(lease = %self.lease, %error, "failed to extend the fence deadline");
+        }
+    }
 }
 
 /// Waits for the request in flight, or forever if there is none.
-async fn response<Response>(pending: &mut Option<Pending<Response>>) -> Response {
+async fn wait_for_response<Response>(pending: &mut Option<Pending<Response>>) -> Response {
     match pending {
         Some(pending) => pending.await,
         None => std::future::pending().await,
@@ -206,10 +214,10 @@ async fn response<Response>(pending: &mut Option<Pending<Response>>) -> Response
 }
 
 /// Stops the kernel from answering for the VIP. Retries until that succeeds or the last term expires.
-async fn withdraw(fence: &dyn Fence, until: Duration) {
+async fn withdraw(fence: &dyn Fence, term_end: Duration) {
     while let Err(error) = fence.withdraw() {
         error!(%error, "failed to clear the fence deadline; retrying");
-        if until <= fence.now() {
+        if term_end <= fence.now() {
             return;
         }
         sleep(WITHDRAW_RETRY_INTERVAL).await;

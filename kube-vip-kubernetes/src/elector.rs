@@ -72,49 +72,56 @@ pub enum Participation {
 /// The inputs that an [`Elector`] sends to its task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Control {
-    fit: bool,
+    is_fit: bool,
     barred: bool,
-    part: Participation,
+    participation: Participation,
     /// Other hosts are better suited to own the lease.
     reserve: bool,
     /// Shutdown was requested.
-    pub(crate) ends: bool,
+    pub(crate) is_stopping: bool,
     /// At shutdown, an owner keeps the lease for this long instead of releasing it.
     pub(crate) restart_time: Option<Duration>,
 }
 
 impl Control {
-    const FIRST: Self = Self {
-        fit: true,
+    const INITIAL: Self = Self {
+        is_fit: true,
         barred: false,
-        part: Participation::Takes,
+        participation: Participation::Takes,
         reserve: false,
-        ends: false,
+        is_stopping: false,
         restart_time: None,
     };
 
     /// Whether this host may hold the lease.
     pub(crate) fn is_eligible(self) -> bool {
-        self.fit && !self.barred && !self.ends && self.part != Participation::Leaves
+        self.is_fit
+            && !self.barred
+            && !self.is_stopping
+            && self.participation != Participation::Leaves
     }
 
     /// Whether other hosts get a head start.
     pub(crate) fn waits(self) -> bool {
-        self.part == Participation::Waits || self.reserve
+        self.participation == Participation::Waits || self.reserve
     }
 }
 
 impl Elector {
-    /// Spawns the election task, which must exit when its control channel closes.
-    pub(crate) fn start<T>(task: impl FnOnce(watch::Receiver<Control>, ElectionState) -> T) -> Self
+    /// Spawns the future that `make_task` returns as the election task. It gets a channel with this handle's inputs,
+    /// and must exit when that closes. It publishes this host's role through the [`ElectionState`].
+    pub(crate) fn start<T>(
+        make_task: impl FnOnce(watch::Receiver<Control>, ElectionState) -> T,
+    ) -> Self
     where
         T: Future<Output = ()> + Send + 'static,
     {
-        let control = watch::Sender::new(Control::FIRST);
-        let state = watch::Sender::new(Standing::Follower { holder: None });
-        let watched = state.subscribe();
-        let task = tokio::spawn(task(control.subscribe(), ElectionState { standing: state }));
-        Self { control, standing: watched, task }
+        let (control, control_receiver) = watch::channel(Control::INITIAL);
+        let (standing_sender, standing) = watch::channel(Standing::Follower { holder: None });
+
+        let state = ElectionState { standing: standing_sender };
+        let task = tokio::spawn(make_task(control_receiver, state));
+        Self { control, standing, task }
     }
 
     /// Subscribes to this host's election state.
@@ -123,13 +130,13 @@ impl Elector {
     }
 
     /// An ineligible host releases the lease and stops competing.
-    pub fn set_eligible(&self, fit: bool) {
-        self.change(|control| control.fit = fit);
+    pub fn set_eligible(&self, is_fit: bool) {
+        self.change(|control| control.is_fit = is_fit);
     }
 
     /// Sets how this host competes. [`Participation::Leaves`] releases the lease.
-    pub fn set_part(&self, part: Participation) {
-        self.change(|control| control.part = part);
+    pub fn set_part(&self, participation: Participation) {
+        self.change(|control| control.participation = participation);
     }
 
     /// A reserve host gives better-suited hosts a head start.
@@ -160,7 +167,7 @@ impl Elector {
 
     /// Releases the lease if the server is reachable, and stops the task.
     pub async fn stop(self) {
-        self.change(|control| control.ends = true);
+        self.change(|control| control.is_stopping = true);
         // The task ends by itself within the renew deadline.
         if let Err(error) = self.task.await {
             error!(%error, "election task failed");

@@ -1,7 +1,6 @@
 //! Formats API errors for operators, with remedies.
 
 use std::collections::BTreeMap;
-use std::error::Error as _;
 
 use kube::Error;
 use kube::core::Status;
@@ -81,19 +80,18 @@ impl<K: Ord + Clone> LastErrors<K> {
     }
 }
 
-/// Describes a failed request. An RBAC denial keeps the server's message, which names verb and resource.
+/// Describes a failed request by the API server's response, or else by the error's root cause, such as
+/// `connection refused`. An RBAC denial keeps the server's message, which names verb and resource.
 pub(crate) fn of_request(error: &Error) -> String {
-    match error {
-        Error::Api(status) => of_status(status),
-        // The root cause, such as `connection refused`, is last in the chain.
-        other => {
-            let mut cause = other.source();
-            while let Some(deeper) = cause.and_then(std::error::Error::source) {
-                cause = Some(deeper);
-            }
-            cause.map_or_else(|| other.to_string(), ToString::to_string)
-        }
+    if let Error::Api(status) = error {
+        return of_status(status);
     }
+
+    let mut root_cause: &dyn std::error::Error = error;
+    while let Some(cause) = root_cause.source() {
+        root_cause = cause;
+    }
+    root_cause.to_string()
 }
 
 /// Describes a failed watch.

@@ -46,8 +46,8 @@ impl State {
         self.resource.is_none().then(|| error.clone())
     }
 
-    /// Why this watch's objects may be outdated: they are restored from saved state, or the watch
-    /// has failed for some time.
+    /// Why this watch's objects may be outdated, or `None` if they are current. Objects restored from saved state are
+    /// always stale, with `first_list_error` as the reason. Others are stale once the watch has failed for [`GRACE`].
     fn staleness(&self, first_list_error: Option<&str>) -> Option<Stale> {
         if let Some((restored, _)) = self.restored {
             let error = first_list_error.unwrap_or("no list yet").to_owned();
@@ -65,8 +65,8 @@ impl Freshness {
     /// resource has several watches, the longest interruption is reported.
     pub fn resources(&self) -> BTreeMap<String, Option<Stale>> {
         let watches = self.watches();
-        // Objects restored from saved state stay stale while their first list fails. Such a watch
-        // has no resource name yet, so its error cannot be looked up by resource.
+        // Objects restored from saved state are stale until their watch first lists them. A watch learns its resource
+        // name only from that list, so the error of any watch that has not listed yet serves as the reason.
         let first_list_error = watches.iter().find_map(|watch| lock(watch).first_list_error());
 
         let mut resources = BTreeMap::<_, Option<Stale>>::new();
@@ -74,8 +74,10 @@ impl Freshness {
             let state = lock(watch);
             let Some(resource) = &state.resource else { continue };
             let stale = state.staleness(first_list_error.as_deref());
-            let worst = resources.entry(resource.clone()).or_default();
-            *worst = worst.take().max(stale);
+
+            // `None` is less than any `Stale`, and those compare by their duration first.
+            let longest = resources.entry(resource.clone()).or_default();
+            *longest = longest.take().max(stale);
         }
         resources
     }

@@ -124,15 +124,11 @@ pub async fn other_status_writers(
         let list: Value = client.request(request.map_err(Error::BuildRequest)?).await?;
 
         for service in items(&list["items"]) {
-            let metadata = &service["metadata"];
-            let spec = &service["spec"];
-            let is_ours = spec["type"] == "LoadBalancer"
-                && serves(spec["loadBalancerClass"].as_str())
-                && metadata["annotations"]["kube-vip.io/ignore"] != "true";
-            if !is_ours {
+            if !is_kube_vip_service(service, &serves) {
                 continue;
             }
 
+            let metadata = &service["metadata"];
             for manager in foreign_status_managers(metadata) {
                 let name = format!("{}/{}", text(&metadata["namespace"]), text(&metadata["name"]));
                 writers.insert(manager.to_owned(), name);
@@ -144,6 +140,14 @@ pub async fn other_status_writers(
             token => page = page.continue_token(token),
         }
     }
+}
+
+/// Whether a Service is a load balancer of a class that `serves` accepts, and is not annotated to be ignored.
+fn is_kube_vip_service(service: &Value, serves: impl Fn(Option<&str>) -> bool) -> bool {
+    let spec = &service["spec"];
+    spec["type"] == "LoadBalancer"
+        && serves(spec["loadBalancerClass"].as_str())
+        && service["metadata"]["annotations"]["kube-vip.io/ignore"] != "true"
 }
 
 /// The field managers of a Service's `status.loadBalancer`, other than kube-vip.

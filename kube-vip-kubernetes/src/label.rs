@@ -66,7 +66,7 @@ impl Writer {
             let address = *updates.borrow_and_update();
             let result = self.write(address, &updates).await;
             let failed = result.is_err();
-            self.log(result.err());
+            self.log_result(result.err());
 
             if failed {
                 self.server.renew();
@@ -96,7 +96,8 @@ impl Writer {
         self.remove_stale_labels(&api, &value, updates).await
     }
 
-    /// Removes the label from failed hosts, which could not remove it themselves.
+    /// Removes the label with this `value` from all other Nodes, since a failed host cannot remove its own. Removes no
+    /// more once `updates` has a new address for this host.
     async fn remove_stale_labels(
         &self,
         api: &Api<Node>,
@@ -107,11 +108,12 @@ impl Writer {
         for other in api.list(&labelled).await? {
             let name = other.name_any();
             // If ownership has changed meanwhile, the other Node's label may be correct.
-            if name == self.node || updates.has_changed().unwrap_or(true) {
+            let may_have_lost_address = updates.has_changed().unwrap_or(true);
+            if name == self.node || may_have_lost_address {
                 continue;
             }
 
-            // Refused if the Node has changed since it was listed.
+            // With this version, the patch fails with a conflict (409) if the Node has changed since it was listed.
             let version = other.metadata.resource_version;
             let labels = json!({ HAS_IP: null });
             let patch = json!({ "metadata": { "labels": labels, "resourceVersion": version } });
@@ -125,7 +127,7 @@ impl Writer {
     }
 
     /// Logs a new error of a label update, or the first success (`None`) after an error.
-    fn log(&mut self, error: Option<kube::Error>) {
+    fn log_result(&mut self, error: Option<kube::Error>) {
         let error = error.map(|error| match error {
             kube::Error::Api(status) if status.code == 403 => format!(
                 "missing RBAC verbs list and patch for nodes, which `kube-vip manifest rbac` \

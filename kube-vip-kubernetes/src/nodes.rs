@@ -80,8 +80,8 @@ pub enum NodeFilter {
     ControlPlane,
 }
 
-/// Watches Nodes until all receivers are dropped. The value is `None` before the first list, and is retained during
-/// API outages.
+/// Watches Nodes until all receivers are dropped, and keeps them in the saved state for restarts. The value is `None`
+/// before the first list, and is retained during API outages.
 pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes>> {
     let config = match which {
         NodeFilter::All => Config::default(),
@@ -90,19 +90,20 @@ pub fn follow(server: Access, which: NodeFilter) -> watch::Receiver<Option<Nodes
     let spec = Spec::required("nodes").of("nodes");
     let (reflector, receiver) = cache::Reflector::saved("nodes", &server, spec, Format::json());
 
-    let own_key = server.installation().peer_annotation();
-    let events = cache::events(server, Api::<Object>::all, config)
-        .map_ok(move |event| event.modify(|node| keep_own_peer(node, &own_key)));
+    // Several installations of kube-vip can share a cluster, each with its own annotation for peer discovery.
+    let installation_key = server.installation().peer_annotation();
+    let events = cache::events(server, Api::<Object>::all, config).map_ok(move |event| {
+        event.modify(|node| use_installation_annotation(node, &installation_key))
+    });
     cache::reflect::<Node, _>(reflector, events);
     receiver
 }
 
-/// Moves the Node annotation `own_key`, with which this installation's Service agents find each
-/// other, to the default key. That hides the agents of a separate kube-vip installation that uses
-/// the default key.
-fn keep_own_peer(node: &mut Object, own_key: &str) {
+/// Moves the Node annotation `installation_key`, with which this installation's Service agents find each other, to the
+/// default key. That hides the agents of a separate kube-vip installation that uses the default key.
+fn use_installation_annotation(node: &mut Object, installation_key: &str) {
     let annotations = node.annotations_mut();
-    match annotations.remove(own_key) {
+    match annotations.remove(installation_key) {
         Some(text) => annotations.insert(annotation::SERVICES_PEER.to_owned(), text),
         None => annotations.remove(annotation::SERVICES_PEER),
     };
@@ -138,25 +139,19 @@ impl Cached for Node {
     /// Extracts the fields that load balancing needs from a Node. An excluded or cordoned node is
     /// marked as `spared`: it should own Service addresses only as a last resort.
     fn read(object: &Object) -> Option<Self> {
-        // Intern the name, so that EndpointSlices can refer to it without using their namespace's quota.
+        // A namespace may intern only a limited number of strings. Exempt this name, which EndpointSlices refer to.
         Symbol::of_node(&object.name_any());
-
-        let Object { spec, status, .. } = object;
-        let cidrs = spec.pod_cidr.iter().chain(&spec.pod_cidrs);
-        let mut pods: Vec<IpNet> = cidrs.filter_map(|cidr| cidr.parse().ok()).collect();
-        pods.dedup();
-        let internal = status.addresses.iter().filter(|entry| entry.kind == "InternalIP");
 
         let lacks_network = has_condition(object, WITHOUT_NETWORK);
         let is_excluded = object.labels().contains_key(EXCLUDED)
             || lacks_network
-            || spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE);
-        let is_cordoned =
-            spec.unschedulable || spec.taints.iter().any(|taint| taint.effect == "NoExecute");
+            || object.spec.taints.iter().any(|taint| taint.key == OUT_OF_SERVICE);
+        let is_cordoned = object.spec.unschedulable
+            || object.spec.taints.iter().any(|taint| taint.effect == "NoExecute");
 
+        // Two flags are stored as extra keys among the peer annotations, because adding a field to this public
+        // struct would break its users' struct literals.
         let mut peers = read_peer_annotations(object);
-        // These flags are stored as keys of `peers`, because a new field would break struct
-        // literals.
         if lacks_network {
             peers.insert(WITHOUT_NETWORK, String::new());
         }
@@ -165,15 +160,29 @@ impl Cached for Node {
         }
 
         Some(Self {
-            addresses: internal.filter_map(|entry| address(&entry.address)).collect(),
+            addresses: internal_addresses(object),
             ready: has_condition(object, "Ready"),
             spared: is_excluded || is_cordoned,
             created: object.metadata.creation_timestamp.clone(),
             control_plane: object.labels().contains_key(CONTROL_PLANE),
-            pods,
+            pods: pod_cidrs(object),
             peers,
         })
     }
+}
+
+/// The Node's addresses of type `InternalIP` that other hosts can reach.
+fn internal_addresses(node: &Object) -> Vec<IpAddr> {
+    let internal = node.status.addresses.iter().filter(|entry| entry.kind == "InternalIP");
+    internal.filter_map(|entry| parse_reachable_address(&entry.address)).collect()
+}
+
+/// The Node's Pod networks. `podCIDR` usually repeats the first of `podCIDRs`, and is returned only once.
+fn pod_cidrs(node: &Object) -> Vec<IpNet> {
+    let texts = node.spec.pod_cidr.iter().chain(&node.spec.pod_cidrs);
+    let mut cidrs: Vec<IpNet> = texts.filter_map(|text| text.parse().ok()).collect();
+    cidrs.dedup();
+    cidrs
 }
 
 fn has_condition(node: &Object, kind: &str) -> bool {
@@ -185,7 +194,7 @@ fn has_condition(node: &Object, kind: &str) -> bool {
 
 /// Parses a node address, rejecting those that other hosts cannot reach. The API server does not validate them, and
 /// one invalid peer address would make every agent reject the whole configuration.
-fn address(text: &str) -> Option<IpAddr> {
+fn parse_reachable_address(text: &str) -> Option<IpAddr> {
     let address = text.parse::<IpAddr>().ok()?.to_canonical();
     let is_local = match address {
         IpAddr::V4(v4) => v4.is_broadcast(),

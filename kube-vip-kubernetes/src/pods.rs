@@ -20,6 +20,9 @@ use crate::services::{Name, api, name_of};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 
+/// The `resourceVersion` that lets the API server start a watch at any version.
+const ANY_VERSION: &str = "0";
+
 /// A Pod that has its own network namespace and has not finished.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Pod {
@@ -65,13 +68,19 @@ impl NodePods {
         self.access.saved()
     }
 
-    /// Lists the Pods once.
+    /// Lists this node's Pods once, page by page. Omits those that use the host's network or have finished.
     pub async fn list(&mut self) -> Result<Pods, String> {
-        let mut params = ListParams::default().fields(&self.fields()).limit(cache::SMALL_PAGE_SIZE);
+        let mut params =
+            ListParams::default().fields(&self.field_selector()).limit(cache::SMALL_PAGE_SIZE);
         let mut pods = Pods::new();
         loop {
-            let page = self.api().await?.list(&params).await.map_err(|error| self.fail(&error))?;
-            pods.extend(page.iter().filter_map(|pod| Some((name_of(pod), Pod::read(pod)?))));
+            let api = self.api().await?;
+            let page = api.list(&params).await.map_err(|error| self.reset_after_error(&error))?;
+            for object in &page.items {
+                if let Some(pod) = Pod::read(object) {
+                    pods.insert(name_of(object), pod);
+                }
+            }
 
             params.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
             if params.continue_token.is_none() {
@@ -88,11 +97,11 @@ impl NodePods {
     /// The request failed for another reason.
     pub async fn watch(&mut self) -> Result<Option<watch::Receiver<Option<Pods>>>, String> {
         let pods = self.api().await?;
-        let fields = self.fields();
+        let fields = self.field_selector();
 
         // Test the permission with a one-second watch, where a refusal arrives as the first event.
         let params = WatchParams::default().fields(&fields).timeout(1);
-        let probe = async { Box::pin(pods.watch(&params, "0").await?).try_next().await };
+        let probe = async { Box::pin(pods.watch(&params, ANY_VERSION).await?).try_next().await };
         match probe.await {
             Ok(_) => {
                 let api = api(self.namespace.as_deref());
@@ -100,7 +109,7 @@ impl NodePods {
                 Ok(Some(cache::follow::<Pod, _>(self.access.clone(), "Pods", api, config)))
             }
             Err(error) if is_forbidden(&error) => Ok(None),
-            Err(error) => Err(self.fail(&error)),
+            Err(error) => Err(self.reset_after_error(&error)),
         }
     }
 
@@ -133,7 +142,7 @@ impl NodePods {
         let managers = match api.list(&params).await {
             Ok(list) => list.items,
             Err(error) if is_forbidden(&error) => Vec::new(),
-            Err(error) => return Err(self.fail(&error)),
+            Err(error) => return Err(self.reset_after_error(&error)),
         };
 
         Ok(ClusterNetworks {
@@ -142,17 +151,17 @@ impl NodePods {
         })
     }
 
-    fn fields(&self) -> String {
+    fn field_selector(&self) -> String {
         format!("spec.nodeName={}", self.node)
     }
 
     async fn api(&mut self) -> Result<Api<objects::Pod>, String> {
-        let client = self.server.client().await.map_err(|error| self.fail(&error))?;
+        let client = self.server.client().await.map_err(|error| self.reset_after_error(&error))?;
         Ok(api(self.namespace.as_deref())(client))
     }
 
     /// Drops the client after a failed request, and returns the error's text.
-    fn fail(&mut self, error: &kube::Error) -> String {
+    fn reset_after_error(&mut self, error: &kube::Error) -> String {
         self.server.renew();
         let remedy = if is_forbidden(error) {
             "; apply `kube-vip manifest rbac --features egress`"
@@ -208,14 +217,17 @@ impl Cached for Endpoints {
     }
 }
 
-/// The networks in the comma-separated values of a command-line `flag`.
+/// The networks that the Pods' containers list, separated by commas, in a command-line `flag` such as
+/// `--cluster-cidr=`. Invalid ones are skipped.
 fn networks_in_flag(pods: &[objects::Pod], flag: &str) -> Vec<IpNet> {
-    let containers = pods.iter().flat_map(|pod| &pod.spec.containers);
-    let arguments =
-        containers.flat_map(|container| container.command.iter().chain(&container.args));
-    let values = arguments.filter_map(|argument| argument.strip_prefix(flag));
-    let networks = values.flat_map(|value| value.split(','));
-    networks.filter_map(|network| network.trim().parse().ok()).collect()
+    let mut networks = Vec::new();
+    for container in pods.iter().flat_map(|pod| &pod.spec.containers) {
+        for argument in container.command.iter().chain(&container.args) {
+            let Some(value) = argument.strip_prefix(flag) else { continue };
+            networks.extend(value.split(',').filter_map(|text| text.trim().parse::<IpNet>().ok()));
+        }
+    }
+    networks
 }
 
 /// Keeps the endpoints on `node`, and none if the slice is not of one of `services`.

@@ -33,7 +33,7 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
     }
 
     /// When the next token for `key` is available.
-    pub(crate) fn next(&self, key: &K, now: Instant) -> Instant {
+    pub(crate) fn next_token_at(&self, key: &K, now: Instant) -> Instant {
         let Rate { burst, refill } = self.rate;
         let Some(full_at) = self.full_at.get(key) else { return now };
 
@@ -42,9 +42,10 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
         full_at.checked_sub(refill_of_others).unwrap_or(now).max(now)
     }
 
-    /// Reserves a token for `key`, and returns when it may be used.
+    /// Reserves a token from the bucket of `key`, and returns when it may be used. A bucket is stored as the time at
+    /// which it is full again, so each token postpones that time by one refill period.
     pub(crate) fn take(&mut self, key: &K, now: Instant) -> Instant {
-        let next = self.next(key, now);
+        let usable_at = self.next_token_at(key, now);
         let full_at = self.full_at.entry(key.clone()).or_insert(now);
         *full_at = (*full_at).max(now) + self.rate.refill;
 
@@ -53,7 +54,7 @@ impl<K: Hash + Eq + Clone> RateLimiter<K> {
             self.full_at.retain(|_, full_at| *full_at > now);
             self.sweep_threshold = SWEEP_THRESHOLD.max(2 * self.full_at.len());
         }
-        next
+        usable_at
     }
 }
 

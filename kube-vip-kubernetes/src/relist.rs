@@ -36,21 +36,22 @@ pub(crate) enum Connection {
     Dedicated,
 }
 
-struct Watching<B, T> {
+struct RestartingWatch<B, T> {
     server: Access,
     connection: Connection,
     tracker: Tracker,
-    begin: B,
+    start_watch: B,
     events: Option<Events<T>>,
     started_at: Instant,
     backoff: Duration,
 }
 
-/// Runs the watch that `begin` creates, and restarts it with backoff after each error.
+/// An endless stream of the events of the watch that `start_watch` creates. Each error is yielded as text and recorded
+/// in the server's freshness tracker, and the watch then restarts after a backoff.
 pub(crate) fn watch<B, S, T>(
     server: Access,
     connection: Connection,
-    begin: B,
+    start_watch: B,
 ) -> impl Stream<Item = Result<T, String>> + Send
 where
     B: Fn(Client) -> S + Send + Sync,
@@ -59,29 +60,29 @@ where
 {
     let started_at = Instant::now();
     let tracker = server.freshness().track();
-    let watching = Watching {
+    let state = RestartingWatch {
         server,
         connection,
         tracker,
-        begin,
+        start_watch,
         events: None,
         started_at,
         backoff: Duration::ZERO,
     };
 
-    unfold(watching, async |mut watching| {
-        let event = watching.next().await.inspect_err(|error| watching.tracker.failed(error));
-        Some((event, watching))
+    unfold(state, async |mut state| {
+        let event = state.next().await.inspect_err(|error| state.tracker.failed(error));
+        Some((event, state))
     })
 }
 
-impl<B, S, T> Watching<B, T>
+impl<B, S, T> RestartingWatch<B, T>
 where
     B: Fn(Client) -> S,
     S: Stream<Item = watcher::Result<T>> + Send + 'static,
 {
-    /// The next event, from a new watch if none is running. An error ends the watch, and adjusts
-    /// the backoff for its successor.
+    /// Returns the next event, and first starts a new watch if none is running. An error ends the watch. The backoff
+    /// before the restart is then capped if the server never responded, and reset if the watch had run for long.
     async fn next(&mut self) -> Result<T, String> {
         let events = match &mut self.events {
             Some(events) => events,
@@ -109,7 +110,7 @@ where
 
     /// Waits for the backoff, and begins a watch with reloaded credentials.
     async fn restart(&mut self) -> Result<Events<T>, String> {
-        // The time it took to detect a silent server counts towards the backoff.
+        // The backoff counts from the start of the last watch, which may have waited long for a silent server.
         let remaining_backoff = self.backoff.saturating_sub(self.started_at.elapsed());
         // The backoff is zero before the first watch, which starts at once.
         let shortest_wait = self.backoff.min(MIN_BACKOFF);
@@ -125,7 +126,7 @@ where
         };
         let client = client.map_err(|error| error::of_request(&error))?;
 
-        Ok(Box::pin((self.begin)(self.tracker.observe(client))))
+        Ok(Box::pin((self.start_watch)(self.tracker.observe(client))))
     }
 }
 
@@ -140,9 +141,9 @@ pub(crate) struct Restarts {
 impl Restarts {
     /// Logs a restart of the watch of `what`. Only the second in a row is a warning.
     pub(crate) fn note(&mut self, what: impl Display, error: &str) {
-        let is_new =
+        let is_first_in_a_row =
             self.last.replace(Instant::now()).is_none_or(|last| last.elapsed() > STABLE_AFTER);
-        self.count = if is_new { 1 } else { self.count.saturating_add(1) };
+        self.count = if is_first_in_a_row { 1 } else { self.count.saturating_add(1) };
         match self.count {
             2 => warn!(%error, "failed to watch {what}; updates may be delayed"),
             _ => debug!(%error, "restarting the watch of {what}"),

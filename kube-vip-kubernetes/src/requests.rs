@@ -42,23 +42,14 @@ impl Kind {
     /// Derives the RBAC verb and resource from a request's method and path.
     pub(crate) fn of(method: &Method, uri: &Uri) -> Self {
         let path = uri.path().trim_matches('/');
-        let parts: Vec<&str> = path.split('/').collect();
+        let segments: Vec<&str> = path.split('/').collect();
 
-        // /api/v1/… and /apis/GROUP/VERSION/…
-        let segments = match parts[..] {
-            ["api", _, ref segments @ ..] | ["apis", _, _, ref segments @ ..] => segments,
-            _ => &[],
-        };
-        let segments = match segments {
-            ["namespaces", _, segments @ ..] if !segments.is_empty() => segments,
-            segments => segments,
-        };
-
-        let (resource, names_one_object) = match segments {
+        let (resource, names_one_object) = match resource_segments(&segments) {
+            // A path that is no API resource, such as `/version`, stands for itself.
             [] => (uri.path().to_owned(), true),
             [resource] => ((*resource).to_owned(), false),
-            [resource, _] => ((*resource).to_owned(), true),
-            [resource, _, subresource, ..] => (format!("{resource}/{subresource}"), true),
+            [resource, _name] => ((*resource).to_owned(), true),
+            [resource, _name, subresource, ..] => (format!("{resource}/{subresource}"), true),
         };
 
         let verb = match *method {
@@ -71,6 +62,22 @@ impl Kind {
             _ => "list",
         };
         Self { verb, resource, status: None }
+    }
+}
+
+/// Strips the API group, version and namespace from the segments of a path, which leaves
+/// `RESOURCE[/NAME[/SUBRESOURCE]]`. Empty if the path is not below `/api` or `/apis`.
+fn resource_segments<'a>(path: &'a [&'a str]) -> &'a [&'a str] {
+    let after_version = match path {
+        ["api", _version, rest @ ..] => rest,
+        ["apis", _group, _version, rest @ ..] => rest,
+        _ => return &[],
+    };
+
+    match after_version {
+        // If nothing follows, the Namespace itself is the requested object.
+        ["namespaces", _namespace, rest @ ..] if !rest.is_empty() => rest,
+        _ => after_version,
     }
 }
 

@@ -100,6 +100,7 @@ impl Writer {
             );
 
             if error.is_some() {
+                // Make the loop run again, with a new client.
                 self.server.renew();
                 self.updates.mark_changed();
             }
@@ -107,48 +108,66 @@ impl Writer {
         }
     }
 
-    /// Updates this Node's labels, and removes from other Nodes those of the Services that this one
-    /// serves exclusively.
+    /// Gives this Node a label for each Service in `managed` that it serves, and removes its outdated ones. If it
+    /// serves a Service exclusively, that label is also removed from other Nodes.
     async fn write(&mut self, managed: &Managed) -> kube::Result<()> {
-        self.note_services(managed);
+        self.remember_services(managed);
 
         let api: Api<Node> = Api::all(self.server.client().await?);
         let mut selection = ListParams::default();
         // Only an exclusive Service can make another Node's label outdated.
-        if !provided(managed).any(|(_, service)| service.exclusive) {
+        if !served_services(managed).any(|(_, service)| service.exclusive) {
             selection = selection.fields(&format!("metadata.name={}", self.node));
         }
 
         for node in api.list(&selection).await? {
             let name = node.name_any();
-            let (labels, version) = if name == self.node {
-                (self.own_changes(node.labels(), managed), None)
-            } else if self.updates.has_changed().unwrap_or(true) {
-                // The desired state has changed, so that node may be the owner by now.
-                continue;
-            } else {
-                (superseded(node.labels(), managed), node.resource_version())
-            };
-            if labels.is_empty() {
+            if name == self.node {
+                let changes = self.own_changes(node.labels(), managed);
+                self.patch_labels(&api, &name, &changes, /* version */ None).await?;
                 continue;
             }
 
-            let patch = json!({ "metadata": { "labels": labels, "resourceVersion": version } });
-            match api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await {
-                Err(kube::Error::Api(status)) if status.code == 409 => self.updates.mark_changed(),
-                result => drop(result?),
+            // If `managed` has changed meanwhile, the other Node's labels may be correct by now.
+            let is_managed_outdated = self.updates.has_changed().unwrap_or(true);
+            if !is_managed_outdated {
+                let removals = superseded_labels(node.labels(), managed);
+                self.patch_labels(&api, &name, &removals, node.resource_version()).await?;
             }
         }
 
-        self.written = provided(managed).map(|(name, _)| name.clone()).collect();
+        self.written = served_services(managed).map(|(name, _)| name.clone()).collect();
         Ok(())
     }
 
+    /// Applies `changes`, if there are any, to the labels of `node`. If a `version` is given and the Node has changed
+    /// since then, nothing is written and another pass is scheduled.
+    async fn patch_labels(
+        &mut self,
+        api: &Api<Node>,
+        node: &str,
+        changes: &Changes,
+        version: Option<String>,
+    ) -> kube::Result<()> {
+        if changes.is_empty() {
+            return Ok(());
+        }
+
+        let patch = json!({ "metadata": { "labels": changes, "resourceVersion": version } });
+        match api.patch(node, &PatchParams::default(), &Patch::Merge(patch)).await {
+            Err(kube::Error::Api(status)) if status.code == 409 => {
+                self.updates.mark_changed();
+                Ok(())
+            }
+            result => result.map(drop),
+        }
+    }
+
     /// Remembers the Services that may get a label, and warns once about each whose name is too long.
-    fn note_services(&mut self, managed: &Managed) {
-        for (name, _) in provided(managed) {
+    fn remember_services(&mut self, managed: &Managed) {
+        for (name, _) in served_services(managed) {
             let is_new = self.written.insert(name.clone());
-            if is_new && key(name).is_none() {
+            if is_new && label_key(name).is_none() {
                 warn!(
                     "no node label for Service {name}: NAME.NAMESPACE exceeds {MAX_NAME} characters"
                 );
@@ -156,43 +175,58 @@ impl Writer {
         }
     }
 
-    /// The changes that bring this Node's `labels` to the desired state; `None` removes a label.
+    /// The changes to this Node's `labels` that leave one label for each Service in `managed` that it serves. `None`
+    /// removes a label. Labels that belong to another instance of kube-vip are left alone.
     fn own_changes(&self, labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
-        let services = self.services.borrow();
-        // Labels of any other Service belong to another instance of kube-vip, and are left alone.
-        let is_own_service = |name: Name| {
-            let is_watched =
-                self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
-            let is_deleted = is_watched
-                && services.as_ref().is_some_and(|services| !services.contains_key(&name));
-            is_deleted || managed.contains_key(&name) || self.written.contains(&name)
-        };
+        let existing_services = self.services.borrow();
 
-        // Start by removing all of this agent's labels, set the wanted ones, and keep what differs.
-        let own_keys = labels.keys().filter(|key| service(key).is_some_and(is_own_service));
-        let mut changes: Changes = own_keys.map(|key| (key.clone(), None)).collect();
+        // Start by removing all of this agent's labels, then set the wanted ones, and keep only what differs.
+        let mut changes = Changes::new();
+        for key in labels.keys() {
+            if let Some(name) = service_of_label(key)
+                && self.owns_label_of(&name, managed, existing_services.as_ref())
+            {
+                changes.insert(key.clone(), None);
+            }
+        }
 
-        for (name, service) in provided(managed) {
-            if let Some(key) = key(name) {
+        for (name, service) in served_services(managed) {
+            if let Some(key) = label_key(name) {
                 changes.insert(key, Some(label::value(service.address)));
             }
         }
+
         changes.retain(|key, value| labels.get(key) != value.as_ref());
         changes
+    }
+
+    /// Whether this agent is responsible for the label of the Service `name`: it manages that Service, has set the
+    /// label before, or knows that the Service was deleted.
+    fn owns_label_of(
+        &self,
+        name: &Name,
+        managed: &Managed,
+        existing_services: Option<&Services>,
+    ) -> bool {
+        let is_watched =
+            self.namespace.as_deref().is_none_or(|namespace| *namespace == *name.namespace);
+        let is_deleted =
+            is_watched && existing_services.is_some_and(|services| !services.contains_key(name));
+        is_deleted || managed.contains_key(name) || self.written.contains(name)
     }
 }
 
 /// The Services that this node serves.
-fn provided(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)> {
+fn served_services(managed: &Managed) -> impl Iterator<Item = (&Name, Provided)> {
     managed.iter().filter_map(|(name, provided)| Some((name, (*provided)?)))
 }
 
 /// The changes that remove from another Node's `labels` those of the Services that this node now
 /// serves exclusively. A failed owner cannot remove them itself.
-fn superseded(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
+fn superseded_labels(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
     let mut removals = Changes::new();
     for (key, value) in labels {
-        let Some(name) = service(key) else { continue };
+        let Some(name) = service_of_label(key) else { continue };
         let Some(Some(provided)) = managed.get(&name) else { continue };
         if provided.exclusive && label::value(provided.address) == *value {
             removals.insert(key.clone(), None);
@@ -201,11 +235,11 @@ fn superseded(labels: &BTreeMap<String, String>, managed: &Managed) -> Changes {
     removals
 }
 
-fn key(Name { namespace, name }: &Name) -> Option<String> {
+fn label_key(Name { namespace, name }: &Name) -> Option<String> {
     (name.len() + 1 + namespace.len() <= MAX_NAME).then(|| format!("{PREFIX}{name}.{namespace}"))
 }
 
-fn service(key: &str) -> Option<Name> {
+fn service_of_label(key: &str) -> Option<Name> {
     let (name, namespace) = key.strip_prefix(PREFIX)?.split_once('.')?;
     Some(Name { namespace: namespace.into(), name: name.into() })
 }

@@ -47,7 +47,10 @@ impl Store {
     pub fn follow(&self) -> watch::Receiver<Option<Option<Entries>>> {
         let namespace = self.name.namespace.clone();
         let api = move |client| Api::namespaced(client, &namespace);
-        let spec = Spec::optional(self.name.name.trim_start_matches("kube-vip-")).of("leases");
+
+        // The annotations are also saved under this name, so that they can be restored after a restart.
+        let saved_name = self.name.name.trim_start_matches("kube-vip-");
+        let spec = Spec::optional(saved_name).of("leases");
         cache::follow_saved::<Entries, _>(
             self.access.clone(),
             "shared records",
@@ -70,7 +73,7 @@ impl Store {
         &mut self,
         change: impl Fn(&mut BTreeMap<String, String>),
     ) -> Result<(), String> {
-        let error = match timeout(TIMEOUT, self.swap(change)).await {
+        let error = match timeout(TIMEOUT, self.read_modify_write(change)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => error::of_request(&error),
             Err(_) => format!("timeout after {TIMEOUT:?}"),
@@ -87,9 +90,12 @@ impl Store {
         Ok(lease.annotations_mut().remove(key))
     }
 
-    /// Reads the Lease, applies `change` to its annotations and writes it back, until no conflict
-    /// occurs. Writes nothing if they stay the same.
-    async fn swap(&mut self, change: impl Fn(&mut BTreeMap<String, String>)) -> kube::Result<()> {
+    /// Reads the Lease, applies `change` to its annotations and writes it back, until no conflict occurs. Creates the
+    /// Lease if it is missing. Writes nothing if the annotations stay the same.
+    async fn read_modify_write(
+        &mut self,
+        change: impl Fn(&mut BTreeMap<String, String>),
+    ) -> kube::Result<()> {
         let LeaseName { namespace, name } = &self.name;
         let api = Api::<Lease>::namespaced(self.server.client().await?, namespace);
 

@@ -62,15 +62,15 @@ impl ConflictReporter {
         Self { events: Events::start(server, node), what, own_manager, reported: BTreeSet::new() }
     }
 
-    /// Logs and writes an event for each Service that another controller has newly been found to
-    /// revert, naming its other field managers. `contested` maps all such Services to their UIDs;
-    /// those no longer in it may be reported again later.
+    /// Logs a warning and writes an event for each `contested` Service that has not been reported yet, up to
+    /// [`MAX_REPORTS`] per call. `contested` maps the Services whose fields another controller keeps reverting to their
+    /// UIDs. A Service that leaves it is reported again if it returns.
     pub(crate) async fn report(&mut self, client: &Client, contested: &BTreeMap<Name, Arc<str>>) {
         self.reported.retain(|name| contested.contains_key(name));
-        let new = contested.iter().filter(|(name, _)| !self.reported.contains(name));
-        let new: Vec<_> = new.take(MAX_REPORTS).collect();
+        let unreported = contested.iter().filter(|(name, _)| !self.reported.contains(name));
+        let unreported: Vec<_> = unreported.take(MAX_REPORTS).collect();
 
-        for (name, uid) in new {
+        for (name, uid) in unreported {
             let others = match read_other_managers(client, name, &self.own_manager).await {
                 Ok(others) => others,
                 Err(error) => {
@@ -85,7 +85,8 @@ impl ConflictReporter {
             let about = Subject::Service { name: name.clone(), uid: Arc::clone(uid) };
             let event =
                 Event { about, warning: true, reason: "ChangedByOthers", action: "Write", note };
-            if self.events.tell(event) {
+            let is_queued = self.events.tell(event);
+            if is_queued {
                 self.reported.insert(name.clone());
             }
         }

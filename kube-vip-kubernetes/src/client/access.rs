@@ -31,7 +31,7 @@ pub struct Access {
     requests: Requests,
     freshness: Freshness,
     saved: SavedState,
-    found: Arc<Mutex<Option<String>>>,
+    server_url: Arc<Mutex<Option<String>>>,
     /// By `NAMESPACE/NAME`.
     lease_errors: Arc<Mutex<BTreeMap<String, String>>>,
     /// Whether the use of fallback credentials has been logged.
@@ -39,7 +39,7 @@ pub struct Access {
     shared: Arc<SharedSlot>,
     installation: Installation,
     /// Replaces `options` for a command that a user runs.
-    fixed: Option<FixedConfig>,
+    fixed_config: Option<FixedConfig>,
 }
 
 /// The lock keeps [`Access`] unwind safe.
@@ -51,7 +51,8 @@ impl Access {
         Self { options, ..Self::default() }
     }
 
-    /// Finds the cluster as kubectl does with these flags.
+    /// Loads a fixed client configuration as kubectl does with `--kubeconfig` and `--context`. Without them, it uses
+    /// the default kubeconfig and its current context.
     #[doc(hidden)]
     pub async fn like_kubectl(
         kubeconfig: Option<&str>,
@@ -64,8 +65,8 @@ impl Access {
 
         let options = KubeConfigOptions { context, ..KubeConfigOptions::default() };
         let config = Config::from_custom_kubeconfig(file, &options).await?;
-        let found = Arc::new(Mutex::new(Some(config.cluster_url.to_string())));
-        Ok(Self { found, fixed: Some(Arc::new(Mutex::new(config))), ..Self::default() })
+        let server_url = Arc::new(Mutex::new(Some(config.cluster_url.to_string())));
+        Ok(Self { server_url, fixed_config: Some(Arc::new(Mutex::new(config))), ..Self::default() })
     }
 
     /// Acts under an installation's name.
@@ -108,10 +109,10 @@ impl Access {
         };
     }
 
-    /// Loads the current client configuration with [`connect`], and logs the API server's URL when
-    /// it changes. Sends no API request.
+    /// Loads the current client configuration with [`connect`], and logs the API server's URL when it changes. After
+    /// [`Self::like_kubectl`], it returns that fixed configuration instead. Sends no API request.
     pub async fn look(&self) -> Result<Config, ConnectError> {
-        if let Some(config) = &self.fixed {
+        if let Some(config) = &self.fixed_config {
             return Ok(config.lock().unwrap_or_else(PoisonError::into_inner).clone());
         }
 
@@ -119,10 +120,10 @@ impl Access {
         self.set_field_manager(&mut config);
 
         let url = Some(config.cluster_url.to_string());
-        let mut found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
-        if *found != url {
+        let mut server_url = self.server_url.lock().unwrap_or_else(PoisonError::into_inner);
+        if *server_url != url {
             info!(url = %config.cluster_url, "using API server");
-            *found = url;
+            *server_url = url;
         }
         Ok(config)
     }
@@ -187,7 +188,7 @@ impl Access {
 
     /// The API server URL from the last loaded configuration.
     pub fn server(&self) -> Option<String> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.server_url.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Which watches are interrupted.

@@ -47,18 +47,18 @@ pub enum ConnectError {
 /// Loads the client configuration without contacting the API server. A service account's token and CA are reloaded
 /// when they change.
 pub async fn connect(options: &ClientOptions) -> Result<Config, ConnectError> {
-    load(options, options.context(&discover(options))?).await
+    load(options, options.context(&discover_credentials(options))?).await
 }
 
 /// Like [`connect`], with kubeadm's `super-admin.conf`. `None` unless `admin.conf` is in use and both exist.
 pub(super) async fn connect_as_super_admin(options: &ClientOptions) -> Option<Config> {
-    let context = options.context(&discover(options)).ok()?.with_super_admin()?;
+    let context = options.context(&discover_credentials(options)).ok()?.with_super_admin()?;
     load(options, context).await.ok()
 }
 
 /// Like [`connect`], for the server at `address`. Resolves no name, so a dead name server cannot delay it.
 pub(super) async fn connect_to(options: &ClientOptions, address: SocketAddr) -> Option<Config> {
-    let mut context = options.context(&discover(options)).ok()?;
+    let mut context = options.context(&discover_credentials(options)).ok()?;
     context.server = Server::At(address.to_string());
 
     let mut config = load(options, context).await.ok()?;
@@ -76,27 +76,33 @@ async fn load(options: &ClientOptions, context: KubeContext) -> Result<Config, C
         Credentials::ServiceAccount => {
             Config::incluster().map_err(|source| ConnectError::ServiceAccount(Box::new(source)))?
         }
-        Credentials::File(path) => read(&path)
+        Credentials::File(path) => read_kubeconfig(&path)
             .await
             .map_err(|source| ConnectError::File { path, source: Box::new(source) })?,
     };
     config.headers.push((USER_AGENT, HeaderValue::from_static(AGENT)));
 
-    // `AsTheySay` stands for the address in the kubeconfig or the Pod's environment.
-    let server = match (context.server, options.own_server()) {
-        (Server::AsTheySay, Some(own)) if resolves_to_vip(options, &config).await => own,
-        (server, _) => server,
-    };
-    if matches!(server, Server::Alias { .. } | Server::Loopback { .. }) {
-        // Bypass any proxy from the environment for the local API server.
+    let mut server = context.server;
+    let uses_address_from_credentials = server == Server::AsTheySay;
+    if uses_address_from_credentials
+        && let Some(local_server) = options.own_server()
+        && resolves_to_vip(options, &config).await
+    {
+        server = local_server;
+    }
+
+    let is_local_server = matches!(server, Server::Alias { .. } | Server::Loopback { .. });
+    if is_local_server {
+        // Bypass any proxy from the environment.
         config.proxy_url = None;
     }
 
     set_server(config, server).await
 }
 
-/// Points `config` at `server`. A loopback address is verified under the TLS name `kubernetes`,
-/// because the server's certificate may not list the address.
+/// Points `config` at `server`. `Server::Alias` stands for the host name `kubernetes`, or for loopback if that name
+/// does not resolve. Loopback is verified under the TLS name `kubernetes`, because the server's certificate may not
+/// list the address.
 async fn set_server(mut config: Config, server: Server) -> Result<Config, ConnectError> {
     let (address, tls_server_name) = match server {
         // Keep the address from the kubeconfig or the Pod's environment.
@@ -116,8 +122,9 @@ async fn set_server(mut config: Config, server: Server) -> Result<Config, Connec
     Ok(config)
 }
 
-/// Whether the server address resolves to a VIP, which may have no owner yet. An unresolvable name counts as a VIP,
-/// since it is equally unreachable.
+/// Whether the API server's host in `config` is, or resolves to, one of the control plane's VIPs, which `options` gives
+/// as addresses and DNS names. An unresolvable host counts as a VIP, since it is as unreachable as a VIP without an
+/// owner.
 async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
     let host = config.cluster_url.host().unwrap_or_default();
     let host = host.trim_matches(['[', ']']);
@@ -130,7 +137,7 @@ async fn resolves_to_vip(options: &ClientOptions, config: &Config) -> bool {
         return true;
     }
 
-    // The server may be another name for the address of a VIP's DNS name.
+    // The host may resolve to the same address as a VIP's DNS name.
     for name in &options.names {
         if resolve(name).await.iter().any(|ip| addresses.contains(ip)) {
             return true;
@@ -161,7 +168,7 @@ pub fn own_namespace() -> Option<String> {
 }
 
 /// Finds out which kubeconfig files exist, and whether this is a Pod with a service account.
-fn discover(options: &ClientOptions) -> CredentialSources {
+fn discover_credentials(options: &ClientOptions) -> CredentialSources {
     let home = std::env::var_os("HOME").filter(|home| !home.is_empty());
     let home = home.map(|home| Path::new(&home).join(".kube/config"));
     let files = [options.kubeconfig.clone(), Some(ADMIN.into()), home.clone()];
@@ -173,7 +180,7 @@ fn discover(options: &ClientOptions) -> CredentialSources {
 }
 
 /// Loads the client configuration from the current context of the kubeconfig at `path`.
-async fn read(path: &Path) -> Result<Config, KubeconfigError> {
+async fn read_kubeconfig(path: &Path) -> Result<Config, KubeconfigError> {
     let file = Kubeconfig::read_from(path)?;
     warn_of_hidden_files(path, &file);
     Config::from_custom_kubeconfig(file, &KubeConfigOptions::default()).await

@@ -23,6 +23,7 @@ use kube_vip_base::cadence::{ROUND, round_down};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tower::{BoxError, ServiceExt as _, service_fn};
 
@@ -34,10 +35,13 @@ use super::timeouts::{self, Timeout, with_timeout};
 /// A response's flow-control window: the most of its data that a ping's reply can queue behind.
 const WINDOW: u32 = 512 << 10;
 
+/// The limit on concurrent requests until the server has announced its own.
+const INITIAL_MAX_STREAMS: usize = 100;
+
 /// Opens connections to one server.
 pub(super) struct Connector {
     url: Uri,
-    name: Option<String>,
+    tls_server_name: Option<String>,
     tls: TlsConnector,
 }
 
@@ -46,19 +50,14 @@ impl Connector {
         let mut tls = config.rustls_client_config()?;
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let url = config.cluster_url.clone();
-        let name = config.tls_server_name.clone();
-        Ok(Self { url, name, tls: Arc::new(tls).into() })
+        let tls_server_name = config.tls_server_name.clone();
+        Ok(Self { url, tls_server_name, tls: Arc::new(tls).into() })
     }
 
     /// Opens a connection, and spawns the task that drives it until it closes or a ping goes
     /// unanswered. Returns `None` if the server does not offer HTTP/2.
     pub(super) async fn connect(&self) -> Result<Option<Connection>, BoxError> {
-        let name = self.name.as_deref().or(self.url.host()).unwrap_or_default();
-        let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
-        let tcp = connect_tcp(self.url.clone()).await?;
-        let tls =
-            with_timeout(timeouts::REPLY, "TLS handshake", self.tls.connect(name, tcp)).await??;
-
+        let tls = self.connect_tls().await?;
         let (_, session) = tls.get_ref();
         if session.alpn_protocol() != Some(b"h2") {
             return Ok(None);
@@ -66,7 +65,7 @@ impl Connector {
 
         let (sender, mut connection) = Builder::new()
             .enable_push(false)
-            .initial_max_send_streams(100)
+            .initial_max_send_streams(INITIAL_MAX_STREAMS)
             .initial_window_size(WINDOW)
             // A response that is not being read must not hold up the others.
             .initial_connection_window_size(WINDOW * MAX_CLIENTS)
@@ -75,16 +74,33 @@ impl Connector {
 
         let pings = connection.ping_pong().ok_or("failed to enable HTTP/2 pings")?;
         let timed_out = Arc::new(AtomicBool::new(false));
-        let timed_out_in_task = Arc::clone(&timed_out);
-        tokio::spawn(async move {
-            tokio::select! {
-                // After a stall of this process, read the reply before checking its deadline.
-                biased;
-                _ = &mut connection => {}
-                () = ping_until_silent(pings) => timed_out_in_task.store(true, Ordering::Release),
-            }
-        });
+        tokio::spawn(drive_connection(connection, pings, Arc::clone(&timed_out)));
         Ok(Some(Connection { sender, timed_out }))
+    }
+
+    /// Opens a TLS connection to the server. Its certificate must have the configured name, or else the URL's host.
+    async fn connect_tls(&self) -> Result<TlsStream<TcpStream>, BoxError> {
+        let name = self.tls_server_name.as_deref().or(self.url.host()).unwrap_or_default();
+        let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
+
+        let tcp = connect_tcp(self.url.clone()).await?;
+        let handshake = self.tls.connect(name, tcp);
+        let tls = with_timeout(timeouts::REPLY, "TLS handshake", handshake).await??;
+        Ok(tls)
+    }
+}
+
+/// Performs the connection's I/O until it closes. If a ping goes unanswered, sets `timed_out` and drops the connection.
+async fn drive_connection(
+    mut connection: h2::client::Connection<TlsStream<TcpStream>, Bytes>,
+    pings: PingPong,
+    timed_out: Arc<AtomicBool>,
+) {
+    tokio::select! {
+        // After a stall of this process, read a ping's reply before checking its deadline.
+        biased;
+        _ = &mut connection => {}
+        () = ping_until_silent(pings) => timed_out.store(true, Ordering::Release),
     }
 }
 
@@ -108,6 +124,7 @@ async fn resolve(name: Name) -> io::Result<vec::IntoIter<SocketAddr>> {
 async fn ping_until_silent(mut pings: PingPong) {
     loop {
         let due = Instant::now() + timeouts::PING_INTERVAL;
+        // Rounding lets this timer share a wake-up with the process's other periodic tasks.
         sleep_until(round_down(due.into_std(), ROUND).into()).await;
         if timeout(timeouts::REPLY, pings.ping(Ping::opaque())).await.is_err() {
             return;
@@ -135,24 +152,25 @@ impl Connection {
 
         let exchange = async {
             let mut sender = self.sender.clone().ready().await?;
+            let ends_after_headers = body.is_empty();
             let (response, mut stream) =
-                sender.send_request(Request::from_parts(head, ()), body.is_empty())?;
-            if !body.is_empty() {
+                sender.send_request(Request::from_parts(head, ()), ends_after_headers)?;
+            if !ends_after_headers {
                 // A server that rejects the request early resets the stream; the response has the reason.
                 let _ = stream.send_data(body, /* end_of_stream */ true);
             }
             response.await
         };
 
-        let response = exchange.await.map_err(|error| self.error(error))?;
-        Ok(response.map(|stream| self.body(stream)))
+        let response = exchange.await.map_err(|error| self.explain_error(error))?;
+        Ok(response.map(|stream| self.into_body(stream)))
     }
 
     /// Turns an HTTP/2 stream into a response body, which reopens the flow-control window as it is
     /// read.
-    fn body(self, mut stream: RecvStream) -> Box<DynBody> {
+    fn into_body(self, mut stream: RecvStream) -> Box<DynBody> {
         Box::new(StreamBody::new(poll_fn(move |context| {
-            let data = stream.poll_data(context).map_err(|error| self.error(error));
+            let data = stream.poll_data(context).map_err(|error| self.explain_error(error));
             data.map_ok(|data| {
                 let _ = stream.flow_control().release_capacity(data.len());
                 Frame::data(data)
@@ -161,7 +179,7 @@ impl Connection {
     }
 
     /// Reports `error` as a ping timeout if an unanswered ping is what closed the connection.
-    fn error(&self, error: h2::Error) -> BoxError {
+    fn explain_error(&self, error: h2::Error) -> BoxError {
         if self.timed_out.load(Ordering::Acquire) {
             Timeout("HTTP/2 ping", timeouts::REPLY).into()
         } else {

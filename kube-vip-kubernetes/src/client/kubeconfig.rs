@@ -86,14 +86,17 @@ impl fmt::Display for NoCredentials {
 }
 
 impl ClientOptions {
-    /// Selects the credentials and the API server address. The first source that exists wins: the
-    /// configured kubeconfig, kubeadm's `admin.conf`, `~/.kube/config`, the Pod's service account.
+    /// Selects the credentials and the API server address. The first source that exists wins: the configured
+    /// kubeconfig, kubeadm's `admin.conf`, `~/.kube/config`, the Pod's service account. The address is the configured
+    /// one or else that of the credentials, except that a control-plane node with `admin.conf` defaults to its local
+    /// API server.
     pub fn context(&self, sources: &CredentialSources) -> Result<KubeContext, NoCredentials> {
         let exists = |path: &Path| sources.files.iter().any(|file| file == path);
         let server = self.address.clone().map_or(Server::AsTheySay, Server::At);
 
         let admin = Path::new(ADMIN);
         let home = sources.home.as_deref();
+        // A configured path that is one of the two default files keeps that file's place in the order.
         let custom =
             self.kubeconfig.as_deref().filter(|path| *path != admin && Some(*path) != home);
 

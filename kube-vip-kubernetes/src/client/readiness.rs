@@ -22,7 +22,8 @@ impl Readiness {
         Self { access, address, client: None }
     }
 
-    /// The status of `/readyz`; `None` if the server could not be asked.
+    /// Requests `/readyz`, and returns the HTTP status; `None` if the request could not be made. The connection is kept
+    /// for the next call only if the status is a success.
     pub async fn status(&mut self) -> Option<StatusCode> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -33,7 +34,7 @@ impl Readiness {
         let response = client.send(request).await.ok()?;
         let status = response.status();
 
-        // The server logs a response that is abandoned.
+        // Read the body to its end, because the server logs each response that a client abandons.
         let _ = response.into_body().collect_bytes().await;
         if status.is_success() {
             self.client = Some(client);

@@ -27,31 +27,39 @@ struct Identity {
     certificate_file: Option<Vec<u8>>,
 }
 
-impl SharedSlot {
-    /// Returns the slot that holds the HTTP/2 connection for a new client. The client shares the
-    /// most recent slot if that has the same server and TLS credentials and is not full. Otherwise
-    /// it gets a new slot, which later clients may share.
-    pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
+impl Identity {
+    /// Copies the TLS settings from `config`, and reads the client certificate's file.
+    fn new(config: &Config) -> Self {
         let user = &config.auth_info;
-        let file = user.client_certificate.as_ref().and_then(|path| fs::read(path).ok());
-        let identity = Identity {
+        Self {
             cluster_url: config.cluster_url.clone(),
             proxy_url: config.proxy_url.clone(),
             server_name: config.tls_server_name.clone(),
             root_certificates: config.root_cert.clone(),
             inline_certificate: user.client_certificate_data.clone(),
-            certificate_file: file,
-        };
+            certificate_file: user.client_certificate.as_ref().and_then(|path| fs::read(path).ok()),
+        }
+    }
+}
+
+impl SharedSlot {
+    /// Returns the slot that holds the HTTP/2 connection for a new client. The client shares the
+    /// most recent slot if that has the same server and TLS credentials and is not full. Otherwise
+    /// it gets a new slot, which later clients may share.
+    pub(super) fn join(&self, config: &Config) -> Arc<Slot> {
+        let identity = Identity::new(config);
 
         let mut newest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let slot = match newest.take() {
-            Some((known, slot))
-                if known == identity && slot.strong_count() < MAX_CLIENTS as usize =>
-            {
-                slot.upgrade().unwrap_or_default()
-            }
-            _ => Arc::default(),
+        // Each client holds one strong reference to its slot.
+        let slot = if let Some((newest_identity, newest_slot)) = newest.take()
+            && newest_identity == identity
+            && newest_slot.strong_count() < MAX_CLIENTS as usize
+        {
+            newest_slot.upgrade().unwrap_or_default()
+        } else {
+            Arc::default()
         };
+
         *newest = Some((identity, Arc::downgrade(&slot)));
         slot
     }

@@ -53,7 +53,8 @@ pub(super) fn end_when_idle(body: Box<DynBody>) -> Box<DynBody> {
     Box::new(StreamBody::new(Box::pin(frames)))
 }
 
-/// Limits a watch to [`HTTP1_WATCH`]. The watcher resumes it without a list.
+/// Sets a watch request's `timeoutSeconds` to [`HTTP1_WATCH`], so that the server ends the watch after that time. The
+/// watcher then resumes it without listing the objects again.
 pub(super) fn shorten_watch(request: &mut Request<Body>) -> Result<(), BoxError> {
     let uri = request.uri();
     let parameters = uri.query().unwrap_or_default().split('&');

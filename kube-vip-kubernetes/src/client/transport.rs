@@ -25,7 +25,8 @@ const MIN_WAIT: Duration = Duration::from_millis(100);
 
 type Service = BoxService<Request<Body>, Response, BoxError>;
 
-/// A client that sends each request once. It connects on first use, unless `slot` has a connection.
+/// Starts building a client that never retries a request. It uses the HTTP/2 connection in `slot`, which other clients
+/// may share, and connects on first use if there is none.
 pub(super) fn builder(mut config: Config, slot: Arc<Slot>) -> kube::Result<ClientBuilder<Service>> {
     config.default_retry = false;
     let namespace = config.default_namespace.clone();
@@ -35,7 +36,7 @@ pub(super) fn builder(mut config: Config, slot: Arc<Slot>) -> kube::Result<Clien
         headers: config.extra_headers_layer()?,
         config,
         slot,
-        http1: Mutex::default(),
+        http1_pool: Mutex::default(),
     });
 
     let service = service_fn(move |request| Arc::clone(&transport).send(request));
@@ -49,7 +50,7 @@ struct Transport {
     headers: ExtraHeadersLayer,
     slot: Arc<Slot>,
     /// Not shared, so that its idle connections close with this client.
-    http1: Mutex<Option<Arc<Channel>>>,
+    http1_pool: Mutex<Option<Arc<Channel>>>,
 }
 
 /// The HTTP/2 connection of one or more clients.
@@ -58,7 +59,7 @@ pub(super) struct Slot(Mutex<Option<Attempt>>);
 
 /// The result of connecting.
 struct Attempt {
-    ended: Instant,
+    finished_at: Instant,
     /// `None` if the server does not offer HTTP/2.
     result: Result<Option<Arc<Channel>>, ConnectFailed>,
 }
@@ -86,13 +87,13 @@ impl Transport {
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response, BoxError> {
         let channel = with_timeout(timeouts::REQUEST, "connecting", self.channel()).await??;
 
-        // Unless `since` is cleared below, dropping this guard retires the channel.
-        let mut pending = Pending { channel: &channel, since: Some(Instant::now()) };
+        // If the request fails or is cancelled after waiting for some time, this guard retires the channel.
+        let mut guard = RetireOnDrop { channel: &channel, waiting_since: Some(Instant::now()) };
         let response = match &channel.protocol {
             Protocol::Http2(connection) => self.send_http2(connection, request).await?,
             Protocol::Http1(client) => send_http1(client, request).await?,
         };
-        pending.since = None;
+        guard.waiting_since = None;
 
         // A new connection may reach another server, or present a renewed certificate.
         if response.status().is_server_error() || response.status() == StatusCode::UNAUTHORIZED {
@@ -113,53 +114,57 @@ impl Transport {
         task.join_next().await.ok_or("the task that connects has vanished")??
     }
 
-    /// A usable channel: this client's HTTP/1 pool if it has one, else the HTTP/2 connection, else
-    /// a new pool.
+    /// Returns a channel for sending requests: this client's HTTP/1 connection pool if it has a usable one, or else the
+    /// HTTP/2 connection. Behind a proxy, without TLS, or if the server lacks HTTP/2, it creates a new HTTP/1 pool.
     async fn reuse_or_connect(&self) -> Result<Arc<Channel>, BoxError> {
-        let began = Instant::now();
-        let mut http1 = self.http1.lock().await;
-        if let Some(channel) = http1.take()
+        let waiting_since = Instant::now();
+        let mut http1_pool = self.http1_pool.lock().await;
+        if let Some(channel) = http1_pool.take()
             && channel.is_usable().await
         {
-            *http1 = Some(Arc::clone(&channel));
+            *http1_pool = Some(Arc::clone(&channel));
             return Ok(channel);
         }
 
-        let is_direct = self.config.proxy_url.is_none()
+        let is_direct_https = self.config.proxy_url.is_none()
             && self.config.cluster_url.scheme() == Some(&Scheme::HTTPS);
-        if is_direct && let Some(channel) = self.http2_channel(began).await? {
+        if is_direct_https && let Some(channel) = self.http2_channel(waiting_since).await? {
             return Ok(channel);
         }
 
         let client = Client::try_from(self.config.clone())?;
         let channel = Channel::new(Protocol::Http1(client));
-        *http1 = Some(Arc::clone(&channel));
+        *http1_pool = Some(Arc::clone(&channel));
         Ok(channel)
     }
 
     /// Returns the shared HTTP/2 connection, and connects if necessary; `None` if the server lacks
     /// HTTP/2.
     ///
-    /// `began` is when the request started to wait. If an attempt to connect has failed since then,
-    /// the request shares that result instead of trying again.
-    async fn http2_channel(&self, began: Instant) -> Result<Option<Arc<Channel>>, ConnectFailed> {
-        let mut last = self.slot.0.lock().await;
-        if let Some(Attempt { result, ended }) = &*last {
-            let is_current = match result {
+    /// `waiting_since` is when the request started to wait. If another request has tried to connect since then and got
+    /// no HTTP/2 connection, this one shares that result instead of trying again.
+    async fn http2_channel(
+        &self,
+        waiting_since: Instant,
+    ) -> Result<Option<Arc<Channel>>, ConnectFailed> {
+        let mut last_attempt = self.slot.0.lock().await;
+        if let Some(Attempt { result, finished_at }) = &*last_attempt {
+            let can_reuse_result = match result {
                 Ok(Some(channel)) => channel.is_usable().await,
-                _ => *ended > began,
+                Ok(None) | Err(_) => *finished_at > waiting_since,
             };
-            if is_current {
+            if can_reuse_result {
                 return result.clone();
             }
         }
 
-        *last = None;
+        *last_attempt = None;
         let result = match self.connector.connect().await {
-            Ok(connection) => Ok(connection.map(Protocol::Http2).map(Channel::new)),
+            Ok(Some(connection)) => Ok(Some(Channel::new(Protocol::Http2(connection)))),
+            Ok(None) => Ok(None),
             Err(error) => Err(ConnectFailed(error.into())),
         };
-        let attempt = last.insert(Attempt { ended: Instant::now(), result });
+        let attempt = last_attempt.insert(Attempt { finished_at: Instant::now(), result });
         attempt.result.clone()
     }
 
@@ -188,9 +193,11 @@ impl Transport {
     }
 }
 
-/// Sends a request over HTTP/1, with timeouts that detect a silent server in place of pings.
+/// Sends a request over HTTP/1. That protocol has no pings, so timeouts on the response and its body detect a silent
+/// server. A watch of Leases ends once it is idle; the server is asked to end any other watch after a few seconds.
 async fn send_http1(client: &Client, mut request: Request<Body>) -> Result<Response, BoxError> {
-    // Renewals are a Lease watch's heartbeat. Restarting it on a slow server would hide them from the election.
+    // Lease renewals already show that the server is alive, so a watch of Leases is not shortened. Restarting it on a
+    // slow server would hide those renewals from the election.
     if is_watch(request.uri()) && request.uri().path().ends_with("/leases") {
         let response =
             with_timeout(timeouts::HTTP1_WATCH_IDLE, "request", client.send(request)).await??;
@@ -231,16 +238,16 @@ impl Channel {
 
 /// Retires the channel if a request ends without a response. Elections time out sooner than pings do, and
 /// their retry must not use the same connection.
-struct Pending<'a> {
+struct RetireOnDrop<'a> {
     channel: &'a Channel,
-    since: Option<Instant>,
+    waiting_since: Option<Instant>,
 }
 
-impl Drop for Pending<'_> {
+impl Drop for RetireOnDrop<'_> {
     /// Stops new requests from using the connection if this one has waited for at least `MIN_WAIT`
     /// without getting a response.
     fn drop(&mut self) {
-        if self.since.is_some_and(|since| since.elapsed() >= MIN_WAIT) {
+        if self.waiting_since.is_some_and(|waiting_since| waiting_since.elapsed() >= MIN_WAIT) {
             self.channel.retired.store(true, Ordering::Relaxed);
         }
     }

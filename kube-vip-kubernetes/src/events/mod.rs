@@ -102,6 +102,14 @@ impl SharedQueue {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    /// Waits for a new event, for shutdown, or until the `deadline` if there is one.
+    async fn wait_for_change(&self, deadline: Option<Instant>) {
+        tokio::select! {
+            () = self.notify.notified() => {}
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+        }
+    }
 }
 
 impl Events {
@@ -123,7 +131,7 @@ impl Events {
     /// but the latest is always kept.
     pub fn tell(&self, event: Event) -> bool {
         let Sender(shared) = &self.sender;
-        let is_taken = shared.queue().put(event, Instant::now());
+        let is_taken = shared.queue().push(event, Instant::now());
         shared.notify.notify_one();
         is_taken
     }
@@ -154,37 +162,53 @@ struct Series {
     seen: Timestamp,
 }
 
+impl Series {
+    /// Counts a repeat of the event, and writes the new count to its Event object. After [`SERIES_BURST`] occurrences,
+    /// the count is written only once per [`SERIES_INTERVAL`].
+    async fn count_repeat(&mut self, api: &Api<Object>, now: Timestamp) -> kube::Result<()> {
+        self.seen = now;
+        let is_frequent = self.count >= SERIES_BURST;
+        if is_frequent && now.duration_since(self.written) < SERIES_INTERVAL {
+            self.count += 1;
+            return Ok(());
+        }
+
+        let series = EventSeries { count: self.count + 1, last_observed_time: MicroTime(now) };
+        let patch = Patch::Merge(json!({ "series": series }));
+        api.patch(&self.name, &PatchParams::default(), &patch).await?;
+
+        self.count = series.count;
+        self.written = now;
+        Ok(())
+    }
+}
+
 impl Writer {
     /// Writes queued events until the queue is closed and empty. Drops the events of a namespace in
     /// which RBAC has recently denied a write.
     async fn run(mut self, shared: Arc<SharedQueue>) {
         loop {
             let next = shared.queue().next(Instant::now());
-            let event = match next {
-                Next::Event(event) => event,
+            match next {
+                Next::Event(event) if self.was_recently_denied(event.namespace()) => {}
+                Next::Event(event) => self.write_with_retries(&event).await,
+                Next::WaitUntil(deadline) => shared.wait_for_change(deadline).await,
                 Next::End => return,
-                Next::At(next_due) => {
-                    tokio::select! {
-                        () = shared.notify.notified() => {}
-                        () = sleep_until(next_due.unwrap_or_else(Instant::now)), if next_due.is_some() => {}
-                    }
-                    continue;
-                }
-            };
-
-            let denied = self.denied.get(event.namespace());
-            if denied.is_some_and(|at| at.elapsed() < DENIED_BACKOFF) {
-                continue;
             }
-            self.write_with_retries(&event).await;
         }
     }
 
+    fn was_recently_denied(&self, namespace: &str) -> bool {
+        self.denied.get(namespace).is_some_and(|denied_at| denied_at.elapsed() < DENIED_BACKOFF)
+    }
+
+    /// Writes an event, and retries temporary failures with a new client for up to [`RETRY_TIMEOUT`]. After that, or
+    /// after a permanent failure, the event is dropped.
     async fn write_with_retries(&mut self, event: &Event) {
         let deadline = Instant::now() + RETRY_TIMEOUT;
         while let Err(error) = self.write(event).await {
             self.server.renew();
-            self.note_denial(event, &error);
+            self.record_denial(event, &error);
             if is_permanent(&error) || Instant::now() >= deadline {
                 break;
             }
@@ -199,32 +223,17 @@ impl Writer {
     async fn write(&mut self, event: &Event) -> kube::Result<()> {
         let api: Api<Object> = Api::namespaced(self.server.client().await?, event.namespace());
         let now = Timestamp::now();
-        self.series.retain(|_, known| now.duration_since(known.seen) < SERIES_WINDOW);
+        self.series.retain(|_, series| now.duration_since(series.seen) < SERIES_WINDOW);
 
-        if let Some(known) = self.series.get_mut(event) {
-            known.seen = now;
-            // Frequent repeats are only counted, and written with a later one.
-            let is_frequent = known.count >= SERIES_BURST;
-            if is_frequent && now.duration_since(known.written) < SERIES_INTERVAL {
-                known.count += 1;
-                return Ok(());
-            }
-
-            let series = EventSeries { count: known.count + 1, last_observed_time: MicroTime(now) };
-            let patch = Patch::Merge(json!({ "series": series }));
-            match api.patch(&known.name, &PatchParams::default(), &patch).await {
-                Ok(_) => {
-                    known.count = series.count;
-                    known.written = now;
-                    return Ok(());
-                }
-                // The API server forgets events after a while.
+        if let Some(series) = self.series.get_mut(event) {
+            match series.count_repeat(&api, now).await {
+                // The API server deletes Event objects after a while, so a new one is needed.
                 Err(kube::Error::Api(status)) if status.code == 404 => {}
-                Err(error) => return Err(error),
+                result => return result,
             }
         }
 
-        let object = object(&self.node, event, now);
+        let object = to_api_object(&self.node, event, now);
         let name = object.metadata.name.clone().unwrap_or_default();
         api.create(&PostParams::default(), &object).await?;
 
@@ -245,8 +254,9 @@ impl Writer {
         self.series.insert(event.clone(), Series { name, count: 1, written: now, seen: now });
     }
 
-    /// Records and logs `error` if it is an RBAC denial.
-    fn note_denial(&mut self, event: &Event, error: &kube::Error) {
+    /// If `error` is an RBAC denial, records its time for the event's namespace. Logs it unless a denial is recorded
+    /// already.
+    fn record_denial(&mut self, event: &Event, error: &kube::Error) {
         let kube::Error::Api(status) = error else { return };
         if status.code == 403 {
             if self.denied.is_empty() {
@@ -287,13 +297,16 @@ pub(crate) async fn warn_about(
     reason: &'static str,
     note: String,
 ) -> kube::Result<()> {
+    let namespace = regarding.namespace.as_deref().unwrap_or(NAMESPACE);
+    let api = Api::<Object>::namespaced(client, namespace);
+
+    // Build an event about the Node, and then replace its metadata and subject.
     let event = Event { about: Subject::Node, warning: true, reason, action: "Configure", note };
-    let api =
-        Api::<Object>::namespaced(client, regarding.namespace.as_deref().unwrap_or(NAMESPACE));
-    let metadata =
+    let mut object = to_api_object(node, &event, Timestamp::now());
+    object.metadata =
         ObjectMeta { generate_name: Some("kube-vip-".to_owned()), ..ObjectMeta::default() };
-    let object =
-        Object { metadata, regarding: Some(regarding), ..object(node, &event, Timestamp::now()) };
+    object.regarding = Some(regarding);
+
     api.create(&PostParams::default(), &object).await.map(drop)
 }
 
@@ -303,7 +316,7 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
 }
 
 /// The API object for an event that `node` reports.
-fn object(node: &str, event: &Event, now: Timestamp) -> Object {
+fn to_api_object(node: &str, event: &Event, now: Timestamp) -> Object {
     let (kind, name, uid) = match &event.about {
         // Use the name as the UID, as the kubelet does and `kubectl describe node` expects.
         Subject::Node => ("Node", node, node),
@@ -353,13 +366,13 @@ mod tests {
         ] {
             let (reason, action, note) = ("Told", "Tell", "ä".repeat(MAX_NOTE_BYTES));
             let event = Event { about, warning: true, reason, action, note };
-            let object = object("n1", &event, Timestamp::UNIX_EPOCH);
+            let object = to_api_object("n1", &event, Timestamp::UNIX_EPOCH);
             assert_eq!(object.metadata.namespace.as_deref(), Some(place));
             let to = object.regarding.unwrap();
             let to = [to.kind, to.namespace, to.name, to.uid].map(Option::unwrap_or_default);
             assert_eq!(to, regarding);
             assert_eq!(object.note.unwrap().len(), MAX_NOTE_BYTES, "the note is truncated");
-            let object = self::object(&"n".repeat(253), &event, Timestamp::UNIX_EPOCH);
+            let object = to_api_object(&"n".repeat(253), &event, Timestamp::UNIX_EPOCH);
             assert_eq!(
                 object.reporting_instance.unwrap().len(),
                 MAX_INSTANCE_BYTES,

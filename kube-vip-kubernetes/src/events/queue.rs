@@ -15,7 +15,8 @@ const MAX_QUEUED: usize = 128;
 /// The rate limit per object and reason.
 const RATE: Rate = Rate { burst: 20, refill: Duration::from_secs(60) };
 
-type Kind = (Subject, &'static str);
+/// An event's object and reason.
+type RateLimitKey = (Subject, &'static str);
 
 /// The writer's next step.
 #[derive(Debug, PartialEq)]
@@ -23,7 +24,7 @@ pub(super) enum Next {
     /// Write this event.
     Event(Event),
     /// Wait until this time, or for a new event.
-    At(Option<Instant>),
+    WaitUntil(Option<Instant>),
     /// The queue is closed and empty.
     End,
 }
@@ -33,10 +34,10 @@ pub(super) struct Queue {
     waiting: BTreeMap<String, VecDeque<Event>>,
     /// The namespace served last.
     last_namespace: String,
-    limiter: RateLimiter<Kind>,
-    /// The latest rate-limited event of each kind, and when it is due.
-    held: HashMap<Kind, (Instant, Event)>,
-    ended: bool,
+    limiter: RateLimiter<RateLimitKey>,
+    /// The latest rate-limited event of each object and reason, and when it is due.
+    rate_limited: HashMap<RateLimitKey, (Instant, Event)>,
+    is_closed: bool,
 }
 
 impl Queue {
@@ -45,35 +46,35 @@ impl Queue {
             waiting: BTreeMap::new(),
             last_namespace: String::new(),
             limiter: RateLimiter::new(RATE),
-            held: HashMap::new(),
-            ended: false,
+            rate_limited: HashMap::new(),
+            is_closed: false,
         }
     }
 
     /// Closes the queue, and releases rate-limited events.
     pub(super) fn end(&mut self) {
-        self.ended = true;
+        self.is_closed = true;
     }
 
     /// Queues an event, and returns false if its namespace's queue is full.
     ///
     /// Events are rate-limited by object and reason. One that is over the limit is held back until
     /// it is due, and a newer one with the same object and reason replaces it.
-    pub(super) fn put(&mut self, event: Event, now: Instant) -> bool {
-        let kind = (event.about.clone(), event.reason);
-        if let Some((_, held)) = self.held.get_mut(&kind) {
-            *held = event;
+    pub(super) fn push(&mut self, event: Event, now: Instant) -> bool {
+        let key = (event.about.clone(), event.reason);
+        if let Some((_, older_event)) = self.rate_limited.get_mut(&key) {
+            *older_event = event;
             return true;
         }
 
-        let waiting = self.waiting.get(event.namespace()).map_or(0, VecDeque::len);
-        if waiting >= MAX_QUEUED {
+        let queue_length = self.waiting.get(event.namespace()).map_or(0, VecDeque::len);
+        if queue_length >= MAX_QUEUED {
             return false;
         }
 
-        let due = self.limiter.take(&kind, now);
+        let due = self.limiter.take(&key, now);
         if due > now {
-            self.held.insert(kind, (due, event));
+            self.rate_limited.insert(key, (due, event));
         } else {
             self.add(event);
         }
@@ -84,24 +85,25 @@ impl Queue {
         self.waiting.entry(event.namespace().to_owned()).or_default().push_back(event);
     }
 
-    /// Takes the next event, round-robin across namespaces.
+    /// Takes the next event, round-robin across namespaces. If there is none, tells the writer to exit if the queue is
+    /// closed, and otherwise to wait, at most until the first rate-limited event is due.
     pub(super) fn next(&mut self, now: Instant) -> Next {
-        self.release_held(now);
+        self.release_rate_limited(now);
         self.last_namespace = self.next_namespace().unwrap_or_default();
 
         let event = self.waiting.get_mut(&self.last_namespace).and_then(VecDeque::pop_front);
         self.waiting.retain(|_, waiting| !waiting.is_empty());
         match event {
             Some(event) => Next::Event(event),
-            None if self.ended => Next::End,
-            None => Next::At(self.held.values().map(|(at, _)| *at).min()),
+            None if self.is_closed => Next::End,
+            None => Next::WaitUntil(self.rate_limited.values().map(|(due, _)| *due).min()),
         }
     }
 
     /// Queues the rate-limited events that are due, or all of them once the queue is closed.
-    fn release_held(&mut self, now: Instant) {
-        let ended = self.ended;
-        let due = self.held.extract_if(|_, (at, _)| ended || *at <= now);
+    fn release_rate_limited(&mut self, now: Instant) {
+        let is_closed = self.is_closed;
+        let due = self.rate_limited.extract_if(|_, (at, _)| is_closed || *at <= now);
         let due: Vec<Event> = due.map(|(_, (_, event))| event).collect();
         for event in due {
             self.add(event);
@@ -141,11 +143,11 @@ mod tests {
     #[test]
     fn a_noisy_namespace_does_not_starve_others() {
         let (mut queue, now) = (Queue::new(), Instant::now());
-        let taken = (0..1000).filter(|it| queue.put(event("a", &it.to_string(), *it), now));
+        let taken = (0..1000).filter(|it| queue.push(event("a", &it.to_string(), *it), now));
         assert_eq!(taken.count(), MAX_QUEUED);
-        assert!(queue.put(event("b", "web", 1), now) && queue.put(event("c", "web", 1), now));
+        assert!(queue.push(event("b", "web", 1), now) && queue.push(event("c", "web", 1), now));
         assert_eq!(drain(&mut queue, now)[..4], ["a0", "b1", "c1", "a1"]);
-        assert_eq!(queue.next(now), Next::At(None));
+        assert_eq!(queue.next(now), Next::WaitUntil(None));
     }
 
     #[test]
@@ -155,14 +157,16 @@ mod tests {
         let mut all = Vec::new();
         for number in 0..600 {
             let now = start + number as u32 * second;
-            assert!(queue.put(event("a", "web", number), now));
+            assert!(queue.push(event("a", "web", number), now));
             all.extend(drain(&mut queue, now));
         }
         assert!(all.len() < 20 + 600 / 60 + 2, "{all:?}");
-        let Next::At(Some(at)) = queue.next(start + 599 * second) else { panic!("nothing waits") };
+        let Next::WaitUntil(Some(at)) = queue.next(start + 599 * second) else {
+            panic!("nothing waits")
+        };
         assert_eq!(drain(&mut queue, at), ["a599"]);
-        assert!(queue.put(event("a", "web", 600), at));
-        assert!(matches!(queue.next(at), Next::At(Some(_))));
+        assert!(queue.push(event("a", "web", 600), at));
+        assert!(matches!(queue.next(at), Next::WaitUntil(Some(_))));
         queue.end();
         assert_eq!(drain(&mut queue, at), ["a600"], "nothing is held back at the end");
         assert_eq!(queue.next(at), Next::End);

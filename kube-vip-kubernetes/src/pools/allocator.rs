@@ -65,6 +65,14 @@ pub struct Settings {
     pub clock: fn() -> Duration,
 }
 
+impl Settings {
+    /// Whether this allocator gives the Service addresses. If there are `served_uids`, it must be among them.
+    fn is_ours(&self, service: &Service, served_uids: Option<&HashSet<Arc<str>>>) -> bool {
+        let is_in_scope = served_uids.is_none_or(|uids| uids.contains(&service.uid));
+        is_in_scope && !service.ignored && (self.serves)(service.class.as_deref())
+    }
+}
+
 /// A handle to the task that campaigns for the allocator Lease, and allocates while it holds it.
 #[derive(Debug)]
 pub struct Allocator {
@@ -81,27 +89,32 @@ pub struct Obstacles {
 }
 
 impl Obstacles {
-    /// Why a Service that waits for an address gets none; `None` until the pools are known. Only
-    /// the allocating host knows for certain that a pool is exhausted.
+    /// Explains why a Service that waits for an address gets none; `None` until the pools are known. The allocating
+    /// host returns the problem that it has found. Other hosts derive a likely cause from the pools.
     pub fn of(&self, service: &Name) -> Option<String> {
         let policy = self.pools.policy.borrow();
         let policy = policy.as_ref()?;
+        let sources = &self.pools.sources;
 
-        let cause = if let Some(problem) = self.problems.borrow().get(service) {
-            problem.to_string()
-        } else if policy.metallb.as_ref().is_some_and(|metallb| metallb.has_controller) {
+        if let Some(problem) = self.problems.borrow().get(service) {
+            return Some(format!("{problem} ({sources})"));
+        }
+        if policy.metallb.as_ref().is_some_and(|metallb| metallb.has_controller) {
             return Some("MetalLB's controller allocates while it runs".to_owned());
-        } else if policy.metallb.is_some() || policy.pools().next().is_some() {
+        }
+
+        let uses_named_pools = policy.metallb.is_some() || policy.pools().next().is_some();
+        if uses_named_pools {
             return Some("no pool has one for it, as its events explain".to_owned());
-        } else {
-            match policy.by_namespace.of(&service.namespace) {
-                Err(problem) => problem.to_string(),
-                Ok((key, _)) => format!(
-                    "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
-                ),
-            }
+        }
+
+        let cause = match policy.by_namespace.pool_for(&service.namespace) {
+            Err(problem) => problem.to_string(),
+            Ok((key, _)) => format!(
+                "address pool {key} has no free address for it, or no agent allocates; extend it, or delete Services"
+            ),
         };
-        Some(format!("{cause} ({})", self.pools.sources))
+        Some(format!("{cause} ({sources})"))
     }
 }
 
@@ -175,27 +188,28 @@ impl Candidate {
     /// balancers, `scope` supplies the Lease's name: the election restarts when that changes, and
     /// pauses while there is none.
     async fn run(mut self, mut ended: watch::Receiver<()>) {
-        let Some(mut leases) = self.scope.as_ref().map(|scope| scope.lease.clone()) else {
+        let Some(mut lease_names) = self.scope.as_ref().map(|scope| scope.lease.clone()) else {
             return self.campaign(ended).await;
         };
 
+        // `has_changed` fails once the sender is dropped.
         while ended.has_changed().is_ok() {
-            let lease = leases.borrow_and_update().clone();
+            let lease_name = lease_names.borrow_and_update().clone();
             let (end_campaign, campaign_ended) = watch::channel(());
-            let interrupt = async {
+            let end_campaign_on_change = async {
                 tokio::select! {
                     _ = ended.changed() => {}
-                    Ok(()) = leases.changed() => {}
+                    Ok(()) = lease_names.changed() => {}
                 }
                 // Closing this channel makes the campaign release its Lease and return.
                 drop(end_campaign);
             };
 
-            if let Some(lease) = lease {
-                self.settings.election.lease.name = lease;
-                tokio::join!(interrupt, self.campaign(campaign_ended));
+            if let Some(lease_name) = lease_name {
+                self.settings.election.lease.name = lease_name;
+                tokio::join!(end_campaign_on_change, self.campaign(campaign_ended));
             } else {
-                interrupt.await;
+                end_campaign_on_change.await;
             }
         }
     }
@@ -207,20 +221,22 @@ impl Candidate {
         let Self { client, settings, pools, problems, .. } = self;
         let server = &settings.election.server;
 
+        // The election records in the fence until when this host holds the Lease, and so may write.
         let fence = Arc::new(AllocatorFence::new(settings.clock));
         let elector_fence = Arc::clone(&fence);
         let elector = lease::stand(client.clone(), settings.election.clone(), elector_fence);
         let events = Events::start(server.clone(), &settings.node);
 
-        let mut state = elector.standing();
+        let mut standings = elector.standing();
         loop {
-            let standing = state.borrow_and_update().clone();
+            let standing = standings.borrow_and_update().clone();
             if let Standing::Owner { epoch } = standing {
                 let leader = Leader::new(epoch, &fence, &events, self);
                 let services = leader.services.clone();
+                // Only `leader.run` returns, when the Lease is lost or at shutdown. That cancels the other two.
                 tokio::select! {
                     () = pool_status::publish(server, pools.clone(), services) => {}
-                    () = leader.run(state.clone(), ended.clone()) => {}
+                    () = leader.run(standings.clone(), ended.clone()) => {}
                     () = record::publish(server, &settings.node, pools.clone()) => {}
                 }
                 problems.send_replace(Problems::new());
@@ -228,7 +244,7 @@ impl Candidate {
 
             tokio::select! {
                 _ = ended.changed() => break,
-                Ok(()) = state.changed() => {}
+                Ok(()) = standings.changed() => {}
             }
         }
         elector.stop().await;
@@ -257,16 +273,16 @@ struct Leader<'a> {
 struct UnconfirmedWrite {
     /// The `resourceVersion` that the write was based on. The write is pending while the watch shows this version.
     base_version: Option<String>,
-    assignment: AddressFields,
+    address_fields: AddressFields,
     attempted_at: Instant,
 }
 
 impl UnconfirmedWrite {
     /// The Service as it will be after the write.
     fn applied_to(&self, service: Service) -> Service {
-        match &self.assignment.status {
+        match &self.address_fields.status {
             Some((addresses, _)) => Service { ingress_ips: addresses.clone(), ..service },
-            None => Service { assignment: self.assignment.clone(), ..service },
+            None => Service { address_fields: self.address_fields.clone(), ..service },
         }
     }
 }
@@ -276,7 +292,14 @@ struct Update {
     name: Name,
     /// The `resourceVersion` precondition.
     version: Option<String>,
-    assignment: AddressFields,
+    address_fields: AddressFields,
+}
+
+/// The result of an allocation pass.
+struct Plan {
+    updates: Vec<Update>,
+    /// The event queue was full, so some allocation failures must be reported later.
+    has_unreported_problems: bool,
 }
 
 impl<'a> Leader<'a> {
@@ -313,103 +336,103 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Runs an allocation pass and writes its results whenever Services, pools or Nodes change.
-    /// Returns when this host's election state changes, or at shutdown.
-    async fn run(mut self, mut state: watch::Receiver<Standing>, mut ended: watch::Receiver<()>) {
+    /// Runs an allocation pass and writes its results whenever Services, pools or Nodes change, and periodically while
+    /// work is left over. Returns when this host's role in the election changes, or at shutdown.
+    async fn run(
+        mut self,
+        mut standings: watch::Receiver<Standing>,
+        mut ended: watch::Receiver<()>,
+    ) {
         loop {
             let started = Instant::now();
-            let (mut due, all_reported) = self.plan();
-            let is_idle = due.is_empty();
+            let Plan { mut updates, has_unreported_problems } = self.plan();
+            let has_updates = !updates.is_empty();
+
             // A Service exceeds its rate limit when another controller keeps reverting its address.
-            let contested = self.remove_contested(&mut due);
-            self.report_contested(&contested).await;
+            let rate_limited = self.remove_rate_limited(&mut updates);
+            self.report_conflicts(&rate_limited).await;
+
+            // Pausing in proportion to the duration of a pass bounds the CPU use.
             let pause = started.elapsed() * PAUSE_FACTOR;
 
-            for batch in due.chunks(MAX_CONCURRENT_WRITES) {
-                let may_have_lost_lease = state.has_changed().unwrap_or(true);
+            for batch in updates.chunks(MAX_CONCURRENT_WRITES) {
+                let may_have_lost_lease = standings.has_changed().unwrap_or(true);
                 let is_shutting_down = ended.has_changed().is_err();
                 if may_have_lost_lease || is_shutting_down {
                     return;
                 }
-                self.write(batch).await;
+                self.write_batch(batch).await;
             }
 
-            let is_done = is_idle && self.unconfirmed.is_empty() && all_reported;
+            let needs_retry =
+                has_updates || !self.unconfirmed.is_empty() || has_unreported_problems;
             tokio::select! {
-                _ = state.changed() => return,
+                _ = standings.changed() => return,
                 _ = ended.changed() => return,
                 Ok(()) = self.services.changed() => {}
                 Ok(()) = self.pools.policy.changed() => {}
                 Ok(()) = self.nodes.changed() => {}
                 Some(()) = scope_changed(&mut self.scope) => {}
-                () = sleep(RETRY_INTERVAL), if !is_done => {}
+                () = sleep(RETRY_INTERVAL), if needs_retry => {}
             }
 
-            // The first change of a burst is handled immediately, and the rest in a batch.
+            // Changes that arrive during the pause are handled together in the next pass.
             sleep(pause).await;
         }
     }
 
-    /// Runs an allocation pass on the cached Services, pools and Nodes, once all are known. Returns
-    /// the Service updates to write, and whether an event could be queued for every allocation
-    /// failure.
-    fn plan(&mut self) -> (Vec<Update>, bool) {
+    /// Runs an allocation pass on the cached Services, pools and Nodes, and returns the Service updates to write.
+    /// Allocation failures are published and reported as events. Does nothing until all three are known, and the pools
+    /// come from the API server instead of saved state.
+    fn plan(&mut self) -> Plan {
         let services = self.services.borrow_and_update();
         let policy = self.pools.policy.borrow_and_update();
         let nodes = self.nodes.borrow_and_update();
         let (Some(services), Some(policy @ Policy { is_current: true, .. }), Some(nodes)) =
             (&*services, &*policy, &*nodes)
         else {
-            return (Vec::new(), true);
+            return Plan { updates: Vec::new(), has_unreported_problems: false };
         };
 
-        // A write is settled once the watch shows another version. Until then, the pass assumes
-        // that it has succeeded.
-        self.unconfirmed.retain(|name, write| {
-            services.get(name).is_some_and(|service| service.version == write.base_version)
-        });
+        // The watch lags behind this host's own writes. Assume that those have succeeded.
+        forget_settled_writes(&mut self.unconfirmed, services);
         let written = written_services(&self.unconfirmed, services);
-        let expected =
+        let expected_services =
             services.iter().map(|(name, service)| (name, written.get(name).unwrap_or(service)));
 
-        let Settings { serves, reserved, .. } = self.settings;
+        let settings = self.settings;
         let node_addresses = nodes.values().flat_map(|node| &node.addresses).copied();
-        let reserved = node_addresses.chain(reserved());
-        let admitted = self.scope.as_mut().map(|scope| admitted(scope, services));
-        let is_ours = |service: &Service| {
-            let is_admitted = admitted.as_ref().is_none_or(|uids| uids.contains(&service.uid));
-            is_admitted && !service.ignored && serves(service.class.as_deref())
-        };
-        let Allocation { mut wanted, problems } = allocate(expected, policy, is_ours, reserved);
+        let reserved = node_addresses.chain((settings.reserved)());
+        let served_uids = self.scope.as_mut().map(|scope| served_uids(scope, services));
+        let is_ours = |service: &Service| settings.is_ours(service, served_uids.as_ref());
 
-        // Unless this host holds its Lease, Go kube-vip's cloud provider may be running too. Leave
-        // its Services and their finalizers to it.
-        if self.settings.election.lease.name != CLOUD_PROVIDER_LEASE {
-            wanted.retain(|name, _| {
-                let service = &services[name];
-                let releases_our_address =
-                    !service.is_active_load_balancer && service.assignment.from_pool.is_some();
-                is_ours(service) || releases_our_address
-            });
+        let Allocation { mut updates, problems } =
+            allocate(expected_services, policy, is_ours, reserved);
+
+        // Go kube-vip's cloud provider may be running too, unless this allocator holds that provider's Lease.
+        if settings.election.lease.name != CLOUD_PROVIDER_LEASE {
+            retain_own_updates(&mut updates, services, is_ours);
         }
 
-        self.errors.retain(|name| wanted.contains_key(name) || self.unconfirmed.contains_key(name));
-        let due = due_updates(&self.unconfirmed, wanted, services);
+        self.errors
+            .retain(|name| updates.contains_key(name) || self.unconfirmed.contains_key(name));
+        let updates = due_updates(&self.unconfirmed, updates, services);
 
         self.problems.send_replace(problems.clone());
         let all_reported = self.reporter.report(with_uids(problems, services));
-        (due, all_reported)
+        Plan { updates, has_unreported_problems: !all_reported }
     }
 
     /// Removes the updates of the Services that are over their rate limit, and returns their names.
-    fn remove_contested(&self, due: &mut Vec<Update>) -> Vec<Name> {
+    fn remove_rate_limited(&self, due: &mut Vec<Update>) -> Vec<Name> {
         let now = Instant::now();
-        let contested = due.extract_if(.., |update| self.limiter.next(&update.name, now) > now);
+        let contested =
+            due.extract_if(.., |update| self.limiter.next_token_at(&update.name, now) > now);
         contested.map(|update| update.name).collect()
     }
 
     /// Reports Services whose address another controller keeps reverting.
-    async fn report_contested(&mut self, contested: &[Name]) {
+    async fn report_conflicts(&mut self, contested: &[Name]) {
         if contested.is_empty() {
             return;
         }
@@ -429,10 +452,11 @@ impl<'a> Leader<'a> {
 
     /// Sends the Service updates concurrently. Sends nothing if this host's hold on the allocator
     /// Lease could expire before they time out.
-    async fn write(&mut self, updates: &[Update]) {
+    async fn write_batch(&mut self, updates: &[Update]) {
         let client = match self.server.client().await {
             Ok(client) => client,
-            Err(error) => return self.log(&updates[0].name, Err(error)),
+            // The error affects all updates alike, so it is logged only for the first.
+            Err(error) => return self.log_result(&updates[0].name, Err(error)),
         };
         let time_limit = self.settings.election.timing.request();
         if !self.fence.has_time(self.epoch, time_limit) {
@@ -441,17 +465,10 @@ impl<'a> Leader<'a> {
 
         // A write that fails may still take effect, so each counts as allocated before it is sent.
         let attempted_at = Instant::now();
-        for Update { name, version, assignment } in updates {
-            let write = UnconfirmedWrite {
-                base_version: version.clone(),
-                assignment: assignment.clone(),
-                attempted_at,
-            };
-            self.unconfirmed.insert(name.clone(), write);
-        }
+        self.record_unconfirmed(updates, attempted_at);
 
         let writes =
-            updates.iter().map(|update| timeout(time_limit, write(client.clone(), update)));
+            updates.iter().map(|update| timeout(time_limit, write_update(client.clone(), update)));
         let results = join_all(writes).await;
         for (update, result) in updates.iter().zip(results) {
             let result = result.unwrap_or_else(|_| {
@@ -461,30 +478,41 @@ impl<'a> Leader<'a> {
         }
     }
 
-    /// Logs the result of a write. A successful one counts against the Service's rate limit.
+    /// Remembers `updates` as attempted writes that the watch has not shown yet.
+    fn record_unconfirmed(&mut self, updates: &[Update], attempted_at: Instant) {
+        for Update { name, version, address_fields } in updates {
+            let write = UnconfirmedWrite {
+                base_version: version.clone(),
+                address_fields: address_fields.clone(),
+                attempted_at,
+            };
+            self.unconfirmed.insert(name.clone(), write);
+        }
+    }
+
+    /// Logs the result of a write. A successful one counts against the Service's rate limit. After a failure, the next
+    /// write uses a new client.
     fn finish_write(&mut self, update: &Update, result: kube::Result<()>, attempted_at: Instant) {
-        let Update { name, assignment, .. } = update;
+        let name = &update.name;
         let result = match result {
             Ok(()) => {
                 self.limiter.take(name, attempted_at);
-                let in_status = assignment.status.as_ref().map(|(all, _)| format!("{all:?}"));
-                let addresses =
-                    in_status.as_deref().or(assignment.addresses.as_deref()).unwrap_or("none");
+                let addresses = describe_addresses(&update.address_fields);
                 info!(service = %name, %addresses, "updated Service addresses");
                 Ok(())
             }
-            // The Service was changed or deleted concurrently; the watch triggers another pass.
+            // A Service that was deleted or changed meanwhile is no failure: the watch triggers another pass.
             Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
             Err(error) => {
                 self.server.renew();
                 Err(error)
             }
         };
-        self.log(name, result);
+        self.log_result(name, result);
     }
 
     /// Logs a new error from updating a Service, or the recovery once no update fails any more.
-    fn log(&mut self, name: &Name, result: kube::Result<()>) {
+    fn log_result(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
         self.errors.record(
             name,
@@ -493,6 +521,39 @@ impl<'a> Leader<'a> {
             || info!("resumed updating Service addresses"),
         );
     }
+}
+
+/// The addresses that `fields` write to a Service's status or annotation, for the log.
+fn describe_addresses(fields: &AddressFields) -> String {
+    if let Some((status_addresses, _)) = &fields.status {
+        return format!("{status_addresses:?}");
+    }
+    fields.addresses.as_deref().unwrap_or("none").to_owned()
+}
+
+/// Forgets the writes to Services that the watch shows in another version, or no longer at all.
+fn forget_settled_writes(
+    unconfirmed: &mut BTreeMap<Name, UnconfirmedWrite>,
+    services: &BTreeMap<Name, Service>,
+) {
+    unconfirmed.retain(|name, write| {
+        services.get(name).is_some_and(|service| service.version == write.base_version)
+    });
+}
+
+/// Keeps only the updates of Services that `is_ours` accepts, and of those that have an address from this allocator
+/// but are no longer active load balancers. Other Services, and their finalizers, are left to their own controller.
+fn retain_own_updates(
+    updates: &mut BTreeMap<Name, AddressFields>,
+    services: &BTreeMap<Name, Service>,
+    is_ours: impl Fn(&Service) -> bool,
+) {
+    updates.retain(|name, _| {
+        let service = &services[name];
+        let releases_our_address =
+            !service.is_active_load_balancer && service.address_fields.from_pool.is_some();
+        is_ours(service) || releases_our_address
+    });
 }
 
 /// Adds each Service's UID to its problem.
@@ -531,12 +592,12 @@ fn due_updates(
 ) -> Vec<Update> {
     let overdue =
         unconfirmed.iter().filter(|(_, write)| write.attempted_at.elapsed() >= RETRY_INTERVAL);
-    let retries = overdue.map(|(name, write)| (name.clone(), write.assignment.clone()));
+    let retries = overdue.map(|(name, write)| (name.clone(), write.address_fields.clone()));
 
     let mut due = Vec::new();
-    for (name, assignment) in wanted.into_iter().chain(retries) {
+    for (name, address_fields) in wanted.into_iter().chain(retries) {
         if let Some(service) = services.get(&name) {
-            due.push(Update { name, version: service.version.clone(), assignment });
+            due.push(Update { name, version: service.version.clone(), address_fields });
         }
     }
     due
@@ -544,9 +605,9 @@ fn due_updates(
 
 /// The UIDs of the Services that this installation serves, as opposed to another load balancer. A
 /// new Service is left out until the agent's own watch has classified it.
-fn admitted(scope: &mut Scope, services: &BTreeMap<Name, Service>) -> HashSet<Arc<str>> {
-    let verdicts = scope.services.borrow_and_update().clone();
-    let mut uids = scope::admitted(&verdicts.unwrap_or_default());
+fn served_uids(scope: &mut Scope, services: &BTreeMap<Name, Service>) -> HashSet<Arc<str>> {
+    let classified_services = scope.services.borrow_and_update().clone();
+    let mut uids = scope::admitted(&classified_services.unwrap_or_default());
 
     // The agent does not classify Services outside its namespace. They get addresses only if this
     // allocator has replaced Go kube-vip's cloud provider, by using its Lease.
@@ -563,14 +624,15 @@ async fn scope_changed(scope: &mut Option<Scope>) -> Option<()> {
     scope.as_mut()?.services.changed().await.ok()
 }
 
-/// Patches the Service, unless it has changed since it was read.
-async fn write(client: Client, update: &Update) -> kube::Result<()> {
-    if let Some((addresses, pool)) = &update.assignment.status {
+/// Writes the Service's status if the update is for that, and otherwise patches its metadata and spec. Fails if the
+/// Service has changed since it was read.
+async fn write_update(client: Client, update: &Update) -> kube::Result<()> {
+    if let Some((addresses, pool)) = &update.address_fields.status {
         return write_status(client, update, addresses, pool.clone()).await;
     }
 
     let api: Api<objects::Service> = Api::namespaced(client, &update.name.namespace);
-    let patch = Patch::Merge(update.assignment.patch(update.version.as_deref()));
+    let patch = Patch::Merge(update.address_fields.patch(update.version.as_deref()));
     api.patch(&update.name.name, &PatchParams::default(), &patch).await.map(drop)
 }
 

@@ -40,13 +40,13 @@ impl From<Pools> for BTreeMap<String, String> {
 }
 
 impl Pools {
-    pub(super) fn valid(&self) -> impl Iterator<Item = (&str, &Pool)> {
+    pub(super) fn valid_pools(&self) -> impl Iterator<Item = (&str, &Pool)> {
         self.pools.iter().filter_map(|(key, pool)| Some((key.as_str(), pool.as_ref().ok()?)))
     }
 
     /// The pool of a namespace, with its key. As in Go kube-vip, `cidr-global` takes precedence over
     /// `range-NAMESPACE`.
-    pub(super) fn of(&self, namespace: &str) -> Result<(&str, &Pool), Problem> {
+    pub(super) fn pool_for(&self, namespace: &str) -> Result<(&str, &Pool), Problem> {
         let mut candidates = ["cidr", "range"].into_iter().flat_map(|kind| keys(kind, namespace));
         match candidates.find_map(|key| self.pools.get_key_value(&key)) {
             Some((key, Ok(pool))) => Ok((key, pool)),
@@ -106,10 +106,11 @@ mod tests {
         ];
         for first in 0..all.len() {
             let pools = pools(&all[first..]);
-            assert_eq!(pools.of("shop").unwrap().0, all[first].0);
+            assert_eq!(pools.pool_for("shop").unwrap().0, all[first].0);
         }
-        let missing =
-            pools(&[("cidr-shop", "10.0.1.0/24"), ("cidr-global", " ")]).of("other").unwrap_err();
+        let missing = pools(&[("cidr-shop", "10.0.1.0/24"), ("cidr-global", " ")])
+            .pool_for("other")
+            .unwrap_err();
         assert_eq!(missing, Problem::Missing("other".to_owned()));
     }
 
@@ -117,9 +118,9 @@ mod tests {
     fn an_invalid_pool_affects_only_its_namespace() {
         let pools = pools(&[("cidr-shop", "10.0.1/24"), ("cidr-global", "10.0.2.0/24")]);
         assert!(
-            matches!(pools.of("shop"), Err(Problem::Unreadable { key, .. }) if key == "cidr-shop")
+            matches!(pools.pool_for("shop"), Err(Problem::Unreadable { key, .. }) if key == "cidr-shop")
         );
-        assert_eq!(pools.of("other").unwrap().0, "cidr-global");
+        assert_eq!(pools.pool_for("other").unwrap().0, "cidr-global");
     }
 
     #[test]

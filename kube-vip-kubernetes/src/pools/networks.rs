@@ -99,44 +99,54 @@ impl Cached for Allowed {
 pub fn follow_service_networks(server: Access) -> watch::Receiver<Option<ServiceNetworks>> {
     let sender = Part::required(server.saved(), "service-networks");
     let receiver = sender.subscribe();
+
     tokio::spawn(async move {
-        let probe = wait_until_listable::<Networks>(&server, Api::all, /* gives_up */ true);
+        let probe = wait_until_listable::<Networks>(&server, Api::all, OnRefusal::GiveUp);
         let has_service_cidrs = tokio::select! {
             () = sender.closed() => return,
             is_listable = probe => is_listable,
         };
+
         if has_service_cidrs {
             let followed = follow_all::<Networks>(server, "ServiceCIDRs");
-            return forward_updates(followed, &sender, Clone::clone).await;
+            forward_updates(followed, &sender, Clone::clone).await;
+        } else {
+            forward_cluster_ips(server, &sender).await;
         }
-
-        // Publish an empty value unless one was restored from saved state. That one is kept, because
-        // an API server that has just started denies everything.
-        sender.set(sender.get().unwrap_or_default());
-        let probe = wait_until_listable::<ClusterIps>(&server, Api::all, /* gives_up */ false);
-        tokio::select! {
-            () = sender.closed() => return,
-            _ = probe => {}
-        }
-
-        let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
-        forward_updates(followed, &sender, cluster_ip_networks).await;
     });
     receiver
+}
+
+/// Publishes the cluster IPs of all Services in `sender`, from when Services can be listed until all receivers are
+/// dropped.
+async fn forward_cluster_ips(server: Access, sender: &Part<ServiceNetworks>) {
+    // Until then, publish an empty value unless one was restored from saved state. That one is kept, because an API
+    // server that has just started denies everything.
+    sender.set(sender.get().unwrap_or_default());
+
+    let probe = wait_until_listable::<ClusterIps>(&server, Api::all, OnRefusal::Retry);
+    tokio::select! {
+        () = sender.closed() => return,
+        _ = probe => {}
+    }
+
+    let followed = follow_all::<ClusterIps>(server, "Service cluster IPs");
+    forward_updates(followed, sender, cluster_ip_networks).await;
 }
 
 fn cluster_ip_networks(services: &BTreeMap<Name, ClusterIps>) -> ServiceNetworks {
     services.iter().map(|(name, ClusterIps(networks))| (name.clone(), networks.clone())).collect()
 }
 
-/// Watches the Namespaces that have the [`ALLOWED`] annotation. Empty while RBAC denies listing them.
+/// Watches the Namespaces that have the [`ALLOWED`] annotation. While RBAC denies listing them, it retries with
+/// backoff, and publishes an empty value unless one was restored from saved state.
 pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> {
     let sender = Part::required(server.saved(), "namespaces");
     let receiver = sender.subscribe();
     tokio::spawn(async move {
-        let mut pause = MIN_BACKOFF;
+        let mut backoff = MIN_BACKOFF;
         loop {
-            let probe = wait_until_listable::<Allowed>(&server, Api::all, /* gives_up */ true);
+            let probe = wait_until_listable::<Allowed>(&server, Api::all, OnRefusal::GiveUp);
             let is_listable = tokio::select! {
                 () = sender.closed() => return,
                 is_listable = probe => is_listable,
@@ -149,8 +159,8 @@ pub fn follow_namespaces(server: Access) -> watch::Receiver<Option<Namespaces>> 
                 info!("ignoring {ALLOWED}: no RBAC permission to list Namespaces");
                 sender.set(Namespaces::new());
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_BACKOFF);
+            sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
 
         forward_updates(follow_all::<Allowed>(server, "Namespaces"), &sender, Clone::clone).await;
@@ -168,7 +178,8 @@ where
     cache::follow::<K, BTreeMap<K::Name, K>>(server, what, Api::all, Config::default())
 }
 
-/// Maps and forwards updates until all receivers are dropped.
+/// Publishes each new value of `followed` in `sender`, after applying `convert`. Returns when `followed` closes, or all
+/// receivers of `sender` are dropped.
 async fn forward_updates<T, U>(
     mut followed: watch::Receiver<Option<T>>,
     sender: &Part<U>,
@@ -189,34 +200,43 @@ async fn forward_updates<T, U>(
     }
 }
 
-/// Waits until the resource can be listed. With `gives_up`, returns false if it is unknown or forbidden.
+/// What to do if the API server forbids a resource, or does not know it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnRefusal {
+    GiveUp,
+    Retry,
+}
+
+/// Repeats a small list request until it succeeds, and then returns true. If the resource is forbidden or unknown,
+/// `on_refusal` decides between returning false and retrying with a growing delay.
 async fn wait_until_listable<K: Cached>(
     server: &Access,
     api: fn(Client) -> Api<K::Object>,
-    gives_up: bool,
+    on_refusal: OnRefusal,
 ) -> bool {
     let mut server = LazyClient::new(server.clone());
-    let mut pause = MIN_BACKOFF;
+    let mut backoff = MIN_BACKOFF;
     loop {
-        let list = match server.client().await {
+        let result = match server.client().await {
             Ok(client) => api(client).list(&ListParams::default().limit(1)).await.map(drop),
             Err(error) => Err(error),
         };
+        // Each attempt uses a new client, with reloaded credentials.
         server.renew();
 
-        match list {
+        match result {
             Ok(()) => return true,
             Err(kube::Error::Api(status)) if [403, 404].contains(&status.code) => {
-                if gives_up {
+                if on_refusal == OnRefusal::GiveUp {
                     return false;
                 }
-                pause = (pause * 2).min(MAX_BACKOFF);
+                backoff = (backoff * 2).min(MAX_BACKOFF);
             }
             Err(error) => {
                 tracing::debug!(error = %error::of_request(&error), "list request failed; retrying");
             }
         }
-        sleep(pause).await;
+        sleep(backoff).await;
     }
 }
 

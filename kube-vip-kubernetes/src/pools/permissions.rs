@@ -12,25 +12,25 @@ use crate::error;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Waits until RBAC has forbidden listing Nodes for the duration `long`, as it does with a
+/// Waits until RBAC has forbidden listing Nodes for `duration`, as it does with a
 /// namespaced Role. Never returns if a list succeeds.
-pub async fn without_nodes(server: &Access, long: Duration) {
+pub async fn without_nodes(server: &Access, duration: Duration) {
     let mut server = LazyClient::new(server.clone());
     let mut forbidden_since = None;
     loop {
-        let found = match server.client().await {
+        let result = match server.client().await {
             Ok(client) => {
                 Api::<Node>::all(client).list(&ListParams::default().limit(1)).await.map(drop)
             }
             Err(error) => Err(error),
         };
+        // Each attempt uses a new client, with reloaded credentials.
         server.renew();
 
-        match found {
-            // The Node watch is permitted too.
+        match result {
             Ok(()) => return std::future::pending().await,
             Err(error) if error::is_forbidden(&error) => {
-                if forbidden_since.get_or_insert_with(Instant::now).elapsed() >= long {
+                if forbidden_since.get_or_insert_with(Instant::now).elapsed() >= duration {
                     return;
                 }
             }

@@ -22,7 +22,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 type Services = BTreeMap<Name, Service>;
 
-/// Writes the address counters of MetalLB's pools whenever they change. Runs until it is dropped.
+/// Writes the address counters of MetalLB's pools whenever they change, and retries failures periodically. Never
+/// returns, and does nothing unless MetalLB's objects are read.
 pub(super) async fn publish(
     server: &Access,
     mut pools: PolicyWatch,
@@ -38,30 +39,45 @@ pub(super) async fn publish(
             (Some(policy), Some(services)) => statuses(policy, services),
             _ => BTreeMap::new(),
         };
-
-        for (name, status) in wanted {
-            if written.get(&name) == Some(&status) {
-                continue;
-            }
-
-            let result = write(server, namespace, &name, &status).await;
-            let error = result.err().map(|error| error::of_request(&error));
-            if error.is_none() {
-                written.insert(name, status);
-            }
-            last_error.note(error, |error| warn!(%error, "failed to write a pool's status"), || ());
-        }
+        write_changed(server, namespace, wanted, &mut written, &mut last_error).await;
 
         tokio::select! {
-            // A pool may have been recreated.
+            // A pool may have been recreated without its status, so write all of them again.
             Ok(()) = pools.policy.changed() => written.clear(),
             _ = timeout(RETRY_INTERVAL, services.changed()) => {}
         }
     }
 }
 
-/// The status of each `IPAddressPool` by name. Empty while MetalLB's controller writes them, or the
-/// policy is not current.
+/// Writes each pool's `wanted` status unless `written` has it already, and records the successful writes there. Logs
+/// each new error.
+async fn write_changed(
+    server: &Access,
+    namespace: &str,
+    wanted: BTreeMap<String, Value>,
+    written: &mut BTreeMap<String, Value>,
+    last_error: &mut LastError,
+) {
+    for (name, status) in wanted {
+        if written.get(&name) == Some(&status) {
+            continue;
+        }
+
+        let result = write(server, namespace, &name, &status).await;
+        let error = result.err().map(|error| error::of_request(&error));
+        if error.is_none() {
+            written.insert(name, status);
+        }
+        last_error.note(
+            error,
+            |error| warn!(%error, "failed to write a pool's status"),
+            /* recovered */ || (),
+        );
+    }
+}
+
+/// The counters of assigned and available addresses for each `IPAddressPool`, by name. Empty while MetalLB's controller
+/// writes them, or the policy is only restored from saved state.
 fn statuses(policy: &Policy, services: &Services) -> BTreeMap<String, Value> {
     let mut all = BTreeMap::new();
     if !policy.is_current || policy.metallb.as_ref().is_none_or(|metallb| metallb.has_controller) {
@@ -86,6 +102,7 @@ fn statuses(policy: &Policy, services: &Services) -> BTreeMap<String, Value> {
     all
 }
 
+/// Merges `status` into the status of the `IPAddressPool` `name`, if that exists.
 async fn write(server: &Access, namespace: &str, name: &str, status: &Value) -> kube::Result<()> {
     let client = LazyClient::new(server.clone()).client().await?;
     let api =

@@ -32,6 +32,7 @@ pub fn preview(
     for object in services.iter().filter_map(|json| objects::Service::deserialize(json).ok()) {
         if let Some(service) = Service::read(&object) {
             let name = Service::name(&object);
+            // An ignored Service gets no address, but those that it has count as taken.
             let ignored = !ours.contains(&name);
             all.insert(name, Service { ignored, ..service });
         }
@@ -41,7 +42,7 @@ pub fn preview(
         allocate(all.iter(), policy, |service| !service.ignored, reserved.iter().copied());
 
     let mut preview = Preview::default();
-    for (name, fields) in allocation.wanted {
+    for (name, fields) in allocation.updates {
         preview.addresses.insert(name, fields.specified_addresses().collect());
     }
     for (name, problem) in allocation.problems {

@@ -70,6 +70,7 @@ impl Problem {
         family: Family,
         reserved: &BTreeSet<IpAddr>,
     ) -> Self {
+        // `0.0.0.0` and `::` in a pool stand for DHCP, and do not count.
         let all = ranges.flat_map(|range| range.addresses(family));
         let mut addresses = all.filter(|address| !address.is_unspecified()).peekable();
         let Some(&first) = addresses.peek() else { return Self::NoRange { key, family } };
@@ -101,52 +102,65 @@ pub(super) struct ProblemReporter<'a> {
     /// Where the pools are defined.
     source: String,
     /// The reported problems, each with its Service's UID.
-    known: BTreeMap<Name, (Arc<str>, Problem)>,
+    reported: BTreeMap<Name, (Arc<str>, Problem)>,
 }
 
 impl<'a> ProblemReporter<'a> {
     pub(super) fn new(events: &'a Events, source: String) -> Self {
-        Self { events, source, known: BTreeMap::new() }
+        Self { events, source, reported: BTreeMap::new() }
     }
 
     /// Writes an event for each Service whose allocation problem is new, and one log line for each
     /// distinct problem. `problems` has each Service's UID and problem. Returns false if the event
     /// queue was full.
     pub(super) fn report(&mut self, problems: BTreeMap<Name, (Arc<str>, Problem)>) -> bool {
-        self.known.retain(|name, known| problems.get(name) == Some(known));
+        self.reported.retain(|name, reported| problems.get(name) == Some(reported));
 
         let mut all_reported = true;
-        let mut new: BTreeMap<Problem, Vec<Name>> = BTreeMap::new();
+        let mut services_by_problem: BTreeMap<Problem, Vec<Name>> = BTreeMap::new();
         for (name, (uid, problem)) in problems {
-            if self.known.contains_key(&name) || problem == Problem::NamespacePending {
+            // Waiting for a Namespace's labels is temporary, and gets no report.
+            if self.reported.contains_key(&name) || problem == Problem::NamespacePending {
                 continue;
             }
 
-            let event = Event {
-                about: Subject::Service { name: name.clone(), uid: Arc::clone(&uid) },
-                warning: true,
-                reason: problem.reason(),
-                action: "Allocate",
-                note: format!("{problem} ({})", self.source),
-            };
-            if !self.events.tell(event) {
+            let is_queued = self.events.tell(self.event(&name, &uid, &problem));
+            if !is_queued {
                 all_reported = false;
                 break;
             }
-            new.entry(problem.clone()).or_default().push(name.clone());
-            self.known.insert(name, (uid, problem));
+            services_by_problem.entry(problem.clone()).or_default().push(name.clone());
+            self.reported.insert(name, (uid, problem));
         }
 
-        for (problem, names) in new {
-            let service = &names[0];
-            let services = names.len();
-            let source = &self.source;
-            if matches!(problem, Problem::Outside { .. } | Problem::Orphaned(_)) {
-                warn!(%service, services, %source, "{problem}");
-            } else {
-                warn!(%service, services, %source, error = %problem, "address allocation failed");
-            }
+        for (problem, names) in services_by_problem {
+            self.log(&problem, &names);
         }
         all_reported
+    }
+
+    /// The Warning event about a Service's allocation problem.
+    fn event(&self, name: &Name, uid: &Arc<str>, problem: &Problem) -> Event {
+        Event {
+            about: Subject::Service { name: name.clone(), uid: Arc::clone(uid) },
+            warning: true,
+            reason: problem.reason(),
+            action: "Allocate",
+            note: format!("{problem} ({})", self.source),
+        }
+    }
+
+    /// Logs a problem with the first of the affected Services, and their number. `names` must not be empty.
+    fn log(&self, problem: &Problem, names: &[Name]) {
+        let service = &names[0];
+        let services = names.len();
+        let source = &self.source;
+
+        let keeps_its_address = matches!(problem, Problem::Outside { .. } | Problem::Orphaned(_));
+        if keeps_its_address {
+            warn!(%service, services, %source, "{problem}");
+        } else {
+            warn!(%service, services, %source, error = %problem, "address allocation failed");
+        }
     }
 }

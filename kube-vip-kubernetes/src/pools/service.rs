@@ -52,10 +52,9 @@ pub(super) struct Service {
     pub(super) requires_dual_stack: bool,
     /// The addresses in `status.loadBalancer.ingress`.
     pub(super) ingress_ips: Vec<IpAddr>,
-    pub(super) assignment: AddressFields,
+    pub(super) address_fields: AddressFields,
     pub(super) labels: Labels,
-    /// The requested pool.
-    pub(super) pool: Option<String>,
+    pub(super) requested_pool: Option<String>,
     pub(super) sharing: Option<Sharing>,
     /// It has an annotation of MetalLB, so it may go back there.
     pub(super) is_from_metallb: bool,
@@ -99,7 +98,7 @@ pub(super) struct AddressFields {
     /// The [`ADDRESSES`] annotation.
     pub(super) addresses: Option<String>,
     /// Its `loadBalancerIP`.
-    pub(super) address: Option<String>,
+    pub(super) load_balancer_ip: Option<String>,
     /// The addresses that the allocator wrote last.
     pub(super) from_pool: Option<String>,
     /// The [`INTERFACE`] annotation.
@@ -108,7 +107,7 @@ pub(super) struct AddressFields {
     pub(super) label: Option<String>,
     pub(super) finalizers: Vec<String>,
     /// MetalLB's annotation `loadBalancerIPs`, which is only read.
-    pub(super) requested: Option<String>,
+    pub(super) metallb_request: Option<String>,
     /// Addresses and their pool. If set, they are written to the status, instead of the fields above.
     pub(super) status: Option<(Vec<IpAddr>, Option<String>)>,
 }
@@ -116,10 +115,10 @@ pub(super) struct AddressFields {
 impl AddressFields {
     fn read(object: &Object) -> Self {
         Self {
-            requested: metallb_annotation(object, "loadBalancerIPs"),
+            metallb_request: metallb_annotation(object, "loadBalancerIPs"),
             status: None,
             addresses: annotation(object, ADDRESSES),
-            address: non_blank(object.spec.load_balancer_ip.as_ref()),
+            load_balancer_ip: non_blank(object.spec.load_balancer_ip.as_ref()),
             from_pool: annotation(object, FROM_POOL),
             interface: annotation(object, INTERFACE),
             label: object.labels().get(LABEL).cloned(),
@@ -129,7 +128,7 @@ impl AddressFields {
 
     /// The addresses that the Service asks for by other means than [`ADDRESSES`].
     pub(super) fn request(&self) -> Option<&String> {
-        self.address.as_ref().or(self.requested.as_ref())
+        self.load_balancer_ip.as_ref().or(self.metallb_request.as_ref())
     }
 
     /// The IP addresses that the Service specifies; DNS names are skipped.
@@ -138,15 +137,18 @@ impl AddressFields {
         text.split(',').filter_map(|word| word.trim().parse().ok())
     }
 
-    /// The allocated addresses, unless a user has changed them. Go's cloud provider sets no [`FROM_POOL`], and is
-    /// recognized by its label and a matching `loadBalancerIP`.
+    /// The value of the address annotation if an allocator has written it, and no user has changed it since. This
+    /// allocator repeats the value in [`FROM_POOL`]. Go kube-vip's cloud provider does not, and is recognised by its
+    /// label and a matching `loadBalancerIP`.
     pub(super) fn allocated_addresses(&self) -> Option<&str> {
         let addresses = self.addresses.as_deref()?;
-        let is_ours = match &self.from_pool {
+        let is_from_allocator = match &self.from_pool {
             Some(text) => text == addresses,
-            None => self.is_labelled() && self.address.as_deref() == first_address(addresses),
+            None => {
+                self.is_labelled() && self.load_balancer_ip.as_deref() == first_address(addresses)
+            }
         };
-        is_ours.then_some(addresses)
+        is_from_allocator.then_some(addresses)
     }
 
     /// If a user has changed the requested address since the allocation, returns a copy that has
@@ -156,22 +158,32 @@ impl AddressFields {
         let allocated = self.allocated_addresses()?;
         let requested = self.request()?.as_str();
 
-        let spec_repeats_annotation = self.address.is_some()
-            && self.requested.as_deref().and_then(first_address) == Some(requested);
-        if spec_repeats_annotation {
-            // Earlier versions wrote `loadBalancerIP` beside the annotation, which MetalLB refuses.
-            return Some(Self { address: None, from_pool: self.addresses.clone(), ..self.clone() });
+        // Earlier releases of kube-vip wrote `loadBalancerIP` beside MetalLB's annotation, which MetalLB refuses.
+        if self.repeats_metallb_request() {
+            return Some(Self {
+                load_balancer_ip: None,
+                from_pool: self.addresses.clone(),
+                ..self.clone()
+            });
         }
 
         let is_request_met = allocated == requested || first_address(allocated) == Some(requested);
         if is_request_met {
             return None;
         }
+
+        // `from_pool` repeats `addresses` to mark them as written by the allocator.
         Some(Self {
             addresses: Some(requested.to_owned()),
             from_pool: Some(requested.to_owned()),
             ..self.clone()
         })
+    }
+
+    /// Whether `loadBalancerIP` is set to the first address in MetalLB's annotation `loadBalancerIPs`.
+    fn repeats_metallb_request(&self) -> bool {
+        let Some(load_balancer_ip) = self.load_balancer_ip.as_deref() else { return false };
+        self.metallb_request.as_deref().and_then(first_address) == Some(load_balancer_ip)
     }
 
     /// Whether this allocator or the cloud provider has handled the Service before.
@@ -203,7 +215,7 @@ impl AddressFields {
         let texts: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         Self {
             addresses: Some(texts.join(",")),
-            address: texts.first().cloned(),
+            load_balancer_ip: texts.first().cloned(),
             from_pool: Some(texts.join(",")),
             interface: self.interface.clone().or_else(|| interface.map(str::to_owned)),
             ..self.with_label()
@@ -217,7 +229,8 @@ impl AddressFields {
         (self.is_labelled() && released != *self).then_some(released)
     }
 
-    /// A merge patch that applies only if the `resourceVersion` is still `version`.
+    /// A merge patch that writes these fields to the Service and removes an obsolete label. It applies only if the
+    /// `resourceVersion` is still `version`.
     pub(super) fn patch(&self, version: Option<&str>) -> Value {
         json!({
             "metadata": {
@@ -230,7 +243,7 @@ impl AddressFields {
                 "labels": { (LABEL): self.label, (OLD_LABEL): null },
                 "finalizers": self.finalizers,
             },
-            "spec": { "loadBalancerIP": self.address },
+            "spec": { "loadBalancerIP": self.load_balancer_ip },
         })
     }
 }
@@ -270,9 +283,9 @@ impl Cached for Service {
     /// changes back.
     fn read(object: &Object) -> Option<Self> {
         let Object { metadata, spec, status } = object;
-        let assignment = AddressFields::read(object);
+        let address_fields = AddressFields::read(object);
         let is_load_balancer = spec.kind == "LoadBalancer";
-        if !is_load_balancer && !assignment.is_labelled() {
+        if !is_load_balancer && !address_fields.is_labelled() {
             return None;
         }
 
@@ -284,7 +297,7 @@ impl Cached for Service {
 
         Some(Self {
             labels: object.labels().clone(),
-            pool: pool.map(|name| name.trim().to_owned()),
+            requested_pool: pool.map(|name| name.trim().to_owned()),
             sharing: Sharing::read(object),
             is_from_metallb: object.annotations().keys().any(|key| is_metallb_key(key)),
             uid: object.uid().unwrap_or_default().into(),
@@ -297,7 +310,7 @@ impl Cached for Service {
             families: ip_families(object),
             requires_dual_stack: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             ingress_ips: ingress_ips.collect(),
-            assignment,
+            address_fields,
         })
     }
 }

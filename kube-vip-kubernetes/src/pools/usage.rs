@@ -36,21 +36,8 @@ struct PoolRanges<'a> {
 impl Policy {
     /// The size of each pool and how many of the `used` addresses it has, per IP version.
     pub fn usage(&self, used: &BTreeSet<IpAddr>) -> Vec<PoolUsage> {
-        let named = self.pools().map(|(name, pool)| PoolRanges {
-            name,
-            ranges: &pool.ranges,
-            is_metallb: pool.is_metallb,
-            auto_assign: pool.auto_assign,
-        });
-        let by_namespace = self.by_namespace.valid().map(|(key, pool)| PoolRanges {
-            name: key,
-            ranges: std::slice::from_ref(pool),
-            is_metallb: false,
-            auto_assign: self.metallb.is_none(),
-        });
-
         let mut usages = Vec::new();
-        for PoolRanges { name, ranges, is_metallb, auto_assign } in named.chain(by_namespace) {
+        for PoolRanges { name, ranges, is_metallb, auto_assign } in self.all_pool_ranges() {
             let source = if is_metallb { "IPAddressPool" } else { "ConfigMap" };
             for family in [Family::V4, Family::V6] {
                 let sizes = ranges.iter().map(|range| range.size(family));
@@ -71,5 +58,24 @@ impl Policy {
             }
         }
         usages
+    }
+
+    /// The named pools, followed by the ConfigMap's pools per namespace. Those assign no addresses while MetalLB's
+    /// objects are read.
+    fn all_pool_ranges(&self) -> impl Iterator<Item = PoolRanges<'_>> {
+        let named = self.pools().map(|(name, pool)| PoolRanges {
+            name,
+            ranges: &pool.ranges,
+            is_metallb: pool.is_metallb,
+            auto_assign: pool.auto_assign,
+        });
+        let by_namespace = self.by_namespace.valid_pools().map(move |(key, pool)| PoolRanges {
+            name: key,
+            ranges: std::slice::from_ref(pool),
+            is_metallb: false,
+            auto_assign: self.metallb.is_none(),
+        });
+
+        named.chain(by_namespace)
     }
 }

@@ -93,15 +93,16 @@ impl Slice {
     /// The serving backends for a Service port, with that port's target port; `None` if the slice
     /// does not have the port.
     pub fn of(&self, port: &Port) -> Option<Arc<[Backend]>> {
-        let port = self.find(port)?.port;
+        let target_port = self.find(port)?.port;
         if self.is_unready() {
             return Some(Arc::default());
         }
+
         // The backends are stored with the slice's first target port, so that one needs no copy.
-        if self.backends.first().is_none_or(|backend| backend.port == port) {
+        if self.backends.first().is_none_or(|backend| backend.port == target_port) {
             return Some(Arc::clone(&self.backends));
         }
-        Some(with_port(port, &self.backends))
+        Some(with_port(target_port, &self.backends))
     }
 
     /// The slice's size, as counted against the namespace limit.
@@ -114,18 +115,20 @@ impl Slice {
         Self { name: self.name.clone(), lacks: Some(lacks), ..Self::default() }
     }
 
-    /// Drops the ports that are not in `asked`, the Service's ports. The backends, which are stored
-    /// with the slice's first target port, are updated to match. Returns true if no port was
+    /// Drops the slice's ports that match none of `service_ports` by name and protocol. Returns true if no port was
     /// dropped.
-    pub(super) fn retain_ports(&mut self, asked: &[Port]) -> bool {
-        let asked: HashSet<_> = asked.iter().map(key).collect();
-        if self.ports.iter().all(|port| asked.contains(&key(port))) {
+    pub(super) fn retain_ports(&mut self, service_ports: &[Port]) -> bool {
+        let used_keys: HashSet<_> = service_ports.iter().map(key).collect();
+        if self.ports.iter().all(|port| used_keys.contains(&key(port))) {
             return true;
         }
 
-        self.ports.retain(|port| asked.contains(&key(port)));
+        self.ports.retain(|port| used_keys.contains(&key(port)));
         self.ports.shrink_to_fit();
+
+        // The backends are stored with the slice's first port, which may be another one now.
         self.backends = match self.ports.first() {
+            // Unready backends are marked by port 0, and keep that.
             Some(_) if self.is_unready() => Arc::clone(&self.backends),
             Some(first) => with_port(first.port, &self.backends),
             // Keep one backend, so that `lacks_service_ports` can tell that the slice has endpoints.
@@ -144,57 +147,70 @@ fn with_port(port: u16, backends: &[Backend]) -> Arc<[Backend]> {
     backends.iter().map(|backend| Backend { port, ..*backend }).collect()
 }
 
-/// Parses the slice's ports, sorted by name and protocol, and its backends, sorted by address and
-/// carrying the first port. An invalid port or address is an error.
+/// Parses the slice's ports, and its backends, which carry the first port. An invalid port or address is an error.
 fn ports_and_backends(object: &EndpointSlice) -> Result<(Vec<Port>, Arc<[Backend]>), String> {
+    let ports = read_ports(object)?;
+    let first_port = ports.first().map_or(0, |port| port.port);
+    let backends = read_backends(object, first_port)?;
+    Ok((ports, backends))
+}
+
+/// Parses the slice's ports, sorted by name and protocol. An invalid port number is an error.
+fn read_ports(object: &EndpointSlice) -> Result<Vec<Port>, String> {
     let mut ports = Vec::new();
     for port in object.ports.iter().flatten() {
         // A port without a number means "all ports", which matches no Service port.
         let Some(number) = port.port else { continue };
         ports.push(read_port(port).ok_or_else(|| format!("invalid port {number}"))?);
     }
-    ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
 
-    let first_port = ports.first().map_or(0, |port| port.port);
+    ports.sort_unstable_by(|one, other| key(one).cmp(&key(other)));
+    Ok(collect_exact(ports.into_iter()))
+}
+
+/// Parses the slice's endpoints into backends on `port`, sorted by address and without duplicates. Unready ones are
+/// kept only if no endpoint serves. An invalid address is an error.
+fn read_backends(object: &EndpointSlice, port: u16) -> Result<Arc<[Backend]>, String> {
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
     let mut backends = Vec::new();
-    for entry in object.endpoints.iter().flatten() {
-        if let Some(backend) = endpoint(entry, first_port, namespace)? {
+    for endpoint in object.endpoints.iter().flatten() {
+        if let Some(backend) = read_backend(endpoint, port, namespace)? {
             backends.push(backend);
         }
     }
 
-    // Unready endpoints are kept only if no endpoint serves.
-    if !backends.iter().all(Backend::is_unready) {
+    let has_serving_backend = !backends.iter().all(Backend::is_unready);
+    if has_serving_backend {
         backends.retain(|backend| !backend.is_unready());
     }
-    // For a duplicate address, prefer the ready entry.
+
+    // For a duplicate address, prefer the ready entry, which has the higher weight.
     backends.sort_by_key(|backend| (backend.address, Reverse(backend.weight)));
     backends.dedup_by_key(|backend| backend.address);
-    Ok((collect_exact(ports.into_iter()), backends.into()))
+    Ok(backends.into())
 }
 
-/// Converts an endpoint; one that is terminating but still serving gets weight 0. Only the first address is used
-/// (k8s.io/api/discovery/v1, `Endpoint.Addresses`). A missing condition means ready.
-fn endpoint(
-    object: &objects::Endpoint,
+/// Converts an endpoint into a backend; `None` if it has no address. A ready endpoint gets weight 1, one that is
+/// terminating but still serving weight 0, and any other also port 0. Only the first address is used
+/// (k8s.io/api/discovery/v1, `Endpoint.Addresses`).
+fn read_backend(
+    endpoint: &objects::Endpoint,
     port: u16,
     namespace: &str,
 ) -> Result<Option<Backend>, String> {
-    let Some(text) = object.addresses.first() else { return Ok(None) };
+    let Some(text) = endpoint.addresses.first() else { return Ok(None) };
     let address: IpAddr = text.parse().map_err(|_| format!("invalid IP address {text:?}"))?;
-
-    let EndpointConditions { ready, serving, terminating } = object.conditions;
-    let ready = ready.unwrap_or(true);
-    let drains = !ready && serving.unwrap_or(ready) && terminating.unwrap_or(false);
-
-    // Over the interning quota, an unknown Node name is treated as no Node.
-    let node = object.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
     // Unwrap IPv4-mapped IPv6 addresses.
     let address = address.to_canonical();
-    // Port 0 marks an endpoint that does not serve.
-    let port = if ready || drains { port } else { 0 };
-    Ok(Some(Backend { address, port, weight: u16::from(ready), node }))
+
+    let EndpointConditions { ready, serving, terminating } = endpoint.conditions;
+    let is_ready = ready.unwrap_or(true);
+    let is_draining = !is_ready && serving == Some(true) && terminating == Some(true);
+    let port = if is_ready || is_draining { port } else { 0 };
+
+    // A namespace may intern only a limited number of strings. Beyond that, an unknown Node name counts as no Node.
+    let node = endpoint.node_name.as_deref().and_then(|name| Symbol::heard(name, namespace));
+    Ok(Some(Backend { address, port, weight: u16::from(is_ready), node }))
 }
 
 #[cfg(test)]

@@ -113,18 +113,26 @@ impl Cached for Subsets {
 
     /// Converts each subset of an Endpoints object into a slice with its ready addresses.
     fn read(object: &Self::Object) -> Option<Self> {
-        let slices = object.subsets.iter().enumerate().map(|(index, subset)| {
-            let mut slice = objects::EndpointSlice {
-                endpoints: Some(subset.addresses.iter().map(ready_endpoint).collect()),
-                ports: Some(subset.ports.clone()),
-                ..objects::EndpointSlice::default()
-            };
-            slice.metadata.name = Some(format!("{}-{index}", object.name_any()));
-            slice.metadata.namespace = object.namespace();
-            Slice::read(&slice)
-        });
+        let subsets = object.subsets.iter().enumerate();
+        let slices = subsets.map(|(index, subset)| subset_to_slice(object, index, subset));
         Some(Self(collect_exact(slices)))
     }
+}
+
+/// Converts the ports and ready addresses of a `subset` of the Endpoints `object` into a slice named `NAME-INDEX`.
+fn subset_to_slice(
+    object: &objects::Endpoints,
+    index: usize,
+    subset: &objects::EndpointSubset,
+) -> Slice {
+    let mut slice = objects::EndpointSlice {
+        endpoints: Some(subset.addresses.iter().map(ready_endpoint).collect()),
+        ports: Some(subset.ports.clone()),
+        ..objects::EndpointSlice::default()
+    };
+    slice.metadata.name = Some(format!("{}-{index}", object.name_any()));
+    slice.metadata.namespace = object.namespace();
+    Slice::read(&slice)
 }
 
 fn ready_endpoint(address: &objects::EndpointAddress) -> objects::Endpoint {

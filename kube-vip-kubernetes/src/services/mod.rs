@@ -50,7 +50,7 @@ fn collect_exact<T>(all: impl Iterator<Item = T>) -> Vec<T> {
 
 /// Watches the Services of one or all namespaces. The value is `None` before the first list.
 pub fn follow(server: Access, namespace: Option<&str>) -> watch::Receiver<Option<Services>> {
-    follow_with(server, namespace, true)
+    follow_with(server, namespace, /* reads_spec */ true)
 }
 
 /// Watches the LoadBalancer Services of one or all namespaces, like [`follow`]. If `reads_spec` is

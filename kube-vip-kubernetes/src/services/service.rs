@@ -41,11 +41,11 @@ fn read_ingress(entry: &LoadBalancerIngress) -> Option<Ingress> {
 /// Converts a port; `None` if its number is missing or out of range. The protocol defaults to TCP.
 pub(super) fn read_port(port: &objects::Port) -> Option<Port> {
     let number = u16::try_from(port.port?).ok().filter(|number| *number > 0)?;
-    // The API server does not validate the protocol in a status, so intern it as untrusted.
+    // The API server does not validate the protocol in a status. `heard` limits how many such strings are interned.
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     Some(Port {
         name: port.name.as_deref().unwrap_or_default().into(),
-        protocol: Symbol::heard(protocol, "").unwrap_or_default(),
+        protocol: Symbol::heard(protocol, /* namespace */ "").unwrap_or_default(),
         port: number,
     })
 }
@@ -66,13 +66,11 @@ impl Cached for Service {
             return None;
         }
 
-        let names = annotations(object).map(|(name, _)| name);
-        let unknown =
-            names.filter(|name| !Annotations::NAMES.contains(name) && !WRITTEN.contains(name));
         let has_family = |name| spec.ip_families.iter().any(|family| family == name);
         let policy = spec.external_traffic_policy.as_deref();
 
-        // Who wrote the status, and any Cilium feature in use, are stored among the annotations.
+        // Two facts are stored as extra annotations: which other controller has written the status, and which
+        // feature of Cilium's Service proxy the Service uses.
         let manager = status_manager(object).map(|name| (Annotations::STATUS_MANAGER, name));
         let feature = proxy_feature(object).map(|key| (Annotations::PROXY_FEATURE, key));
 
@@ -81,11 +79,13 @@ impl Cached for Service {
             uid: object.uid().unwrap_or_default().into(),
             created: object.metadata.creation_timestamp.clone(),
             annotations: annotations(object).chain(manager).chain(feature).collect(),
-            unknown: unknown.take(MAX_UNKNOWN).map(Into::into).collect(),
+            unknown: unknown_annotations(object).take(MAX_UNKNOWN).map(Into::into).collect(),
             class: spec.load_balancer_class.clone(),
             address: spec.load_balancer_ip.clone().filter(|text| !text.is_empty()),
             ingress: collect_exact(status.load_balancer.ingress.iter().filter_map(read_ingress)),
-            policy: policy.and_then(|policy| Symbol::heard(policy, "")).unwrap_or_default(),
+            policy: policy
+                .and_then(|policy| Symbol::heard(policy, /* namespace */ ""))
+                .unwrap_or_default(),
             client_affinity: client_affinity(spec),
             source_ranges: spec.load_balancer_source_ranges.clone(),
             ports: collect_exact(spec.ports.iter().filter_map(read_port)),
@@ -98,6 +98,12 @@ impl Cached for Service {
 fn annotations(object: &Object) -> impl Iterator<Item = (&str, &str)> {
     let all = object.annotations().iter();
     all.filter_map(|(key, text)| Some((key.strip_prefix(PREFIX)?, text.as_str())))
+}
+
+/// The names, without [`PREFIX`], of the annotations that have that prefix but mean nothing to kube-vip.
+fn unknown_annotations(object: &Object) -> impl Iterator<Item = &str> {
+    let names = annotations(object).map(|(name, _)| name);
+    names.filter(|name| !Annotations::NAMES.contains(name) && !WRITTEN.contains(name))
 }
 
 /// The first annotation by which Cilium changes which clients or backends a Service has.
@@ -116,15 +122,16 @@ fn proxy_feature(object: &Object) -> Option<&'static str> {
     None
 }
 
-/// The field manager that has written the Service's load balancer status. `None` if the status is
-/// empty, or the manager is unknown or kube-vip's own [`MANAGER`].
+/// The field manager that has written the Service's load balancer status, or `metallb` if that was MetalLB. `None` if
+/// the status is empty, or the manager is unknown or kube-vip's own [`MANAGER`].
 fn status_manager(object: &Object) -> Option<&str> {
+    // Deserialization keeps only the entry of `managedFields` that owns the status.
     let manager = object.managed_fields().first().and_then(|entry| entry.manager.as_deref());
     if object.status.load_balancer.ingress.is_empty() || manager == Some(MANAGER) {
         return None;
     }
 
-    // MetalLB's executable is only called `controller`.
+    // MetalLB's field manager is just `controller`, after its executable, so it is recognised by its annotation.
     let is_from_metallb = object
         .annotations()
         .keys()

@@ -29,20 +29,20 @@ const MAX_SLICES_PER_SERVICE: usize = 1024;
 /// EndpointSlices indexed by Service.
 #[derive(Clone, Debug, Default)]
 pub struct Slices {
-    all: BTreeMap<Name, Vec<Arc<Slice>>>,
+    by_service: BTreeMap<Name, Vec<Arc<Slice>>>,
     /// The Service of each slice whose name does not follow Kubernetes' `SERVICE-SUFFIX` pattern.
     misnamed: BTreeMap<Name, Name>,
     /// The number of cached endpoints and ports per namespace.
-    amounts: HashMap<Arc<str>, usize>,
+    entry_counts: HashMap<Arc<str>, usize>,
     /// The Services whose slices changed recently, newest last.
-    recent: VecDeque<Name>,
+    change_log: VecDeque<Name>,
     changes: u64,
 }
 
 /// A slice with its Service's name, and the Service itself if it is of type LoadBalancer.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Labelled {
-    name: Arc<str>,
+    service_name: Arc<str>,
     service: Option<Arc<Service>>,
     slice: Slice,
 }
@@ -58,12 +58,12 @@ impl Cached for Labelled {
     /// Converts an EndpointSlice, along with its Service's name; `None` if it has no Service label
     /// or no IP addresses.
     fn read(object: &EndpointSlice) -> Option<Self> {
-        let name = service(object)?.into();
+        let service_name = service(object)?.into();
         // FQDN slices contain no IP addresses.
         if object.address_type.as_deref() == Some("FQDN") {
             return None;
         }
-        Some(Self { name, service: object.service.clone(), slice: Slice::read(object) })
+        Some(Self { service_name, service: object.service.clone(), slice: Slice::read(object) })
     }
 }
 
@@ -75,16 +75,18 @@ pub(super) fn service(object: &EndpointSlice) -> Option<&str> {
 impl Slices {
     /// The slices of a Service.
     pub fn of(&self, service: &Name) -> &[Arc<Slice>] {
-        self.all.get(service).map_or(&[], Vec::as_slice)
+        self.by_service.get(service).map_or(&[], Vec::as_slice)
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &Arc<Slice>> {
-        self.all.values().flatten()
+        self.by_service.values().flatten()
     }
 
     /// All slices, each with its Service's name.
     pub(crate) fn with_services(&self) -> impl Iterator<Item = (&Name, &Slice)> {
-        self.all.iter().flat_map(|(name, slices)| slices.iter().map(move |slice| (name, &**slice)))
+        self.by_service
+            .iter()
+            .flat_map(|(name, slices)| slices.iter().map(move |slice| (name, &**slice)))
     }
 
     /// The change counter, for [`Self::changed_since`].
@@ -95,25 +97,25 @@ impl Slices {
     /// The Services whose slices changed since the counter was `changes`. `None` if the change log is too short.
     pub fn changed_since(&self, changes: u64) -> Option<impl Iterator<Item = &Name>> {
         let missed = usize::try_from(self.changes.checked_sub(changes)?).ok()?;
-        let first_missed = self.recent.len().checked_sub(missed)?;
-        Some(self.recent.range(first_missed..))
+        let first_missed = self.change_log.len().checked_sub(missed)?;
+        Some(self.change_log.range(first_missed..))
     }
 
     /// Adds a slice to a Service, or replaces the one of the same name. Updates the namespace's
     /// total of cached endpoints and ports, and the change log.
     pub fn add(&mut self, service: Name, slice: Slice) {
-        let amount = self.amounts.entry(Arc::clone(&service.namespace)).or_default();
-        *amount += slice.size();
+        let entry_count = self.entry_counts.entry(Arc::clone(&service.namespace)).or_default();
+        *entry_count += slice.size();
 
-        let slices = self.all.entry(service.clone()).or_default();
-        match slices.iter_mut().find(|known| known.name == slice.name) {
-            Some(known) => {
-                *amount -= known.size();
-                *known = Arc::new(slice);
+        let slices = self.by_service.entry(service.clone()).or_default();
+        match slices.iter_mut().find(|existing| existing.name == slice.name) {
+            Some(existing) => {
+                *entry_count -= existing.size();
+                *existing = Arc::new(slice);
             }
             None => {
-                // A deletion gives only the slice's name, so remember a Service that cannot be
-                // derived from it.
+                // A deletion gives only the slice's name, which normally starts with its Service's. If it does not,
+                // remember the Service.
                 if !possible_service_names(&slice.name).any(|name| *name == *service.name) {
                     let name = Name { name: (*slice.name).into(), ..service.clone() };
                     self.misnamed.insert(name, service.clone());
@@ -148,91 +150,107 @@ impl Slices {
 
     /// Removes a slice of this Service, and returns whether it existed.
     fn remove_from(&mut self, service: Name, name: &str) -> bool {
-        let Some(slices) = self.all.get_mut(&service) else { return false };
+        let Some(slices) = self.by_service.get_mut(&service) else { return false };
         let Some(index) = slices.iter().position(|slice| *slice.name == *name) else {
             return false;
         };
 
         let slice = slices.remove(index);
         if slices.is_empty() {
-            self.all.remove(&service);
+            self.by_service.remove(&service);
         }
         self.release_quota(&service.namespace, &slice);
         self.record_change(service);
         true
     }
 
-    fn amount(&self, namespace: &str) -> usize {
-        self.amounts.get(namespace).copied().unwrap_or_default()
+    fn entry_count(&self, namespace: &str) -> usize {
+        self.entry_counts.get(namespace).copied().unwrap_or_default()
     }
 
     /// Subtracts a slice's endpoints and ports from its namespace's total, which the cache limit
     /// applies to.
     fn release_quota(&mut self, namespace: &str, slice: &Slice) {
-        if let Some(amount) = self.amounts.get_mut(namespace) {
-            *amount -= slice.size();
-            if *amount == 0 {
-                self.amounts.remove(namespace);
+        if let Some(entry_count) = self.entry_counts.get_mut(namespace) {
+            *entry_count -= slice.size();
+            if *entry_count == 0 {
+                self.entry_counts.remove(namespace);
             }
         }
     }
 
     fn record_change(&mut self, service: Name) {
         self.changes += 1;
-        if self.recent.len() == CHANGE_LOG_LENGTH {
-            self.recent.pop_front();
+        if self.change_log.len() == CHANGE_LOG_LENGTH {
+            self.change_log.pop_front();
         }
-        self.recent.push_back(service);
+        self.change_log.push_back(service);
     }
 
     /// Reduces a slice to what should be cached: only the ports that its Service uses. Without a
-    /// LoadBalancer Service, or beyond the limits per namespace and Service, only a placeholder
-    /// with its name remains. `lacks` records why something was dropped.
-    fn trim(&self, name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
+    /// LoadBalancer Service, or beyond the cache limits, only a placeholder with its name remains. The slice's field
+    /// `lacks` records why something was dropped.
+    fn trim(&self, service_name: &Name, service: Option<&Service>, mut slice: Slice) -> Slice {
         let Some(service) = service else { return slice.placeholder(Omission::Unasked(None)) };
-        if slice.lacks.is_none() {
+
+        let is_valid = slice.lacks.is_none();
+        if is_valid {
             let has_kept_all_ports = slice.retain_ports(&service.ports);
             if !has_kept_all_ports {
-                slice.lacks = Some(Omission::Unasked(Some(digest(&service.ports))));
+                // The hash tells later whether the Service's ports have changed.
+                slice.lacks = Some(Omission::Unasked(Some(hash_ports(&service.ports))));
             }
         }
 
-        let mut other_entries = self.amount(&name.namespace);
+        if self.has_room_for(service_name, &slice) {
+            slice
+        } else {
+            slice.placeholder(Omission::Room)
+        }
+    }
+
+    /// Whether `slice` fits within the limits on endpoints and ports per namespace, and on slices per Service. Its own
+    /// earlier version does not count, nor do the placeholders of slices that have not fitted.
+    fn has_room_for(&self, service_name: &Name, slice: &Slice) -> bool {
+        let mut other_entries = self.entry_count(&service_name.namespace);
         let mut other_slices = 0;
-        for known in self.of(name) {
-            if known.name == slice.name {
-                other_entries -= known.size();
-            } else if known.lacks != Some(Omission::Room) {
+        for existing in self.of(service_name) {
+            if existing.name == slice.name {
+                other_entries -= existing.size();
+            } else if existing.lacks != Some(Omission::Room) {
                 other_slices += 1;
             }
         }
 
-        let fits = other_entries + slice.size() <= MAX_NAMESPACE_ENTRIES
-            && other_slices < MAX_SLICES_PER_SERVICE;
-        if fits { slice } else { slice.placeholder(Omission::Room) }
+        other_entries + slice.size() <= MAX_NAMESPACE_ENTRIES
+            && other_slices < MAX_SLICES_PER_SERVICE
     }
 
-    /// Frees unused slices, and returns the Services whose slices must be relisted. `retry` includes slices that
-    /// exceeded a limit and may fit now.
-    pub(super) fn services_to_relist(&mut self, services: &Services, retry: bool) -> Vec<Name> {
-        let all: Vec<Name> = self.all.keys().cloned().collect();
-        self.services_to_relist_among(&all, services, retry)
+    /// Frees unused slices, and returns the Services whose slices must be listed again. `retry_over_limit` includes
+    /// slices that exceeded a cache limit and may fit now.
+    pub(super) fn services_to_relist(
+        &mut self,
+        services: &Services,
+        retry_over_limit: bool,
+    ) -> Vec<Name> {
+        let all: Vec<Name> = self.by_service.keys().cloned().collect();
+        self.services_to_relist_among(&all, services, retry_over_limit)
     }
 
     /// Returns those of the Services in `names` whose cached slices are incomplete and must be
-    /// listed again, and frees the slices of those that are no longer in `services`. `retry`
+    /// listed again, and frees the slices of those that are no longer in `services`. `retry_over_limit`
     /// includes slices that exceeded a cache limit and may fit now.
     pub(super) fn services_to_relist_among(
         &mut self,
         names: &[Name],
         services: &Services,
-        retry: bool,
+        retry_over_limit: bool,
     ) -> Vec<Name> {
         let mut incomplete = Vec::new();
         let mut unused = Vec::new();
         for name in names {
             if let Some(service) = services.get(name) {
-                if self.needs_relist(name, service, retry) {
+                if self.needs_relist(name, service, retry_over_limit) {
                     incomplete.push(name.clone());
                 }
             } else if self.of(name).iter().any(|slice| slice.size() > 0) {
@@ -246,14 +264,16 @@ impl Slices {
         incomplete
     }
 
-    /// Whether the Service's slices were trimmed for other ports than it has now or, with `retry`,
-    /// exceeded a limit and may fit now.
-    fn needs_relist(&self, name: &Name, service: &Service, retry: bool) -> bool {
+    /// Whether the Service's slices must be listed again, because ports were dropped from them that it may use by now.
+    /// With `retry_over_limit`, so must slices that exceeded a cache limit, if their namespace is less than half full.
+    fn needs_relist(&self, name: &Name, service: &Service, retry_over_limit: bool) -> bool {
         self.of(name).iter().any(|slice| match &slice.lacks {
-            Some(Omission::Unasked(ports)) => *ports != Some(digest(&service.ports)),
+            // The slice was reduced to the Service ports with this hash, or has none if the Service was unknown.
+            Some(Omission::Unasked(ports_hash)) => *ports_hash != Some(hash_ports(&service.ports)),
             Some(Omission::Room) => {
-                retry && self.amount(&name.namespace) < MAX_NAMESPACE_ENTRIES / 2
+                retry_over_limit && self.entry_count(&name.namespace) < MAX_NAMESPACE_ENTRIES / 2
             }
+            // The slice is invalid, or complete.
             Some(Omission::Sense(_)) | None => false,
         })
     }
@@ -261,12 +281,12 @@ impl Slices {
     /// Frees the slices of a Service that no longer needs them. Their names are kept, so that they
     /// can be listed again if it does.
     fn replace_with_placeholders(&mut self, service: Name) {
-        let Some(mut slices) = self.all.remove(&service) else { return };
+        let Some(mut slices) = self.by_service.remove(&service) else { return };
         for slice in &mut slices {
             self.release_quota(&service.namespace, slice);
             *slice = Arc::new(slice.placeholder(Omission::Unasked(None)));
         }
-        self.all.insert(service, slices);
+        self.by_service.insert(service, slices);
     }
 }
 
@@ -277,7 +297,7 @@ fn possible_service_names(slice: &str) -> impl Iterator<Item = &str> {
 
 /// A hash of the ports' names and protocols, to detect that a Service's ports have changed since
 /// its slices were trimmed.
-fn digest(ports: &[Port]) -> u64 {
+fn hash_ports(ports: &[Port]) -> u64 {
     let mut hasher = DefaultHasher::new();
     for Port { name, protocol, .. } in ports {
         (name, protocol).hash(&mut hasher);
@@ -287,7 +307,7 @@ fn digest(ports: &[Port]) -> u64 {
 
 impl Cache<Labelled> for Slices {
     fn add(&mut self, Name { namespace, .. }: Name, cached: Labelled) {
-        let service = Name { namespace, name: cached.name };
+        let service = Name { namespace, name: cached.service_name };
         let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
         self.add(service, slice);
     }
@@ -296,11 +316,11 @@ impl Cache<Labelled> for Slices {
     /// whether the cache changed.
     fn set(&mut self, Name { namespace, name }: Name, cached: Option<Labelled>) -> bool {
         let Some(cached) = cached else { return self.remove(&namespace, &name) };
-        let service = Name { namespace, name: cached.name };
+        let service = Name { namespace, name: cached.service_name };
         let slice = self.trim(&service, cached.service.as_deref(), cached.slice);
 
-        match self.of(&service).iter().find(|known| known.name == slice.name) {
-            Some(known) if **known == slice => return false,
+        match self.of(&service).iter().find(|existing| existing.name == slice.name) {
+            Some(existing) if **existing == slice => return false,
             Some(_) => {}
             // The slice may have moved from another Service.
             None => {
@@ -312,15 +332,15 @@ impl Cache<Labelled> for Slices {
     }
 
     fn pack(&mut self) {
-        self.all = std::mem::take(&mut self.all).into_iter().collect();
+        self.by_service = std::mem::take(&mut self.by_service).into_iter().collect();
     }
 
     /// Prepares this freshly listed cache to replace `before` by continuing its change counter, and
     /// returns whether they differ.
     fn supersede(&mut self, before: Self) -> bool {
-        let changed = self.all != before.all;
+        let changed = self.by_service != before.by_service;
         // The change log does not span a relist.
-        self.recent.clear();
+        self.change_log.clear();
         self.changes = before.changes + u64::from(changed);
         changed
     }
@@ -341,7 +361,7 @@ mod tests {
         let asks = Service { ports: ports.clone(), ..Service::default() };
         let slice = Slice { name: slice.into(), ports, ..Slice::default() };
         let name = of(&slice.name);
-        (name, Some(Labelled { name: service.into(), service: Some(asks.into()), slice }))
+        (name, Some(Labelled { service_name: service.into(), service: Some(asks.into()), slice }))
     }
 
     fn port(name: &str) -> Port {
@@ -428,9 +448,9 @@ mod tests {
             (slices.services_to_relist(&three, false), cached(&slices)),
             (Vec::new(), [2, 0])
         );
-        assert_eq!(slices.amounts.values().sum::<usize>(), 2);
+        assert_eq!(slices.entry_counts.values().sum::<usize>(), 2);
         assert!(slices.remove("shop", "a") && slices.remove("shop", "b"));
-        assert!(slices.amounts.is_empty());
+        assert!(slices.entry_counts.is_empty());
     }
 
     #[test]

@@ -51,7 +51,7 @@ pub struct Statuses<W> {
 impl<W: Wanted> Statuses<W> {
     /// Starts the task. `services` supplies the current state, and `node` is the reporting instance of events.
     pub fn start(server: Access, node: &str, services: watch::Receiver<Option<Services>>) -> Self {
-        Self::start_with(server, node, services, false)
+        Self::start_with(server, node, services, /* allocator_owns_status */ false)
     }
 
     /// Starts the task that writes Service statuses, like [`Self::start`]. With
@@ -158,31 +158,22 @@ impl<W: Wanted> Compared<W> {
 }
 
 impl<W: Wanted> Writer<W> {
-    /// Writes the statuses that differ from the desired ones in batches, and then waits for a
-    /// change or the next retry.
+    /// Writes the Service statuses that differ from the desired ones in `updates`, and then waits for a change or the
+    /// next retry. A large backlog is postponed briefly, and Services that another controller keeps reverting are
+    /// reported.
     async fn run(mut self, mut updates: watch::Receiver<CowMap<Name, W>>) {
         let mut backlog_since = None;
         loop {
             let WritePlan { due, rate_limit_ends, contested } =
                 self.plan_writes(&updates.borrow_and_update());
-            self.report(contested).await;
+            self.report_conflicts(contested).await;
 
             if let Some(until) = self.postpone_backlog(due.len(), &mut backlog_since) {
                 sleep_until(until).await;
                 continue;
             }
 
-            for batch in due.chunks(MAX_CONCURRENT_WRITES) {
-                self.write(batch).await;
-                if updates.has_changed().unwrap_or(true) {
-                    // Ownership may have moved to another host.
-                    break;
-                }
-            }
-            if due.len() > 1 {
-                // Close the HTTP/1 connections opened for the concurrent writes.
-                self.server.renew();
-            }
+            self.write_in_batches(&due, &updates).await;
 
             let next_attempt = self.next_retry().into_iter().chain(rate_limit_ends).min();
             tokio::select! {
@@ -193,8 +184,25 @@ impl<W: Wanted> Writer<W> {
         }
     }
 
-    /// Returns until when the due writes must wait, if they do not fit into one batch. Such a backlog
-    /// indicates a failover, whose Lease writes must go first.
+    /// Writes the `due` statuses one batch after the other. Stops early once `updates` has new desired statuses,
+    /// because another host may be responsible for the Services by then.
+    async fn write_in_batches(&mut self, due: &[W], updates: &watch::Receiver<CowMap<Name, W>>) {
+        for batch in due.chunks(MAX_CONCURRENT_WRITES) {
+            self.write_batch(batch).await;
+            if updates.has_changed().unwrap_or(true) {
+                break;
+            }
+        }
+
+        if due.len() > 1 {
+            // Dropping the client closes the HTTP/1 connections that it has opened for concurrent writes.
+            self.server.renew();
+        }
+    }
+
+    /// Returns until when the due writes must wait, or `None` if they may be sent now. More than one batch of them
+    /// indicates a failover, whose Lease writes must go first. Such a backlog waits for [`FAILOVER_DELAY`] from
+    /// `backlog_since`, which this sets when it begins and clears when it ends.
     fn postpone_backlog(
         &mut self,
         due_writes: usize,
@@ -205,7 +213,7 @@ impl<W: Wanted> Writer<W> {
             return None;
         }
 
-        // Drop the snapshot, which would keep the old version of every updated Service in memory.
+        // Forget the last comparison: it would keep the old version of each updated Service in memory.
         self.compared = Compared::default();
         let failover_settled = *backlog_since.get_or_insert_with(Instant::now) + FAILOVER_DELAY;
         (Instant::now() < failover_settled).then_some(failover_settled)
@@ -217,7 +225,7 @@ impl<W: Wanted> Writer<W> {
         let retries = self
             .last_attempts
             .iter()
-            .map(|(name, (_, at))| self.limiter.next(name, now).max(*at + RETRY_INTERVAL));
+            .map(|(name, (_, at))| self.limiter.next_token_at(name, now).max(*at + RETRY_INTERVAL));
         retries.min()
     }
 
@@ -225,41 +233,52 @@ impl<W: Wanted> Writer<W> {
     /// returned as `contested`, since another controller probably keeps reverting them. One that
     /// was just written waits for `RETRY_INTERVAL`.
     fn plan_writes(&mut self, wanted: &CowMap<Name, W>) -> WritePlan<W> {
+        self.update_outdated(wanted);
+        let Compared { services, outdated, .. } = &self.compared;
+
+        let now = Instant::now();
+        let mut plan =
+            WritePlan { due: Vec::new(), rate_limit_ends: None, contested: Contested::new() };
+        for status in outdated.iter().filter_map(|name| wanted.get(name)) {
+            let name = status.name();
+            let allowed_at = self.limiter.next_token_at(name, now);
+
+            let is_rate_limited = allowed_at > now;
+            if is_rate_limited {
+                if plan.rate_limit_ends.is_none_or(|earliest| allowed_at < earliest) {
+                    plan.rate_limit_ends = Some(allowed_at);
+                }
+                if let Some(service) = services.get(name) {
+                    plan.contested.insert(name.clone(), Arc::clone(&service.uid));
+                }
+            } else if !self.was_recently_attempted(name) {
+                plan.due.push(status.clone());
+            }
+        }
+        plan
+    }
+
+    /// Finds out which Services differ from their `wanted` status, and forgets the write attempts and errors of the
+    /// others. An attempt is also forgotten if another status is wanted by now.
+    fn update_outdated(&mut self, wanted: &CowMap<Name, W>) {
         let services = self.services.borrow_and_update().clone();
         self.compared.update(wanted, services.unwrap_or_default(), self.allocator_owns_status);
 
-        let Compared { services, outdated, .. } = &self.compared;
+        let outdated = &self.compared.outdated;
         self.last_attempts.retain(|name, (attempted, _)| {
             wanted.get(name) == Some(attempted) && outdated.contains(name)
         });
         self.errors.retain(|name| outdated.contains(name));
+    }
 
-        let now = Instant::now();
-        let mut due = Vec::new();
-        let mut rate_limit_ends: Option<Instant> = None;
-        let mut contested = Contested::new();
-        for wanted in outdated.iter().filter_map(|name| wanted.get(name)) {
-            let name = wanted.name();
-            let allowed_at = self.limiter.next(name, now);
-            if allowed_at > now {
-                rate_limit_ends =
-                    Some(rate_limit_ends.map_or(allowed_at, |earliest| earliest.min(allowed_at)));
-                if let Some(service) = services.get(name) {
-                    contested.insert(name.clone(), Arc::clone(&service.uid));
-                }
-                continue;
-            }
-
-            let last_attempt = self.last_attempts.get(name);
-            if last_attempt.is_none_or(|(_, at)| at.elapsed() >= RETRY_INTERVAL) {
-                due.push(wanted.clone());
-            }
-        }
-        WritePlan { due, rate_limit_ends, contested }
+    fn was_recently_attempted(&self, name: &Name) -> bool {
+        self.last_attempts
+            .get(name)
+            .is_some_and(|(_, attempted_at)| attempted_at.elapsed() < RETRY_INTERVAL)
     }
 
     /// Reports the Services whose status another controller keeps reverting.
-    async fn report(&mut self, contested: Contested) {
+    async fn report_conflicts(&mut self, contested: Contested) {
         if contested.is_empty() {
             return;
         }
@@ -269,9 +288,9 @@ impl<W: Wanted> Writer<W> {
         }
     }
 
-    /// Writes a batch of statuses concurrently. Each write that does not fail counts against its
-    /// Service's rate limit.
-    async fn write(&mut self, due: &[W]) {
+    /// Writes a batch of statuses concurrently, and logs new errors. Each write that does not fail counts against its
+    /// Service's rate limit. After a failure, the next batch uses a new client.
+    async fn write_batch(&mut self, due: &[W]) {
         // Record the attempt first, so that a failure to create the client is retried too.
         let now = Instant::now();
         for wanted in due {
@@ -280,7 +299,8 @@ impl<W: Wanted> Writer<W> {
 
         let client = match self.server.client().await {
             Ok(client) => client,
-            Err(error) => return self.log(due[0].name(), Err(error)),
+            // The error affects all Services alike, so it is logged only for the first.
+            Err(error) => return self.log_result(due[0].name(), Err(error)),
         };
 
         let writes = due
@@ -288,7 +308,7 @@ impl<W: Wanted> Writer<W> {
             .map(|wanted| write_with_retries(&client, wanted, self.allocator_owns_status));
         for (wanted, result) in due.iter().zip(join_all(writes).await) {
             let result = match result {
-                // The Service was deleted, or keeps changing.
+                // A Service that was deleted, or keeps changing, does not count as a failure.
                 Err(kube::Error::Api(status)) if [404, 409].contains(&status.code) => Ok(()),
                 result => result,
             };
@@ -297,13 +317,13 @@ impl<W: Wanted> Writer<W> {
             } else {
                 self.server.renew();
             }
-            self.log(wanted.name(), result);
+            self.log_result(wanted.name(), result);
         }
     }
 
     /// Logs a new error from writing a Service's status, or the recovery once no write fails any
     /// more.
-    fn log(&mut self, name: &Name, result: kube::Result<()>) {
+    fn log_result(&mut self, name: &Name, result: kube::Result<()>) {
         let error = result.err().map(|error| error::of_request(&error));
         self.errors.record(
             name,
@@ -328,7 +348,7 @@ fn annotations(wanted: &impl Wanted) -> impl Iterator<Item = (&'static str, Opti
 }
 
 /// Sets the desired annotations on the object, and returns whether any has changed.
-fn annotate(object: &mut FullService, wanted: &impl Wanted) -> bool {
+fn set_annotations(object: &mut FullService, wanted: &impl Wanted) -> bool {
     let all = object.metadata.annotations.get_or_insert_default();
 
     let mut is_changed = false;
@@ -371,37 +391,43 @@ async fn write(
     let api: Api<FullService> = Api::namespaced(client, &name.namespace);
     let mut object = api.get(&name.name).await?;
 
-    // A recreated Service would take the address in its status for its own.
+    // A new Service of the same name must not get the old one's address, which it would then keep.
     let is_recreated = wanted.uid().is_some() && wanted.uid() != object.metadata.uid.as_deref();
     if is_recreated {
         return Ok(());
     }
 
-    annotate(&mut object, wanted);
+    set_annotations(&mut object, wanted);
+    // The allocator leaves the status alone if the Service names its addresses in this annotation.
     let own_addresses = object.annotations().get("kube-vip.io/loadbalancerIPs");
     let has_own_addresses = own_addresses.is_some_and(|text| !text.trim().is_empty());
     if !allocator_owns_status || has_own_addresses {
-        let ingress: Vec<Value> = wanted
-            .ingress()
-            .iter()
-            .map(|ingress| entry(ingress, wanted.is_proxied(ingress)))
-            .collect();
-        let status = object.data.entry("status").or_insert_with(|| json!({}));
-        status["loadBalancer"] = json!({ "ingress": ingress });
+        set_load_balancer_status(&mut object, wanted);
     }
 
     // A status update also writes annotations (k8s.io/kubernetes, pkg/registry/core/service/strategy.go,
     // `serviceStatusStrategy`). Fall back to a regular update if the server ignores them.
     let mut object = api.replace_status(&name.name, &PostParams::default(), &object).await?;
-    let were_annotations_ignored = annotate(&mut object, wanted);
+    let were_annotations_ignored = set_annotations(&mut object, wanted);
     if were_annotations_ignored {
         api.replace(&name.name, &PostParams::default(), &object).await?;
     }
     Ok(())
 }
 
+/// Replaces the object's `status.loadBalancer` with the desired one.
+fn set_load_balancer_status(object: &mut FullService, wanted: &impl Wanted) {
+    let mut entries = Vec::new();
+    for ingress in wanted.ingress() {
+        entries.push(ingress_entry(&ingress, wanted.is_proxied(&ingress)));
+    }
+
+    let status = object.data.entry("status").or_insert_with(|| json!({}));
+    status["loadBalancer"] = json!({ "ingress": entries });
+}
+
 /// An entry of `status.loadBalancer.ingress` as JSON. With `is_proxied`, it has `ipMode: Proxy`.
-fn entry(ingress: &Ingress, is_proxied: bool) -> Value {
+fn ingress_entry(ingress: &Ingress, is_proxied: bool) -> Value {
     let ports =
         ingress.ports.iter().map(|port| json!({ "port": port.port, "protocol": &*port.protocol }));
     let ports: Vec<Value> = ports.collect();

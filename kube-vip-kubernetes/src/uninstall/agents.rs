@@ -45,27 +45,36 @@ impl Identity {
     /// (control plane, Services, or a named installation), and the instance name under which it
     /// keeps its state on the node.
     pub(super) fn from_container(container: &Value) -> Self {
-        let probed = probed_instance(container);
-        let has_services = is_enabled(container, "svc_enable", "services")
-            .unwrap_or(probed != Some(CONTROL_PLANE_INSTANCE));
+        // If the setting cannot be read, the instance name in the liveness probe tells the role.
+        let instance_in_probe = probed_instance(container);
+        let serves_services = is_enabled(container, "svc_enable", "services")
+            .unwrap_or(instance_in_probe != Some(CONTROL_PLANE_INSTANCE));
 
         let mut identity = match setting(container, "svc_installation", "installation") {
             Some(name) => Self::from_instance(name),
-            None if has_services => Self::from_instance(SERVICES_INSTANCE),
+            None if serves_services => Self::from_instance(SERVICES_INSTANCE),
             None => Self::from_instance(CONTROL_PLANE_INSTANCE),
         };
 
-        let explicit_instance = probed
+        // An explicit instance name replaces the role's default one.
+        let explicit_instance = instance_in_probe
             .or_else(|| setting(container, "instance_name", "instanceName"))
             .or_else(|| setting(container, "INSTANCE_NAME", "instanceName"));
         if let Some(name) = explicit_instance {
-            // Normalize the name as the agent does for its file names.
-            identity.instance =
-                name.to_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-            identity.instance.truncate(32);
+            identity.instance = normalize_instance(name);
         }
         identity
     }
+}
+
+/// Normalizes an instance name as the agent does for its file names.
+fn normalize_instance(name: &str) -> String {
+    const MAX_LENGTH: usize = 32;
+
+    let mut normalized =
+        name.to_lowercase().replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    normalized.truncate(MAX_LENGTH);
+    normalized
 }
 
 /// A Pod that runs an agent, or is about to.
@@ -83,7 +92,7 @@ impl Agent {
 
         let on_hosts = ListParams::default().fields("spec.hostNetwork=true");
         let pods = match cluster.list(PODS, on_hosts).await {
-            // Old API servers lack that selector.
+            // Old API servers reject that field selector.
             Err(UninstallError::Rejected { code: 400, .. }) => {
                 cluster.list(PODS, ListParams::default()).await?
             }

@@ -36,6 +36,19 @@ struct Connection {
     has_answered: AtomicBool,
 }
 
+impl Connection {
+    fn client(&self) -> Client {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Replaces the client, so that the next request opens a new connection.
+    fn reconnect(&self) -> Result<()> {
+        let client = new_client(&self.config)?;
+        *self.client.lock().unwrap_or_else(PoisonError::into_inner) = client;
+        Ok(())
+    }
+}
+
 impl Cluster {
     /// Uses kubectl's configuration, or the Pod's service account.
     ///
@@ -83,6 +96,7 @@ impl Cluster {
     pub(super) async fn write(&self, path: &str, object: &Value) -> Result<Value> {
         let options = PostParams::default();
         match self.create(path, object, &options).await {
+            // The object exists already.
             Err(UninstallError::Rejected { code: 409, .. }) => {}
             other => return other,
         }
@@ -120,39 +134,46 @@ impl Cluster {
     ) -> Result<Value> {
         let request =
             request.map_err(|error| UninstallError::Request("name", error.to_string()))?;
+        let Self(connection) = self;
         let deadline = Instant::now() + RETRY_PERIOD;
+
         loop {
-            let client = self.0.client.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let client = connection.client();
             let cause = match timeout(REQUEST_TIMEOUT, client.request(request.clone())).await {
                 Ok(Ok(answer)) => {
-                    self.0.has_answered.store(true, Ordering::Relaxed);
+                    connection.has_answered.store(true, Ordering::Relaxed);
                     return Ok(answer);
                 }
                 Ok(Err(kube::Error::Api(status))) => {
-                    let code = status.code;
-                    let is_temporary = code == 429 || code >= 500;
-                    if !is_temporary || Instant::now() >= deadline {
-                        let message = status.message;
-                        return Err(UninstallError::Rejected { operation, code, message });
+                    if is_temporary(status.code) && Instant::now() < deadline {
+                        sleep(POLL_INTERVAL).await;
+                        continue;
                     }
-                    sleep(POLL_INTERVAL).await;
-                    continue;
+                    return Err(UninstallError::Rejected {
+                        operation,
+                        code: status.code,
+                        message: status.message,
+                    });
                 }
                 Ok(Err(error)) => error::of_request(&error),
                 Err(_) => format!("timeout after {REQUEST_TIMEOUT:?}"),
             };
 
-            // If the server has never answered, the kubeconfig is probably wrong, so do not retry.
-            if !self.0.has_answered.load(Ordering::Relaxed) || Instant::now() >= deadline {
+            // The server was not reached. If it has never answered, the kubeconfig is probably wrong, so do not retry.
+            if !connection.has_answered.load(Ordering::Relaxed) || Instant::now() >= deadline {
                 return Err(UninstallError::Unreachable { operation, cause });
             }
 
             // The old connection may lead to the VIP's previous owner.
             sleep(POLL_INTERVAL).await;
-            let client = new_client(&self.0.config)?;
-            *self.0.client.lock().unwrap_or_else(PoisonError::into_inner) = client;
+            connection.reconnect()?;
         }
     }
+}
+
+/// Whether an HTTP status is "Too Many Requests" or a server error.
+fn is_temporary(code: u16) -> bool {
+    code == 429 || code >= 500
 }
 
 fn new_client(config: &Config) -> Result<Client> {

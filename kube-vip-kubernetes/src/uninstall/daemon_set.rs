@@ -55,7 +55,7 @@ impl DaemonSet {
         let container = agent_container(&object).ok_or(UninstallError::Foreign)?.clone();
         let mut target = Target::new(namespace, name, &object["spec"]["template"], &container);
 
-        // Only the Pods show the pull secrets of their service account.
+        // The cleanup Pods need the pull secrets of the agents' service account, which only the agents' Pods show.
         let agents = Agent::list(cluster).await?;
         if let Some(agent) = agents.iter().find(|agent| agent.belongs_to(&target)) {
             copy_fields(&agent.pod["spec"], &mut target.template["spec"], &["imagePullSecrets"]);
@@ -90,34 +90,29 @@ impl DaemonSet {
             return Ok(());
         }
 
-        // Prefer a node with an agent, since it has pulled the image already.
-        let agents = Agent::list(&self.cluster).await?;
-        let nodes = self.reachable_nodes().await?;
-        let with_agent = nodes.iter().find(|node| {
-            agents.iter().any(|agent| agent.belongs_to(&self.target) && agent.node() == *node)
-        });
-        let node = with_agent.or(nodes.first()).map_or("", String::as_str);
-
+        let node = self.node_for_image_check().await?;
         let pods = self.pods();
-        let mut pod = pods.manifest(node, &["--help"]);
+        let mut pod = pods.manifest(&node, &["--help"]);
         pod["spec"]["containers"][0]["image"] = self.container["image"].clone();
-        let name = pods.create(&pod).await?;
 
-        let failure = loop {
-            sleep(POLL_INTERVAL).await;
-            match pods.states().await?.remove(&name) {
-                Some(State::Succeeded) => break None,
-                Some(State::Failed { reason, .. }) => break Some(reason),
-                _ if Instant::now() < deadline => {}
-                Some(State::Pending { reason }) => break Some(reason),
-                _ => break Some("timeout".to_owned()),
-            }
-        };
+        let name = pods.create(&pod).await?;
+        let failure = wait_for_exit(&pods, &name, deadline).await?;
         pods.delete(&name).await?;
 
         let Some(reason) = failure else { return Ok(()) };
         let image = text(&self.container["image"]).to_owned();
         Err(UninstallError::ForeignImage { image, reason })
+    }
+
+    /// The name of a reachable node, or an empty string if there is none. A node with one of this DaemonSet's agents
+    /// is preferred, since it has pulled the image already.
+    async fn node_for_image_check(&self) -> Result<String> {
+        let mut agents = Agent::list(&self.cluster).await?;
+        agents.retain(|agent| agent.belongs_to(&self.target));
+
+        let nodes = self.reachable_nodes().await?;
+        let with_agent = nodes.iter().find(|node| agents.iter().any(|agent| agent.node() == *node));
+        Ok(with_agent.or(nodes.first()).cloned().unwrap_or_default())
     }
 
     /// Like [`Self::start_standby_pods`], but returns the number of nodes.
@@ -141,6 +136,7 @@ impl DaemonSet {
         let mut sharing_agents = Agent::list(&self.cluster).await?;
         sharing_agents.retain(|agent| agent.shares_instance_with(&self.target));
 
+        // Each started Pod's node and name.
         let mut started = Vec::new();
         let mut nodes_without_pod = Vec::new();
         for node in nodes::list(&self.cluster, &self.target).await? {
@@ -153,18 +149,9 @@ impl DaemonSet {
             }
         }
 
-        while Instant::now() < deadline {
-            let states = pods.states().await?;
-            let has_pending_pod = started
-                .iter()
-                .any(|(_, pod)| matches!(states.get(pod), Some(State::Pending { .. })));
-            if !has_pending_pod {
-                break;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+        wait_while_pending(&pods, &started, deadline).await?;
 
-        // An image that rejects `--standby` also runs for a moment, so wait for it to exit.
+        // A Pod whose image does not know `--standby` also runs for a moment. Give it time to be reported as failed.
         sleep(STATUS_DELAY).await;
         let states = pods.states().await?;
         for (node, pod) in started {
@@ -287,8 +274,47 @@ impl DaemonSet {
     }
 }
 
-/// Describes the init container that an earlier version's interrupted `uninstall` has left in a DaemonSet.
+/// Waits until the Pod `name` has exited, or the deadline has passed. Returns `None` if it has succeeded, and otherwise
+/// the reason why not.
+async fn wait_for_exit(pods: &Pods<'_>, name: &str, deadline: Instant) -> Result<Option<String>> {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let state = pods.states().await?.remove(name);
+        let has_time_left = Instant::now() < deadline;
+
+        match state {
+            Some(State::Succeeded) => return Ok(None),
+            Some(State::Failed { reason, .. }) => return Ok(Some(reason)),
+            _ if has_time_left => {}
+            Some(State::Pending { reason }) => return Ok(Some(reason)),
+            Some(State::Running) | None => return Ok(Some("timeout".to_owned())),
+        }
+    }
+}
+
+/// Waits until none of the `started` Pods is pending, or the deadline has passed. Each entry has a node's name and that
+/// of its Pod.
+async fn wait_while_pending(
+    pods: &Pods<'_>,
+    started: &[(String, String)],
+    deadline: Instant,
+) -> Result<()> {
+    while Instant::now() < deadline {
+        let states = pods.states().await?;
+        let has_pending_pod =
+            started.iter().any(|(_, pod)| matches!(states.get(pod), Some(State::Pending { .. })));
+        if !has_pending_pod {
+            break;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// A warning with a repair command, if the agents' DaemonSet still has the `cleanup` init container that an interrupted
+/// `uninstall` of an earlier release has left. `None` for any other DaemonSet.
 pub fn leftover_cleanup_warning(daemon_set: &Value) -> Option<String> {
+    // Only a DaemonSet of agents can be affected.
     agent_container(daemon_set)?;
     let cleanup = named(&daemon_set["spec"]["template"]["spec"]["initContainers"], CLEANUP)?;
     if cleanup["args"][0] != "cleanup" {

@@ -24,7 +24,7 @@ pub fn job(
     let name = format!("{daemon_set:.53}-uninstall");
     let pod = pod_spec(&name, image, &arguments, overrides);
 
-    // The Job has no time to live, because Flux would create it again after each expiry.
+    // The Job sets no `ttlSecondsAfterFinished`, because Flux would create it again after each expiry.
     let mut documents = permissions(namespace, &name);
     documents.push(json!({
         "apiVersion": "batch/v1",
@@ -102,38 +102,40 @@ fn pod_spec(
 
 /// The Job's ServiceAccount, and its Role and ClusterRole with their bindings.
 fn permissions(namespace: &str, name: &str) -> Vec<Value> {
-    let local = json!({ "name": name, "namespace": namespace });
-    let local_rules = vec![
+    let metadata = json!({ "name": name, "namespace": namespace });
+    let account = json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": metadata });
+    let subject = json!({ "kind": "ServiceAccount", "name": name, "namespace": namespace });
+
+    let namespace_rules = [
         rule("", "pods", &["create", "delete"]),
         rule("", "podtemplates", &["get", "create", "update", "patch", "delete"]),
     ];
-
-    let global = json!({ "name": format!("{namespace}-{name}") });
-    let global_rules = vec![
+    let cluster_metadata = json!({ "name": format!("{namespace}-{name}") });
+    let cluster_rules = [
         rule("", "nodes", &["list", "patch"]),
         rule("", "pods", &["list"]),
         rule("apps", "daemonsets", &["get", "list"]),
         rule("coordination.k8s.io", "leases", &["list", "delete"]),
     ];
 
-    let version = format!("{RBAC}/v1");
-    let mut documents =
-        vec![json!({ "apiVersion": "v1", "kind": "ServiceAccount", "metadata": local })];
-    for (kind, metadata, rules) in
-        [("Role", local, local_rules), ("ClusterRole", global, global_rules)]
-    {
-        documents.push(
-            json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "rules": rules }),
-        );
-        documents.push(json!({
-            "apiVersion": version,
-            "kind": format!("{kind}Binding"),
-            "metadata": metadata,
-            "roleRef": { "apiGroup": RBAC, "kind": kind, "name": metadata["name"] },
-            "subjects": [{ "kind": "ServiceAccount", "name": name, "namespace": namespace }],
-        }));
-    }
+    let mut documents = vec![account];
+    documents.extend(role_with_binding("Role", &metadata, &namespace_rules, &subject));
+    documents.extend(role_with_binding("ClusterRole", &cluster_metadata, &cluster_rules, &subject));
     documents
+}
+
+/// A Role or ClusterRole with these `rules`, followed by the binding that grants it to `subject`.
+fn role_with_binding(kind: &str, metadata: &Value, rules: &[Value], subject: &Value) -> [Value; 2] {
+    let version = format!("{RBAC}/v1");
+    let role = json!({ "apiVersion": version, "kind": kind, "metadata": metadata, "rules": rules });
+    let binding = json!({
+        "apiVersion": version,
+        "kind": format!("{kind}Binding"),
+        "metadata": metadata,
+        "roleRef": { "apiGroup": RBAC, "kind": kind, "name": metadata["name"] },
+        "subjects": [subject],
+    });
+    [role, binding]
 }
 
 fn rule(group: &str, resource: &str, verbs: &[&str]) -> Value {

@@ -16,12 +16,13 @@ const COORDINATION: &str = "/apis/coordination.k8s.io/v1";
 
 /// Deletes the Node annotations and Leases that the uninstalled agents (the `target`) have written,
 /// except those that other agents still use. `outcomes` are the results of cleaning the nodes.
-/// Returns a line for the user about each Lease.
+/// Returns a line for the user about each Lease, and fails if the DaemonSet exists again.
 pub(super) async fn remove(
     cluster: &Cluster,
     target: &Target,
     outcomes: &Outcomes,
 ) -> Result<Vec<String>> {
+    // An installation is a set of Service agents, and determines the names of their annotation and Leases.
     let installation = match &target.identity.role {
         Role::ControlPlane => None,
         Role::Services => Some(Installation::default()),
@@ -40,17 +41,24 @@ pub(super) async fn remove(
 
     let shared_nodes = nodes_of_other_agents(target, &agents, outcomes);
     let key = installation.as_ref().map_or(PEER.to_owned(), Installation::peer_annotation);
-    let remove_annotation = json!({ "metadata": { "annotations": { &key: null } } });
-    for node in cluster.list(NODES, ListParams::default()).await? {
-        let name = name_of(&node);
-        let is_annotated = node["metadata"]["annotations"].get(&key).is_some();
-        if is_annotated && !shared_nodes.contains(&name) {
-            cluster.merge(NODES, name, &remove_annotation).await?;
-        }
-    }
+    remove_node_annotation(cluster, &key, &shared_nodes).await?;
 
+    // Control-plane agents share their Lease with Go kube-vip, so it stays.
     let Some(installation) = installation else { return Ok(Vec::new()) };
     remove_leases(cluster, &installation, shared_nodes.first().copied()).await
+}
+
+/// Removes the annotation `key` from all Nodes but `kept_nodes`.
+async fn remove_node_annotation(cluster: &Cluster, key: &str, kept_nodes: &[&str]) -> Result<()> {
+    let removal = json!({ "metadata": { "annotations": { key: null } } });
+    for node in cluster.list(NODES, ListParams::default()).await? {
+        let name = name_of(&node);
+        let is_annotated = node["metadata"]["annotations"].get(key).is_some();
+        if is_annotated && !kept_nodes.contains(&name) {
+            cluster.merge(NODES, name, &removal).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The nodes where agents outside the uninstalled DaemonSet may have the same role, and so still
@@ -70,10 +78,13 @@ fn nodes_of_other_agents<'a>(
     for agent in agents {
         // If the node was cleaned under this agent's instance name, it must be Go kube-vip: an agent
         // of ours would have held the instance's lock and prevented that.
-        let is_go = !agent.is_ours
+        let is_go_kube_vip = !agent.is_ours
             && agent.identity.instance == target.instance()
             && outcomes.get(agent.node()) == Some(&Outcome::Cleaned);
-        if agent.identity.role == target.identity.role && !agent.belongs_to(target) && !is_go {
+        if agent.identity.role == target.identity.role
+            && !agent.belongs_to(target)
+            && !is_go_kube_vip
+        {
             nodes.push(agent.node());
         }
     }
@@ -88,7 +99,7 @@ async fn remove_leases(
     installation: &Installation,
     shared_node: Option<&str>,
 ) -> Result<Vec<String>> {
-    // The settings that chose the Leases' namespaces may be gone, so search all but the kubelets'.
+    // The settings that chose the Leases' namespaces may be gone, so search all namespaces but that of the kubelets.
     let selection = ListParams::default().fields("metadata.namespace!=kube-node-lease");
     let mut leases = cluster.list(&format!("{COORDINATION}/leases"), selection).await?;
     leases.retain(|lease| owns_lease(installation, name_of(lease)));
@@ -114,12 +125,13 @@ async fn remove_leases(
 /// a store for shared records.
 fn owns_lease(installation: &Installation, lease: &str) -> bool {
     let is_services_lease =
-        lease.strip_prefix(&installation.services_lease()).is_some_and(is_lock_suffix);
+        lease.strip_prefix(&installation.services_lease()).is_some_and(is_services_lease_suffix);
     if is_services_lease || lease == installation.allocator_lease() {
         return true;
     }
 
-    // The unnamed installation shares its other records with every agent that has no installation.
+    // Only a named installation has its own copy of the remaining stores. The default ones are shared by all agents
+    // without an installation name.
     let mut stores = vec![BALANCERS_STORE];
     if installation.name().is_some() {
         stores.extend([REGISTRY, DHCP_STORE, EGRESS_STORE, POOLS_STORE]);
@@ -131,7 +143,7 @@ fn owns_lease(installation: &Installation, lease: &str) -> bool {
 /// Whether `suffix` can follow the Services Lease's name in a Lease of the same installation: it is
 /// empty, `-N-of-M` or `-pool-X`. Any other suffix may belong to an installation with a longer
 /// name.
-fn is_lock_suffix(suffix: &str) -> bool {
+fn is_services_lease_suffix(suffix: &str) -> bool {
     match suffix.split('-').collect::<Vec<_>>()[..] {
         [""] | ["", "pool", _, ..] => true,
         ["", index, "of", count] => index.parse::<u32>().is_ok() && count.parse::<u32>().is_ok(),
@@ -142,8 +154,10 @@ fn is_lock_suffix(suffix: &str) -> bool {
 /// Describes the state outside the cluster that a Lease records, such as DHCP leases; `None` if it
 /// records none. A later installation needs that record to renew or release the state.
 fn external_state(installation: &Installation, lease: &Value) -> Option<&'static str> {
+    // Records are stored as annotations, so a Lease without any is empty.
     lease["metadata"].get("annotations")?;
 
+    // Each entry is the name of a store, and a description of its content.
     let mut stores = vec![(DHCP_STORE, "DHCP leases")];
     stores.extend(SERVICE_STORES.iter().filter(|(store, _)| *store != BALANCERS_STORE));
     let found = stores.into_iter().find(|(store, _)| installation.store(store) == name_of(lease));

@@ -20,7 +20,7 @@ const MAX_ATTEMPTS: i64 = 4;
 const START_SECONDS: i64 = 15;
 
 /// All versions of `kube-vip cleanup` refuse a running instance with these words.
-const RUNNING: &str = "is already running on this host";
+const ALREADY_RUNNING_MESSAGE: &str = "is already running on this host";
 
 /// The result for one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -66,17 +66,12 @@ pub(super) async fn clean(pods: &Pods<'_>, deadline: Instant) -> Result<Outcomes
             return Err(UninstallError::Installed);
         }
 
-        if cleanups.iter().any(Cleanup::needs_pod) {
-            let agents = Agent::list(pods.cluster).await?;
-            for cleanup in cleanups.iter_mut().filter(|cleanup| cleanup.needs_pod()) {
-                cleanup.start(pods, &agents, deadline).await?;
-            }
-        }
+        start_missing_pods(&mut cleanups, pods, deadline).await?;
 
         sleep(POLL_INTERVAL).await;
         let states = pods.states().await?;
         for cleanup in &mut cleanups {
-            cleanup.observe(&states);
+            cleanup.update_outcome(&states);
         }
 
         if cleanups.iter().all(|cleanup| cleanup.is_finished) || Instant::now() >= deadline {
@@ -86,6 +81,25 @@ pub(super) async fn clean(pods: &Pods<'_>, deadline: Instant) -> Result<Outcomes
                 .collect());
         }
     }
+}
+
+/// Tries to start a cleanup Pod on each unfinished node that has none.
+async fn start_missing_pods(
+    cleanups: &mut [Cleanup],
+    pods: &Pods<'_>,
+    deadline: Instant,
+) -> Result<()> {
+    if !cleanups.iter().any(Cleanup::needs_pod) {
+        return Ok(());
+    }
+
+    let agents = Agent::list(pods.cluster).await?;
+    for cleanup in cleanups {
+        if cleanup.needs_pod() {
+            cleanup.try_start_pod(pods, &agents, deadline).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The progress of one node.
@@ -121,41 +135,54 @@ impl Cleanup {
     /// Creates this node's cleanup Pod. It waits for a later call if the uninstalled agent still
     /// runs there, and skips the node if another agent uses the same instance name, and so the same
     /// state.
-    async fn start(&mut self, pods: &Pods<'_>, agents: &[Agent], deadline: Instant) -> Result<()> {
+    async fn try_start_pod(
+        &mut self,
+        pods: &Pods<'_>,
+        agents: &[Agent],
+        deadline: Instant,
+    ) -> Result<()> {
         let agents: Vec<_> = agents.iter().filter(|agent| agent.node() == self.node).collect();
         if let Some(own) = agents.iter().find(|agent| agent.belongs_to(pods.target)) {
             self.outcome = Outcome::Failed(format!("{} has not stopped", own.describe()));
             return Ok(());
         }
 
-        // That agent's lock file would not protect its data plane from the cleanup while it restarts.
+        // A running agent's lock file stops a cleanup, but would not protect its data plane while it restarts.
         if let Some(other) = agents.iter().find(|agent| agent.shares_instance_with(pods.target)) {
             self.outcome = Outcome::InUse(other.describe());
             self.is_finished = true;
             return Ok(());
         }
 
-        // The Pod refuses to clean up after an expiry time. The node's clock may be ahead of ours, so
-        // count from the last failure that it has reported, if that is later.
-        let now = Timestamp::now().max(self.failed_at.unwrap_or_default());
         self.attempts += 1;
-        let mut pod = pods.expiring(&self.node, now.as_second() + START_SECONDS * self.attempts);
-
-        // The kubelet's deadline stops images that ignore the expiry.
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        pod["spec"]["activeDeadlineSeconds"] = json!(remaining.as_secs().clamp(1, 3600));
-
+        let pod = self.pod_manifest(pods, deadline);
         match pods.create(&pod).await {
             Ok(name) => self.pod = Some(name),
-            Err(UninstallError::Rejected { message, .. }) => self.retry(Outcome::Failed(message)),
+            Err(UninstallError::Rejected { message, .. }) => {
+                self.record_failed_attempt(Outcome::Failed(message));
+            }
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
+    /// The cleanup Pod for the current attempt. It refuses to clean up if it starts too late, when the agents may have
+    /// been installed again. Each attempt allows more time for that start.
+    fn pod_manifest(&self, pods: &Pods<'_>, deadline: Instant) -> Value {
+        // The node's clock may be ahead of ours, so count from the last failure that it has reported, if that is later.
+        let now = Timestamp::now().max(self.failed_at.unwrap_or_default());
+        let expiry = now.as_second() + START_SECONDS * self.attempts;
+        let mut pod = pods.expiring(&self.node, expiry);
+
+        // If an image ignores the expiry, the kubelet stops the Pod at the deadline, or after an hour at the latest.
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        pod["spec"]["activeDeadlineSeconds"] = json!(remaining.as_secs().clamp(1, 3600));
+        pod
+    }
+
     /// Updates the outcome from the state of this node's Pod. An unfinished Pod counts as failed,
     /// in case the time runs out.
-    fn observe(&mut self, states: &BTreeMap<String, State>) {
+    fn update_outcome(&mut self, states: &BTreeMap<String, State>) {
         let Some(pod) = &self.pod else { return };
         match states.get(pod) {
             Some(State::Pending { reason }) => self.outcome = Outcome::Failed(reason.clone()),
@@ -169,19 +196,23 @@ impl Cleanup {
             }
             Some(State::Failed { reason, time }) => {
                 self.failed_at = *time;
-                if reason.contains(RUNNING) && self.attempts == MAX_ATTEMPTS {
-                    self.retry(Outcome::InUse("an agent outside the DaemonSet".to_owned()));
+                // An agent that still runs at the last attempt cannot be one that is just exiting.
+                if reason.contains(ALREADY_RUNNING_MESSAGE) && self.attempts == MAX_ATTEMPTS {
+                    self.record_failed_attempt(Outcome::InUse(
+                        "an agent outside the DaemonSet".to_owned(),
+                    ));
                 } else {
-                    self.retry(Outcome::Failed(reason.clone()));
+                    self.record_failed_attempt(Outcome::Failed(reason.clone()));
                 }
             }
-            None => self.retry(Outcome::Failed("the cleanup Pod was deleted".to_owned())),
+            None => self
+                .record_failed_attempt(Outcome::Failed("the cleanup Pod was deleted".to_owned())),
         }
     }
 
     /// Records a failed attempt, so that another Pod is started. `outcome` is final if no attempt
     /// is left.
-    fn retry(&mut self, outcome: Outcome) {
+    fn record_failed_attempt(&mut self, outcome: Outcome) {
         self.outcome = outcome;
         self.is_finished = self.attempts == MAX_ATTEMPTS;
         self.pod = None;

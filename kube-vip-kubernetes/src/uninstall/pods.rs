@@ -58,7 +58,8 @@ impl Pods<'_> {
 
     /// Returns the Pod's name.
     pub(super) async fn create(&self, pod: &Value) -> Result<String> {
-        let created = self.cluster.create(&self.target.pods(), pod, &PostParams::default()).await?;
+        let created =
+            self.cluster.create(&self.target.pods_path(), pod, &PostParams::default()).await?;
         Ok(name_of(&created).to_owned())
     }
 
@@ -66,14 +67,14 @@ impl Pods<'_> {
     pub(super) async fn states(&self) -> Result<BTreeMap<String, State>> {
         let label = format!("{OWNER}={}", text(&self.owner["metadata"]["uid"]));
         let selection = ListParams::default().labels(&label);
-        let pods = self.cluster.list(&self.target.pods(), selection).await?;
+        let pods = self.cluster.list(&self.target.pods_path(), selection).await?;
         Ok(pods.iter().map(|pod| (name_of(pod).to_owned(), State::new(&pod["status"]))).collect())
     }
 
     /// Does not wait for the kubelet, which may be dead.
     pub(super) async fn delete(&self, name: &str) -> Result<()> {
         let at_once = DeleteParams::default().grace_period(0);
-        self.cluster.delete(&self.target.pods(), name, &at_once).await
+        self.cluster.delete(&self.target.pods_path(), name, &at_once).await
     }
 
     pub(super) async fn delete_all(&self) -> Result<()> {
@@ -100,23 +101,23 @@ pub(super) enum State {
 impl State {
     /// Derives a cleanup Pod's state from its `status`.
     fn new(status: &Value) -> Self {
-        let container = &status["containerStatuses"][0]["state"];
-        if let Some(end) = container.get("terminated") {
-            if end["exitCode"] == 0 {
+        let container_state = &status["containerStatuses"][0]["state"];
+        if let Some(termination) = container_state.get("terminated") {
+            if termination["exitCode"] == 0 {
                 return Self::Succeeded;
             }
-            let time = text(&end["finishedAt"]).parse().ok();
-            return Self::Failed { reason: explanation(end), time };
+            let time = text(&termination["finishedAt"]).parse().ok();
+            return Self::Failed { reason: explanation(termination), time };
         }
 
         if status["phase"] == "Failed" {
             return Self::Failed { reason: explanation(status), time: None };
         }
-        if container.get("running").is_some() {
+        if container_state.get("running").is_some() {
             return Self::Running;
         }
 
-        let reason = match container.get("waiting") {
+        let reason = match container_state.get("waiting") {
             Some(waiting) => format!("the cleanup Pod did not start: {}", explanation(waiting)),
             None => "the kubelet did not start the cleanup Pod".to_owned(),
         };

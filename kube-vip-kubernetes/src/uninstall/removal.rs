@@ -17,7 +17,7 @@ const UNCLEANED: &str = "kube-vip.io/uncleaned-nodes";
 pub struct Removal<'a> {
     cluster: &'a Cluster,
     /// The API path of the record's collection.
-    records: String,
+    records_path: String,
     record: Value,
 }
 
@@ -32,22 +32,23 @@ impl<'a> Removal<'a> {
     pub async fn begin(cluster: &'a Cluster, targets: &[Target]) -> Result<Self> {
         let target = targets.first().ok_or(UninstallError::UnknownInstance)?;
 
-        // A bad node selector or a refused Pod must fail now, while the agents still run.
+        // Check the node selector, and with a dry run that cleanup Pods are admitted, while the agents still run.
         nodes::list(cluster, target).await?;
         let mut pod = target.template.clone();
         pod["metadata"]["generateName"] = json!(target.record_name());
         let dry_run = PostParams { dry_run: true, ..PostParams::default() };
-        cluster.create(&target.pods(), &pod, &dry_run).await?;
+        cluster.create(&target.pods_path(), &pod, &dry_run).await?;
 
         let identities: Vec<_> = targets.iter().map(|target| &target.identity).collect();
-        let records = target.records();
-        let record = cluster.write(&records, &target.record(&identities)).await?;
+        let records_path = target.records_path();
+        let record = cluster.write(&records_path, &target.record(&identities)).await?;
 
         Pods { cluster, target, owner: &record }.delete_all().await?;
-        Ok(Self { cluster, records, record })
+        Ok(Self { cluster, records_path, record })
     }
 
-    /// Cleans up each node once its agent has stopped.
+    /// Runs a cleanup Pod on each node once its agent has stopped. Deletes those Pods afterwards, unless the API server
+    /// is unreachable.
     ///
     /// # Errors
     ///
@@ -84,11 +85,14 @@ impl<'a> Removal<'a> {
     pub async fn finish(self, failures: &BTreeMap<String, String>) -> Result<()> {
         let name = name_of(&self.record);
         if failures.is_empty() {
-            return self.cluster.delete(&self.records, name, &DeleteParams::background()).await;
+            return self
+                .cluster
+                .delete(&self.records_path, name, &DeleteParams::background())
+                .await;
         }
 
         let nodes: Vec<_> = failures.keys().map(String::as_str).collect();
         let change = json!({ "metadata": { "annotations": { UNCLEANED: nodes.join(",") } } });
-        self.cluster.merge(&self.records, name, &change).await
+        self.cluster.merge(&self.records_path, name, &change).await
     }
 }

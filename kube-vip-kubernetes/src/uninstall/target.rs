@@ -44,14 +44,19 @@ pub struct Target {
 }
 
 impl Target {
-    /// Describes what to clean up for the DaemonSet `name`. `agent` is its Pod template, and
+    /// Describes what to clean up for the DaemonSet `name`. `agent_template` is its Pod template, and
     /// `container` the agent's container in that.
-    pub(super) fn new(namespace: &str, name: &str, agent: &Value, container: &Value) -> Self {
+    pub(super) fn new(
+        namespace: &str,
+        name: &str,
+        agent_template: &Value,
+        container: &Value,
+    ) -> Self {
         Self {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             identity: Identity::from_container(container),
-            template: cleanup_template(agent, container),
+            template: cleanup_template(agent_template, container),
             node_selector: String::new(),
         }
     }
@@ -70,20 +75,13 @@ impl Target {
         default_image: &str,
         overrides: &Overrides,
     ) -> Result<Vec<Self>> {
-        let agent_template = usual_agent(default_image);
-        let mut target =
-            Self::new(namespace, name, &agent_template, &agent_template["spec"]["containers"][0]);
+        // Start from the standard manifests, since the DaemonSet's own template is gone.
+        let agent_template = standard_agent_template(default_image);
+        let container = &agent_template["spec"]["containers"][0];
+        let mut target = Self::new(namespace, name, &agent_template, container);
 
-        // An earlier run's record knows the real template and identities.
-        let mut identities = None;
-        if let Some(record) = cluster.get(&target.records(), &target.record_name()).await?
-            && let Some(recorded) = record["metadata"]["annotations"][IDENTITY].as_str()
-        {
-            target.template = record["template"].clone();
-            identities = serde_json::from_str(recorded).ok();
-        }
-
-        let identities: Vec<Identity> = match (identities, &overrides.instance) {
+        let recorded_identities = target.load_record(cluster).await?;
+        let identities = match (recorded_identities, &overrides.instance) {
             (Some(recorded), _) => recorded,
             (None, Some(instance)) => vec![Identity::from_instance(instance)],
             (None, None) => {
@@ -99,6 +97,20 @@ impl Target {
             targets.push(target.clone());
         }
         Ok(targets)
+    }
+
+    /// Reads the record that an earlier run has stored in the cluster, if there is one. Takes over its template for the
+    /// cleanup Pods, and returns the agents' identities if they are valid.
+    async fn load_record(&mut self, cluster: &Cluster) -> Result<Option<Vec<Identity>>> {
+        let Some(record) = cluster.get(&self.records_path(), &self.record_name()).await? else {
+            return Ok(None);
+        };
+        let Some(identities) = record["metadata"]["annotations"][IDENTITY].as_str() else {
+            return Ok(None);
+        };
+
+        self.template = record["template"].clone();
+        Ok(serde_json::from_str(identities).ok())
     }
 
     /// Replaces the instance name, node selector, image and pull secrets with those that the user
@@ -149,11 +161,11 @@ impl Target {
         format!("{}-cleanup", self.name)
     }
 
-    pub(super) fn records(&self) -> String {
+    pub(super) fn records_path(&self) -> String {
         format!("/api/v1/namespaces/{}/podtemplates", self.namespace)
     }
 
-    pub(super) fn pods(&self) -> String {
+    pub(super) fn pods_path(&self) -> String {
         format!("/api/v1/namespaces/{}/pods", self.namespace)
     }
 }
@@ -191,7 +203,7 @@ fn implied_instances(name: &str) -> Result<Vec<&str>> {
 
 /// A stand-in for the Pod template of a deleted DaemonSet, with the parts of our standard manifests
 /// that [`cleanup_template`] reads.
-fn usual_agent(image: &str) -> Value {
+fn standard_agent_template(image: &str) -> Value {
     json!({
         "metadata": { "annotations": { format!("{APP_ARMOR}/{CONTAINER}"): "unconfined" } },
         "spec": {
@@ -221,28 +233,16 @@ fn usual_agent(image: &str) -> Value {
     })
 }
 
-/// The template of the cleanup Pods. It has the agents' image and privileges, but not their account
-/// and settings, which may be deleted by now.
-fn cleanup_template(agent: &Value, container: &Value) -> Value {
-    let run_dir_variable = named(&container["env"], "KUBE_VIP_RUN_DIR");
-    let run_dir = run_dir_variable.map_or(RUN_DIR, |variable| text(&variable["value"]));
+/// Derives the template of the cleanup Pods from the agents' Pod template and their `container` in it. It has the
+/// agents' image and privileges, but not their service account and settings, which may be deleted by now.
+fn cleanup_template(agent_template: &Value, container: &Value) -> Value {
+    let agent_spec = &agent_template["spec"];
+    let cleanup = cleanup_container(container);
 
-    let mounts = state_mounts(container, run_dir);
-    let mut volumes: Vec<_> = mounts
-        .iter()
-        .filter_map(|mount| named(&agent["spec"]["volumes"], text(&mount["name"])))
+    let mut volumes: Vec<_> = items(&cleanup["volumeMounts"])
+        .filter_map(|mount| named(&agent_spec["volumes"], text(&mount["name"])))
         .collect();
     volumes.dedup();
-
-    let mut cleanup = json!({
-        "name": CLEANUP,
-        "env": Vec::from_iter(run_dir_variable),
-        // A full node admits only a Pod that requests nothing.
-        "resources": { "requests": { "cpu": "0", "memory": "0" }, "limits": { "memory": "256Mi" } },
-        "terminationMessagePolicy": "FallbackToLogsOnError",
-        "volumeMounts": mounts,
-    });
-    copy_fields(container, &mut cleanup, &["image", "imagePullPolicy", "securityContext"]);
 
     let mut template = json!({
         "metadata": { "labels": { "app.kubernetes.io/name": "kube-vip-cleanup" } },
@@ -256,13 +256,32 @@ fn cleanup_template(agent: &Value, container: &Value) -> Value {
             "volumes": volumes,
         },
     });
-    copy_fields(&agent["spec"], &mut template["spec"], &["imagePullSecrets", "securityContext"]);
+    copy_fields(agent_spec, &mut template["spec"], &["imagePullSecrets", "securityContext"]);
 
-    if let Some(profile) = agent["metadata"]["annotations"].get(format!("{APP_ARMOR}/{CONTAINER}"))
-    {
+    // The annotation with the AppArmor profile has the container's name in its key.
+    let agent_annotations = &agent_template["metadata"]["annotations"];
+    if let Some(profile) = agent_annotations.get(format!("{APP_ARMOR}/{CONTAINER}")) {
         template["metadata"]["annotations"][format!("{APP_ARMOR}/{CLEANUP}")] = profile.clone();
     }
     template
+}
+
+/// The container of a cleanup Pod. It has the image and privileges of the agent's container, and those of its mounts
+/// that hold the agent's state.
+fn cleanup_container(agent_container: &Value) -> Value {
+    let run_dir_variable = named(&agent_container["env"], "KUBE_VIP_RUN_DIR");
+    let run_dir = run_dir_variable.map_or(RUN_DIR, |variable| text(&variable["value"]));
+
+    let mut cleanup = json!({
+        "name": CLEANUP,
+        "env": Vec::from_iter(run_dir_variable),
+        // A full node admits only a Pod that requests nothing.
+        "resources": { "requests": { "cpu": "0", "memory": "0" }, "limits": { "memory": "256Mi" } },
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "volumeMounts": state_mounts(agent_container, run_dir),
+    });
+    copy_fields(agent_container, &mut cleanup, &["image", "imagePullPolicy", "securityContext"]);
+    cleanup
 }
 
 /// The container's mounts that contain the BPF file system or the run directory.

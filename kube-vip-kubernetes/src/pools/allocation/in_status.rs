@@ -2,24 +2,30 @@
 
 use std::net::IpAddr;
 
-use super::named::{candidates, check_permitted};
-use super::{AddressFields, Addresses, Allocation, Family, Name, Problem, Service, has_family};
+use super::named::{candidate_pools, check_permitted};
+use super::{
+    AddressFields, AddressTracker, Allocation, Family, Name, Problem, Service, has_family,
+    named_pool_of,
+};
 use crate::pools::policy::{NamedPool, Policy};
 
 type Entry<'a> = (&'a Name, &'a Service);
 
 /// The Services whose status addresses stay, and those that need others.
-pub(super) struct Pass<'a> {
+pub(super) struct StatusPass<'a> {
     kept: Vec<Entry<'a>>,
     waiting: Vec<Entry<'a>>,
 }
 
-impl<'a> Pass<'a> {
+impl<'a> StatusPass<'a> {
     /// Divides `services` into those that may keep the addresses in their status, and those that
     /// wait for others. The kept addresses are marked as taken first, so that no other Service can
     /// displace one by asking for it.
-    pub(super) fn keep(mut services: Vec<Entry<'a>>, addresses: &mut Addresses<'a>) -> Self {
-        // Of Services that can no longer share an address, the one that was edited last loses it.
+    pub(super) fn keep_current_addresses(
+        mut services: Vec<Entry<'a>>,
+        tracker: &mut AddressTracker<'a>,
+    ) -> Self {
+        // Sort by `resourceVersion`: of Services that can no longer share an address, the one edited last loses it.
         services.sort_by_key(|(_, service)| {
             // Comparing the length first orders the decimal versions numerically.
             (service.version.as_ref().map(String::len), &service.version)
@@ -28,8 +34,8 @@ impl<'a> Pass<'a> {
         let mut kept = Vec::new();
         let mut waiting = Vec::new();
         for (name, service) in services {
-            if addresses.may_keep(&name.namespace, service) {
-                addresses.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
+            if tracker.may_keep(&name.namespace, service) {
+                tracker.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
                 kept.push((name, service));
             } else {
                 waiting.push((name, service));
@@ -41,17 +47,20 @@ impl<'a> Pass<'a> {
     /// Assigns addresses to the Services that are waiting for some. Then adds an address of the
     /// second IP family to dual-stack Services that have kept a single one. The status updates and
     /// failures go into `allocation`.
-    pub(super) fn finish(mut self, addresses: &mut Addresses<'a>, allocation: &mut Allocation) {
-        let policy = addresses.policy;
+    pub(super) fn assign_missing_addresses(
+        mut self,
+        tracker: &mut AddressTracker<'a>,
+        allocation: &mut Allocation,
+    ) {
+        let policy = tracker.policy;
         self.waiting.sort_by_key(|(name, service)| {
-            // `false` sorts first: Services with a request, then those with an address, then the
-            // oldest.
-            let has_no_request = request(service) == Ok(None);
+            // `false` sorts first: Services that request an address, then those that have one, then the oldest.
+            let has_no_request = requested_addresses(service) == Ok(None);
             (has_no_request, service.ingress_ips.is_empty(), &service.created, *name)
         });
 
         for (name, service) in self.waiting {
-            let assigned = match addresses.assign(&name.namespace, service) {
+            let assigned = match tracker.assign(&name.namespace, service) {
                 Ok(assigned) => assigned,
                 Err(problem) => {
                     allocation.problems.insert(name.clone(), problem);
@@ -63,8 +72,8 @@ impl<'a> Pass<'a> {
 
         for (name, service) in self.kept {
             let mut assigned = service.ingress_ips.clone();
-            match request(service) {
-                Ok(None) => assigned.extend(addresses.take_second_family(service)),
+            match requested_addresses(service) {
+                Ok(None) => assigned.extend(tracker.take_second_family(service)),
                 Ok(Some(_)) => {}
                 Err(problem) => {
                     allocation.problems.insert(name.clone(), problem);
@@ -88,15 +97,16 @@ impl Allocation {
             return;
         }
 
-        let pool = addresses.first().and_then(|address| policy.pool_of(*address));
-        let pool_name = pool.map(|(pool_name, _)| pool_name.to_owned());
-        let fields =
-            AddressFields { status: Some((addresses, pool_name)), ..service.assignment.clone() };
-        self.wanted.insert(name.clone(), fields);
+        let pool_name = named_pool_of(policy, &addresses).map(str::to_owned);
+        let fields = AddressFields {
+            status: Some((addresses, pool_name)),
+            ..service.address_fields.clone()
+        };
+        self.updates.insert(name.clone(), fields);
     }
 }
 
-impl Addresses<'_> {
+impl AddressTracker<'_> {
     /// Whether the Service may keep the addresses in its status: they match its request, if any,
     /// and its pool allows them.
     fn may_keep(&self, namespace: &str, service: &Service) -> bool {
@@ -105,7 +115,7 @@ impl Addresses<'_> {
             return false;
         }
 
-        if let Ok(Some(requested)) = request(service) {
+        if let Ok(Some(requested)) = requested_addresses(service) {
             let is_same = requested.len() == current.len()
                 && requested.iter().all(|address| current.contains(address));
             if !is_same {
@@ -113,23 +123,29 @@ impl Addresses<'_> {
             }
         }
 
-        // An unknown address may be in a pool that is missing from the policy.
-        let is_unknown = current.iter().any(|address| self.policy.pool_of(*address).is_none());
-        if is_unknown && !self.policy.has_all_pools {
+        // While some pool is invalid or unreadable, an address outside all known pools may belong to that one.
+        let is_outside_pools =
+            current.iter().any(|address| self.policy.pool_of(*address).is_none());
+        if is_outside_pools && !self.policy.has_all_pools {
             return true;
         }
-        matches!(self.check(current, namespace, service), Ok(()) | Err(Problem::NamespacePending))
+
+        // A Service does not lose its addresses just because its Namespace's labels are not known yet.
+        matches!(
+            self.check_addresses(current, namespace, service),
+            Ok(()) | Err(Problem::NamespacePending)
+        )
     }
 
     /// Takes the addresses that the Service requests, or else free ones from the best pool that
     /// permits it.
     fn assign(&mut self, namespace: &str, service: &Service) -> Result<Vec<IpAddr>, Problem> {
-        let Some(requested) = request(service)? else {
-            let pools = candidates(self.policy, namespace, service)?;
+        let Some(requested) = requested_addresses(service)? else {
+            let pools = candidate_pools(self.policy, namespace, service)?;
             return self.allocate_from_named_pools(&pools, service);
         };
 
-        self.check(&requested, namespace, service)?;
+        self.check_addresses(&requested, namespace, service)?;
         self.take_all(&requested, service, /* shares_by_port */ false);
         Ok(requested)
     }
@@ -140,28 +156,20 @@ impl Addresses<'_> {
         let family = service.families.iter().find(|family| **family != Family::of(first))?;
         let pool = self.policy.pool_of(first)?;
 
-        let second = self.find_named(pool, *family, service)?;
+        let second = self.find_in_named_pool(pool, *family, service)?;
         self.take(second, service, /* shares_by_port */ false);
         Some(second)
     }
 
     /// Checks that the Service may have `addresses`: they match its IP families, are available, and
     /// are in one pool that permits the Service.
-    fn check(
+    fn check_addresses(
         &self,
         addresses: &[IpAddr],
         namespace: &str,
         service: &Service,
     ) -> Result<(), Problem> {
-        let covered = service.families.iter().filter(|family| has_family(addresses, **family));
-        let has_surplus = covered.count() < addresses.len();
-        let lacks_family = service.requires_dual_stack && addresses.len() < service.families.len();
-        if has_surplus || lacks_family {
-            return Err(Problem::Refused(format!(
-                "{} does not match ipFamilies; request one address of each",
-                comma_separated(addresses)
-            )));
-        }
+        check_families(addresses, service)?;
 
         let contains_all =
             |pool: &NamedPool| addresses.iter().all(|address| pool.contains(*address));
@@ -188,15 +196,32 @@ impl Addresses<'_> {
     }
 }
 
+/// Checks that each of `addresses` belongs to a different one of the Service's IP families, and that no family is
+/// missing if the Service requires dual-stack.
+fn check_families(addresses: &[IpAddr], service: &Service) -> Result<(), Problem> {
+    let covered_families = service.families.iter().filter(|family| has_family(addresses, **family));
+    let has_extra_address = covered_families.count() < addresses.len();
+    let lacks_family = service.requires_dual_stack && addresses.len() < service.families.len();
+
+    if has_extra_address || lacks_family {
+        return Err(Problem::Refused(format!(
+            "{} does not match ipFamilies; request one address of each",
+            comma_separated(addresses)
+        )));
+    }
+    Ok(())
+}
+
 fn comma_separated(addresses: &[IpAddr]) -> String {
     let texts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
     texts.join(",")
 }
 
-/// The addresses that the Service asks for in its annotation or its spec; `None` if it asks for
-/// none.
-fn request(service: &Service) -> Result<Option<Vec<IpAddr>>, Problem> {
-    let text = match (&service.assignment.requested, &service.assignment.address) {
+/// The addresses that the Service asks for in MetalLB's annotation or in `spec.loadBalancerIP`; `None` if it asks for
+/// none. Setting both, or an invalid address, is an error.
+fn requested_addresses(service: &Service) -> Result<Option<Vec<IpAddr>>, Problem> {
+    let fields = &service.address_fields;
+    let text = match (&fields.metallb_request, &fields.load_balancer_ip) {
         (None, None) => return Ok(None),
         (Some(text), None) | (None, Some(text)) => text,
         (Some(_), Some(_)) => {

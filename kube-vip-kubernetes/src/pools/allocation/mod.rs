@@ -23,17 +23,17 @@ use crate::services::Name;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Allocation {
     /// The desired fields of the Services that need an update.
-    pub(super) wanted: BTreeMap<Name, AddressFields>,
+    pub(super) updates: BTreeMap<Name, AddressFields>,
     /// Allocation failures, by Service.
     pub(super) problems: BTreeMap<Name, Problem>,
 }
 
 impl Allocation {
     /// Records the outcome for a Service: the fields to write, or why it gets no address.
-    fn insert(&mut self, name: &Name, result: Result<AddressFields, Problem>) {
+    fn record(&mut self, name: &Name, result: Result<AddressFields, Problem>) {
         match result {
             Ok(fields) => {
-                self.wanted.insert(name.clone(), fields);
+                self.updates.insert(name.clone(), fields);
             }
             Err(problem) => {
                 self.problems.insert(name.clone(), problem);
@@ -53,28 +53,37 @@ pub(super) fn allocate<'a>(
 ) -> Allocation {
     let mut allocation = Allocation::default();
     let reserved = reserved.filter(|address| policy.node_ports(*address).is_none()).collect();
-    let mut addresses = Addresses::new(policy, reserved);
+    let mut tracker = AddressTracker::new(policy, reserved);
 
-    // Under MetalLB's rules, a Service's status is the only record of its addresses.
-    let (in_status, services): (Vec<_>, Vec<_>) = services.partition(|(_, service)| {
-        policy.metallb.is_some()
-            && is_ours(service)
-            && service.is_active_load_balancer
-            && service.assignment.addresses.is_none()
-    });
-    // Such Services keep even a reserved address, so those are marked as taken only afterwards.
-    let in_status = in_status::Pass::keep(in_status, &mut addresses);
-    addresses.taken.extend(addresses.reserved.iter().map(|address| (*address, Taken::Whole)));
+    // kube-vip records a Service's addresses in an annotation, and MetalLB only in its status.
+    let (metallb_services, other_services): (Vec<_>, Vec<_>) =
+        services.partition(|(_, service)| follows_metallb_rules(service, policy, &is_ours));
 
-    // All addresses in use are marked as taken before any new one is allocated.
-    let backlog = Backlog::collect(services, &is_ours, &mut addresses, &mut allocation);
-    backlog.serve(&mut addresses, &mut allocation);
+    // Mark all addresses in use as taken before allocating any. Under MetalLB's rules a Service keeps even a reserved
+    // address, so those Services go first.
+    let status_pass = in_status::StatusPass::keep_current_addresses(metallb_services, &mut tracker);
+    tracker.take_reserved();
+    let backlog = Backlog::collect(other_services, &is_ours, &mut tracker, &mut allocation);
 
+    backlog.allocate(&mut tracker, &mut allocation);
     // While MetalLB's controller runs, it writes the statuses itself.
     if policy.metallb.as_ref().is_some_and(|metallb| !metallb.has_controller) {
-        in_status.finish(&mut addresses, &mut allocation);
+        status_pass.assign_missing_addresses(&mut tracker, &mut allocation);
     }
     allocation
+}
+
+/// Whether the Service's status is the only record of its addresses, as with MetalLB. That applies to our load
+/// balancers without kube-vip's address annotation, if MetalLB's objects are read.
+fn follows_metallb_rules(
+    service: &Service,
+    policy: &Policy,
+    is_ours: impl Fn(&Service) -> bool,
+) -> bool {
+    policy.metallb.is_some()
+        && is_ours(service)
+        && service.is_active_load_balancer
+        && service.address_fields.addresses.is_none()
 }
 
 /// The managed Services that may need new addresses.
@@ -93,62 +102,71 @@ impl<'a> Backlog<'a> {
     fn collect(
         services: Vec<(&'a Name, &'a Service)>,
         is_ours: &dyn Fn(&Service) -> bool,
-        addresses: &mut Addresses<'_>,
+        tracker: &mut AddressTracker<'_>,
         allocation: &mut Allocation,
     ) -> Self {
         let mut backlog = Self::default();
         for (name, service) in services {
             let is_own_service = is_ours(service);
             if is_own_service && service.is_active_load_balancer {
-                backlog.add_managed(name, service, addresses, allocation);
+                backlog.add_managed(name, service, tracker, allocation);
                 continue;
             }
 
-            addresses.take_held(&name.namespace, service, &service.assignment, is_own_service);
+            tracker.take_addresses_in_use(
+                &name.namespace,
+                service,
+                &service.address_fields,
+                is_own_service,
+            );
             if !service.is_active_load_balancer
-                && let Some(released) = service.assignment.without_finalizer()
+                && let Some(released) = service.address_fields.without_finalizer()
             {
-                allocation.wanted.insert(name.clone(), released);
+                allocation.updates.insert(name.clone(), released);
             }
         }
         backlog
     }
 
-    /// The part of [`Self::collect`] for a Service whose addresses this allocator manages.
+    /// Sorts a Service whose addresses this allocator manages into the backlog. If it neither has nor requests an
+    /// address, it waits for one. Otherwise its addresses are marked as taken, and `allocation` gets an update if the
+    /// Service lacks kube-vip's label or its request is not recorded yet.
     fn add_managed(
         &mut self,
         name: &'a Name,
         service: &'a Service,
-        addresses: &mut Addresses<'_>,
+        tracker: &mut AddressTracker<'_>,
         allocation: &mut Allocation,
     ) {
-        let with_new_request = service.assignment.with_changed_request();
-        let assignment = with_new_request.as_ref().unwrap_or(&service.assignment);
-        if assignment.addresses.is_none() && assignment.request().is_none() {
+        // A user's later change of the requested address overrides the allocated one.
+        let changed_fields = service.address_fields.with_changed_request();
+        let fields = changed_fields.as_ref().unwrap_or(&service.address_fields);
+        if fields.addresses.is_none() && fields.request().is_none() {
             self.waiting.push((name, service));
             return;
         }
 
-        addresses.take_held(&name.namespace, service, assignment, true);
+        tracker.take_addresses_in_use(&name.namespace, service, fields, /* is_ours */ true);
 
-        let wanted = assignment.adopted();
-        if wanted.allocated_addresses().is_some() {
-            self.allocated.push((name, service, wanted.clone()));
+        let new_fields = fields.adopted();
+        if new_fields.allocated_addresses().is_some() {
+            // These addresses are checked later against the Service's pool and IP families.
+            self.allocated.push((name, service, new_fields.clone()));
         }
-        if wanted != service.assignment {
-            allocation.wanted.insert(name.clone(), wanted);
+        if new_fields != service.address_fields {
+            allocation.updates.insert(name.clone(), new_fields);
         }
     }
 
     /// Allocates new addresses: first to Services that must follow a change of pool or IP families,
-    /// and then to those without any, oldest first.
-    fn serve(self, addresses: &mut Addresses<'_>, allocation: &mut Allocation) {
+    /// and then to those without any, oldest first. The updates and failures go into `allocation`.
+    fn allocate(self, tracker: &mut AddressTracker<'_>, allocation: &mut Allocation) {
         let Self { mut waiting, allocated } = self;
-        for (name, service, assignment) in allocated {
-            if let Some(result) =
-                addresses.update_allocated(&name.namespace, service, &assignment).transpose()
-            {
-                allocation.insert(name, result);
+        for (name, service, fields) in allocated {
+            match tracker.update_allocated(&name.namespace, service, &fields) {
+                Ok(None) => {}
+                Ok(Some(new_fields)) => allocation.record(name, Ok(new_fields)),
+                Err(problem) => allocation.record(name, Err(problem)),
             }
         }
 
@@ -157,9 +175,15 @@ impl<'a> Backlog<'a> {
             (service.ingress_ips.is_empty(), &service.created, *name)
         });
         for (name, service) in waiting {
-            allocation.insert(name, addresses.allocate_to_waiting(&name.namespace, service));
+            allocation.record(name, tracker.allocate_to_waiting(&name.namespace, service));
         }
     }
+}
+
+/// The name of the named pool that contains the first of `addresses`.
+fn named_pool_of<'a>(policy: &'a Policy, addresses: &[IpAddr]) -> Option<&'a str> {
+    let (name, _) = policy.pool_of(*addresses.first()?)?;
+    Some(name)
 }
 
 fn has_family(addresses: &[IpAddr], family: Family) -> bool {
@@ -182,6 +206,19 @@ enum Taken {
     Keyed(Sharing),
 }
 
+impl Taken {
+    /// Adds another Service's use of the same address. If the two do not share it in the same way, no room is left.
+    fn merge(&mut self, added: Self) {
+        match (self, added) {
+            (Self::Ports(existing), Self::Ports(added)) => existing.extend(added),
+            (Self::Keyed(existing), Self::Keyed(added)) if existing.key == added.key => {
+                existing.ports.extend(added.ports);
+            }
+            (existing, _) => *existing = Self::Whole,
+        }
+    }
+}
+
 /// The addresses of a pool that this pass has not examined yet.
 type Free<'a> = Peekable<Box<dyn Iterator<Item = IpAddr> + 'a>>;
 
@@ -191,20 +228,21 @@ fn first_untaken(free: &mut Free<'_>, taken: &BTreeMap<IpAddr, Taken>) -> Option
     free.peek().copied()
 }
 
-struct Addresses<'a> {
+/// Tracks which addresses are taken during one allocation pass, and finds free ones.
+struct AddressTracker<'a> {
     policy: &'a Policy,
-    pools: &'a Pools,
+    namespace_pools: &'a Pools,
     reserved: BTreeSet<IpAddr>,
     taken: BTreeMap<IpAddr, Taken>,
     free: BTreeMap<(&'a str, Family), Free<'a>>,
     free_named: BTreeMap<(&'a str, Family), Free<'a>>,
 }
 
-impl<'a> Addresses<'a> {
+impl<'a> AddressTracker<'a> {
     fn new(policy: &'a Policy, reserved: BTreeSet<IpAddr>) -> Self {
         Self {
             policy,
-            pools: &policy.by_namespace,
+            namespace_pools: &policy.by_namespace,
             reserved,
             taken: BTreeMap::new(),
             free: BTreeMap::new(),
@@ -216,8 +254,8 @@ impl<'a> Addresses<'a> {
     /// available on other ports if the Service has a MetalLB sharing key, or if `shares_by_port`
     /// (the ConfigMap's `allow-share`) is set and the address is outside the named pools.
     fn take(&mut self, address: IpAddr, service: &Service, shares_by_port: bool) {
-        // All Services share a node's address. Conflicts between their ports are resolved later, when
-        // the Services are admitted.
+        // A pool can offer ports on a node's own address. All Services share that address, so it is never taken.
+        // Conflicts between their ports are resolved outside the allocator.
         if self.policy.node_ports(address).is_some() {
             return;
         }
@@ -234,15 +272,13 @@ impl<'a> Addresses<'a> {
             Entry::Vacant(entry) => {
                 entry.insert(usage);
             }
-            Entry::Occupied(mut entry) => match (entry.get_mut(), usage) {
-                (Taken::Ports(existing), Taken::Ports(added)) => existing.extend(added),
-                (Taken::Keyed(existing), Taken::Keyed(added)) if existing.key == added.key => {
-                    existing.ports.extend(added.ports);
-                }
-                // Users with incompatible kinds of sharing leave no room for another.
-                (existing, _) => *existing = Taken::Whole,
-            },
+            Entry::Occupied(mut entry) => entry.get_mut().merge(usage),
         }
+    }
+
+    /// Marks the reserved addresses as used exclusively.
+    fn take_reserved(&mut self) {
+        self.taken.extend(self.reserved.iter().map(|address| (*address, Taken::Whole)));
     }
 
     /// Marks each of `addresses` as used by the Service. See [`Self::take`] for `shares_by_port`.
@@ -252,20 +288,20 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    /// Marks the addresses that a Service already uses as taken. `is_ours` is false for a Service
-    /// of another load balancer.
-    fn take_held(
+    /// Marks the addresses that a Service already uses as taken: those that its `fields` specify, and those in its
+    /// status unless the specified ones replace them. `is_ours` is false for a Service of another load balancer.
+    fn take_addresses_in_use(
         &mut self,
         namespace: &str,
         service: &Service,
-        assignment: &AddressFields,
+        fields: &AddressFields,
         is_ours: bool,
     ) {
-        let shares_by_port = is_ours && self.pools.allows_sharing(namespace);
-        let specified: Vec<IpAddr> = assignment.specified_addresses().collect();
+        let shares_by_port = is_ours && self.namespace_pools.allows_sharing(namespace);
+        let specified: Vec<IpAddr> = fields.specified_addresses().collect();
         self.take_all(&specified, service, shares_by_port);
 
-        // Addresses from DHCP, and those of other load balancers, are only in the status.
+        // `0.0.0.0` and `::` ask for DHCP. Such addresses, and those of other load balancers, are only in the status.
         let uses_dhcp = specified.iter().any(IpAddr::is_unspecified);
         if !is_ours || specified.is_empty() || uses_dhcp {
             self.take_all(&service.ingress_ips, service, shares_by_port);
@@ -279,17 +315,19 @@ impl<'a> Addresses<'a> {
         namespace: &str,
         service: &Service,
     ) -> Result<AddressFields, Problem> {
-        if self.is_inherited(namespace, service) {
+        if self.has_inherited_address(namespace, service) {
             self.take_all(&service.ingress_ips, service, /* shares_by_port */ false);
-            // A request in the spec would keep the user from replacing the address later.
-            let kept = service.assignment.with_addresses(&service.ingress_ips, None);
-            return Ok(AddressFields { address: None, ..kept });
+            let kept = service
+                .address_fields
+                .with_addresses(&service.ingress_ips, /* interface */ None);
+            // `spec.loadBalancerIP` would count as a request, and keep the user from replacing the address later.
+            return Ok(AddressFields { load_balancer_ip: None, ..kept });
         }
 
         match self.allocate_addresses(namespace, service) {
-            Ok(given) => {
-                let interface = self.pools.interface(namespace);
-                Ok(self.updated_fields(service, &service.assignment, &given, interface))
+            Ok(allocated) => {
+                let interface = self.namespace_pools.interface(namespace);
+                Ok(self.updated_fields(service, &service.address_fields, &allocated, interface))
             }
             Err(problem) => {
                 // The Service keeps using the addresses in its status.
@@ -299,20 +337,22 @@ impl<'a> Addresses<'a> {
         }
     }
 
-    /// Whether the Service's status has an address from another load balancer that is in no pool.
-    /// Such an address is kept, because the Service's clients know it.
-    fn is_inherited(&self, namespace: &str, service: &Service) -> bool {
+    /// Whether the Service's status has an address from an earlier load balancer that is in no pool. Such an address is
+    /// kept, because the Service's clients know it. That does not apply if kube-vip has managed the Service before, if
+    /// it asks kube-vip for a pool, or if its status has a reserved address.
+    fn has_inherited_address(&self, namespace: &str, service: &Service) -> bool {
         let addresses = &service.ingress_ips;
         let has_reserved = addresses.iter().any(|address| self.reserved.contains(address));
-        let has_asked_for_pool = service.pool.is_some() && !service.is_from_metallb;
-        if service.assignment.is_labelled() || has_asked_for_pool || has_reserved {
+        let has_asked_for_pool = service.requested_pool.is_some() && !service.is_from_metallb;
+        let was_managed_before = service.address_fields.is_labelled();
+        if was_managed_before || has_asked_for_pool || has_reserved {
             return false;
         }
 
-        let namespace_pool = self.pools.of(namespace).ok();
+        let namespace_pool = self.namespace_pools.pool_for(namespace).ok();
         addresses.iter().any(|address| {
-            self.policy.pool_of(*address).is_none()
-                && namespace_pool.is_none_or(|(_, pool)| !pool.contains(*address))
+            let is_in_named_pool = self.policy.pool_of(*address).is_some();
+            !is_in_named_pool && namespace_pool.is_none_or(|(_, pool)| !pool.contains(*address))
         })
     }
 
@@ -328,14 +368,15 @@ impl<'a> Addresses<'a> {
         addresses: &[IpAddr],
         interface: Option<&str>,
     ) -> AddressFields {
-        let is_named = addresses.iter().any(|address| self.policy.pool_of(*address).is_some());
-        let interface = if is_named { None } else { interface };
+        let is_from_named_pool =
+            addresses.iter().any(|address| self.policy.pool_of(*address).is_some());
+        let interface = if is_from_named_pool { None } else { interface };
 
-        let mut given = fields.with_addresses(addresses, interface);
-        if is_named || service.is_from_metallb {
-            given.address.clone_from(&fields.address);
+        let mut updated = fields.with_addresses(addresses, interface);
+        if is_from_named_pool || service.is_from_metallb {
+            updated.load_balancer_ip.clone_from(&fields.load_balancer_ip);
         }
-        given
+        updated
     }
 
     /// Checks a Service that already has allocated addresses. It gets new ones if it now requests
@@ -345,29 +386,30 @@ impl<'a> Addresses<'a> {
         &mut self,
         namespace: &str,
         service: &Service,
-        assignment: &AddressFields,
+        fields: &AddressFields,
     ) -> Result<Option<AddressFields>, Problem> {
-        let current: Vec<IpAddr> = assignment.specified_addresses().collect();
-        let current_pool = current.first().and_then(|address| self.policy.pool_of(*address));
-        let current_pool = current_pool.map(|(name, _)| name);
+        let current: Vec<IpAddr> = fields.specified_addresses().collect();
+        let current_pool = named_pool_of(self.policy, &current);
 
-        let requests_other_pool = service.pool.is_some() && service.pool.as_deref() != current_pool;
+        let requests_other_pool =
+            service.requested_pool.is_some() && service.requested_pool.as_deref() != current_pool;
         if self.uses_named_pools(service) && requests_other_pool {
-            return self.move_to_requested_pool(namespace, service, assignment).map(Some);
+            return self.move_to_requested_pool(namespace, service, fields).map(Some);
         }
 
         let missing_families = missing_families(service, &current);
         let lacks_a_family = !current.is_empty() && !missing_families.is_empty();
-        let has_metallb_request = assignment.requested.is_some();
+        let has_metallb_request = fields.metallb_request.is_some();
         if lacks_a_family && !has_metallb_request {
             // Ask only for the missing families, and from the pool of the current addresses.
-            let pool = current_pool.map(str::to_owned);
-            let request = Service { families: missing_families, pool, ..service.clone() };
-            return self.add_families(namespace, &request, assignment, current);
+            let requested_pool = current_pool.map(str::to_owned);
+            let request = Service { families: missing_families, requested_pool, ..service.clone() };
+            return self.add_families(namespace, &request, fields, current);
         }
 
+        // An address outside the named pools must be in the pool of the Service's namespace.
         if current_pool.is_none() {
-            self.check_in_namespace_pool(namespace, assignment, &current)?;
+            self.check_in_namespace_pool(namespace, fields, &current)?;
         }
         Ok(None)
     }
@@ -377,55 +419,55 @@ impl<'a> Addresses<'a> {
         &mut self,
         namespace: &str,
         service: &Service,
-        assignment: &AddressFields,
+        fields: &AddressFields,
     ) -> Result<AddressFields, Problem> {
-        if assignment.request().is_some() {
+        if fields.request().is_some() {
             let why = "its address is not in the requested pool; remove spec.loadBalancerIP, or the annotation loadBalancerIPs";
             return Err(Problem::Refused(why.to_owned()));
         }
 
         let new = self.allocate_addresses(namespace, service)?;
-        Ok(self.updated_fields(service, assignment, &new, None))
+        Ok(self.updated_fields(service, fields, &new, /* interface */ None))
     }
 
-    /// Adds an address of each of the `service`'s families to the `current` ones. Returns the
-    /// Service's new fields; `None` if they stay.
+    /// Allocates an address for each IP family that `service` lists, and returns `fields` with those added to the
+    /// `current` ones. If there is none to give, that is an error for a Service that requires dual-stack, and otherwise
+    /// `None`.
     fn add_families(
         &mut self,
         namespace: &str,
         service: &Service,
-        assignment: &AddressFields,
+        fields: &AddressFields,
         current: Vec<IpAddr>,
     ) -> Result<Option<AddressFields>, Problem> {
         match self.allocate_addresses(namespace, service) {
             Ok(more) => {
                 let all = [current, more].concat();
-                Ok(Some(self.updated_fields(service, assignment, &all, None)))
+                Ok(Some(self.updated_fields(service, fields, &all, /* interface */ None)))
             }
             Err(problem) if service.requires_dual_stack => Err(problem),
-            // The Service does not require dual-stack.
             Err(_) => Ok(None),
         }
     }
 
-    /// Fails if allocated addresses are no longer in the namespace's pool, or that pool is gone.
+    /// Fails if `addresses` that this allocator has written are outside the namespace's pool. If the namespace has no
+    /// valid pool, fails unless the Service requests an address itself.
     fn check_in_namespace_pool(
         &self,
         namespace: &str,
-        assignment: &AddressFields,
+        fields: &AddressFields,
         addresses: &[IpAddr],
     ) -> Result<(), Problem> {
-        let Ok((key, pool)) = self.pools.of(namespace) else {
-            // With a request, assume that the address was set on purpose.
-            if assignment.request().is_none()
-                && let Some(address) = addresses.first()
-            {
+        let Ok((key, pool)) = self.namespace_pools.pool_for(namespace) else {
+            let was_set_on_purpose = fields.request().is_some();
+            if !was_set_on_purpose && let Some(address) = addresses.first() {
                 return Err(Problem::Orphaned(*address));
             }
             return Ok(());
         };
 
-        if assignment.from_pool.is_some()
+        let was_written_by_allocator = fields.from_pool.is_some();
+        if was_written_by_allocator
             && let Some(address) = addresses.iter().find(|address| !pool.contains(**address))
         {
             return Err(Problem::Outside { key: key.to_owned(), address: *address });
@@ -433,13 +475,15 @@ impl<'a> Addresses<'a> {
         Ok(())
     }
 
-    /// MetalLB's pool names mean nothing while there are only the cloud provider's keys.
+    /// Whether the named pools are considered for this Service: some exist, or it requests one. While none exists, a
+    /// request by a Service that came from MetalLB is ignored.
     fn uses_named_pools(&self, service: &Service) -> bool {
         let has_named_pools = self.policy.pools().next().is_some();
-        has_named_pools || (service.pool.is_some() && !service.is_from_metallb)
+        has_named_pools || (service.requested_pool.is_some() && !service.is_from_metallb)
     }
 
-    /// Allocates one address per IP family of the Service. A subset suffices unless it requires dual-stack.
+    /// Takes one address per IP family of the Service, from the named pools or from the pool that the ConfigMap defines
+    /// for its namespace. A subset of the families suffices unless the Service requires dual-stack.
     fn allocate_addresses(
         &mut self,
         namespace: &str,
@@ -449,16 +493,16 @@ impl<'a> Addresses<'a> {
             return self.allocate_from_namespace_pool(namespace, service);
         }
 
-        let mut pools = named::candidates(self.policy, namespace, service)?;
-        let has_only_named_pools =
-            service.pool.is_some() || matches!(self.pools.of(namespace), Err(Problem::Missing(_)));
+        let mut pools = named::candidate_pools(self.policy, namespace, service)?;
+        let has_only_named_pools = service.requested_pool.is_some()
+            || matches!(self.namespace_pools.pool_for(namespace), Err(Problem::Missing(_)));
         if has_only_named_pools {
             return self.allocate_from_named_pools(&pools, service);
         }
 
-        // Only a dedicated pool, or the one the Service already uses, comes before its namespace's
-        // pool.
-        pools.retain(|(_, pool)| pool.is_dedicated() || named::is_current(pool, service));
+        // A named pool comes before the namespace's pool only if the Service already uses it, or if it is dedicated:
+        // it has a priority, or is restricted to certain Services or namespaces.
+        pools.retain(|(_, pool)| pool.is_dedicated() || named::has_status_address(pool, service));
         self.allocate_from_named_pools(&pools, service)
             .or_else(|_| self.allocate_from_namespace_pool(namespace, service))
     }
@@ -470,17 +514,18 @@ impl<'a> Addresses<'a> {
         namespace: &str,
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
-        let (key, pool) = self.pools.of(namespace)?;
-        let shares_by_port = self.pools.allows_sharing(namespace);
+        let (key, pool) = self.namespace_pools.pool_for(namespace)?;
+        let shares_by_port = self.namespace_pools.allows_sharing(namespace);
 
-        let mut given = Vec::new();
+        let mut allocated = Vec::new();
         let mut first_problem = None;
         for &family in &service.families {
+            // A pool that leaves this family to DHCP gives `0.0.0.0` or `::`.
             let found = pool.dhcp(family).or_else(|| {
                 self.find_in_namespace_pool((key, pool), family, service, shares_by_port)
             });
             if let Some(address) = found {
-                given.push(address);
+                allocated.push(address);
             } else if first_problem.is_none() {
                 let ranges = std::iter::once(pool);
                 first_problem =
@@ -489,12 +534,12 @@ impl<'a> Addresses<'a> {
         }
 
         if let Some(problem) = first_problem
-            && (given.is_empty() || service.requires_dual_stack)
+            && (allocated.is_empty() || service.requires_dual_stack)
         {
             return Err(problem);
         }
-        self.take_all(&given, service, shares_by_port);
-        Ok(given)
+        self.take_all(&allocated, service, shares_by_port);
+        Ok(allocated)
     }
 
     /// Finds an address of `family` in the pool, without taking it. Prefers the Service's present
@@ -506,29 +551,30 @@ impl<'a> Addresses<'a> {
         service: &Service,
         shares_by_port: bool,
     ) -> Option<IpAddr> {
-        let descends = self.pools.is_descending();
-        let fits = |address: &IpAddr| {
+        let is_descending = self.namespace_pools.is_descending();
+        let is_usable = |address: &IpAddr| {
             pool.contains(*address)
                 && Family::of(*address) == family
                 && self.has_room(address, service, shares_by_port)
         };
 
-        if let Some(present) = service.ingress_ips.iter().copied().find(fits) {
+        if let Some(present) = service.ingress_ips.iter().copied().find(is_usable) {
             return Some(present);
         }
 
         if shares_by_port || service.sharing.is_some() {
-            let mut shareable = self.taken.keys().copied().filter(fits);
-            let shared = if descends { shareable.next_back() } else { shareable.next() };
+            let mut shareable = self.taken.keys().copied().filter(is_usable);
+            let shared = if is_descending { shareable.next_back() } else { shareable.next() };
             if shared.is_some() {
                 return shared;
             }
         }
 
+        // Each pool's iterator is kept for the whole pass, so that no taken address is skipped twice.
         let free = self.free.entry((key, family)).or_insert_with(|| {
             let all = pool.addresses(family);
             let all: Box<dyn Iterator<Item = IpAddr>> =
-                if descends { Box::new(all.rev()) } else { Box::new(all) };
+                if is_descending { Box::new(all.rev()) } else { Box::new(all) };
             all.peekable()
         });
         first_untaken(free, &self.taken)

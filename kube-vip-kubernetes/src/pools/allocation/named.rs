@@ -3,7 +3,10 @@
 use std::net::IpAddr;
 
 use super::super::policy::{NamedPool, Policy};
-use super::{Addresses, Family, Problem, Service, Taken, first_untaken};
+use super::{AddressTracker, Family, Problem, Service, Taken, first_untaken};
+
+/// A longer name of an unknown pool is cut in messages.
+const MAX_SHOWN_NAME_CHARS: usize = 64;
 
 pub(super) type Named<'a> = (&'a str, &'a NamedPool);
 
@@ -15,7 +18,7 @@ pub(super) fn check_permitted(
     namespace: &str,
     service: &Service,
 ) -> Result<(), Problem> {
-    if service.pool.as_ref().is_some_and(|requested| requested != name) {
+    if service.requested_pool.as_ref().is_some_and(|requested| requested != name) {
         return Err(Problem::Refused(format!(
             "the address is in pool {name}, not in the requested pool; remove one of the two requests"
         )));
@@ -44,22 +47,27 @@ pub(super) fn check_permitted(
     Ok(())
 }
 
-/// The pools to try, in order: the requested one; or the one of its present address, then the dedicated ones by
-/// priority, then the rest.
-pub(super) fn candidates<'a>(
+/// The named pools that may give the Service an address, best first. If it requests a pool, that is the only one, and
+/// it must exist and permit the Service. Otherwise they are the pool of its present address and those that assign
+/// automatically, as far as they permit it.
+pub(super) fn candidate_pools<'a>(
     policy: &'a Policy,
     namespace: &str,
     service: &Service,
 ) -> Result<Vec<Named<'a>>, Problem> {
-    if let Some(requested) = &service.pool {
+    if let Some(requested) = &service.requested_pool {
         let pool = policy.pools().find(|(name, _)| name == requested);
-        let pool = pool.ok_or_else(|| Problem::Unknown(requested.chars().take(64).collect()))?;
+        let pool = pool.ok_or_else(|| {
+            Problem::Unknown(requested.chars().take(MAX_SHOWN_NAME_CHARS).collect())
+        })?;
         check_permitted(policy, pool, namespace, service)?;
         return Ok(vec![pool]);
     }
 
     let mut pools = Vec::new();
-    for pool in policy.pools().filter(|(_, pool)| pool.auto_assign || is_current(pool, service)) {
+    for pool in
+        policy.pools().filter(|(_, pool)| pool.auto_assign || has_status_address(pool, service))
+    {
         match check_permitted(policy, pool, namespace, service) {
             Ok(()) => pools.push(pool),
             Err(Problem::NamespacePending) => return Err(Problem::NamespacePending),
@@ -68,13 +76,20 @@ pub(super) fn candidates<'a>(
     }
 
     pools.sort_by_key(|(_, pool)| {
-        // `false` sorts first, so a pool without a priority comes after those with one.
-        (!is_current(pool, service), !pool.is_dedicated(), pool.priority.is_none(), pool.priority)
+        // `false` sorts first: the pool of the present address, then those with a priority (lowest number first), then
+        // those restricted to certain Services or namespaces, then the rest.
+        (
+            !has_status_address(pool, service),
+            !pool.is_dedicated(),
+            pool.priority.is_none(),
+            pool.priority,
+        )
     });
     Ok(pools)
 }
 
-pub(super) fn is_current(pool: &NamedPool, service: &Service) -> bool {
+/// Whether the pool contains an address from the Service's status.
+pub(super) fn has_status_address(pool: &NamedPool, service: &Service) -> bool {
     service.ingress_ips.iter().any(|address| pool.contains(*address))
 }
 
@@ -89,7 +104,7 @@ fn rank(offer: &[Option<IpAddr>], service: &Service) -> (bool, bool, Vec<bool>) 
     (is_incomplete, !keeps_address, missing_families)
 }
 
-impl<'a> Addresses<'a> {
+impl<'a> AddressTracker<'a> {
     /// Takes addresses from the best of `pools`: preferably one that keeps the Service's present
     /// address and has all of its IP families, and among equals the first. An offer that lacks a
     /// family is accepted unless the Service requires dual-stack.
@@ -98,12 +113,13 @@ impl<'a> Addresses<'a> {
         pools: &[Named<'a>],
         service: &Service,
     ) -> Result<Vec<IpAddr>, Problem> {
+        // A pool's offer has an address or `None` for each IP family of the Service.
         let offers = pools.iter().map(|pool| self.offer(*pool, service));
         let offer = offers.min_by_key(|offer| rank(offer, service)).ok_or(Problem::NoneAssigns)?;
-        let given: Vec<IpAddr> = offer.iter().flatten().copied().collect();
+        let allocated: Vec<IpAddr> = offer.iter().flatten().copied().collect();
 
         let missing = service.families.iter().zip(&offer).find(|(_, address)| address.is_none());
-        let accepts_partial_offer = !given.is_empty() && !service.requires_dual_stack;
+        let accepts_partial_offer = !allocated.is_empty() && !service.requires_dual_stack;
         if let Some((family, _)) = missing
             && !accepts_partial_offer
         {
@@ -112,38 +128,43 @@ impl<'a> Addresses<'a> {
             return Err(Problem::no_address(names.join(" or "), ranges, *family, &self.reserved));
         }
 
-        self.take_all(&given, service, /* shares_by_port */ false);
-        Ok(given)
+        self.take_all(&allocated, service, /* shares_by_port */ false);
+        Ok(allocated)
     }
 
     /// The address that a pool could give for each IP family of the Service.
     fn offer(&mut self, pool: Named<'a>, service: &Service) -> Vec<Option<IpAddr>> {
-        service.families.iter().map(|family| self.find_named(pool, *family, service)).collect()
+        service
+            .families
+            .iter()
+            .map(|family| self.find_in_named_pool(pool, *family, service))
+            .collect()
     }
 
     /// Finds an address of `family` in a named pool, without taking it. Prefers the Service's
     /// present address, then one that it can share, then a free one.
-    pub(super) fn find_named(
+    pub(super) fn find_in_named_pool(
         &mut self,
         (name, pool): Named<'a>,
         family: Family,
         service: &Service,
     ) -> Option<IpAddr> {
-        let fits = |address: &IpAddr| {
+        let is_usable = |address: &IpAddr| {
             Family::of(*address) == family
                 && self.is_available(address, service)
                 && pool.contains(*address)
         };
 
-        if let Some(present) = service.ingress_ips.iter().copied().find(fits) {
+        if let Some(present) = service.ingress_ips.iter().copied().find(is_usable) {
             return Some(present);
         }
         if service.sharing.is_some()
-            && let Some(shared) = self.taken.keys().copied().find(fits)
+            && let Some(shared) = self.taken.keys().copied().find(is_usable)
         {
             return Some(shared);
         }
 
+        // Each pool's iterator is kept for the whole pass, so that no taken address is skipped twice.
         let free = self.free_named.entry((name, family)).or_insert_with(|| {
             let all = pool.ranges.iter().flat_map(move |range| range.addresses(family));
             let all: Box<dyn Iterator<Item = IpAddr>> = Box::new(all);

@@ -9,7 +9,7 @@ use kube_vip_types::pools::conflict;
 use serde::Deserialize as _;
 
 use super::listing::{Kind, Listing, Listings, Object};
-use super::metallb::{self, Components, Spec};
+use super::metallb::{self, BfdTimers, Components, Spec};
 use super::{Definitions, NamedPool, ObjectProblem, Policy, native};
 
 const MAX_FORMER_POOLS: usize = 64;
@@ -17,35 +17,38 @@ const MAX_FORMER_POOLS: usize = 64;
 const WHOLE_KIND: &str = "";
 
 /// Computes the address pools and announcements in force (the policy) from the listed objects. An
-/// invalid object is reported, and keeps its version from the `last` policy. `metallb` is MetalLB's
-/// namespace, if its objects are read.
-pub(super) fn next(last: &Policy, listings: &Listings, metallb: Option<&str>) -> Policy {
+/// invalid object is reported, and keeps its version from the `last` policy. `metallb_namespace` is
+/// `None` unless MetalLB's objects are read.
+pub(super) fn next(last: &Policy, listings: &Listings, metallb_namespace: Option<&str>) -> Policy {
     let mut builder = Builder { listings, problems: BTreeSet::new() };
     let mut policy = last.clone();
-    // Definitions from MetalLB's objects are dropped once those are no longer read.
-    if metallb.is_none() {
+    let reads_metallb = metallb_namespace.is_some();
+    if !reads_metallb {
         policy.definitions = policy.definitions.without_metallb();
     }
 
-    let keys = config_map_keys(listings).unwrap_or_default();
-    builder.update_pools(&mut policy.definitions.pools, &keys);
-    policy.definitions.remember_former(&last.definitions);
+    // The ConfigMap defines both named pools and pools per namespace.
+    let config_map = config_map_data(listings).unwrap_or_default();
+    builder.update_pools(&mut policy.definitions.pools, &config_map);
+    policy.definitions.remember_former_pools(&last.definitions);
     if listings.is_listed(Kind::ConfigMap) {
-        policy.by_namespace = keys.into();
+        policy.by_namespace = config_map.into();
     }
+
     // At this point `problems` concerns only the pools.
     policy.has_all_pools = builder.problems.is_empty()
         && listings.is_listed(Kind::ConfigMap)
-        && listings.of(Kind::AddressPool).next().is_some();
+        && listings.has_any(Kind::AddressPool);
 
     builder.update_announcements(&mut policy.definitions);
-    builder.report_unreadable_kinds(metallb.is_some());
-    if let Some(namespace) = metallb {
+    builder.report_unreadable_kinds(reads_metallb);
+    if let Some(namespace) = metallb_namespace {
         builder.report_missing_pools(&policy, namespace);
+        builder.report_unused_namespace_pools(&policy);
     }
 
     update_labels(&mut policy, listings);
-    let metallb = metallb.map(|_| Components::new(listings, last.metallb.as_ref()));
+    let metallb = reads_metallb.then(|| Components::new(listings, last.metallb.as_ref()));
     Policy { problems: builder.problems, metallb, is_current: true, ..policy }
 }
 
@@ -60,9 +63,39 @@ fn update_labels(policy: &mut Policy, listings: &Listings) {
     }
 }
 
-fn config_map_keys(listings: &Listings) -> Option<BTreeMap<String, String>> {
+fn config_map_data(listings: &Listings) -> Option<BTreeMap<String, String>> {
     let (_, config_map) = listings.of(Kind::ConfigMap).next()?;
     BTreeMap::deserialize(&config_map.content).ok()
+}
+
+/// The values of the ConfigMap's `pool-NAME` keys, by `NAME`.
+fn named_pool_texts(config_map: &BTreeMap<String, String>) -> BTreeMap<&str, &str> {
+    let mut texts = BTreeMap::new();
+    for (key, text) in config_map {
+        if let Some(name) = key.strip_prefix(native::PREFIX) {
+            texts.insert(name, text.as_str());
+        }
+    }
+    texts
+}
+
+/// Turns off automatic assignment for the `pools` whose MetalLB object was deleted. They are kept for now, since the
+/// deletion may be part of an uninstallation, unless a `changed` pool overlaps them, as after a rename.
+fn retire_deleted_metallb_pools(
+    pools: &mut BTreeMap<String, NamedPool>,
+    changed: &[(&str, NamedPool)],
+    listings: &Listings,
+) {
+    pools.retain(|name, pool| {
+        let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
+        if !is_deleted {
+            return true;
+        }
+
+        pool.auto_assign = false;
+        let is_replaced = changed.iter().any(|(_, new)| new.overlaps(pool));
+        !is_replaced
+    });
 }
 
 impl Definitions {
@@ -75,12 +108,19 @@ impl Definitions {
     /// Updates the list of former pools: ConfigMap pools that were deleted or given other ranges,
     /// whose addresses may still be in use. Adds those that have gone since `last` at the front,
     /// and drops those whose ranges are back.
-    fn remember_former(&mut self, last: &Self) {
+    fn remember_former_pools(&mut self, last: &Self) {
         let is_gone = |old: &NamedPool| self.pools.values().all(|pool| pool.ranges != old.ranges);
-        let gone = last.pools.iter().filter(|(_, old)| !old.is_metallb && is_gone(old));
-        self.former.retain(|(_, old)| is_gone(old));
-        self.former.splice(..0, gone.map(|(name, old)| (name.clone(), old.clone())));
-        self.former.truncate(MAX_FORMER_POOLS);
+
+        let mut former = Vec::new();
+        for (name, old) in &last.pools {
+            if !old.is_metallb && is_gone(old) {
+                former.push((name.clone(), old.clone()));
+            }
+        }
+        former.extend(self.former.drain(..).filter(|(_, old)| is_gone(old)));
+
+        former.truncate(MAX_FORMER_POOLS);
+        self.former = former;
     }
 
     /// Drops the objects of one kind that no longer exist. Returns whether there were any.
@@ -105,53 +145,41 @@ struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    /// Updates `pools` from MetalLB's `IPAddressPool` objects and the ConfigMap's `keys`. An
+    /// Updates the named `pools` from MetalLB's `IPAddressPool` objects and the ConfigMap's data. An
     /// invalid or conflicting pool is reported, and keeps its last valid version.
     fn update_pools(
         &mut self,
         pools: &mut BTreeMap<String, NamedPool>,
-        keys: &BTreeMap<String, String>,
+        config_map: &BTreeMap<String, String>,
     ) {
-        let listings = self.listings;
-        let mut native_pools = BTreeMap::new();
-        for (key, text) in keys {
-            if let Some(name) = key.strip_prefix(native::PREFIX) {
-                native_pools.insert(name, text);
-            }
-        }
-        if listings.is_listed(Kind::ConfigMap) {
-            pools.retain(|name, pool| pool.is_metallb || native_pools.contains_key(name.as_str()));
+        // A pool whose key was removed from the ConfigMap is dropped at once.
+        let pool_texts = named_pool_texts(config_map);
+        if self.listings.is_listed(Kind::ConfigMap) {
+            pools.retain(|name, pool| pool.is_metallb || pool_texts.contains_key(name.as_str()));
         }
 
-        let mut changed =
-            self.read(Kind::AddressPool, pools, |spec, object| metallb::pool(spec, &object.labels));
-        for (name, text) in native_pools {
+        // Parse the pools of both sources, and keep those that differ from their last version.
+        let mut changed = self.translate_all(Kind::AddressPool, pools, |spec, object| {
+            metallb::pool(spec, &object.labels)
+        });
+        for (name, text) in pool_texts {
             match native::parse(name, text) {
                 Ok(pool) => changed.push((name, pool)),
-                Err(error) => self.refuse(Kind::ConfigMap, name, &error, pools.contains_key(name)),
+                Err(error) => {
+                    let has_valid_version = pools.contains_key(name);
+                    self.report_invalid(Kind::ConfigMap, name, &error, has_valid_version);
+                }
             }
         }
         changed.retain(|(name, pool)| pools.get(*name) != Some(pool));
 
-        // A deleted MetalLB pool is kept for now, but without automatic assignment. It is dropped if
-        // a new pool overlaps it, as after a rename.
-        pools.retain(|name, pool| {
-            let is_deleted = pool.is_metallb && listings.is_absent(Kind::AddressPool, name);
-            if !is_deleted {
-                return true;
-            }
-
-            pool.auto_assign = false;
-            let is_replaced = changed.iter().any(|(_, new)| new.overlaps(pool));
-            !is_replaced
-        });
-
-        self.refuse_conflicts(pools, &mut changed);
-        update(pools, changed);
+        retire_deleted_metallb_pools(pools, &changed, self.listings);
+        self.remove_conflicting(pools, &mut changed);
+        insert_all(pools, changed);
     }
 
     /// Reports and removes the `changed` pools that conflict with another pool.
-    fn refuse_conflicts(
+    fn remove_conflicting(
         &mut self,
         pools: &BTreeMap<String, NamedPool>,
         changed: &mut Vec<(&str, NamedPool)>,
@@ -161,37 +189,54 @@ impl<'a> Builder<'a> {
             let kind = if pool.is_metallb { Kind::AddressPool } else { Kind::ConfigMap };
             let has_valid_version =
                 pools.get(name).is_some_and(|last| last.is_metallb == pool.is_metallb);
-            self.refuse(kind, name, &error, has_valid_version);
+            self.report_invalid(kind, name, &error, has_valid_version);
         }
     }
 
-    /// Updates the BGP peers and the advertisements from MetalLB's valid objects. Communities and
-    /// BFD profiles are read first, because the others refer to them.
-    fn update_announcements(&mut self, Definitions { peers, l2, bgp, .. }: &mut Definitions) {
+    /// Updates the BGP peers and the advertisements from MetalLB's valid objects, and reports the invalid ones.
+    /// Communities and BFD profiles are read first, because the others refer to them.
+    fn update_announcements(&mut self, definitions: &mut Definitions) {
         let listings = self.listings;
+        let Definitions { peers, l2, bgp, .. } = definitions;
 
-        let communities =
-            self.read(Kind::Community, &BTreeMap::new(), |spec, _| metallb::aliases(spec));
-        let aliases = communities.into_iter().flat_map(|(_, aliases)| aliases).collect();
-        let profiles =
-            self.read(Kind::BfdProfile, &BTreeMap::new(), |spec, _| metallb::bfd_profile(spec));
-        let profiles = profiles.into_iter().collect();
+        let aliases = self.community_aliases();
+        let profiles = self.bfd_profiles();
 
-        let valid =
-            self.read(Kind::BgpPeer, peers, |spec, _| metallb::peer(spec, listings, &profiles));
-        update(peers, valid);
+        let valid_peers = self.translate_all(Kind::BgpPeer, peers, |spec, _| {
+            metallb::peer(spec, listings, &profiles)
+        });
+        insert_all(peers, valid_peers);
 
-        let valid = self.read(Kind::L2Advertisement, l2, |spec, _| metallb::l2(spec, listings));
-        update(l2, valid);
+        let valid_l2 =
+            self.translate_all(Kind::L2Advertisement, l2, |spec, _| metallb::l2(spec, listings));
+        insert_all(l2, valid_l2);
 
-        let valid = self
-            .read(Kind::BgpAdvertisement, bgp, |spec, _| metallb::bgp(spec, listings, &aliases));
-        update(bgp, valid);
+        let valid_bgp = self.translate_all(Kind::BgpAdvertisement, bgp, |spec, _| {
+            metallb::bgp(spec, listings, &aliases)
+        });
+        insert_all(bgp, valid_bgp);
     }
 
-    /// Translates the objects of a kind, returns the valid ones, and reports the others. `last` has
-    /// the last valid versions, and only affects the report's wording.
-    fn read<T>(
+    /// The BGP communities that MetalLB's `Community` objects define, by name. Invalid objects are reported.
+    fn community_aliases(&mut self) -> BTreeMap<String, String> {
+        let no_last_versions = BTreeMap::new();
+        let objects = self
+            .translate_all(Kind::Community, &no_last_versions, |spec, _| metallb::aliases(spec));
+        objects.into_iter().flat_map(|(_, aliases)| aliases).collect()
+    }
+
+    /// The timers of MetalLB's `BFDProfile` objects, by name. Invalid objects are reported.
+    fn bfd_profiles(&mut self) -> BTreeMap<&'a str, BfdTimers> {
+        let no_last_versions = BTreeMap::new();
+        let profiles = self.translate_all(Kind::BfdProfile, &no_last_versions, |spec, _| {
+            metallb::bfd_profile(spec)
+        });
+        profiles.into_iter().collect()
+    }
+
+    /// Runs `translate` on each MetalLB object of a kind, and returns the valid results by name. Warnings and invalid
+    /// objects are reported. `last` has the last valid versions, and only affects the report's wording.
+    fn translate_all<T>(
         &mut self,
         kind: Kind,
         last: &BTreeMap<String, T>,
@@ -206,7 +251,7 @@ impl<'a> Builder<'a> {
                         self.report(kind, name, /* is_refused */ false, warning);
                     }
                 }
-                Err(error) => self.refuse(kind, name, &error, last.contains_key(name)),
+                Err(error) => self.report_invalid(kind, name, &error, last.contains_key(name)),
             }
         }
         valid
@@ -214,7 +259,7 @@ impl<'a> Builder<'a> {
 
     /// Reports an object that cannot be used. `has_valid_version` means that an earlier valid version stays
     /// in force. For the ConfigMap, `name` is that of the pool.
-    fn refuse(&mut self, kind: Kind, name: &str, error: &str, has_valid_version: bool) {
+    fn report_invalid(&mut self, kind: Kind, name: &str, error: &str, has_valid_version: bool) {
         let effect =
             if has_valid_version { "its last valid version applies" } else { "it is not used" };
         let text = format!("{error}; correct it, until then {effect}");
@@ -240,56 +285,71 @@ impl<'a> Builder<'a> {
     /// Reports the kinds of object that cannot be listed, with a remedy. Kinds that fail in the
     /// same way share one report, under the first of them.
     fn report_unreadable_kinds(&mut self, reads_metallb: bool) {
-        let Listings(all) = self.listings;
-        for (kind, listing) in all {
-            let alike = all.iter().filter(|(_, other)| *other == listing);
-            let alike: Vec<Kind> = alike.map(|(kind, _)| *kind).collect();
-            if alike.first() != Some(kind) {
+        let listings = self.listings;
+        for (kind, listing) in &listings.0 {
+            let kinds = listings.kinds_with(listing);
+            if kinds.first() != Some(kind) {
                 continue;
             }
 
-            let names: Vec<String> = alike.into_iter().map(resource_name).collect();
-            let names = names.join(", ");
-            let text = match listing {
-                Listing::Objects(_) => continue,
-                Listing::NotInstalled => format!(
-                    "no CRD for {names}, so the last known objects apply; install MetalLB's CRDs and \
-                     objects, or define the pools in the ConfigMap and unset metallb_enable"
-                ),
-                Listing::Forbidden => format!(
-                    "no RBAC permission to list and watch {names}; kube-vip manifest rbac {} | kubectl apply -f -",
-                    if reads_metallb { "--metallb" } else { "--pools" }
-                ),
-                Listing::Failed(error) => format!("failed to list {names}: {error}"),
-            };
-            let is_refused = *listing != Listing::NotInstalled;
-            self.report(*kind, WHOLE_KIND, is_refused, text);
+            if let Some(text) = describe_list_failure(listing, &kinds, reads_metallb) {
+                // Without a CRD, the last known objects stay in force, so that is only a warning.
+                let is_refused = *listing != Listing::NotInstalled;
+                self.report(*kind, WHOLE_KIND, is_refused, text);
+            }
         }
     }
 
-    /// Reports that MetalLB's namespace has no pool, and that the cloud provider's ConfigMap keys
-    /// are not used beside MetalLB's objects.
+    /// Warns if MetalLB's `namespace` has no `IPAddressPool`. The remedy depends on whether deleted ones still apply.
     fn report_missing_pools(&mut self, policy: &Policy, namespace: &str) {
         let kind = Kind::AddressPool;
-        if self.listings.is_listed(kind) && self.listings.of(kind).next().is_none() {
-            let is_kept = policy.pools().any(|(_, pool)| pool.is_metallb);
-            let rest = if is_kept {
-                " left, so Services keep their addresses and announcements; restore the peers and advertisements, \
-                 then all pools together"
-            } else {
-                "; create one, or set metallb_namespace"
-            };
-            let text = format!("namespace {namespace} has no IPAddressPool{rest}");
-            self.report(kind, WHOLE_KIND, /* is_refused */ false, text);
+        if !self.listings.is_listed(kind) || self.listings.has_any(kind) {
+            return;
         }
 
-        if let Some((key, _)) = policy.by_namespace.valid().next() {
+        let keeps_deleted_pools = policy.pools().any(|(_, pool)| pool.is_metallb);
+        let text = if keeps_deleted_pools {
+            format!(
+                "namespace {namespace} has no IPAddressPool left, so Services keep their addresses and \
+                 announcements; restore the peers and advertisements, then all pools together"
+            )
+        } else {
+            format!(
+                "namespace {namespace} has no IPAddressPool; create one, or set metallb_namespace"
+            )
+        };
+        self.report(kind, WHOLE_KIND, /* is_refused */ false, text);
+    }
+
+    /// Warns if the ConfigMap has a `cidr-*` or `range-*` pool, since those are not used beside MetalLB's objects.
+    fn report_unused_namespace_pools(&mut self, policy: &Policy) {
+        if let Some((key, _)) = policy.by_namespace.valid_pools().next() {
             let text = format!(
                 "with metallb_enable, no address is allocated from {key}; rename the key to pool-NAME"
             );
             self.report(Kind::ConfigMap, WHOLE_KIND, /* is_refused */ false, text);
         }
     }
+}
+
+/// Explains why `kinds` cannot be listed, with a remedy where one is known; `None` if their `listing` has succeeded.
+fn describe_list_failure(listing: &Listing, kinds: &[Kind], reads_metallb: bool) -> Option<String> {
+    let names: Vec<String> = kinds.iter().copied().map(resource_name).collect();
+    let names = names.join(", ");
+
+    let text = match listing {
+        Listing::Objects(_) => return None,
+        Listing::NotInstalled => format!(
+            "no CRD for {names}, so the last known objects apply; install MetalLB's CRDs and \
+             objects, or define the pools in the ConfigMap and unset metallb_enable"
+        ),
+        Listing::Forbidden => format!(
+            "no RBAC permission to list and watch {names}; kube-vip manifest rbac {} | kubectl apply -f -",
+            if reads_metallb { "--metallb" } else { "--pools" }
+        ),
+        Listing::Failed(error) => format!("failed to list {names}: {error}"),
+    };
+    Some(text)
 }
 
 /// The name of a kind as kubectl takes it, such as `bgppeers.metallb.io` or `nodes`.
@@ -299,6 +359,6 @@ fn resource_name(kind: Kind) -> String {
     name.trim_end_matches('.').to_owned()
 }
 
-fn update<T>(all: &mut BTreeMap<String, T>, valid: Vec<(&str, T)>) {
+fn insert_all<T>(all: &mut BTreeMap<String, T>, valid: Vec<(&str, T)>) {
     all.extend(valid.into_iter().map(|(name, value)| (name.to_owned(), value)));
 }

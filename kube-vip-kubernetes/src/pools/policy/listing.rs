@@ -124,6 +124,15 @@ impl Listings {
         self.objects(kind).is_some()
     }
 
+    pub(super) fn has_any(&self, kind: Kind) -> bool {
+        self.of(kind).next().is_some()
+    }
+
+    /// The kinds whose list request had this result.
+    pub(super) fn kinds_with(&self, listing: &Listing) -> Vec<Kind> {
+        self.0.iter().filter(|(_, other)| *other == listing).map(|(kind, _)| *kind).collect()
+    }
+
     /// Whether an object is known not to exist.
     pub(super) fn is_absent(&self, kind: Kind, name: &str) -> bool {
         self.objects(kind).is_some_and(|all| !all.contains_key(name))
@@ -169,13 +178,16 @@ impl Scope {
     pub(super) async fn follow(self, server: Access, listings: watch::Sender<Listings>) {
         loop {
             self.watch_until_refused(&server, &listings).await;
-            let since = Instant::now();
-            while let Some(refusal) = self.refusal(&server).await {
+
+            let refused_since = Instant::now();
+            while let Some(refusal) = self.probe_refusal(&server).await {
                 // An API server that has just started denies everything, so wait before believing it.
-                if refusal == Listing::NotInstalled || since.elapsed() >= GRACE_PERIOD {
+                if refusal == Listing::NotInstalled || refused_since.elapsed() >= GRACE_PERIOD {
                     listings.send_if_modified(|all| all.replace(self.kind, refusal));
                 }
-                sleep((since.elapsed() / 4).clamp(MIN_BACKOFF, MAX_BACKOFF)).await;
+
+                // The longer the refusal lasts, the less often it is checked.
+                sleep((refused_since.elapsed() / 4).clamp(MIN_BACKOFF, MAX_BACKOFF)).await;
             }
         }
     }
@@ -184,34 +196,16 @@ impl Scope {
     /// API server refuses a list too.
     async fn watch_until_refused(&self, server: &Access, listings: &watch::Sender<Listings>) {
         let scope = self.clone();
-        let kind = self.kind;
         let config = Config::default().fields(&self.fields);
         let mut events =
             pin!(cache::events(server.clone(), move |client| scope.api(client), config));
 
-        let mut listed = BTreeMap::new();
+        let mut partial_list = BTreeMap::new();
         while let Some(event) = events.next().await {
             match event {
-                Ok(Event::Init) => listed.clear(),
-                Ok(Event::InitApply(object)) => {
-                    let key = object.key(kind);
-                    if let Some(object) = object.reduce(kind) {
-                        listed.insert(key, object);
-                    }
-                }
-                Ok(Event::InitDone) => {
-                    let objects = Listing::Objects(std::mem::take(&mut listed));
-                    listings.send_if_modified(|all| all.replace(kind, objects));
-                }
-                Ok(Event::Apply(object)) => {
-                    listings.send_if_modified(|all| {
-                        all.set(kind, object.key(kind), object.reduce(kind))
-                    });
-                }
-                Ok(Event::Delete(object)) => {
-                    listings.send_if_modified(|all| all.set(kind, object.key(kind), None));
-                }
-                Err(_) if self.refusal(server).await.is_some() => return,
+                Ok(event) => apply_event(self.kind, event, &mut partial_list, listings),
+                Err(_) if self.probe_refusal(server).await.is_some() => return,
+                // After any other error, the watch restarts by itself.
                 Err(_) => {}
             }
         }
@@ -219,7 +213,7 @@ impl Scope {
 
     /// Tries a list, and returns why the API server refuses it; `None` if it succeeds or fails
     /// otherwise.
-    async fn refusal(&self, server: &Access) -> Option<Listing> {
+    async fn probe_refusal(&self, server: &Access) -> Option<Listing> {
         let client = LazyClient::new(server.clone()).client().await.ok()?;
         let api = self.api(client);
         let params = ListParams::default().fields(&self.fields).limit(1);
@@ -231,6 +225,35 @@ impl Scope {
             403 => Some(Listing::Forbidden),
             500 => Some(Listing::Failed(error::of_request(&error))),
             _ => None,
+        }
+    }
+}
+
+/// Applies a watch event to the entry for `kind` in `listings`, and notifies the readers if that has changed. The
+/// objects of a list are collected in `partial_list`, which replaces the entry only once the list is complete.
+fn apply_event(
+    kind: Kind,
+    event: Event<AnyObject>,
+    partial_list: &mut BTreeMap<String, Object>,
+    listings: &watch::Sender<Listings>,
+) {
+    match event {
+        Event::Init => partial_list.clear(),
+        Event::InitApply(object) => {
+            let key = object.key(kind);
+            if let Some(object) = object.reduce(kind) {
+                partial_list.insert(key, object);
+            }
+        }
+        Event::InitDone => {
+            let objects = Listing::Objects(std::mem::take(partial_list));
+            listings.send_if_modified(|all| all.replace(kind, objects));
+        }
+        Event::Apply(object) => {
+            listings.send_if_modified(|all| all.set(kind, object.key(kind), object.reduce(kind)));
+        }
+        Event::Delete(object) => {
+            listings.send_if_modified(|all| all.set(kind, object.key(kind), None));
         }
     }
 }
@@ -254,6 +277,13 @@ struct Status {
     conditions: Value,
 }
 
+impl Status {
+    fn is_ready(&self) -> bool {
+        let mut conditions = self.conditions.as_array().into_iter().flatten();
+        conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+    }
+}
+
 impl AnyObject {
     pub(super) fn key(&self, kind: Kind) -> String {
         if kind == Kind::Service { name_of(self).to_string() } else { self.name_any() }
@@ -266,19 +296,15 @@ impl AnyObject {
         let Self { metadata, mut spec, data, status } = self;
         let content = match kind {
             Kind::Service if spec["type"] != "LoadBalancer" => return None,
+            // Only the labels of these kinds matter.
             Kind::Node | Kind::Namespace | Kind::Service => Value::Null,
             Kind::ConfigMap | Kind::Secret => data,
             Kind::Pod if status.phase != "Running" || metadata.deletion_timestamp.is_some() => {
                 return None;
             }
-            Kind::Pod => {
-                let mut conditions = status.conditions.as_array().into_iter().flatten();
-                let ready = conditions
-                    .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
-                json!({ "node": spec["nodeName"], "ready": ready })
-            }
+            Kind::Pod => json!({ "node": spec["nodeName"], "ready": status.is_ready() }),
             Kind::AddressPool if spec.is_object() => {
-                // This annotation is read like a field of the `spec`.
+                // Copy kube-vip's annotation into the `spec`, so that it is parsed with the other fields.
                 spec[NODE_PORTS] = json!(metadata.annotations.unwrap_or_default().get(NODE_PORTS));
                 spec
             }

@@ -95,7 +95,7 @@ impl Policy {
     /// The named pools that share an address with any pool of `other`.
     pub fn pools_overlapping(&self, other: &Self) -> Vec<&str> {
         let named = other.pools().flat_map(|(_, pool)| &pool.ranges);
-        let by_namespace = other.by_namespace.valid().map(|(_, range)| range);
+        let by_namespace = other.by_namespace.valid_pools().map(|(_, range)| range);
         let ranges = named.chain(by_namespace).cloned().collect();
         let others = NamedPool { ranges, ..NamedPool::default() };
 
@@ -132,20 +132,19 @@ impl Policy {
     /// the configured aggregate. As in MetalLB, there is none if the aggregate is larger than the
     /// address's range in its pool.
     pub fn prefix(&self, advertisement: &Advertisement, address: IpAddr) -> Option<IpNet> {
-        let family = usize::from(address.is_ipv6());
-        if !advertisement.aggregates[family] {
+        // The settings per IP version are arrays with IPv4 first.
+        let version_index = usize::from(address.is_ipv6());
+        if !advertisement.aggregates[version_index] {
             return Some(address.into());
         }
 
-        // The prefix length is stored beside the advertisement, so find that by its address in memory.
-        let mut bindings = self.definitions.bgp.values();
-        let binding = bindings
-            .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))?;
-        let prefix = IpNet::new(address, binding.prefix_lengths[family]?).ok()?.trunc();
+        let length = self.definitions.bgp_binding_of(advertisement)?.prefix_lengths[version_index]?;
+        let aggregate = IpNet::new(address, length).ok()?.trunc();
 
         let (_, pool) = self.pool_of(address)?;
         let range = pool.ranges.iter().find(|range| range.spans(address))?;
-        (range.shortest_prefix()? <= prefix.prefix_len()).then_some(prefix)
+        let fits_in_range = range.shortest_prefix()? <= aggregate.prefix_len();
+        fits_in_range.then_some(aggregate)
     }
 
     /// The ports that Services may use at an address, if its pool declares it a node's own.
@@ -191,6 +190,14 @@ impl Definitions {
         self.l2.values().chain(self.bgp.values())
     }
 
+    /// The `BGPAdvertisement` that contains this very `advertisement`. They are compared by their address in memory,
+    /// because equal advertisements may have different prefix lengths.
+    fn bgp_binding_of(&self, advertisement: &Advertisement) -> Option<&metallb::Binding> {
+        self.bgp
+            .values()
+            .find(|binding| std::ptr::eq(&raw const binding.advertisement, advertisement))
+    }
+
     /// All advertisements: those defined within current and former pools, and MetalLB's separate
     /// objects.
     fn advertisements(&self) -> impl Iterator<Item = &Advertisement> {
@@ -199,7 +206,8 @@ impl Definitions {
         inline.chain(self.bindings().map(|binding| &binding.advertisement))
     }
 
-    /// The kinds whose labels these definitions select by.
+    /// The kinds of object whose labels must be watched, because a selector in these definitions refers to them. The
+    /// Nodes are included if there is any BGP peer.
     fn selected_kinds(&self) -> Vec<Kind> {
         let selects_nodes = self.advertisements().any(|advertisement| {
             !advertisement.nodes.is_empty() || !advertisement.preferred.is_empty()

@@ -31,17 +31,24 @@ pub(super) async fn read(server: &Access, name: Option<LeaseName>) -> Definition
     let Some(name) = name else { return Definitions::default() };
     loop {
         match timeout(RETRY_INTERVAL, Store::new(server.clone(), name.clone()).read(KEY)).await {
-            Ok(Ok(text)) => {
-                let parsed = serde_json::from_str(text.as_deref().unwrap_or("{}"));
-                return parsed
-                    .inspect_err(|error| warn!(%error, "ignoring Lease {name}"))
-                    .unwrap_or_default();
-            }
-            // Before its first success, a refusal may come from an API server that is starting.
+            Ok(Ok(text)) => return decode(text.as_deref(), &name),
+            // An API server that is starting denies everything. So believe a denial only once some request of this
+            // process has succeeded.
             Ok(Err(error)) if error::is_forbidden(&error) && server.requests().has_succeeded() => {
                 return Definitions::default();
             }
-            _ => sleep(SETTLE_TIME).await,
+            Ok(Err(_)) | Err(_) => sleep(SETTLE_TIME).await,
+        }
+    }
+}
+
+/// Parses the definitions from the Lease `name`. They are empty if `text` is missing, or invalid, which is logged.
+fn decode(text: Option<&str>, name: &LeaseName) -> Definitions {
+    match serde_json::from_str(text.unwrap_or("{}")) {
+        Ok(definitions) => definitions,
+        Err(error) => {
+            warn!(%error, "ignoring Lease {name}");
+            Definitions::default()
         }
     }
 }
@@ -61,32 +68,57 @@ pub(super) fn encode(definitions: &Definitions) -> Option<String> {
 /// Stores the valid pool definitions in a Lease whenever they change, for agents that start later,
 /// and writes an event for each new configuration problem. Runs until it is dropped.
 pub(in crate::pools) async fn publish(server: &Access, node: &str, mut watch: PolicyWatch) {
-    let mut store = watch.sources.record.clone().map(|name| Store::new(server.clone(), name));
-    let mut last_written = None;
-    let mut last_error = LastError::default();
+    let mut recorder = watch.sources.record.clone().map(|lease| Recorder::new(server, lease));
     let mut reported = BTreeSet::new();
 
     loop {
         sleep(SETTLE_TIME).await;
-        let current = match &*watch.policy.borrow_and_update() {
+        let snapshot = match &*watch.policy.borrow_and_update() {
             Some(policy) if policy.is_current => {
                 Some((encode(&policy.definitions), policy.problems.clone()))
             }
+            // The policy is unknown, or only restored from saved state.
             _ => None,
         };
 
-        if let Some((text, problems)) = current {
-            if let Some(store) = &mut store
-                && last_written.as_ref() != Some(&text)
-            {
-                let error = write(store, text.as_deref()).await.err();
-                last_written = error.is_none().then_some(text);
-                last_error.note(error, warn_not_recorded, || ());
+        if let Some((encoded_definitions, problems)) = snapshot {
+            if let Some(recorder) = &mut recorder {
+                recorder.write_if_changed(encoded_definitions).await;
             }
             report_new(server, node, &watch.sources, problems, &mut reported).await;
         }
 
+        // The timeout makes the loop retry failed writes.
         let _ = timeout(RETRY_INTERVAL, watch.policy.changed()).await;
+    }
+}
+
+/// Keeps the pool definitions in a Lease up to date.
+struct Recorder {
+    store: Store,
+    /// The annotation after the last write. The outer option is `None` unless that write has succeeded.
+    last_written: Option<Option<String>>,
+    last_error: LastError,
+}
+
+impl Recorder {
+    fn new(server: &Access, lease: LeaseName) -> Self {
+        Self {
+            store: Store::new(server.clone(), lease),
+            last_written: None,
+            last_error: LastError::default(),
+        }
+    }
+
+    /// Stores `text` in the Lease unless the last write has done so, and logs each new error. `None` removes it.
+    async fn write_if_changed(&mut self, text: Option<String>) {
+        if self.last_written.as_ref() == Some(&text) {
+            return;
+        }
+
+        let error = write(&mut self.store, text.as_deref()).await.err();
+        self.last_written = error.is_none().then_some(text);
+        self.last_error.note(error, warn_not_recorded, /* recovered */ || ());
     }
 }
 
@@ -105,7 +137,8 @@ async fn write(store: &mut Store, text: Option<&str>) -> Result<(), String> {
     update.await
 }
 
-/// Writes an event for each problem of an existing object that is not in `reported` yet.
+/// Writes an event for each of the `problems` that concerns an existing object and is not in `reported` yet, and adds
+/// it there. Problems that have gone are removed from `reported`.
 async fn report_new(
     server: &Access,
     node: &str,
@@ -116,7 +149,8 @@ async fn report_new(
     reported.retain(|problem| problems.contains(problem));
 
     for problem in problems {
-        if problem.uid.is_empty() || reported.contains(&problem) {
+        let object_exists = !problem.uid.is_empty();
+        if !object_exists || reported.contains(&problem) {
             continue;
         }
 

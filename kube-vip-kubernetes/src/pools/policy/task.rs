@@ -36,6 +36,25 @@ pub struct Sources {
     pub record: Option<LeaseName>,
 }
 
+impl Sources {
+    /// The namespace and field selector with which objects of `kind` are watched.
+    fn scope_of(&self, kind: Kind) -> Scope {
+        let mut scope = Scope { kind, namespace: self.metallb.clone(), fields: String::new() };
+        match (kind, &self.config_map) {
+            // RBAC may allow listing only this ConfigMap.
+            (Kind::ConfigMap, Some(config_map)) => {
+                scope.namespace = Some(config_map.namespace.to_string());
+                scope.fields = format!("metadata.name={}", config_map.name);
+            }
+            (Kind::Secret, _) => scope.fields = "type=kubernetes.io/basic-auth".to_owned(),
+            (Kind::Node | Kind::Namespace | Kind::Service, _) => scope.namespace = None,
+            // Any other kind is watched in all of MetalLB's namespace.
+            _ => {}
+        }
+        scope
+    }
+}
+
 impl fmt::Display for Sources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.metallb, &self.config_map) {
@@ -58,9 +77,9 @@ impl PolicyWatch {
     /// Spawns the task that watches `sources` and derives the address pools and announcements from
     /// them. It runs until all clones of the result are dropped.
     pub fn start(server: Access, sources: Sources) -> Self {
-        let part = Part::optional(server.saved(), "pool-policy");
+        let output = Part::optional(server.saved(), "pool-policy");
         let (needs_nodes, node_demand) = watch::channel(false);
-        let watch = Self { policy: part.subscribe(), sources: sources.clone(), needs_nodes };
+        let watch = Self { policy: output.subscribe(), sources: sources.clone(), needs_nodes };
 
         let task = Task {
             server,
@@ -71,8 +90,8 @@ impl PolicyWatch {
         };
         tokio::spawn(async move {
             tokio::select! {
-                () = part.closed() => {}
-                () = task.run(&part, node_demand) => {}
+                () = output.closed() => {}
+                () = task.run(&output, node_demand) => {}
             }
         });
         watch
@@ -113,8 +132,9 @@ impl DeletionTimer {
     /// `policy` has none. `last` is the previous policy.
     fn update(&mut self, policy: &Policy, last: &Policy, listings: &Listings) {
         let now = Instant::now();
-        // After the CRDs were gone, objects are restored one by one. So use the long delay until all
-        // pools are back and no deletion is pending.
+
+        // Once MetalLB's CRDs have been missing, its objects may be restored one by one, and those not back yet look
+        // deleted. So use the long delay until all pools are back and no deletion is pending.
         if policy.metallb.as_ref().is_some_and(|metallb| metallb.lacks_crds) {
             self.delay = RESTORATION_TIME;
         } else if self.due.is_none() && last.has_all_pools {
@@ -140,48 +160,53 @@ struct Task {
 
 impl Task {
     /// Recomputes the address pools and announcements (the policy) whenever a watched object
-    /// changes, and publishes them in `part` once every watch has a result. Starts further watches
+    /// changes, and publishes them in `output` once every watch has a result. Starts further watches
     /// as the policy needs them. Deleted objects are forgotten only after a delay, since they may
     /// be part of an uninstallation of MetalLB.
-    async fn run(mut self, part: &Part<Policy>, mut needs_nodes: watch::Receiver<bool>) {
-        let mut changes = self.listings.subscribe();
-        if self.sources.config_map.is_some() {
-            self.watch([Kind::ConfigMap]);
-        }
-        if self.sources.metallb.is_some() {
-            self.watch(Kind::METALLB.into_iter().chain([Kind::Pod]));
-        }
+    async fn run(mut self, output: &Part<Policy>, mut needs_nodes: watch::Receiver<bool>) {
+        let mut listing_updates = self.listings.subscribe();
+        self.watch_sources();
 
+        // The first policy builds on the last valid definitions, which the allocating host has stored in a Lease.
         let definitions = record::read(&self.server, self.sources.record.clone()).await;
-        let recorded = Policy { definitions, ..Policy::default() };
-        let mut deletions = DeletionTimer::expired();
+        let initial_policy = Policy { definitions, ..Policy::default() };
+        let mut deletion_timer = DeletionTimer::expired();
 
         loop {
-            let listings = changes.borrow_and_update().clone();
-            let mut last = part.get().unwrap_or_else(|| recorded.clone());
-            if self.is_complete(&listings) && deletions.is_due() {
-                self.apply_deletions(&mut last.definitions, &listings).await;
+            let listings = listing_updates.borrow_and_update().clone();
+            let mut last_policy = output.get().unwrap_or_else(|| initial_policy.clone());
+            if self.has_all_results(&listings) && deletion_timer.is_due() {
+                self.apply_deletions(&mut last_policy.definitions, &listings).await;
             }
 
-            let policy = accept::next(&last, &listings, self.sources.metallb.as_deref());
+            let policy = accept::next(&last_policy, &listings, self.sources.metallb.as_deref());
             self.watch_referenced(&policy, &listings, &mut needs_nodes);
 
-            let mut wake = None;
-            if self.is_complete(&listings) {
-                deletions.update(&policy, &last, &listings);
-                wake = deletions.due;
+            // Check again, since a watch that was just started has no result yet.
+            let mut deletion_due = None;
+            if self.has_all_results(&listings) {
+                deletion_timer.update(&policy, &last_policy, &listings);
+                deletion_due = deletion_timer.due;
 
-                for problem in policy.problems.difference(&last.problems) {
-                    warn!("{problem}");
-                }
-                part.set(policy);
+                log_new_problems(&policy, &last_policy);
+                output.set(policy);
             }
 
             tokio::select! {
-                _ = changes.changed() => {}
+                _ = listing_updates.changed() => {}
                 Ok(()) = needs_nodes.changed() => {}
-                () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+                () = sleep_until(deletion_due.unwrap_or_else(Instant::now)), if deletion_due.is_some() => {}
             }
+        }
+    }
+
+    /// Starts the watches of the configured sources: the ConfigMap, and MetalLB's objects and Pods.
+    fn watch_sources(&mut self) {
+        if self.sources.config_map.is_some() {
+            self.start_watches([Kind::ConfigMap]);
+        }
+        if self.sources.metallb.is_some() {
+            self.start_watches(Kind::METALLB.into_iter().chain([Kind::Pod]));
         }
     }
 
@@ -193,39 +218,28 @@ impl Task {
         listings: &Listings,
         needs_nodes: &mut watch::Receiver<bool>,
     ) {
-        self.watch(policy.definitions.selected_kinds());
+        self.start_watches(policy.definitions.selected_kinds());
         if *needs_nodes.borrow_and_update() {
-            self.watch([Kind::Node]);
+            self.start_watches([Kind::Node]);
         }
         if refers_to_secrets(listings) {
-            self.watch([Kind::Secret]);
+            self.start_watches([Kind::Secret]);
         }
     }
 
-    fn is_complete(&self, listings: &Listings) -> bool {
+    /// Whether any watch was started, and the API server has answered each with a list or a refusal.
+    fn has_all_results(&self, listings: &Listings) -> bool {
         !self.started.is_empty() && listings.0.keys().eq(&self.started)
     }
 
     /// Starts a watch for each of `kinds` that has none yet.
-    fn watch(&mut self, kinds: impl IntoIterator<Item = Kind>) {
-        let Sources { config_map, metallb, .. } = &self.sources;
+    fn start_watches(&mut self, kinds: impl IntoIterator<Item = Kind>) {
         for kind in kinds {
-            if !self.started.insert(kind) {
-                continue;
+            let is_new = self.started.insert(kind);
+            if is_new {
+                let scope = self.sources.scope_of(kind);
+                self.watches.spawn(scope.follow(self.server.clone(), self.listings.clone()));
             }
-
-            let (namespace, fields) = match (kind, config_map) {
-                // RBAC may allow listing only this ConfigMap.
-                (Kind::ConfigMap, Some(config_map)) => (
-                    Some(config_map.namespace.to_string()),
-                    format!("metadata.name={}", config_map.name),
-                ),
-                (Kind::Secret, _) => (metallb.clone(), "type=kubernetes.io/basic-auth".to_owned()),
-                (Kind::Node | Kind::Namespace | Kind::Service, _) => (None, String::new()),
-                _ => (metallb.clone(), String::new()),
-            };
-            let scope = Scope { kind, namespace, fields };
-            self.watches.spawn(scope.follow(self.server.clone(), self.listings.clone()));
         }
     }
 
@@ -245,6 +259,12 @@ impl Task {
     }
 }
 
+fn log_new_problems(policy: &Policy, last_policy: &Policy) {
+    for problem in policy.problems.difference(&last_policy.problems) {
+        warn!("{problem}");
+    }
+}
+
 fn refers_to_secrets(listings: &Listings) -> bool {
     listings.of(Kind::BgpPeer).any(|(_, peer)| peer.content["passwordSecret"]["name"].is_string())
 }
@@ -252,12 +272,13 @@ fn refers_to_secrets(listings: &Listings) -> bool {
 /// The MetalLB kinds of which `definitions` still has a deleted object. Empty if all pools have
 /// vanished, as after an uninstallation, so that the last known objects stay in force.
 fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
-    let have_all_pools_vanished = listings.of(Kind::AddressPool).next().is_none()
+    let have_all_pools_vanished = !listings.has_any(Kind::AddressPool)
         && definitions.pools.values().any(|pool| pool.is_metallb);
     if have_all_pools_vanished {
         return Vec::new();
     }
 
+    // `forget_deleted` tells whether a kind has deleted objects, so run it on a copy.
     let mut remaining = definitions.clone();
     let mut kinds = Vec::new();
     for kind in Kind::METALLB {
@@ -268,24 +289,31 @@ fn deleted_kinds(definitions: &Definitions, listings: &Listings) -> Vec<Kind> {
     kinds
 }
 
-/// Whether a kind's CRD, or MetalLB's namespace, is gone or being deleted.
+/// Whether the CRD of one of MetalLB's kinds, or MetalLB's `namespace`, is gone or being deleted.
 async fn is_being_uninstalled(client: Client, kind: Kind, namespace: &str) -> kube::Result<bool> {
-    let crds = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
-    let crd = (ApiResource::from_gvk(&crds), format!("{}.metallb.io", kind.resource().plural));
-    let namespace = (Kind::Namespace.resource(), namespace.to_owned());
-
-    for (resource, name) in [crd, namespace] {
-        let named = ListParams::default().fields(&format!("metadata.name={name}"));
-        let found = match Api::<AnyObject>::all_with(client.clone(), &resource).list(&named).await {
-            Ok(found) => found,
-            Err(error) if crate::error::is_forbidden(&error) => continue,
-            Err(error) => return Err(error),
-        };
-
-        let is_intact = found.iter().any(|object| object.metadata.deletion_timestamp.is_none());
-        if !is_intact {
-            return Ok(true);
-        }
+    let crd_kind = GroupVersionKind::gvk("apiextensions.k8s.io", "v1", "CustomResourceDefinition");
+    let crd_name = format!("{}.metallb.io", kind.resource().plural);
+    if is_gone_or_terminating(&client, &ApiResource::from_gvk(&crd_kind), &crd_name).await? {
+        return Ok(true);
     }
-    Ok(false)
+
+    is_gone_or_terminating(&client, &Kind::Namespace.resource(), namespace).await
+}
+
+/// Whether the cluster-scoped object `name` is gone or being deleted. False if RBAC forbids listing it.
+async fn is_gone_or_terminating(
+    client: &Client,
+    resource: &ApiResource,
+    name: &str,
+) -> kube::Result<bool> {
+    let api = Api::<AnyObject>::all_with(client.clone(), resource);
+    let by_name = ListParams::default().fields(&format!("metadata.name={name}"));
+    let found = match api.list(&by_name).await {
+        Ok(found) => found,
+        Err(error) if crate::error::is_forbidden(&error) => return Ok(false),
+        Err(error) => return Err(error),
+    };
+
+    let is_intact = found.iter().any(|object| object.metadata.deletion_timestamp.is_none());
+    Ok(!is_intact)
 }

@@ -56,14 +56,17 @@ impl k8s_openapi::Metadata for Endpoints {
 }
 
 impl Endpoints {
-    /// A slice for each subset and IP family.
+    /// Converts this object into one EndpointSlice for each subset and IP family that has addresses.
     pub(super) fn into_slices(self) -> Vec<EndpointSlice> {
         let service = name_of(&self);
 
         let mut slices = Vec::new();
         for Subset { addresses, not_ready_addresses, ports } in self.subsets {
-            let ready = addresses.into_iter().map(|address| endpoint(address, true));
-            let unready = not_ready_addresses.into_iter().map(|address| endpoint(address, false));
+            let ready =
+                addresses.into_iter().map(|address| endpoint(address, /* is_ready */ true));
+            let unready = not_ready_addresses
+                .into_iter()
+                .map(|address| endpoint(address, /* is_ready */ false));
             let (ipv6, ipv4): (Vec<_>, Vec<_>) = ready.chain(unready).partition(is_ipv6);
 
             for endpoints in [ipv4, ipv6] {
@@ -130,19 +133,22 @@ impl Converter {
         }
     }
 
-    /// Turns the object's slices into events with `apply`, followed by deletions of the slices that
-    /// it no longer has.
+    /// Converts an Endpoints object into slices, and those into events with `to_event`. Slices are numbered, so
+    /// deletion events follow for the numbers that only the object's previous version had. Records the new number of
+    /// slices.
     fn replace(
         &mut self,
         object: Endpoints,
-        apply: fn(EndpointSlice) -> Event<EndpointSlice>,
+        to_event: fn(EndpointSlice) -> Event<EndpointSlice>,
     ) -> Vec<Event<EndpointSlice>> {
         let service = name_of(&object);
-        let mut events: Vec<_> = object.into_slices().into_iter().map(apply).collect();
+        let mut events: Vec<_> = object.into_slices().into_iter().map(to_event).collect();
         let count = events.len();
 
-        let previous = self.counts.remove(&service).unwrap_or_default();
-        events.extend((count..previous).map(|index| Event::Delete(empty_slice(&service, index))));
+        let previous_count = self.counts.remove(&service).unwrap_or_default();
+        events.extend(
+            (count..previous_count).map(|index| Event::Delete(empty_slice(&service, index))),
+        );
 
         if count > 0 {
             self.counts.insert(service, count);

@@ -58,7 +58,7 @@ pub fn follow_slices(
 /// Watches EndpointSlices and applies them to the cache, until all receivers are dropped.
 ///
 /// The cache holds only what the current Services use. So after Services change, and periodically,
-/// this compares the two and lists a Service's slices again if the cached ones lack what it needs.
+/// this compares the two and lists a Service's slices again (a relist) if the cached ones lack what it needs.
 async fn run(
     server: Access,
     namespace: Option<String>,
@@ -67,56 +67,50 @@ async fn run(
 ) {
     // Slices can only be filtered once the Services are known.
     tokio::select! {
-        () = reflector.known.closed() => return,
+        () = reflector.cache.closed() => return,
         known = services.wait_for(Option::is_some) => if known.is_err() { return },
     }
 
     let source = Source::new(namespace);
     let watched = Arc::clone(&source);
-    let events = relist::watch(server.clone(), Connection::Shared, move |client| {
+    let mut events = pin!(relist::watch(server.clone(), Connection::Shared, move |client| {
         Arc::clone(&watched).watch(client)
-    });
+    }));
 
-    let mut events = pin!(events);
-    let mut server = LazyClient::new(server);
+    let mut client = LazyClient::new(server);
     let mut relists = Relists::new();
     let mut capacity_retry = interval(CAPACITY_RETRY_INTERVAL);
-    let mut paused_until = Instant::now();
 
     loop {
+        // Comparisons and relists wait while the watch itself lists all slices.
         let is_list_complete = !reflector.is_listing();
-        let may_compare = is_list_complete && Instant::now() >= paused_until;
+        let may_compare = is_list_complete && Instant::now() >= relists.paused_until;
         let next_relist = relists.due.values().min().copied();
+        let may_relist = is_list_complete && next_relist.is_some();
 
-        let comparison = tokio::select! {
-            () = reflector.known.closed() => return,
+        tokio::select! {
+            () = reflector.cache.closed() => return,
             event = events.next() => {
                 let Some(event) = event else { return };
                 reflector.handle::<Labelled>(event.map(|event| with_service(event, &services)));
-                continue;
             }
-            () = sleep_until(paused_until), if is_list_complete && !may_compare => continue,
-            changed = services.changed(), if may_compare => match changed {
-                Ok(()) => Comparison::Changes,
-                Err(_) => return,
-            },
-            _ = capacity_retry.tick(), if is_list_complete => Comparison::RetryOverLimit,
-            () = sleep_until(next_relist.unwrap_or_else(Instant::now)),
-                if is_list_complete && next_relist.is_some() =>
-            {
-                for slice in list(&source, &mut server, &mut relists.due).await {
+            // Wake up when the next comparison is allowed.
+            () = sleep_until(relists.paused_until), if is_list_complete && !may_compare => {}
+            changed = services.changed(), if may_compare => {
+                if changed.is_err() {
+                    return;
+                }
+                relists.compare_and_schedule(&mut services, &reflector, Comparison::Changes);
+            }
+            _ = capacity_retry.tick(), if is_list_complete => {
+                relists.compare_and_schedule(&mut services, &reflector, Comparison::RetryOverLimit);
+            }
+            () = sleep_until(next_relist.unwrap_or_else(Instant::now)), if may_relist => {
+                for slice in list_due(&source, &mut client, &mut relists.due).await {
                     reflector.handle::<Labelled>(Ok(with_service(Event::Apply(slice), &services)));
                 }
-                continue;
             }
-        };
-
-        let started = Instant::now();
-        let incomplete = relists.compare(&mut services, &reflector, comparison);
-        let now = Instant::now();
-        // Pause in proportion to the comparison's duration, to bound its CPU use.
-        paused_until = now + (now - started) * PAUSE_FACTOR;
-        relists.schedule(incomplete, now);
+        }
     }
 }
 
@@ -133,13 +127,42 @@ enum Comparison {
 struct Relists {
     due: BTreeMap<Name, Instant>,
     limiter: RateLimiter<Name>,
-    /// The Services and the slices' change counter at the last comparison.
-    compared: Option<(Services, u64)>,
+    last_comparison: Option<Snapshot>,
+    /// Until then, a change of the Services starts no comparison.
+    paused_until: Instant,
+}
+
+/// What a comparison has seen.
+struct Snapshot {
+    services: Services,
+    /// The slices' change counter.
+    slice_changes: u64,
 }
 
 impl Relists {
     fn new() -> Self {
-        Self { due: BTreeMap::new(), limiter: RateLimiter::new(RATE), compared: None }
+        Self {
+            due: BTreeMap::new(),
+            limiter: RateLimiter::new(RATE),
+            last_comparison: None,
+            paused_until: Instant::now(),
+        }
+    }
+
+    /// Compares the cached slices with the Services, and schedules a new list for each Service whose slices are
+    /// incomplete. Then pauses comparisons in proportion to this one's duration, to bound their CPU use.
+    fn compare_and_schedule(
+        &mut self,
+        services: &mut watch::Receiver<Option<Services>>,
+        reflector: &Reflector<Slices>,
+        comparison: Comparison,
+    ) {
+        let started = Instant::now();
+        let incomplete = self.compare(services, reflector, comparison);
+        let now = Instant::now();
+
+        self.paused_until = now + (now - started) * PAUSE_FACTOR;
+        self.schedule(incomplete, now);
     }
 
     /// Compares the cached slices with the Services: frees slices that no Service uses, and returns
@@ -151,26 +174,27 @@ impl Relists {
         reflector: &Reflector<Slices>,
         comparison: Comparison,
     ) -> Vec<Name> {
-        let retry = comparison == Comparison::RetryOverLimit;
+        let retry_over_limit = comparison == Comparison::RetryOverLimit;
         let mut incomplete = Vec::new();
 
         // Lock order: Services before slices.
         let services = services.borrow_and_update();
         // The closure always returns false: freeing unused slices need not wake the readers.
-        reflector.known.send_if_modified(|slices| {
-            let (Some(slices), Some(services)) = (slices, &*services) else { return false };
+        reflector.cache.send_if_modified(|slices| {
+            let Some(slices) = slices else { return false };
+            let Some(services) = &*services else { return false };
 
-            let changed = match self.compared.take() {
-                Some(compared) if !retry => changed_since(&compared, services, slices),
-                _ => None,
+            incomplete = if let Some(last) = self.last_comparison.take()
+                && !retry_over_limit
+                && let Some(changed) = changed_since(&last, services, slices)
+            {
+                slices.services_to_relist_among(&changed, services, retry_over_limit)
+            } else {
+                slices.services_to_relist(services, retry_over_limit)
             };
-            incomplete = match changed {
-                Some(names) => {
-                    slices.services_to_relist_among(&names, services, /* retry */ false)
-                }
-                None => slices.services_to_relist(services, retry),
-            };
-            self.compared = Some((services.clone(), slices.changes()));
+
+            self.last_comparison =
+                Some(Snapshot { services: services.clone(), slice_changes: slices.changes() });
             false
         });
         incomplete
@@ -188,21 +212,18 @@ impl Relists {
     }
 }
 
-/// The Services that have changed, or whose slices have, since the last comparison. The first
-/// argument holds the Services and the slices' change counter at that time. `None` if the slices'
-/// change log does not reach back that far.
-fn changed_since(
-    (before, changes): &(Services, u64),
-    services: &Services,
-    slices: &Slices,
-) -> Option<Vec<Name>> {
-    let changed_services = before.changes(services).map(|change| change.key);
-    let changed: BTreeSet<&Name> =
-        changed_services.chain(slices.changed_since(*changes)?).collect();
-    Some(changed.into_iter().cloned().collect())
+/// The names of the Services that have changed, or whose slices have, since the `last` comparison. `None` if the
+/// slices' change log does not reach back that far.
+fn changed_since(last: &Snapshot, services: &Services, slices: &Slices) -> Option<Vec<Name>> {
+    let changed_services = last.services.changes(services).map(|change| change.key);
+    let with_changed_slices = slices.changed_since(last.slice_changes)?;
+
+    let names: BTreeSet<&Name> = changed_services.chain(with_changed_slices).collect();
+    Some(names.into_iter().cloned().collect())
 }
 
-/// Attaches the slice's Service to a watch event.
+/// Looks up the Service that an added or updated slice belongs to, and stores it in the slice, so that the cache can
+/// drop what that Service does not use.
 fn with_service(
     mut event: Event<EndpointSlice>,
     services: &watch::Receiver<Option<Services>>,
@@ -218,17 +239,17 @@ fn with_service(
 
 /// Lists the slices of a batch of the Services that are due, and removes those from `due`. If any
 /// request fails, the whole batch is rescheduled and nothing is returned.
-async fn list(
+async fn list_due(
     source: &Source,
     server: &mut LazyClient,
     due: &mut BTreeMap<Name, Instant>,
 ) -> Vec<EndpointSlice> {
     let now = Instant::now();
-    let names = due.iter().filter(|(_, at)| **at <= now).map(|(name, _)| name.clone());
-    let names: Vec<Name> = names.take(MAX_CONCURRENT_REQUESTS).collect();
+    let due_names = due.iter().filter(|(_, due_at)| **due_at <= now).map(|(name, _)| name.clone());
+    let batch: Vec<Name> = due_names.take(MAX_CONCURRENT_REQUESTS).collect();
 
     let results = match server.client().await {
-        Ok(client) => join_all(names.iter().map(|name| source.list(client.clone(), name))).await,
+        Ok(client) => join_all(batch.iter().map(|name| source.list(client.clone(), name))).await,
         Err(error) => vec![Err(error)],
     };
 
@@ -239,12 +260,12 @@ async fn list(
             Err(error) => {
                 debug!(error = %error::of_request(&error), "failed to list EndpointSlices");
                 server.renew();
-                due.extend(names.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
+                due.extend(batch.iter().map(|name| (name.clone(), now + RETRY_INTERVAL)));
                 return Vec::new();
             }
         }
     }
 
-    due.retain(|name, _| !names.contains(name));
+    due.retain(|name, _| !batch.contains(name));
     slices
 }

@@ -42,30 +42,41 @@ impl Source {
         Arc::new(Self { namespace, ..Self::default() })
     }
 
-    /// Starts a watch of EndpointSlices that falls back to Endpoints while RBAC forbids them. It is
-    /// valid until its first error.
+    /// Starts a watch of EndpointSlices that falls back to Endpoints while RBAC forbids them. The caller must start a
+    /// new watch after any error. If that was an oversized response, later watches list with smaller pages.
     pub(super) fn watch(self: Arc<Self>, client: Client) -> impl Stream<Item = SliceEvent> + Send {
         let source = Arc::clone(&self);
-        let slices = watcher(self.api(&client), self.config());
-        let events = slices.flat_map(move |event| match event {
-            Err(watcher::Error::InitialListFailed(error)) if is_forbidden(&error) => {
-                // Once this ends, the watcher of slices lists again.
-                let fallback = Arc::clone(&source).fall_back(client.clone(), error);
-                stream::once(fallback).flatten().boxed()
-            }
-            event => {
-                if matches!(event, Ok(Event::InitDone)) {
-                    source.set_reads_endpoints(false);
-                }
-                stream::iter([event]).boxed()
-            }
-        });
+        let slice_events = watcher(self.api(&client), self.config());
+        let events =
+            slice_events.flat_map(move |event| source.forward_or_fall_back(&client, event));
 
         events.inspect_err(move |error| {
             if ResponseTooLarge::has_caused(error) {
                 self.needs_small_pages.store(true, Ordering::Relaxed);
             }
         })
+    }
+
+    /// Passes on an event of the EndpointSlice watch, except that a forbidden list is replaced with a fallback to
+    /// Endpoints. When that stream ends, the EndpointSlice watch lists again. A completed list records that Endpoints
+    /// are no longer read.
+    fn forward_or_fall_back(
+        self: &Arc<Self>,
+        client: &Client,
+        event: SliceEvent,
+    ) -> BoxStream<'static, SliceEvent> {
+        match event {
+            Err(watcher::Error::InitialListFailed(error)) if is_forbidden(&error) => {
+                let fallback = Arc::clone(self).fall_back(client.clone(), error);
+                stream::once(fallback).flatten().boxed()
+            }
+            event => {
+                if matches!(event, Ok(Event::InitDone)) {
+                    self.set_reads_endpoints(false);
+                }
+                stream::iter([event]).boxed()
+            }
+        }
     }
 
     /// Handles a `refusal` to list EndpointSlices. If RBAC allows Endpoints instead, watches those
@@ -79,7 +90,8 @@ impl Source {
         let endpoints: Api<Endpoints> = self.api(&client);
         let slices: Api<EndpointSlice> = self.api(&client);
 
-        // A starting API server refuses everything for a moment, so ask for slices again once it allows Endpoints.
+        // An API server that is starting refuses everything for a moment. So if it allows Endpoints now, check that it
+        // still refuses slices.
         let allows_only_endpoints = can_list(&endpoints).await && !can_list(&slices).await;
         if !allows_only_endpoints {
             return stream::iter([Err(watcher::Error::InitialListFailed(refusal))]).boxed();
@@ -94,7 +106,8 @@ impl Source {
             .boxed()
     }
 
-    /// Lists the slices of one Service.
+    /// Lists the slices of one Service, page by page. While RBAC allows only Endpoints, converts the Service's
+    /// Endpoints object instead.
     pub(super) async fn list(
         &self,
         client: Client,

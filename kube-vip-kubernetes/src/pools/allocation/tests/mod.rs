@@ -52,7 +52,7 @@ fn run(texts: &[(&str, &str)], services: &[(&str, Service)]) -> Allocation {
 
 /// Each Service's new addresses; `-` if allocation failed, `=` if it is unchanged.
 fn given(texts: &[(&str, &str)], services: &[(&str, Service)]) -> String {
-    let Allocation { wanted, problems } = run(texts, services);
+    let Allocation { updates: wanted, problems } = run(texts, services);
     let shown = services.iter().map(|(it, _)| match wanted.get(&name(it)) {
         Some(assignment) => assignment.addresses.clone().unwrap_or_default(),
         None if problems.contains_key(&name(it)) => "-".to_owned(),
@@ -80,7 +80,7 @@ fn assigned_addresses_are_stable() {
     let reported =
         |ip: &str| json!({ "status": { "loadBalancer": { "ingress": [{ "ip": ip }] } } });
     let mut done = annotated("10.0.0.8");
-    done.assignment = done.assignment.with_label();
+    done.address_fields = done.address_fields.with_label();
     let all = [
         ("annotation", annotated("shop.example")),
         ("done", done),
@@ -91,7 +91,7 @@ fn assigned_addresses_are_stable() {
     ];
     let expected = "shop.example = 10.0.0.3 10.9.9.9 10.0.0.2 192.0.2.1";
     assert_eq!(given(&pool, &all), expected);
-    let wanted = run(&pool, &all).wanted;
+    let wanted = run(&pool, &all).updates;
     for (it, interface) in [("annotation", None), ("own", None), ("new", Some("eth1"))] {
         let assignment = &wanted[&name(it)];
         assert_eq!(
@@ -99,8 +99,8 @@ fn assigned_addresses_are_stable() {
             (Some("kube-vip"), interface)
         );
     }
-    assert_eq!(wanted[&name("annotation")].address, None);
-    assert_eq!(wanted[&name("new")].address.as_deref(), Some("10.0.0.3"));
+    assert_eq!(wanted[&name("annotation")].load_balancer_ip, None);
+    assert_eq!(wanted[&name("new")].load_balancer_ip.as_deref(), Some("10.0.0.3"));
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn go_kube_vip_finalizers_are_removed() {
         ("changed", gone("kube-vip", "ClusterIP")),
         ("others", gone("other", "LoadBalancer")),
     ];
-    let Allocation { wanted, problems } = run(&[], &all);
+    let Allocation { updates: wanted, problems } = run(&[], &all);
     assert_eq!(problems, BTreeMap::new());
     let left: Vec<_> =
         wanted.iter().map(|(name, assignment)| (&*name.name, &assignment.finalizers)).collect();
@@ -210,7 +210,7 @@ fn object(wish: &ServiceSpec) -> Service {
     let mut service = service(json!({
         "spec": { "ports": ports, "ipFamilies": wish.families, "ipFamilyPolicy": policy },
     }));
-    service.assignment.addresses.clone_from(&wish.addresses);
+    service.address_fields.addresses.clone_from(&wish.addresses);
     service
 }
 
@@ -235,34 +235,34 @@ proptest! {
             allocate(services.iter(), &pools, |_| true, std::iter::empty())
         };
         let new: BTreeSet<Name> = services.iter()
-            .filter(|(_, service)| service.assignment.addresses.is_none())
+            .filter(|(_, service)| service.address_fields.addresses.is_none())
             .map(|(name, _)| name.clone())
             .collect();
-        let Allocation { wanted, problems } = allocated(&services);
+        let Allocation { updates: wanted, problems } = allocated(&services);
         for (name, assignment) in wanted {
-            services.get_mut(&name).unwrap().assignment = assignment;
+            services.get_mut(&name).unwrap().address_fields = assignment;
         }
         let again = allocated(&services);
-        prop_assert!(again.wanted.is_empty(), "allocation does not converge: {again:?}");
+        prop_assert!(again.updates.is_empty(), "allocation does not converge: {again:?}");
         prop_assert!(again.problems.keys().eq(problems.keys()));
 
         for name in &new {
             let service = &services[name];
-            let own: Vec<IpAddr> = service.assignment.specified_addresses().collect();
+            let own: Vec<IpAddr> = service.address_fields.specified_addresses().collect();
             prop_assert_eq!(own.is_empty(), problems.contains_key(name));
-            let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();
+            let (_, pool) = pools.by_namespace.pool_for(&name.namespace).unwrap();
             prop_assert!(own.iter().all(|address| pool.contains(*address)), "{name}: {own:?}");
             for (other, held) in services.iter().filter(|(other, _)| *other != name) {
-                let shared = held.assignment.specified_addresses().any(|address| own.contains(&address));
+                let shared = held.address_fields.specified_addresses().any(|address| own.contains(&address));
                 let allowed = pools.by_namespace.allows_sharing(&name.namespace) && pools.by_namespace.allows_sharing(&other.namespace);
                 prop_assert!(!shared || allowed && service.ports.is_disjoint(&held.ports), "{name}, {other}");
             }
         }
         // Allocation fails only if the pool has no free address.
-        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.assignment.specified_addresses().collect::<Vec<_>>()).collect();
+        let taken: BTreeSet<IpAddr> = services.values().flat_map(|it| it.address_fields.specified_addresses().collect::<Vec<_>>()).collect();
         for (name, problem) in problems {
             let (Problem::Exhausted { family, .. } | Problem::NoRange { family, .. }) = problem else { panic!("{name}: {problem}") };
-            let (_, pool) = pools.by_namespace.of(&name.namespace).unwrap();
+            let (_, pool) = pools.by_namespace.pool_for(&name.namespace).unwrap();
             let free = pool.addresses(family).find(|address| !taken.contains(address));
             prop_assert_eq!(free, None, "{}", name);
         }

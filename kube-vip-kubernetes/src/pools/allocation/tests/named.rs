@@ -69,9 +69,10 @@ fn metallbs_request_is_honoured_and_leaves_the_spec_empty() {
         "spec=10.0.0.85 kube-vip.io/loadbalancerIPs=10.0.0.85 kube-vip.io/from-pool=10.0.0.85";
     for more in ["", "status=10.0.0.85", adopted] {
         let service = described(&format!("loadBalancerIPs=10.0.0.85 {more}"));
-        let fields = &run(&[("cidr-global", "10.0.0.80/28")], &[("a", service)]).wanted[&name("a")];
+        let fields =
+            &run(&[("cidr-global", "10.0.0.80/28")], &[("a", service)]).updates[&name("a")];
         assert_eq!(
-            (fields.addresses.as_deref(), &fields.address),
+            (fields.addresses.as_deref(), &fields.load_balancer_ip),
             (Some("10.0.0.85"), &None),
             "{more}"
         );
@@ -82,7 +83,8 @@ fn metallbs_request_is_honoured_and_leaves_the_spec_empty() {
 fn statuses(policy: &Policy, services: &str) -> String {
     let names = ["a", "b", "c"].map(name);
     let services = BTreeMap::from_iter(names.into_iter().zip(services.split('|').map(described)));
-    let Allocation { wanted, .. } = allocate(services.iter(), policy, |_| true, std::iter::empty());
+    let Allocation { updates: wanted, .. } =
+        allocate(services.iter(), policy, |_| true, std::iter::empty());
     let shown = services.iter().map(|(name, service)| {
         let written = wanted.get(name).and_then(|it| it.status.as_ref());
         let all = written.map_or(&service.ingress_ips, |it| &it.0).iter().map(IpAddr::to_string);

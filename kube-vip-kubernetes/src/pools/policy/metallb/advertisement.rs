@@ -7,7 +7,7 @@ use kube_vip_bgp::Community;
 use serde::{Deserialize, Serialize};
 
 use super::super::listing::{Kind, Listings};
-use super::super::{Advertisement, Method, NamedPool, Selector, quote};
+use super::super::{Advertisement, Communities, Method, NamedPool, Selector, quote};
 use super::Spec;
 
 /// MetalLB returns to a preferred node at once. The delay lets a node that has just started settle.
@@ -41,13 +41,13 @@ impl Binding {
     /// and nodes that they apply to.
     fn new(spec: &mut Spec, method: Method, listings: &Listings) -> Result<Self, String> {
         Ok(Self {
-            pools: references(spec, "ipAddressPools", Kind::AddressPool, listings)?,
-            pool_selector: spec.selector("ipAddressPoolSelectors")?,
+            pools: take_references(spec, "ipAddressPools", Kind::AddressPool, listings)?,
+            pool_selector: spec.take_selector("ipAddressPoolSelectors")?,
             prefix_lengths: [None; 2],
             advertisement: Advertisement {
                 method: Some(method),
-                services: spec.selector("serviceSelectors")?,
-                nodes: spec.selector("nodeSelectors")?,
+                services: spec.take_selector("serviceSelectors")?,
+                nodes: spec.take_selector("nodeSelectors")?,
                 ..Advertisement::default()
             },
         })
@@ -55,7 +55,7 @@ impl Binding {
 }
 
 /// Takes a field with names of `kind` objects, and warns of each that does not exist.
-fn references(
+fn take_references(
     spec: &mut Spec,
     field: &str,
     kind: Kind,
@@ -71,7 +71,8 @@ fn references(
     Ok(names)
 }
 
-/// Translates an `L2Advertisement`.
+/// Translates an `L2Advertisement`. A preference for nodes applies only among the nodes that may announce the address,
+/// and makes the address return to a preferred node after [`FAILBACK_SECONDS`].
 pub(in super::super) fn l2(spec: &mut Spec, listings: &Listings) -> Result<Binding, String> {
     #[derive(Deserialize)]
     struct Preferred {
@@ -100,27 +101,43 @@ pub(in super::super) fn bgp(
 ) -> Result<Binding, String> {
     let mut binding = Binding::new(spec, Method::Bgp, listings)?;
     let advertisement = &mut binding.advertisement;
-    advertisement.routers = references(spec, "peers", Kind::BgpPeer, listings)?;
+    advertisement.routers = take_references(spec, "peers", Kind::BgpPeer, listings)?;
     advertisement.local_pref = spec.take_nonzero("localPref")?;
+    advertisement.communities = take_communities(spec, aliases)?;
 
-    let words = spec.take::<Vec<String>>("communities")?.into_iter();
-    let words = Vec::from_iter(words.map(|word| aliases.get(&word).cloned().unwrap_or(word)));
-    advertisement.communities =
-        words.try_into().map_err(|error| format!("{error}, or a name from a Community object"))?;
-
-    // A prefix shorter than a host route is an aggregate. The arrays have IPv4 first, then IPv6.
-    let lengths = [("aggregationLength", 32), ("aggregationLengthV6", 128)];
-    for (family, (field, host_length)) in lengths.into_iter().enumerate() {
-        let length = spec.take::<Option<u8>>(field)?.unwrap_or(host_length);
-        if length > host_length {
-            return Err(format!("{field} must be at most {host_length}"));
-        }
-        if length < host_length {
-            advertisement.aggregates[family] = true;
-            binding.prefix_lengths[family] = Some(length);
-        }
-    }
+    let ipv4_length = take_aggregate_length(spec, "aggregationLength", /* host_length */ 32)?;
+    let ipv6_length =
+        take_aggregate_length(spec, "aggregationLengthV6", /* host_length */ 128)?;
+    advertisement.aggregates = [ipv4_length.is_some(), ipv6_length.is_some()];
+    binding.prefix_lengths = [ipv4_length, ipv6_length];
     Ok(binding)
+}
+
+/// Takes the field `communities`, whose entries are BGP communities or names from `aliases`.
+fn take_communities(
+    spec: &mut Spec,
+    aliases: &BTreeMap<String, String>,
+) -> Result<Communities, String> {
+    let mut values = Vec::new();
+    for entry in spec.take::<Vec<String>>("communities")? {
+        values.push(aliases.get(&entry).cloned().unwrap_or(entry));
+    }
+    Communities::try_from(values)
+        .map_err(|error| format!("{error}, or a name from a Community object"))
+}
+
+/// Takes the prefix length by which routes are aggregated. `None` if it is unset or equals `host_length`, the length of
+/// a host route.
+fn take_aggregate_length(
+    spec: &mut Spec,
+    field: &str,
+    host_length: u8,
+) -> Result<Option<u8>, String> {
+    let length = spec.take::<Option<u8>>(field)?.unwrap_or(host_length);
+    if length > host_length {
+        return Err(format!("{field} must be at most {host_length}"));
+    }
+    Ok((length < host_length).then_some(length))
 }
 
 /// Translates a `Community` object into pairs of a name and a BGP community. An invalid community

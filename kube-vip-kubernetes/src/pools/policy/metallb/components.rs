@@ -21,8 +21,8 @@ pub struct Components {
 }
 
 impl Components {
-    /// Finds out from its Pods which parts of MetalLB run. While the Pods cannot be listed, the
-    /// `last` result is kept, and without one MetalLB is assumed to run.
+    /// Finds out whether MetalLB's CRDs are missing, and from its Pods which of its parts run. While the Pods cannot be
+    /// listed, the `last` result for them is kept, and without one MetalLB is assumed to run.
     pub(in super::super) fn new(listings: &Listings, last: Option<&Self>) -> Self {
         let lacks_crds = listings.0.get(&Kind::AddressPool) == Some(&Listing::NotInstalled);
         if !listings.is_listed(Kind::Pod) {

@@ -14,7 +14,7 @@ use serde_json::{Map, Value, json};
 pub(super) use self::advertisement::{Binding, aliases, bgp, l2};
 pub use self::components::Components;
 pub use self::peer::BgpPeer;
-pub(super) use self::peer::{bfd_profile, peer};
+pub(super) use self::peer::{BfdTimers, bfd_profile, peer};
 use super::listing::{NODE_PORTS, Object};
 use super::{NamedPool, Pool, Selector, native, quote};
 
@@ -58,13 +58,13 @@ impl Spec {
         Ok((number > 0).then_some(number))
     }
 
-    fn selector(&mut self, field: &str) -> Result<Selector, String> {
+    fn take_selector(&mut self, field: &str) -> Result<Selector, String> {
         Selector::from_api(field, self.take(field)?)
     }
 
     /// Removes a field, and warns if it was set. `effect` says what happens instead. Returns
     /// whether it was set.
-    fn unsupported(&mut self, field: &str, effect: &str) -> bool {
+    fn take_unsupported(&mut self, field: &str, effect: &str) -> bool {
         let value = self.fields.remove(field);
         let is_set = value.is_some_and(|value| !value.is_null() && value != false && value != "");
         if is_set {
@@ -93,6 +93,7 @@ pub(super) fn pool(
         return Err("addresses is empty".into());
     }
 
+    // MetalLB's "buggy IPs" are the addresses that look like a network or broadcast address.
     let avoids_ends: bool = spec.take("avoidBuggyIPs")?;
     for range in &mut ranges {
         range.include_ends(!avoids_ends);

@@ -16,9 +16,13 @@ use super::Spec;
 const MAX_PASSWORD_BYTES: usize = 80;
 
 const DEFAULT_HOLD_SECONDS: u16 = 90;
+const MIN_HOLD_SECONDS: u16 = 3;
+
+const DEFAULT_BFD_INTERVAL_MS: u32 = 300;
+const DEFAULT_BFD_MULTIPLIER: u8 = 3;
 
 /// The receive and transmit intervals in milliseconds, and the multiplier.
-type BfdTimers = (u32, u32, u8);
+pub(in super::super) type BfdTimers = (u32, u32, u8);
 
 #[derive(Clone, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
@@ -53,17 +57,18 @@ impl fmt::Debug for BgpPeer {
     }
 }
 
-/// Translates a `BGPPeer`. `profiles` has the valid BFD profiles by name.
+/// Translates a `BGPPeer`, and removes each field that it reads from `spec`. `profiles` has the valid BFD profiles by
+/// name.
 pub(in super::super) fn peer(
     spec: &mut Spec,
     listings: &Listings,
     profiles: &BTreeMap<&str, BfdTimers>,
 ) -> Result<BgpPeer, String> {
-    let (local_as, remote_as) = as_numbers(spec)?;
-    let (hold_seconds, keepalive_seconds) = timers(spec)?;
+    let (local_as, remote_as) = take_as_numbers(spec)?;
+    let (hold_seconds, keepalive_seconds) = take_timers(spec)?;
 
-    let multihop = multihop(spec)?;
-    // The removed fields read as unset below.
+    // These two steps remove fields that cannot be applied, which then read as unset below.
+    let multihop = take_multihop(spec)?;
     remove_unsupported(spec, listings)?;
 
     let peer = BgpPeer {
@@ -71,19 +76,20 @@ pub(in super::super) fn peer(
         remote_as,
         address: spec.take("peerAddress")?,
         interface: spec.take("interface")?,
-        port: port(spec)?,
+        port: take_port(spec)?,
         source_address: spec.take("sourceAddress")?,
         router_id: spec.take("routerID")?,
         hold_seconds,
         keepalive_seconds,
-        nodes: spec.selector("nodeSelectors")?,
-        password: password(spec, listings)?,
-        bfd: bfd_timers(spec, profiles)?,
+        nodes: spec.take_selector("nodeSelectors")?,
+        password: take_password(spec, listings)?,
+        bfd: take_bfd_timers(spec, profiles)?,
         multihop,
         graceful_restart: spec.take("enableGracefulRestart")?,
         dual_stack: spec.take("dualStackAddressFamily")?,
+        // A peer in a VRF is disabled, with a warning.
         is_disabled: spec
-            .unsupported("vrf", "no node connects to this peer; peer in the default VRF"),
+            .take_unsupported("vrf", "no node connects to this peer; peer in the default VRF"),
     };
 
     let has_interface = !peer.interface.is_empty();
@@ -94,38 +100,42 @@ pub(in super::super) fn peer(
 }
 
 /// Takes `ebgpMultiHop`, and reports and removes the BFD profile of a multihop session.
-fn multihop(spec: &mut Spec) -> Result<bool, String> {
+fn take_multihop(spec: &mut Spec) -> Result<bool, String> {
     let multihop = spec.take("ebgpMultiHop")?;
     if multihop {
         let effect = "only the hold timer watches this multihop session; lower holdTime, and remove the field";
-        spec.unsupported("bfdProfile", effect);
+        spec.take_unsupported("bfdProfile", effect);
     }
     Ok(multihop)
 }
 
-/// Removes the fields that the peer works without, and reports those whose absence matters.
+/// Removes the fields of a `BGPPeer` that kube-vip does not apply. Adds a warning for `connectTime`, and for
+/// `enableGracefulRestart`, which is removed only if any `L2Advertisement` exists.
 fn remove_unsupported(spec: &mut Spec, listings: &Listings) -> Result<(), String> {
-    if listings.of(Kind::L2Advertisement).next().is_some() {
-        // A router would keep the route of an address that has moved to another node.
+    if listings.has_any(Kind::L2Advertisement) {
+        // With graceful restart, a router would keep the route of an address that has moved to another node.
         let effect =
             "a restarting agent withdraws its routes; remove the field, or all L2Advertisements";
-        spec.unsupported("enableGracefulRestart", effect);
+        spec.take_unsupported("enableGracefulRestart", effect);
     }
 
-    spec.unsupported("connectTime", "connections are retried after 0.25 to 10 s; remove the field");
+    spec.take_unsupported(
+        "connectTime",
+        "connections are retried after 0.25 to 10 s; remove the field",
+    );
     // `disableMP` is accepted and ignored, as in MetalLB.
     spec.take::<bool>("disableMP")?;
     Ok(())
 }
 
-fn port(spec: &mut Spec) -> Result<u16, String> {
+fn take_port(spec: &mut Spec) -> Result<u16, String> {
     let port = spec.take("peerPort")?;
     Ok(if port == 0 { kube_vip_bgp::PORT } else { port })
 }
 
 /// Takes the field `bfdProfile`, and looks up that profile's timers; `None` if the peer uses no
 /// BFD.
-fn bfd_timers(
+fn take_bfd_timers(
     spec: &mut Spec,
     profiles: &BTreeMap<&str, BfdTimers>,
 ) -> Result<Option<BfdTimers>, String> {
@@ -137,10 +147,10 @@ fn bfd_timers(
 }
 
 /// Takes the local and the remote AS number. The remote one is `None` for any external AS.
-fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
-    let local = spec.take_nonzero("localASN")?;
-    let own = spec.take_nonzero("myASN")?;
-    let local = local.or(own).ok_or("myASN is missing")?;
+fn take_as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
+    let local_asn = spec.take_nonzero("localASN")?;
+    let my_asn = spec.take_nonzero("myASN")?;
+    let local = local_asn.or(my_asn).ok_or("myASN is missing")?;
 
     let remote = spec.take_nonzero("peerASN")?;
     let dynamic: String = spec.take("dynamicASN")?;
@@ -152,17 +162,17 @@ fn as_numbers(spec: &mut Spec) -> Result<(u32, Option<u32>), String> {
     }
 }
 
-/// Takes the hold and keepalive times in seconds. A keepalive of zero stands for a third of the
-/// hold time.
-fn timers(spec: &mut Spec) -> Result<(u16, u16), String> {
-    let hold = seconds(spec, "holdTime")?;
-    let keepalive = seconds(spec, "keepaliveTime")?;
+/// Takes the hold and keepalive times in seconds. An unset hold time is three times the keepalive time, or the default
+/// if both are unset. A returned keepalive of zero stands for a third of the hold time.
+fn take_timers(spec: &mut Spec) -> Result<(u16, u16), String> {
+    let hold = take_seconds(spec, "holdTime")?;
+    let keepalive = take_seconds(spec, "keepaliveTime")?;
 
     // Before 0.14, MetalLB stored an unset timer as zero.
     match (hold, keepalive) {
         (0, 0) => Ok((DEFAULT_HOLD_SECONDS, 0)),
         (0, keepalive) => Ok((keepalive.saturating_mul(3), keepalive)),
-        (hold, keepalive) if hold >= keepalive.max(3) => Ok((hold, keepalive)),
+        (hold, keepalive) if hold >= keepalive.max(MIN_HOLD_SECONDS) => Ok((hold, keepalive)),
         _ => {
             Err("holdTime must be at least 3 s (RFC 4271 §4.2), and at least keepaliveTime".into())
         }
@@ -170,7 +180,7 @@ fn timers(spec: &mut Spec) -> Result<(u16, u16), String> {
 }
 
 /// Takes a duration. It is zero if unset.
-fn seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
+fn take_seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
     let Some(duration) = spec.take::<Option<kube::core::Duration>>(field)? else { return Ok(0) };
     match u16::try_from(std::time::Duration::from(duration).as_secs()) {
         Ok(seconds) if !duration.is_negative() => Ok(seconds),
@@ -180,7 +190,7 @@ fn seconds(spec: &mut Spec, field: &str) -> Result<u16, String> {
 
 /// Takes the peer's TCP MD5 password, from the field `password` or the Secret in `passwordSecret`.
 /// Empty if neither is set.
-fn password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String> {
+fn take_password(spec: &mut Spec, listings: &Listings) -> Result<Vec<u8>, String> {
     let inline: String = spec.take("password")?;
     let secret =
         spec.take::<SecretReference>("passwordSecret")?.name.filter(|name| !name.is_empty());
@@ -211,15 +221,17 @@ fn secret_password(listings: &Listings, name: &str) -> Option<Vec<u8>> {
 
 /// Translates a `BFDProfile` to its receive interval, transmit interval and multiplier.
 pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String> {
-    spec.unsupported("echoMode", "only control packets detect failures; remove the field");
-    spec.unsupported("passiveMode", "nodes start BFD sessions too; remove the field");
-    // These apply only to echo mode and to multihop sessions, which have their own warnings.
+    spec.take_unsupported("echoMode", "only control packets detect failures; remove the field");
+    spec.take_unsupported("passiveMode", "nodes start BFD sessions too; remove the field");
+
+    // These fields are ignored silently: they apply only to echo mode and to multihop sessions, which have their own
+    // warnings.
     spec.take::<u32>("echoInterval")?;
     spec.take::<u32>("minimumTtl")?;
 
-    let receive = bfd_interval(spec, "receiveInterval");
-    let transmit = bfd_interval(spec, "transmitInterval");
-    let multiplier = spec.take::<Option<u8>>("detectMultiplier")?.unwrap_or(3);
+    let receive = take_bfd_interval(spec, "receiveInterval");
+    let transmit = take_bfd_interval(spec, "transmitInterval");
+    let multiplier = spec.take::<Option<u8>>("detectMultiplier")?.unwrap_or(DEFAULT_BFD_MULTIPLIER);
     if multiplier < 2 {
         return Err("detectMultiplier must be from 2 to 255".into());
     }
@@ -227,8 +239,8 @@ pub(in super::super) fn bfd_profile(spec: &mut Spec) -> Result<BfdTimers, String
 }
 
 /// Takes a BFD interval in milliseconds, with MetalLB's default and limits.
-fn bfd_interval(spec: &mut Spec, field: &str) -> Result<u32, String> {
-    let interval = spec.take::<Option<u32>>(field)?.unwrap_or(300);
+fn take_bfd_interval(spec: &mut Spec, field: &str) -> Result<u32, String> {
+    let interval = spec.take::<Option<u32>>(field)?.unwrap_or(DEFAULT_BFD_INTERVAL_MS);
     if !(10..=60_000).contains(&interval) {
         return Err(format!("{field} must be from 10 to 60000 ms"));
     }
