@@ -18,15 +18,15 @@ const HANDOVER_TIME: Duration = Duration::from_millis(1500);
 pub(super) struct Carrier {
     policy: LinkDownPolicy,
     /// A shorter loss of carrier is tolerated, whatever the policy.
-    pub(super) min_timeout: Duration,
+    min_timeout: Duration,
     /// The uplink had a carrier at the last check.
     was_up: bool,
-    down: Option<Down>,
+    outage: Option<Outage>,
     /// How long a standby that regains its carrier waits for the owner, which may have lost it too.
-    pub(super) return_delay: Duration,
+    return_delay: Duration,
     waits_until: Option<Instant>,
     /// The Lease's interfaces that had a carrier at the last check.
-    up: BTreeSet<String>,
+    up_interfaces: BTreeSet<String>,
     handover: Option<Handover>,
 }
 
@@ -38,8 +38,9 @@ struct Handover {
     start: Instant,
 }
 
+/// A period in which the uplink has no carrier.
 #[derive(Clone, Copy, Debug)]
-struct Down {
+struct Outage {
     since: Instant,
     grace: Duration,
     was_standby: bool,
@@ -51,16 +52,28 @@ impl Carrier {
             policy,
             min_timeout: Duration::ZERO,
             was_up: false,
-            down: None,
+            outage: None,
             return_delay: Duration::ZERO,
             waits_until: None,
-            up: BTreeSet::new(),
+            up_interfaces: BTreeSet::new(),
             handover: None,
         }
     }
 
-    /// Returns whether this host should now leave a Lease to others, because one of the Lease's interfaces has lost its
-    /// carrier. `interfaces` says for each whether it has one.
+    /// Sets for how long a move of the VIPs is put off after a loss of carrier. An owner holds on for `delay`. A
+    /// standby whose carrier returns waits as long, because the owner may have lost its carrier too.
+    pub(super) fn set_failover_delay(&mut self, delay: Duration, is_owner: bool) {
+        if is_owner {
+            self.min_timeout = delay;
+            self.return_delay = Duration::ZERO;
+        } else {
+            self.min_timeout = Duration::ZERO;
+            self.return_delay = delay;
+        }
+    }
+
+    /// Records which of a Lease's `interfaces` have a carrier, and returns whether this host should now leave the Lease
+    /// to others because one has lost it. That needs a host that could take over (`has_successor`).
     ///
     /// The Lease is offered only once per loss, for [`HANDOVER_TIME`], because the other hosts may have lost that link
     /// too.
@@ -78,18 +91,19 @@ impl Carrier {
             }
         }
 
-        // Schedule one if a link has gone down since the last call.
+        // If a link has gone down since the last call, schedule a handover for the end of the grace period.
         if self.handover.is_none()
             && has_successor
-            && let Some(lost) = self.up.iter().find(|name| is_down(interfaces, name))
+            && let Some(lost) = self.up_interfaces.iter().find(|name| is_down(interfaces, name))
         {
-            self.handover = Some(Handover { interface: lost.clone(), start: now + self.timeout() });
+            let start = now + self.grace_period();
+            self.handover = Some(Handover { interface: lost.clone(), start });
         }
 
-        self.up.clear();
+        self.up_interfaces.clear();
         for (&name, &is_up) in interfaces {
             if is_up {
-                self.up.insert(name.to_owned());
+                self.up_interfaces.insert(name.to_owned());
             }
         }
 
@@ -103,8 +117,8 @@ impl Carrier {
         }
     }
 
-    /// Records whether the uplink has a carrier (`is_up`), and returns whether this host may own VIPs now. A short loss
-    /// of carrier is tolerated.
+    /// Records whether the uplink has a carrier (`is_up`), and returns whether this host may own VIPs now. A loss of
+    /// carrier is tolerated for a grace period. `has_other_owner` says whether another host owns the VIPs.
     pub(super) fn update_eligibility(
         &mut self,
         is_up: bool,
@@ -114,35 +128,38 @@ impl Carrier {
         let was_up = std::mem::replace(&mut self.was_up, is_up);
         if is_up {
             // A standby that regains its carrier first waits for the owner, which may have lost it too.
-            let ended_outage = self.down.take();
-            if ended_outage.is_some_and(|down| down.was_standby) {
+            let ended_outage = self.outage.take();
+            if ended_outage.is_some_and(|outage| outage.was_standby) {
                 self.waits_until = Some(now + self.return_delay);
             }
             return self.waits_until.is_none_or(|time| time <= now);
         }
 
-        // Only the first check without a carrier is recorded. A link that was never up gets no grace period.
-        let grace = if was_up { self.timeout() } else { Duration::ZERO };
+        // Record the start of an outage, unless one is under way. A link that was never up gets no grace period.
+        let grace = if was_up { self.grace_period() } else { Duration::ZERO };
         let was_standby = was_up && has_other_owner;
-        let down = *self.down.get_or_insert(Down { since: now, grace, was_standby });
-        let downtime = now.duration_since(down.since);
-        if downtime < down.grace {
+        let outage = *self.outage.get_or_insert(Outage { since: now, grace, was_standby });
+
+        let downtime = now.duration_since(outage.since);
+        if downtime < outage.grace {
             return true;
         }
 
         // The policy may let a host without a carrier own the VIPs that no other host has taken.
-        self.policy.alone && !has_other_owner && downtime >= down.grace + NO_CARRIER_DELAY
+        let may_own_without_carrier = self.policy.alone && !has_other_owner;
+        may_own_without_carrier && downtime >= outage.grace + NO_CARRIER_DELAY
     }
 
-    fn timeout(&self) -> Duration {
+    /// For how long a loss of carrier is tolerated.
+    fn grace_period(&self) -> Duration {
         self.policy.patience.max(self.min_timeout)
     }
 
     /// Time until a timeout may change this host's eligibility.
     pub(super) fn changes_in(&self, now: Instant) -> Option<Duration> {
         let mut deadlines = Vec::new();
-        if let Some(down) = self.down {
-            let grace_end = down.since + down.grace;
+        if let Some(outage) = self.outage {
+            let grace_end = outage.since + outage.grace;
             deadlines.extend([grace_end, grace_end + NO_CARRIER_DELAY]);
         }
         if let Some(handover) = &self.handover {

@@ -101,8 +101,8 @@ fn is_owner(config: &Config) -> bool {
     config.single_node || config.start_as_leader
 }
 
-/// Renews the ownership of the VIPs until `owned` is closed. It skips the renewal while the main loop has no
-/// `heartbeat`, so that a hung agent loses them.
+/// Renews the ownership of the `owned` VIPs until the sender of that channel is dropped. It skips the renewal while the
+/// main loop has no `heartbeat`, so that a hung agent loses them.
 async fn renew_periodically(
     fence: Fence,
     owned: watch::Receiver<Owned>,

@@ -19,7 +19,7 @@ pub(super) struct LocalServer {
     /// When this host released the VIPs because the server was down.
     released_at: Option<Instant>,
     /// Since when another node's server has been healthy while this one is not.
-    worse_since: Option<Instant>,
+    better_peer_since: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -39,26 +39,28 @@ pub(super) struct Situation<'a> {
 impl LocalServer {
     /// Decides from the health of the local API server whether this host competes for the control plane's VIP.
     ///
-    /// While the server is down, this host gives others a head start. If it owns the VIP, it also releases it once, for
-    /// [`HANDOVER_TIMEOUT`].
+    /// While the server is down, this host gives others a head start (`Waits`). If it owns the VIP, it also releases it
+    /// (`Leaves`) once, for [`HANDOVER_TIMEOUT`], but may first keep it until another node's server has proved healthy.
     pub(super) fn participation(
         &mut self,
         situation: Situation<'_>,
         now: Instant,
     ) -> Participation {
+        // The server counts as up until enough probes have completed for a reliable (`sure`) result.
         let known_health = situation.health.filter(|health| health.sure);
         let is_presumed_up = known_health.is_none_or(|health| health.up);
         if is_presumed_up {
             self.was_up |= known_health.is_some();
             self.released_at = None;
-            self.worse_since = None;
+            self.better_peer_since = None;
             return Participation::Takes;
         }
 
+        // Track since when another node has had a healthy server.
         if situation.has_better_peer == Some(true) {
-            self.worse_since.get_or_insert(now);
+            self.better_peer_since.get_or_insert(now);
         } else {
-            self.worse_since = None;
+            self.better_peer_since = None;
         }
 
         // A server that was never up may not be meant to run on this node.
@@ -82,12 +84,12 @@ impl LocalServer {
     /// Whether to keep the VIPs although the local API server is unready, because no other node's server has been
     /// healthy for `check_time` yet.
     ///
-    /// An unready server still has its connections, and a stall of etcd makes all servers unready. One that accepts no
-    /// connections is not waited on.
+    /// An unready server still has its connections, and a stall of etcd makes all servers unready. There is no wait if
+    /// the server accepts no connections, or if the agents do not hear each other.
     fn awaits_better_peer(&self, situation: Situation<'_>, now: Instant) -> bool {
         let hears_peers = situation.has_better_peer.is_some();
         let has_lasting_better_peer =
-            self.worse_since.is_some_and(|since| since + situation.check_time <= now);
+            self.better_peer_since.is_some_and(|since| since + situation.check_time <= now);
         !situation.is_unreachable && hears_peers && !has_lasting_better_peer
     }
 }

@@ -55,7 +55,8 @@ pub struct Member {
     admin_client: watch::Sender<Option<AdminClient>>,
     messenger: watch::Sender<Option<Messenger>>,
     receiver: Option<Arc<dyn Receiver>>,
-    reserve: bool,
+    /// Other hosts are preferred as owners.
+    is_reserve: bool,
     /// Carrier state of the primary interface.
     carrier: Carrier,
     /// Whether this host can answer for VIPs.
@@ -88,11 +89,11 @@ impl Member {
         let last_claim = LastClaim::default();
         let settings = node_settings(config, quorum, &last_claim)?;
 
-        // Revoke leases left by a killed agent, or this one would report them as released while they are still in
-        // effect.
+        // Revoke the ownership that a killed agent has left in the kernel. This agent would otherwise report those VIPs
+        // as released while the kernel still answers for them.
         fence.end_left()?;
-        let node = start(&settings, &fence).await?;
-        // Catch up first, or the initial tables would include backends that the other hosts exclude.
+        let node = start_node(&settings, &fence).await?;
+        // Catch up with the leader first, or this host would start with backends that the other hosts exclude.
         node.catch_up(CATCH_UP_TIMEOUT).await;
 
         let status = node.standing();
@@ -112,7 +113,7 @@ impl Member {
             admin_client,
             messenger,
             receiver: None,
-            reserve: false,
+            is_reserve: false,
             carrier: Carrier::new(link_down_policy),
             eligible,
             heartbeat,
@@ -163,7 +164,7 @@ impl Member {
         self.receiver = Some(receiver);
     }
 
-    /// The cluster members that are missing from the configuration.
+    /// The hosts that are members of the quorum but are missing from the configuration, sorted by name.
     pub fn unnamed(&self, config: &Config) -> Vec<Peer> {
         let applied = self.applied.borrow();
 
@@ -194,7 +195,8 @@ impl Member {
         self.admin_client.subscribe()
     }
 
-    /// Decides whether this host may create a new cluster, after peer discovery has changed the configuration.
+    /// Decides whether this host may create a new cluster, after peer discovery has changed the configuration. It may
+    /// only with `start_as_leader`, and once all discovered peers have confirmed that no cluster exists.
     ///
     /// The membership needs no change here: discovered peers may join unless they were removed explicitly, and
     /// [`Self::retire_absent`] removes missing ones.
@@ -204,7 +206,6 @@ impl Member {
             if is_unchanged {
                 return;
             }
-            // Peers were discovered, so all of them must confirm that no cluster exists.
             self.settings.bootstrap = Bootstrap::AllAgree;
         } else {
             self.settings.bootstrap = Bootstrap::Never;
@@ -215,28 +216,33 @@ impl Member {
         }
     }
 
-    /// Requests the removal of members that are long missing and unresponsive.
+    /// Tracks which quorum members peer discovery no longer lists, and asks the leader, in the background, to remove
+    /// those that have long been missing. The leader does so only if they are unresponsive.
     fn retire_absent(&mut self, config: &Config) {
-        if self.absences.is_none() {
+        let discovers_peers = self.absences.is_some();
+        if !discovers_peers {
             return;
         }
 
-        // No member counts as missing before discovery has found peers.
-        let mut missing = Vec::new();
-        if !config.remote_peers.is_empty() {
-            missing.extend(self.unnamed(config).into_iter().map(|peer| peer.id));
-        }
-
+        let missing = self.undiscovered_members(config);
         let Some(absences) = &mut self.absences else { return };
-        let expired = absences.update(&missing, Instant::now());
-        if expired.is_empty() {
+        let long_missing = absences.update(&missing, Instant::now());
+        if long_missing.is_empty() {
             return;
         }
 
-        let changes = expired.into_iter().map(|host| AdminCommand::Retire { host }).collect();
+        let changes = long_missing.into_iter().map(|host| AdminCommand::Retire { host }).collect();
         if let Some(client) = self.admin_client.borrow().clone() {
             tokio::spawn(change_hosts(client, changes));
         }
+    }
+
+    /// The names of the quorum members that peer discovery does not list. There are none until it has found a peer.
+    fn undiscovered_members(&self, config: &Config) -> Vec<String> {
+        if config.remote_peers.is_empty() {
+            return Vec::new();
+        }
+        self.unnamed(config).into_iter().map(|peer| peer.id).collect()
     }
 
     /// Asks the leader, in the background, to admit the peers that `config` adds and to remove those that it drops.
@@ -282,14 +288,15 @@ impl Member {
         self.last_claim.record(claim);
     }
 
-    /// Restarts the node if it has failed.
+    /// Replaces the Raft node if it has failed, at most once per [`RESTART_INTERVAL`].
     async fn restart_if_failed(&mut self) {
         let failed = self.node.is_none() || self.status.borrow().failed;
         if !failed || self.restarted_at.elapsed() < RESTART_INTERVAL {
             return;
         }
-
         self.restarted_at = Instant::now();
+
+        // Disconnect the old node from its users, and stop it.
         self.watchdog.abort();
         self.admin_client.send_replace(None);
         self.messenger.send_replace(None);
@@ -304,7 +311,7 @@ impl Member {
             None => {}
         }
 
-        match start(&self.settings, &self.fence).await {
+        match start_node(&self.settings, &self.fence).await {
             Ok(node) => {
                 tracing::info!("restarted the quorum node");
                 self.attach(node);
@@ -313,11 +320,11 @@ impl Member {
         }
     }
 
-    /// Connects a restarted node to this member's channels.
+    /// Connects a restarted Raft node to the rest of the agent: its status, admin commands, peer messages and watchdog.
     fn attach(&mut self, node: Arc<Node>) {
         self.status = node.standing();
         self.applied = node.applied();
-        node.set_reserve(self.reserve);
+        node.set_reserve(self.is_reserve);
 
         self.admin_client.send_replace(Some(node.orders()));
         if let Some(receiver) = &self.receiver {
@@ -341,8 +348,8 @@ impl Election for Member {
             self.secret.set_source(&new.secret);
         }
 
-        self.settings.vips = vips(config);
-        self.settings.peers = config.remote_peers.iter().map(peer).collect();
+        self.settings.vips = elected_vips(config);
+        self.settings.peers = config.remote_peers.iter().map(node_peer).collect();
         if let Some(node) = &self.node {
             node.set_vips(self.settings.vips.clone());
             node.set_peers(self.settings.peers.clone());
@@ -391,9 +398,9 @@ impl Election for Member {
     }
 
     fn set_priority(&mut self, _config: &Config, priority: Priority<'_>) {
-        self.reserve = priority.degraded || priority.catching_up;
+        self.is_reserve = priority.degraded || priority.catching_up;
         if let Some(node) = &self.node {
-            node.set_reserve(self.reserve);
+            node.set_reserve(self.is_reserve);
         }
     }
 
@@ -404,6 +411,7 @@ impl Election for Member {
         })
     }
 
+    /// Waits until the Raft node has a new status or has applied a change. Never returns once the node has ended.
     fn changed(&mut self, _last: LoopIteration) -> BoxFuture<'_, ()> {
         Box::pin(async {
             let changed = tokio::select! {
@@ -416,6 +424,7 @@ impl Election for Member {
         })
     }
 
+    /// Stops the Raft node, which hands its VIPs over. The watchdog task shares the node, so it must end first.
     fn stop(self: Box<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Self { node, watchdog, .. } = *self;
@@ -463,8 +472,8 @@ fn node_settings(
         addresses,
         weight: quorum.weight,
         witness: quorum.witness,
-        peers: config.remote_peers.iter().map(peer).collect(),
-        vips: vips(config),
+        peers: config.remote_peers.iter().map(node_peer).collect(),
+        vips: elected_vips(config),
         protection,
         timing: quorum.timing,
         bootstrap: if config.start_as_leader { Bootstrap::Told } else { Bootstrap::Never },
@@ -473,7 +482,8 @@ fn node_settings(
     })
 }
 
-async fn start(settings: &Settings, fence: &Fence) -> anyhow::Result<Arc<Node>> {
+/// Starts the Raft node, which writes the ownership that the quorum grants to the kernel through `fence`.
+async fn start_node(settings: &Settings, fence: &Fence) -> anyhow::Result<Arc<Node>> {
     let clock = Arc::new(KernelClock);
     let writer = Arc::new(Writer { fence: fence.clone() });
     let node = Node::start(settings.clone(), clock, writer).await?;
@@ -528,7 +538,7 @@ impl node::Fence for Writer {
 }
 
 /// The VIPs that the quorum assigns to hosts, each with its preferred owners.
-fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
+fn elected_vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
     let mut elected = BTreeMap::new();
     for (address, vip) in config.vips.iter() {
         if let Owner::Hosts { prefer } = &vip.owner {
@@ -538,7 +548,7 @@ fn vips(config: &Config) -> BTreeMap<IpAddr, Vip> {
     elected
 }
 
-fn peer(peer: &Peer) -> node::Peer {
+fn node_peer(peer: &Peer) -> node::Peer {
     node::Peer { name: peer.id.clone(), addresses: peer.socket_addresses() }
 }
 

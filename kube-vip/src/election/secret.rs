@@ -31,6 +31,8 @@ pub(crate) fn protection(source: &SecretSource) -> anyhow::Result<Protection> {
     }
 }
 
+/// Reads the secrets from the configuration, a file or the environment. Fails if there are none, or if they are
+/// invalid.
 fn read(source: &SecretSource) -> anyhow::Result<Secrets> {
     match source {
         SecretSource::Text(secrets) => Ok(secrets.clone()),
@@ -117,34 +119,36 @@ impl Drop for SecretWatcher {
     }
 }
 
-/// Polls the secret file, and loads it into `keyring` once two reads in a row agree. `exposed` gets the warning about
-/// the file's permissions.
+/// Polls the secret file, and loads it into `keyring` once two reads in a row agree, because writes may not be atomic.
+/// `exposed` gets the warning about the file's permissions.
 async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Option<String>>) {
     let mut previous = None;
     let mut logged_error = None;
     loop {
         sleep(POLL_INTERVAL).await;
 
-        let location = path.clone();
         // The read may block on a hung file system.
+        let path = path.clone();
         let reader = spawn_blocking(move || {
-            let secrets = read_path(&location).map_err(|error| format!("{error:#}"));
-            (secrets, exposure(&location))
+            let secrets = read_path(&path).map_err(|error| format!("{error:#}"));
+            (secrets, exposure(&path))
         });
         let Ok((current, warning)) = reader.await else { continue };
         set_exposure_warning(&exposed, warning);
 
         let is_stable = previous.as_ref() == Some(&current);
-        match &current {
-            Ok(secrets) if is_stable => {
-                logged_error = None;
-                replace_secrets(&keyring, secrets.clone());
+        if is_stable {
+            match &current {
+                Ok(secrets) => {
+                    logged_error = None;
+                    replace_secrets(&keyring, secrets.clone());
+                }
+                Err(error) if logged_error.as_ref() == Some(error) => {}
+                Err(error) => {
+                    warn!("failed to reload the secret; keeping the current one: {error}");
+                    logged_error = Some(error.clone());
+                }
             }
-            Err(error) if is_stable && logged_error.as_ref() != Some(error) => {
-                warn!("failed to reload the secret; keeping the current one: {error}");
-                logged_error = Some(error.clone());
-            }
-            _ => {}
         }
         previous = Some(current);
     }
@@ -152,7 +156,8 @@ async fn watch_file(path: PathBuf, keyring: Keyring, exposed: watch::Sender<Opti
 
 fn replace_secrets(keyring: &Keyring, secrets: Secrets) {
     let count = secrets.iter().count();
-    if keyring.set(secrets) {
+    let has_changed = keyring.set(secrets);
+    if has_changed {
         match count {
             1 => info!("reloaded the secret; peers without it are rejected"),
             _ => info!("loaded two secrets for rotation; peers with either one are accepted"),

@@ -21,63 +21,73 @@ pub(super) fn shard_participations<'a>(
     leases: &[Held<'a>],
 ) -> Vec<Participation> {
     let targets = target_hosts(eligible, leases);
-    // For each holder, the targets that would apply if it failed.
-    let mut failovers = BTreeMap::new();
+    // Caches, for each holder, the host that each shard would go to if that holder failed.
+    let mut targets_after_failure = BTreeMap::new();
 
     let mut participations = Vec::new();
-    for (index, &(_, holder)) in leases.iter().enumerate() {
+    for (index, &(_name, holder)) in leases.iter().enumerate() {
         // If another host holds the shard and should keep it, what matters is who takes over when that host fails.
-        let mut successor = targets[index];
+        let mut target = targets[index];
         if let Some(holder) = holder
             && holder != host
-            && successor == Some(holder)
+            && target == Some(holder)
         {
-            let failover = failovers.entry(holder).or_insert_with(|| {
-                let mut others = eligible.clone();
-                others.remove(holder);
-                target_hosts(&others, leases)
-            });
-            successor = failover[index];
+            let failover_targets = targets_after_failure
+                .entry(holder)
+                .or_insert_with(|| target_hosts_without(holder, eligible, leases));
+            target = failover_targets[index];
         }
 
-        let takes = successor.is_none_or(|successor| successor == host);
-        participations.push(participation(host, holder, takes));
+        let should_hold = target.is_none_or(|target| target == host);
+        participations.push(participation(host, holder, should_hold));
     }
     participations
 }
 
-/// Decides whether `host` takes, waits for or leaves the Lease of a single Service. Hosts in `near`, which have its
-/// Pods, are preferred.
-///
-/// Only one host tries to acquire a free Lease, to avoid conflicting API writes.
+/// The host that should hold each Lease once the host `failed` is gone.
+fn target_hosts_without<'a>(
+    failed: &str,
+    eligible: &BTreeSet<&'a str>,
+    leases: &[Held<'a>],
+) -> Vec<Option<&'a str>> {
+    let mut others = eligible.clone();
+    others.remove(failed);
+    target_hosts(&others, leases)
+}
+
+/// Decides whether `host` takes, waits for or leaves the Lease of a single Service. Among the `eligible` hosts, those
+/// in `pod_nodes`, which have the Service's Pods, are preferred.
 pub(super) fn service_lease_participation<'a>(
     host: &str,
     eligible: &BTreeSet<&'a str>,
     (lease, holder): Held<'a>,
-    near: Option<&BTreeSet<String>>,
+    pod_nodes: Option<&BTreeSet<String>>,
 ) -> Participation {
+    // The holder leaves the Lease only if another host is better suited.
     if holder == Some(host) {
         let is_well_placed =
-            is_near(near, host) || !eligible.iter().any(|other| is_near(near, other));
-        let should_keep = is_well_placed && eligible.contains(host);
-        let keeps = should_keep || eligible.is_empty();
-        return participation(host, holder, keeps);
+            has_pod(pod_nodes, host) || !eligible.iter().any(|other| has_pod(pod_nodes, other));
+        let is_suited = is_well_placed && eligible.contains(host);
+        let should_hold = is_suited || eligible.is_empty();
+        return participation(host, holder, should_hold);
     }
 
+    // Of the other hosts, only one tries to acquire a free Lease, to avoid conflicting API writes.
     let others = eligible.iter().copied().filter(|other| Some(*other) != holder);
-    let successor = others.max_by_key(|other| (is_near(near, other), score(lease, other)));
-    let takes = successor.is_none_or(|successor| successor == host);
-    participation(host, holder, takes)
+    let successor =
+        others.max_by_key(|other| (has_pod(pod_nodes, other), tie_breaker(lease, other)));
+    let should_hold = successor.is_none_or(|successor| successor == host);
+    participation(host, holder, should_hold)
 }
 
-fn is_near(near: Option<&BTreeSet<String>>, host: &str) -> bool {
-    near.is_some_and(|hosts| hosts.contains(host))
+fn has_pod(pod_nodes: Option<&BTreeSet<String>>, host: &str) -> bool {
+    pod_nodes.is_some_and(|hosts| hosts.contains(host))
 }
 
-/// Turns the decision whether `host` should have a Lease (`takes`) into an action. If it should not, it releases a
-/// Lease that it holds, and otherwise gives the other hosts a head start.
-fn participation(host: &str, holder: Option<&str>, takes: bool) -> Participation {
-    if takes {
+/// Turns the decision whether `host` should hold a Lease into an action. If it should not, it releases a Lease that it
+/// holds, and otherwise gives the other hosts a head start.
+fn participation(host: &str, holder: Option<&str>, should_hold: bool) -> Participation {
+    if should_hold {
         Participation::Takes
     } else if holder == Some(host) {
         Participation::Leaves
@@ -86,60 +96,72 @@ fn participation(host: &str, holder: Option<&str>, takes: bool) -> Participation
     }
 }
 
-/// The target host of each Lease: its holder, unless that holds at least two more than another host. `None` if no
-/// host is eligible.
+/// The host that should hold each of the `leases`, so that they are spread evenly over the `eligible` hosts with few
+/// moves. The entries are `None` if no host is eligible.
 fn target_hosts<'a>(eligible: &BTreeSet<&'a str>, leases: &[Held<'a>]) -> Vec<Option<&'a str>> {
-    let mut shares: BTreeMap<&str, usize> = eligible.iter().map(|host| (*host, 0)).collect();
+    let mut lease_counts: BTreeMap<&str, usize> = eligible.iter().map(|host| (*host, 0)).collect();
 
     // Eligible holders keep their Leases.
     let mut targets = Vec::new();
-    for (_, holder) in leases {
+    for (_name, holder) in leases {
         let target = holder.filter(|holder| eligible.contains(holder));
         if let Some(host) = target {
-            *shares.entry(host).or_default() += 1;
+            *lease_counts.entry(host).or_default() += 1;
         }
         targets.push(target);
     }
 
     // Each other Lease goes to the host with the fewest.
-    for (target, (lease, _)) in targets.iter_mut().zip(leases) {
+    for (target, (name, _holder)) in targets.iter_mut().zip(leases) {
         if target.is_none()
-            && let Some(host) = least_loaded(&shares, lease)
+            && let Some(host) = least_loaded(&lease_counts, name)
         {
             *target = Some(host);
-            *shares.entry(host).or_default() += 1;
+            *lease_counts.entry(host).or_default() += 1;
         }
     }
 
-    // Leases move from the most to the least loaded host until the shares are even.
-    while let Some((from, to)) = find_imbalance(&shares) {
-        let movable = targets.iter_mut().zip(leases).filter(|(target, _)| **target == Some(from));
-        let best_for_recipient = movable.max_by_key(|(_, (lease, _))| score(lease, to));
-        if let Some((target, _)) = best_for_recipient {
-            *target = Some(to);
-        }
-        *shares.entry(from).or_default() -= 1;
-        *shares.entry(to).or_default() += 1;
+    // Leases move from the most to the least loaded host until the counts are even.
+    while let Some((from, to)) = find_imbalance(&lease_counts) {
+        move_one_lease(&mut targets, leases, from, to);
+        *lease_counts.entry(from).or_default() -= 1;
+        *lease_counts.entry(to).or_default() += 1;
     }
     targets
 }
 
-/// The host with the fewest Leases. The highest score for `lease` wins a tie.
-fn least_loaded<'a>(shares: &BTreeMap<&'a str, usize>, lease: &str) -> Option<&'a str> {
-    let (host, _) =
-        shares.iter().min_by_key(|(host, share)| (**share, Reverse(score(lease, host))))?;
+/// Reassigns one Lease from the host `from` to the host `to`. `targets` has the host of each of the `leases`. A hash
+/// selects the Lease, so that all hosts choose the same one.
+fn move_one_lease<'a>(
+    targets: &mut [Option<&'a str>],
+    leases: &[Held<'a>],
+    from: &'a str,
+    to: &'a str,
+) {
+    let movable = targets.iter_mut().zip(leases).filter(|(target, _)| **target == Some(from));
+    let chosen = movable.max_by_key(|(_, (name, _holder))| tie_breaker(name, to));
+    if let Some((target, _)) = chosen {
+        *target = Some(to);
+    }
+}
+
+/// The host with the fewest Leases. A hash of `lease` and the host breaks a tie.
+fn least_loaded<'a>(lease_counts: &BTreeMap<&'a str, usize>, lease: &str) -> Option<&'a str> {
+    let (host, _) = lease_counts
+        .iter()
+        .min_by_key(|(host, count)| (**count, Reverse(tie_breaker(lease, host))))?;
     Some(host)
 }
 
 /// The most and the least loaded host, if they differ by at least two Leases.
-fn find_imbalance<'a>(shares: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
-    let (&most, &largest) = shares.iter().max_by_key(|(_, share)| **share)?;
-    let (&least, &smallest) = shares.iter().min_by_key(|(_, share)| **share)?;
+fn find_imbalance<'a>(lease_counts: &BTreeMap<&'a str, usize>) -> Option<(&'a str, &'a str)> {
+    let (&most, &largest) = lease_counts.iter().max_by_key(|(_, count)| **count)?;
+    let (&least, &smallest) = lease_counts.iter().min_by_key(|(_, count)| **count)?;
     if largest >= smallest + 2 { Some((most, least)) } else { None }
 }
 
 /// Pseudo-random tie-breaker that is identical on all hosts.
-fn score(lease: &str, host: &str) -> u64 {
+fn tie_breaker(lease: &str, host: &str) -> u64 {
     plan::seed(format!("{lease} {host}").as_bytes())
 }
 

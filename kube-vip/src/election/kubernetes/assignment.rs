@@ -7,16 +7,16 @@ use kube_vip_kubernetes::lease::LeaseName;
 use tokio::time::Instant;
 
 use super::ElectionStore;
-use super::candidacy::Key;
+use super::candidacy::LeaseKey;
 use super::incumbents::Incumbents;
-use super::locality::{Locality, OwnLeases};
+use super::locality::{DedicatedLeases, Locality};
 use super::rebalance::Rebalancer;
 use crate::election::Placement;
 use crate::plan::{MoveCost, MoveCosts};
 
 #[derive(Default)]
 pub(super) struct Assignment {
-    pub(super) own: OwnLeases,
+    pub(super) dedicated: DedicatedLeases,
     pub(super) placement: Placement,
     /// `None` until they are known.
     pub(super) costs: Option<MoveCosts>,
@@ -32,33 +32,52 @@ impl Assignment {
         store: &ElectionStore,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> BTreeMap<LeaseName, Participation> {
+        // The rebalancer spreads the Leases over the nodes. Without one, this host competes for all of them.
         let mut participations: BTreeMap<_, _> = match &mut self.rebalancer {
-            Some(rebalancer) => {
-                rebalancer.participations(&self.own, &self.placement, &holder).into_iter().collect()
+            Some(rebalancer) => rebalancer
+                .participations(&self.dedicated, &self.placement, &holder)
+                .into_iter()
+                .collect(),
+            None => {
+                self.dedicated.keys().map(|lease| (lease.clone(), Participation::Takes)).collect()
             }
-            None => self.own.keys().map(|lease| (lease.clone(), Participation::Takes)).collect(),
         };
 
         self.cancel_costly_moves(store, &mut participations);
 
-        let host = store.node();
-        for (lease, locality) in &self.own {
-            if !self.is_eligible(host, locality) {
-                // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
-                participations.insert(lease.clone(), Participation::Leaves);
-                continue;
-            }
-
-            // If an edit has moved addresses to this Lease, the node that already has them gets it, and all others stay
-            // out.
-            let Some(incumbent) = self.incumbent(lease, locality) else { continue };
-            if incumbent == host {
-                participations.insert(lease.clone(), Participation::Takes);
-            } else if holder(lease).as_deref() != Some(incumbent) {
-                participations.insert(lease.clone(), Participation::Leaves);
+        for (lease, locality) in &self.dedicated {
+            if let Some(forced) = self.forced_participation(store.node(), lease, locality, &holder)
+            {
+                participations.insert(lease.clone(), forced);
             }
         }
         participations
+    }
+
+    /// What `host` must do with the Lease of a single Service or pool, whatever the rebalancer has decided. `None` if
+    /// that decision stands. `holder` returns a Lease's current holder.
+    fn forced_participation(
+        &self,
+        host: &str,
+        lease: &LeaseName,
+        locality: &Locality,
+        holder: impl Fn(&LeaseName) -> Option<String>,
+    ) -> Option<Participation> {
+        if !self.is_eligible(host, locality) {
+            // Like Go kube-vip, release it even if no node can take over: holding it would serve no client.
+            return Some(Participation::Leaves);
+        }
+
+        // If an edit has just moved addresses to this Lease, it is reserved for the node that already has them. The
+        // other nodes stay out until that node holds it.
+        let reserved_for = self.reserved_for(lease, locality)?;
+        if reserved_for == host {
+            Some(Participation::Takes)
+        } else if holder(lease).as_deref() != Some(reserved_for) {
+            Some(Participation::Leaves)
+        } else {
+            None
+        }
     }
 
     /// Keeps the Leases that this host would leave only for better placement, if moving them would end connections.
@@ -70,30 +89,31 @@ impl Assignment {
         for (lease, participation) in participations {
             let is_optional_move =
                 *participation == Participation::Leaves && self.is_move_optional(lease);
-            if is_optional_move && self.has_cost(&store.key(lease.clone())) {
+            if is_optional_move && self.move_may_end_connections(&store.key(lease.clone())) {
                 *participation = Participation::Takes;
             }
         }
     }
 
-    /// Whether giving up `lease` can be skipped. That is so if this node is merely cordoned, or if a Service's own
-    /// Lease would move to its preferred node or towards its Pods.
+    /// Whether this host may keep `lease` although the rebalancer would move it. A node that is merely cordoned may
+    /// keep any Lease, and one that should avoid owning addresses for another reason may keep none.
     ///
-    /// Moves that spread the shared Leases are not optional, because `svc_leases` asks for them.
+    /// An ordinary node may keep the Lease of a single Service or pool, but no shard, because `svc_leases` asks for
+    /// those to be spread.
     fn is_move_optional(&self, lease: &LeaseName) -> bool {
         let Some(rebalancer) = &self.rebalancer else { return false };
         if rebalancer.is_only_cordoned() {
             return true;
         }
-        !rebalancer.is_spared() && self.own.contains_key(lease)
+        !rebalancer.is_last_resort() && self.dedicated.contains_key(lease)
     }
 
     /// Whether a move of the Lease may end connections.
-    pub(super) fn has_cost(&self, lease: &Key) -> bool {
+    pub(super) fn move_may_end_connections(&self, lease: &LeaseKey) -> bool {
         self.costs.as_ref().is_none_or(|costs| costs.contains_key(lease))
     }
 
-    /// Whether the node may keep the Lease.
+    /// Whether `node` may hold a Lease: the Lease's node rules admit it, and it has a Pod if one is required.
     fn is_eligible(&self, node: &str, locality: &Locality) -> bool {
         let pods = locality.pod_nodes(&self.placement, Some(node));
         locality.score(node).is_some() && pods.is_none_or(|pods| !pods.excludes(node))
@@ -101,10 +121,11 @@ impl Assignment {
 
     /// The node for which `lease` is briefly reserved, because an edit has just moved addresses that it owns to that
     /// Lease. `None` if there is none, or if it must not keep them.
-    fn incumbent(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
+    fn reserved_for(&self, lease: &LeaseName, locality: &Locality) -> Option<&str> {
         let node = self.incumbents.get(lease, Instant::now())?;
 
-        // A new preference applies at once unless some Service has connections to lose.
+        // If the node rules prefer another node, the addresses move there at once, unless a Service could lose
+        // connections.
         let yields_to_preferred_node =
             self.are_service_moves_free() && locality.prefers_other(node);
         if !self.is_eligible(node, locality) || yields_to_preferred_node {
@@ -113,6 +134,7 @@ impl Assignment {
         Some(node)
     }
 
+    /// Whether it is known that no move of a Lease would end a Service's connections.
     fn are_service_moves_free(&self) -> bool {
         let Some(costs) = &self.costs else { return false };
         costs.values().all(|cost| *cost == MoveCost::ControlPlane)

@@ -8,7 +8,9 @@ use tokio::sync::watch;
 use super::RegistrySettings;
 
 /// A Lease's name; `None` for the main Lease.
-pub(super) type Key = Option<LeaseName>;
+pub(super) type LeaseKey = Option<LeaseName>;
+
+pub(super) const MAIN_LEASE: LeaseKey = None;
 
 /// The Leases that this host campaigns for, and their backend.
 #[derive(Clone)]
@@ -80,7 +82,7 @@ impl ElectionStore {
                     settings.annotations.clear();
                 }
 
-                // Only the first of several shards advertises their number.
+                // The first of several shards publishes their number, so that nodes with another number notice.
                 settings.number = match shards {
                     Some(shards) if shards.number > 1 && shards.first == settings.lease => {
                         Some(shards.number)
@@ -90,8 +92,8 @@ impl ElectionStore {
 
                 let is_one_of_many = lease.is_some() || settings.number.is_some();
                 if is_one_of_many {
+                    // To limit the API load, the Leases share one watch, and renew only three times per deadline.
                     settings.many = Some(shared_watch.clone());
-                    // Renew only three times per deadline, to limit the API load of many Leases.
                     let timing = &mut settings.timing;
                     timing.retry = timing.retry.max(timing.renew / 3);
                 }

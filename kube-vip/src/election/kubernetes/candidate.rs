@@ -1,5 +1,6 @@
 //! Runs this host's election for one Lease.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::view::VipRole;
 const RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(super) struct Candidate {
-    name: String,
+    node: String,
     elector: Arc<Elector>,
     standing: watch::Receiver<lease::Standing>,
     writer: Arc<Writer>,
@@ -36,9 +37,9 @@ pub(super) struct Candidate {
 }
 
 /// Prevents overlapping ownership between nodes with different `svc_leases`.
-pub(super) struct Guard {
+pub(super) struct ShardGuard {
     /// Checks for conflicting holders before this host answers for any VIP.
-    pub(super) inspector: ShardChecker,
+    pub(super) checker: ShardChecker,
     /// `None` for the first shard.
     pub(super) required_count: Option<RequiredCount>,
 }
@@ -49,22 +50,45 @@ pub(super) struct RequiredCount {
     pub(super) first_shard: watch::Receiver<Option<ShardCount>>,
 }
 
+impl ShardGuard {
+    /// Spawns the tasks that keep this host from overlapping with nodes that use another number of shards
+    /// (`svc_leases`). One checks for such nodes after each acquisition. For all but the first shard, another bars this
+    /// host from the election while the first shard advertises another number.
+    fn spawn_tasks(
+        self,
+        writer: &Arc<Writer>,
+        elector: &Arc<Elector>,
+        is_in_group: bool,
+    ) -> Vec<JoinHandle<()>> {
+        let mut tasks = vec![tokio::spawn(enable_vips_when_safe(Arc::clone(writer), self.checker))];
+
+        if let Some(required) = self.required_count {
+            // The advertised number is not known yet. A host in a group of agents competes anyway, because the group
+            // must work while the API server is down.
+            elector.set_barred(!is_in_group);
+            let enforcer = enforce_shard_count(Arc::clone(elector), required, is_in_group);
+            tasks.push(tokio::spawn(enforcer));
+        }
+        tasks
+    }
+}
+
 impl Candidate {
     /// Starts campaigning for the Lease in `store`. `writer` passes the ownership to the kernel. A watchdog gives the
     /// Lease up if the main loop's `heartbeat` stops.
     ///
     /// `guard` is set for a Lease that is a shard of the Service addresses. It keeps this host from overlapping with
-    /// nodes that use another number of shards (`svc_leases`).
+    /// nodes that use another number of shards (`svc_leases`). `group` connects it to the other agents.
     pub(super) fn start(
         store: ElectionStore,
         writer: Writer,
-        guard: Option<Guard>,
+        guard: Option<ShardGuard>,
         carrier: Carrier,
         is_eligible: bool,
         heartbeat: watch::Receiver<Instant>,
         group: Option<&SharedGroup>,
     ) -> Self {
-        let name = store.node().to_owned();
+        let node = store.node().to_owned();
         let writer = Arc::new(writer);
         let elector = Arc::new(start_elector(store, &writer, group));
         elector.set_eligible(is_eligible);
@@ -79,20 +103,13 @@ impl Candidate {
         let mut tasks = vec![tokio::spawn(watchdog)];
 
         if let Some(guard) = guard {
-            tasks.push(tokio::spawn(enable_vips_when_safe(Arc::clone(&writer), guard.inspector)));
-            if let Some(required) = guard.required_count {
-                // The advertised number of shards is not known yet. Until it is, only a host without a group must not
-                // compete.
-                elector.set_barred(group.is_none());
-                let enforcer = enforce_shard_count(Arc::clone(&elector), required, group.is_some());
-                tasks.push(tokio::spawn(enforcer));
-            }
+            tasks.extend(guard.spawn_tasks(&writer, &elector, group.is_some()));
         }
 
         let standing = elector.standing();
         let tenure = writer.tenure.subscribe();
         Self {
-            name,
+            node,
             standing,
             elector,
             writer,
@@ -108,29 +125,41 @@ impl Candidate {
     pub(super) fn role(&self) -> VipRole {
         match &*self.standing.borrow() {
             // This host holds the Lease, but may not answer for its VIPs yet.
-            lease::Standing::Owner { .. } if !self.tenure.borrow().open => {
+            lease::Standing::Owner { .. } if !self.tenure.borrow().are_vips_enabled => {
                 VipRole::Follower { owner: None }
             }
             lease::Standing::Owner { epoch } => VipRole::Owner { epoch: *epoch },
             // A Lease that names this host although it is not the owner is stale.
             lease::Standing::Follower { holder } => {
-                let owner = holder.as_ref().filter(|holder| **holder != self.name);
+                let owner = holder.as_ref().filter(|holder| **holder != self.node);
                 VipRole::Follower { owner: owner.map(Into::into) }
             }
         }
     }
 
-    /// The Lease's holder, which may be this host.
+    /// The name of the Lease's holder, which may be this host. `None` if no holder is known.
     pub(super) fn holder(&self) -> Option<String> {
         let role = self.role();
         if self.owns() {
-            return Some(self.name.clone());
+            return Some(self.node.clone());
         }
 
         match role {
+            // This host has lost the Lease since `role` was read.
             VipRole::Owner { .. } => None,
             VipRole::Follower { owner } => owner.map(|owner| owner.to_string()),
         }
+    }
+
+    /// Whether the Lease's holder is one of the `silent_peers`, which have stopped answering.
+    pub(super) fn has_silent_holder(&self, silent_peers: &BTreeSet<String>) -> bool {
+        self.holder().is_some_and(|holder| silent_peers.contains(&holder))
+    }
+
+    /// Whether another host holds the Lease, and is none of the `silent_peers`. This host is excluded explicitly,
+    /// because the Lease names it already while it is still taking over.
+    pub(super) fn is_held_by_live_peer(&self, silent_peers: &BTreeSet<String>) -> bool {
+        self.holder().is_some_and(|holder| holder != self.node && !silent_peers.contains(&holder))
     }
 
     pub(super) fn owns(&self) -> bool {
@@ -212,8 +241,8 @@ impl Candidate {
     }
 }
 
-/// Starts the task that campaigns in `store`. It reports each ownership deadline to `writer`, which also observes a
-/// Kubernetes Lease.
+/// Starts the task that campaigns in `store`. It reports each ownership deadline to `writer`, and with Kubernetes also
+/// each new version of the Lease.
 fn start_elector(
     store: ElectionStore,
     writer: &Arc<Writer>,
@@ -231,20 +260,22 @@ fn start_elector(
 
 /// Each time this host acquires a shard's Lease, waits until no node with another number of shards (`svc_leases`) holds
 /// one, and then lets the kernel answer for the VIPs. Both nodes could otherwise own the same address.
-async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker) {
+async fn enable_vips_when_safe(writer: Arc<Writer>, mut checker: ShardChecker) {
     let mut tenures = writer.tenure.subscribe();
-    let mut last_obstacle = None;
-    while let Some(tenure_number) = wait_for_unopened_term(&mut tenures).await {
-        let obstacle = match inspector.look().await {
-            Ok(obstacle) => obstacle,
+    let mut last_conflict = None;
+
+    // A tenure is an uninterrupted period in which this host holds the Lease.
+    while let Some(tenure_number) = wait_for_unchecked_tenure(&mut tenures).await {
+        let conflict = match checker.look().await {
+            Ok(conflict) => conflict,
             Err(error) => Some(format!("API request failed: {error}")),
         };
-        if obstacle.is_none() {
-            writer.open(tenure_number);
+        if conflict.is_none() {
+            writer.enable_vips(tenure_number);
         }
 
-        if obstacle != last_obstacle {
-            match &obstacle {
+        if conflict != last_conflict {
+            match &conflict {
                 Some(reason) => {
                     info!(%reason, "acquired a Lease, but not serving its addresses yet");
                 }
@@ -252,18 +283,19 @@ async fn enable_vips_when_safe(writer: Arc<Writer>, mut inspector: ShardChecker)
                     info!("no node with a different svc_leases owns Service addresses any more");
                 }
             }
-            last_obstacle = obstacle;
+            last_conflict = conflict;
         }
 
-        if last_obstacle.is_some() {
+        if last_conflict.is_some() {
             sleep(RECHECK_INTERVAL).await;
         }
     }
 }
 
-/// Waits for a leadership term whose VIPs are not yet enabled, and returns its number.
-async fn wait_for_unopened_term(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
-    let tenure = tenures.wait_for(|tenure| tenure.begun && !tenure.open).await.ok()?;
+/// Waits until this host holds the Lease but its VIPs are not enabled yet, and returns the number of that tenure.
+async fn wait_for_unchecked_tenure(tenures: &mut watch::Receiver<Tenure>) -> Option<u64> {
+    let tenure =
+        tenures.wait_for(|tenure| tenure.is_active && !tenure.are_vips_enabled).await.ok()?;
     Some(tenure.number)
 }
 

@@ -6,49 +6,49 @@ use std::net::IpAddr;
 use kube_vip_base::{CowMap, CowSet};
 use kube_vip_kubernetes::lease::LeaseName;
 
-use super::candidacy::Key;
+use super::candidacy::LeaseKey;
 use crate::config::{Owner, Vip, Vips};
 use crate::view::{VipRole, VipRoles};
 
 /// The VIPs that follow their Lease without the address registry.
 #[derive(Default)]
-pub(super) struct Groups {
+pub(super) struct LeaseVips {
     vips: Vips,
-    pub(super) by_lease: BTreeMap<Key, CowSet<IpAddr>>,
+    pub(super) by_lease: BTreeMap<LeaseKey, CowSet<IpAddr>>,
 }
 
-impl Groups {
+impl LeaseVips {
     /// Updates which addresses belong to which Lease, looking only at the VIPs that have changed. With an address
     /// registry, Service addresses are left out, because it grants them.
     pub(super) fn configure(&mut self, vips: &Vips, has_registry: bool) {
         for address in self.vips.differences(vips) {
-            if let Some(old) = group_key(&self.vips, address, has_registry) {
+            if let Some(old) = lease_of(&self.vips, address, has_registry) {
                 self.by_lease.entry(old).or_default().remove(address);
             }
-            if let Some(new) = group_key(vips, address, has_registry) {
+            if let Some(new) = lease_of(vips, address, has_registry) {
                 self.by_lease.entry(new).or_default().insert(*address);
             }
         }
 
-        self.by_lease.retain(|_, group| !group.is_empty());
+        self.by_lease.retain(|_, addresses| !addresses.is_empty());
         self.vips = vips.clone();
     }
 
-    pub(super) fn vips_of(&self, lease: &Key) -> CowSet<IpAddr> {
+    pub(super) fn vips_of(&self, lease: &LeaseKey) -> CowSet<IpAddr> {
         self.by_lease.get(lease).cloned().unwrap_or_default()
     }
 }
 
 /// The Lease that an address follows; `None` if it is not elected, or if the registry grants it.
-fn group_key(vips: &Vips, address: &IpAddr, has_registry: bool) -> Option<Key> {
-    let vip = elected(vips, address)?;
+fn lease_of(vips: &Vips, address: &IpAddr, has_registry: bool) -> Option<LeaseKey> {
+    let vip = elected_vip(vips, address)?;
     if has_registry && vip.of_service {
         return None;
     }
     Some(vip.lease().cloned())
 }
 
-fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
+fn elected_vip<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
     vips.get(address).filter(|vip| vip.owner != Owner::Everyone)
 }
 
@@ -56,7 +56,7 @@ fn elected<'a>(vips: &'a Vips, address: &IpAddr) -> Option<&'a Vip> {
 #[derive(Default)]
 pub(super) struct RoleCache {
     roles: VipRoles,
-    by_lease: BTreeMap<Key, VipRole>,
+    by_lease: BTreeMap<LeaseKey, VipRole>,
     vips: Vips,
     grants: CowMap<IpAddr, u64>,
 }
@@ -66,7 +66,7 @@ impl RoleCache {
     /// the address registry has granted to this host, with their epochs; `None` without a registry.
     pub(super) fn update(
         &mut self,
-        by_lease: BTreeMap<Key, VipRole>,
+        by_lease: BTreeMap<LeaseKey, VipRole>,
         vips: &Vips,
         grants: Option<CowMap<IpAddr, u64>>,
     ) -> VipRoles {
@@ -77,7 +77,8 @@ impl RoleCache {
             grants: grants.unwrap_or_default(),
         };
 
-        // While no Lease changes its role, only the addresses whose record or grant has changed need an update.
+        // If this host's role is unchanged for all Leases, only the addresses whose settings or grant have changed need
+        // an update.
         if by_lease == self.by_lease {
             let changed_grants = self.grants.changes(&inputs.grants).map(|change| change.key);
             for address in self.vips.differences(vips).chain(changed_grants) {
@@ -106,7 +107,7 @@ impl RoleInputs<'_> {
     fn role(&self, address: &IpAddr) -> Option<VipRole> {
         const UNOWNED: VipRole = VipRole::Follower { owner: None };
 
-        let vip = elected(self.vips, address)?;
+        let vip = elected_vip(self.vips, address)?;
         if let Some(&epoch) = self.grants.get(address) {
             return Some(VipRole::Owner { epoch });
         }

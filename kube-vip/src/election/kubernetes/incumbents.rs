@@ -36,28 +36,10 @@ impl Incumbents {
         let before = std::mem::replace(&mut self.vips, vips.clone());
         self.by_lease.retain(|_, incumbent| now < incumbent.until);
 
-        let mut owners = BTreeMap::new();
-        for lease in gaining_leases(&before, vips) {
-            owners.insert(lease, BTreeSet::new());
-        }
-        if owners.is_empty() {
-            return;
-        }
-
-        // For each of these Leases, collect the nodes that have owned its addresses so far.
-        for (address, old) in before.iter() {
-            if old.owner != Owner::Everyone
-                && let Some(lease) = vips.lease(address)
-                && let Some(nodes) = owners.get_mut(lease)
-            {
-                nodes.extend(holder(old.lease()));
-            }
-        }
-
-        // If a Lease unites the addresses of several nodes, some have to move.
-        for (lease, mut nodes) in owners {
-            if nodes.len() == 1
-                && let Some(node) = nodes.pop_first()
+        for (lease, mut owners) in previous_owners(&before, vips, holder) {
+            // A Lease that unites the addresses of several nodes is not reserved, because some have to move anyway.
+            if owners.len() == 1
+                && let Some(node) = owners.pop_first()
             {
                 self.by_lease.insert(lease.clone(), Incumbent { node, until: now + RESERVATION });
             }
@@ -68,6 +50,33 @@ impl Incumbents {
         let incumbent = self.by_lease.get(lease)?;
         (now < incumbent.until).then_some(&incumbent.node)
     }
+}
+
+/// For each Lease that has gained an address between `before` and `after`, the nodes that have so far owned the
+/// addresses that it has now. `holder` returns the holder of a Lease of `before`.
+fn previous_owners<'a>(
+    before: &Vips,
+    after: &'a Vips,
+    holder: impl Fn(Option<&LeaseName>) -> Option<String>,
+) -> BTreeMap<&'a LeaseName, BTreeSet<String>> {
+    let mut owners_by_lease = BTreeMap::new();
+    for lease in gaining_leases(before, after) {
+        owners_by_lease.insert(lease, BTreeSet::new());
+    }
+    if owners_by_lease.is_empty() {
+        return owners_by_lease;
+    }
+
+    for (address, old_vip) in before.iter() {
+        if old_vip.owner != Owner::Everyone
+            && let Some(new_lease) = after.lease(address)
+            && let Some(owners) = owners_by_lease.get_mut(new_lease)
+            && let Some(node) = holder(old_vip.lease())
+        {
+            owners.insert(node);
+        }
+    }
+    owners_by_lease
 }
 
 /// The Leases of `after` that have gained an address from another Lease.

@@ -26,9 +26,9 @@ pub(super) struct LegacyOwners {
     config: watch::Receiver<Config>,
     links: watch::Receiver<Links>,
     group: Option<AgentGroup>,
-    incumbents: Incumbents,
+    probe_history: Incumbents,
     /// The running probe for hosts that have returned.
-    check: JoinSet<BTreeMap<IpAddr, Mac>>,
+    background_probe: JoinSet<BTreeMap<IpAddr, Mac>>,
 }
 
 impl LegacyOwners {
@@ -43,32 +43,38 @@ impl LegacyOwners {
             config,
             links,
             group,
-            incumbents: Incumbents::default(),
-            check: JoinSet::new(),
+            probe_history: Incumbents::default(),
+            background_probe: JoinSet::new(),
         }
     }
 
     /// Whether an agent that ignores the address registry, such as Go kube-vip, may own any Service's address just by
     /// holding the shared Services Lease.
     ///
-    /// This is false where that Lease may be in use for other Services indefinitely.
+    /// This is false where another load balancer may hold that Lease indefinitely, for Services that this agent does
+    /// not serve.
     fn shared_lease_covers_all(&self) -> bool {
         let RegistrySettings { rules, services, .. } = &self.settings;
         let serves_all_by_default = rules.namespace.is_none() && rules.class.serves(None);
-        if !rules.elect_each || !serves_all_by_default {
-            return false;
-        }
-        if TakenLeases::of(&self.config.borrow()).services {
+        let has_lease_per_service = rules.elect_each;
+        if !has_lease_per_service || !serves_all_by_default {
             return false;
         }
 
+        let is_taken_by_other_balancer = TakenLeases::of(&self.config.borrow()).services;
+        if is_taken_by_other_balancer {
+            return false;
+        }
+
+        // No Service may have a class that belongs to another load balancer.
         match &*services.borrow() {
             Some(all) => all.values().all(|service| rules.class.serves(service.class.as_deref())),
             None => true,
         }
     }
 
-    /// The network segment on which to probe for each address. Addresses that cannot be probed are left out.
+    /// The network segment on which to probe for each address. Addresses that cannot be probed are left out, and so are
+    /// all if conflict detection is off or this host has kube-proxy's IPVS device.
     fn segments(&self, addresses: &BTreeSet<IpAddr>) -> BTreeMap<IpAddr, Segment> {
         let config = self.config.borrow();
         let links = self.links.borrow();
@@ -116,15 +122,17 @@ impl LegacyOwners {
         in_use: &mut BTreeMap<IpAddr, Mac>,
     ) {
         let owners = self.last_owners(silent);
+
+        // Probe the last owners' own addresses, to learn their MAC addresses.
         let node_segments =
             owners.iter().map(|(vip, node_address)| (*node_address, silent[vip])).collect();
         let node_macs = foreign_answers(node_segments, self.links.clone()).await;
 
         for (vip, node_address) in owners {
-            let is_incumbent = node_macs.get(&node_address) == in_use.get(&vip);
-            if is_incumbent {
+            let was_answered_by_node = node_macs.get(&node_address) == in_use.get(&vip);
+            if was_answered_by_node {
                 in_use.remove(&vip);
-                self.incumbents.release(&vip);
+                self.probe_history.release(&vip);
             }
         }
     }
@@ -191,32 +199,37 @@ impl Legacy for LegacyOwners {
         for (address, segment) in segments {
             let answer = answers.get(&address).copied();
             // A host that has answered earlier still counts as the user of the address for a while.
-            if let Some(incumbent) = self.incumbents.record_probe(address, answer, now) {
-                in_use.insert(address, incumbent);
+            if let Some(mac) = self.probe_history.record_probe(address, answer, now) {
+                in_use.insert(address, mac);
                 if answer.is_none() {
                     silent.insert(address, segment);
                 }
             }
         }
 
+        // There is no need to wait for a kube-vip node that has stopped answering, because it has handed over.
         if !silent.is_empty() {
             self.release_handed_over(&silent, &mut in_use).await;
         }
         in_use.into_iter().map(|(address, mac)| (address, mac.to_string())).collect()
     }
 
-    /// The granted addresses for which an earlier owner answers again, with its MAC address. Collects the result of
-    /// the last background probe, and starts the next one if it is due.
+    /// Returns the addresses that the registry has granted to this node, but for which an earlier owner answers again,
+    /// each with that host's MAC address. They come from the last background probe; the next one is started if due.
     fn returned(&mut self, is_granted: impl Fn(&IpAddr) -> bool) -> BTreeMap<IpAddr, String> {
-        let mut answers = self.check.try_join_next().and_then(Result::ok).unwrap_or_default();
+        let mut answers = match self.background_probe.try_join_next() {
+            Some(Ok(answers)) => answers,
+            Some(Err(_)) | None => BTreeMap::new(),
+        };
         answers.retain(|address, _| is_granted(address));
 
-        if self.check.is_empty() {
-            let mut due = self.incumbents.take_due(Instant::now());
+        let is_probe_running = !self.background_probe.is_empty();
+        if !is_probe_running {
+            let mut due = self.probe_history.take_due(Instant::now());
             due.retain(|address| is_granted(address) && !answers.contains_key(address));
             if !due.is_empty() {
                 let segments = self.segments(&due);
-                self.check.spawn(foreign_answers(segments, self.links.clone()));
+                self.background_probe.spawn(foreign_answers(segments, self.links.clone()));
             }
         }
 
@@ -224,12 +237,15 @@ impl Legacy for LegacyOwners {
     }
 }
 
-/// The MAC addresses of other hosts that answer for these addresses.
+/// Probes for each address on its network segment, and returns those for which another host answers, with that host's
+/// MAC address. If the probe fails, that is logged and none are returned.
 async fn foreign_answers(
     segments: BTreeMap<IpAddr, Segment>,
     links: watch::Receiver<Links>,
 ) -> BTreeMap<IpAddr, Mac> {
-    let mut answers = match duplicates::find_in_use(segments, BTreeSet::new()).await {
+    // Answers from the cluster's nodes count too, because they may run Go kube-vip.
+    let ignored_nodes = BTreeSet::new();
+    let mut answers = match duplicates::find_in_use(segments, ignored_nodes).await {
         Ok(answers) => answers,
         Err(error) => {
             warn!(%error, "failed to probe the link for other owners");

@@ -8,16 +8,16 @@ use std::time::Duration;
 use kube_vip_kubernetes::lease::LeaseName;
 use kube_vip_kubernetes::pools::policy::Labels;
 
-use crate::config::{Config, Forwarding, NatSource, NodeRule, Protocol, Vip};
+use crate::config::{Config, Forwarding, LoadBalancer, NatSource, NodeRule, Protocol, Vip};
 use crate::election::Placement;
 
 /// The Leases of single Services and pools.
-pub(super) type OwnLeases = BTreeMap<LeaseName, Locality>;
+pub(super) type DedicatedLeases = BTreeMap<LeaseName, Locality>;
 
 #[derive(Default)]
 pub(super) struct Locality {
     /// The Lease's addresses with policy Local.
-    addresses: Vec<IpAddr>,
+    local_addresses: Vec<IpAddr>,
     is_routed: bool,
     /// The distinct node rules of its addresses.
     rules: Vec<NodeRule>,
@@ -31,32 +31,33 @@ pub(super) struct PodNodes {
     is_required: bool,
 }
 
-/// The Leases of single Services and pools, which are those that are not `shared`. Each comes with what decides its
+/// The Leases of single Services and pools, which are those that are not `shards`. Each comes with what decides its
 /// placement: its node rules, and its addresses with `externalTrafficPolicy: Local`.
-pub(super) fn own_leases(config: &Config, shared: &BTreeSet<LeaseName>) -> OwnLeases {
+pub(super) fn dedicated_leases(config: &Config, shards: &BTreeSet<LeaseName>) -> DedicatedLeases {
     let vip_leases = config.vips.records().filter_map(Vip::lease);
     let dhcp_leases = config.network.dhcp.values().filter_map(|client| client.lease.as_ref());
 
-    let mut own = OwnLeases::new();
+    let mut dedicated = DedicatedLeases::new();
     for lease in vip_leases.chain(dhcp_leases) {
-        if !shared.contains(lease) {
-            own.insert(lease.clone(), Locality::default());
+        if !shards.contains(lease) {
+            dedicated.insert(lease.clone(), Locality::default());
         }
     }
 
-    if !own.is_empty() {
-        add_node_rules(&mut own, config);
-        add_local_addresses(&mut own, config);
+    if !dedicated.is_empty() {
+        add_node_rules(&mut dedicated, config);
+        add_local_addresses(&mut dedicated, config);
     }
-    own
+    dedicated
 }
 
-/// Adds to each Lease in `own` the distinct rules that restrict which nodes may own its addresses.
-fn add_node_rules(own: &mut OwnLeases, config: &Config) {
+/// Adds to each Lease in `dedicated` the distinct rules that restrict which nodes may own its addresses, and the Nodes'
+/// labels that those rules are matched against.
+fn add_node_rules(dedicated: &mut DedicatedLeases, config: &Config) {
     for (address, rule) in config.features.rules.iter() {
         if let Some(rule) = &rule.nodes
             && let Some(lease) = config.vips.lease(address)
-            && let Some(locality) = own.get_mut(lease)
+            && let Some(locality) = dedicated.get_mut(lease)
             && !locality.rules.contains(rule)
         {
             locality.rules.push(rule.clone());
@@ -65,16 +66,16 @@ fn add_node_rules(own: &mut OwnLeases, config: &Config) {
     }
 }
 
-/// Adds to each Lease in `own` its addresses with `externalTrafficPolicy: Local`, which should be owned by a node with
-/// a Pod.
-fn add_local_addresses(own: &mut OwnLeases, config: &Config) {
+/// Adds to each Lease in `dedicated` its addresses with `externalTrafficPolicy: Local`, which should be owned by a node
+/// with a Pod. Also notes whether any of them is announced as a route.
+fn add_local_addresses(dedicated: &mut DedicatedLeases, config: &Config) {
     let local = config.services.values().filter(|service| service.policy == "Local");
     for address in local.flat_map(|service| &service.vips) {
         if let Some(vip) = config.vips.get(address)
             && let Some(lease) = vip.lease()
-            && let Some(locality) = own.get_mut(lease)
+            && let Some(locality) = dedicated.get_mut(lease)
         {
-            locality.addresses.push(*address);
+            locality.local_addresses.push(*address);
             locality.is_routed |= vip.is_routed() || config.routes_of(address).is_some();
         }
     }
@@ -95,31 +96,27 @@ impl Locality {
         self.rules.iter().filter_map(|rule| rule.failback).max()
     }
 
-    /// The nodes with a ready Pod for these addresses; `None` if any node may hold the Lease.
-    ///
-    /// A move ends the connections through the service proxy. With such a port, a terminating Pod therefore counts for
-    /// the `holder` while it serves, as in Go kube-vip.
+    /// The nodes that have a ready Pod behind the Lease's addresses with `externalTrafficPolicy: Local`, and whether
+    /// the Lease's holder must be one of them. `None` if there are none, so that any node may hold the Lease.
     pub(super) fn pod_nodes(
         &self,
         placement: &Placement,
         holder: Option<&str>,
     ) -> Option<PodNodes> {
         let mut nodes = BTreeSet::new();
+        // A node without a Pod announces no route.
         let mut is_required = self.is_routed;
-        for address in &self.addresses {
-            let lowest_key = (*address, 0, Protocol::Tcp);
-            let ports = placement.ports.starting_at(&lowest_key);
-            for (_, balancer) in ports.take_while(|((vip, ..), _)| vip == address) {
-                // A Service with policy Cluster may share the address, and works on any node.
-                if balancer.nat_source != NatSource::Nobody {
-                    continue;
-                }
 
-                let is_proxied = !placement.forwards || balancer.forwarding == Forwarding::Bypass;
+        for &address in &self.local_addresses {
+            for port in ports_with_local_policy(placement, address) {
+                // On a node without a Pod, the cluster's service proxy drops the traffic.
+                let is_proxied = !placement.forwards || port.forwarding == Forwarding::Bypass;
                 is_required |= is_proxied;
 
-                for pod in balancer.serving_endpoints() {
+                for pod in port.serving_endpoints() {
                     let Some(node) = pod.node.as_deref() else { continue };
+                    // A move ends the connections through the service proxy. The holder's Pod therefore counts
+                    // even while it is terminating, as in Go kube-vip.
                     let counts_while_terminating = is_proxied && holder == Some(node);
                     let is_ready = pod.weight > 0;
                     if is_ready || counts_while_terminating {
@@ -134,6 +131,20 @@ impl Locality {
         }
         Some(PodNodes { nodes, is_required })
     }
+}
+
+/// The Service ports at `address` with `externalTrafficPolicy: Local`, which are those without source NAT. A Service
+/// with policy Cluster may share the address, but works on any node.
+fn ports_with_local_policy(
+    placement: &Placement,
+    address: IpAddr,
+) -> impl Iterator<Item = &LoadBalancer> {
+    // The ports are sorted by address, port number and protocol.
+    let lowest_key = (address, 0, Protocol::Tcp);
+    let following = placement.ports.starting_at(&lowest_key);
+    let at_address = following.take_while(move |((vip, ..), _)| *vip == address);
+
+    at_address.map(|(_, port)| &**port).filter(|port| port.nat_source == NatSource::Nobody)
 }
 
 impl PodNodes {

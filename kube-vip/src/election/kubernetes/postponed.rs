@@ -30,14 +30,17 @@ impl PostponedMoves {
         self.0.is_empty()
     }
 
-    /// Postpones the moves between `before` and `after` that leave a Lease with a silent holder.
-    pub(super) fn add(
+    /// Postpones each move of a Service address to another Lease, between `before` and `after`, if the holder of its
+    /// old Lease has stopped answering. Without candidates for that Lease, the failover would have to wait for its
+    /// expiry.
+    pub(super) fn update(
         &mut self,
         before: &Vips,
         after: &Vips,
         has_silent_holder: impl Fn(Option<&LeaseName>) -> bool,
         now: Instant,
     ) {
+        // Forget the addresses that no longer belong to a Service with a Lease.
         self.0.retain(|address, _| after.get(address).is_some_and(is_leased_for_service));
 
         for address in before.differences(after) {
@@ -54,17 +57,18 @@ impl PostponedMoves {
         }
     }
 
-    /// Lets the moves proceed whose address has a live owner under its old Lease again. Returns whether any has ended.
+    /// Ends the postponement of each move that has timed out, or whose address has a live owner under its old Lease
+    /// again. Returns whether any has ended.
     pub(super) fn resume(
         &mut self,
         has_live_owner: impl Fn(&IpAddr, Option<&LeaseName>) -> bool,
         now: Instant,
     ) -> bool {
-        let count = self.0.len();
+        let count_before = self.0.len();
         self.0.retain(|address, Postponed { old, until }| {
             now < *until && !has_live_owner(address, old.lease())
         });
-        self.0.len() < count
+        self.0.len() < count_before
     }
 
     /// Returns `config` with the old Leases of the postponed addresses.

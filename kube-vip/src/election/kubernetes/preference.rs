@@ -13,7 +13,7 @@ pub(super) struct Preference {
     /// Since when the preferred node could have taken the Lease from this host.
     available_since: Option<Instant>,
     /// A release after which the preferred node has not held the Lease.
-    released: Option<Instant>,
+    released_at: Option<Instant>,
 }
 
 /// What a host knows of the Lease and of the preferred node.
@@ -22,9 +22,9 @@ pub(super) struct Situation<'a> {
     pub(super) host: &'a str,
     pub(super) holder: Option<&'a str>,
     /// The preferred node's agent is known to be down.
-    pub(super) is_absent: bool,
-    /// It has this host's flows, so a handover breaks no connection.
-    pub(super) can_succeed: bool,
+    pub(super) is_preferred_down: bool,
+    /// The preferred node has this host's flows, so a handover breaks no connection.
+    pub(super) can_hand_over: bool,
 }
 
 impl Preference {
@@ -36,20 +36,22 @@ impl Preference {
         situation: Situation<'_>,
         now: Instant,
     ) -> Participation {
-        let Situation { host, holder, is_absent, can_succeed } = situation;
+        let Situation { host, holder, is_preferred_down, can_hand_over } = situation;
+
+        // On the preferred node, or while that node holds the Lease, there is nothing to steer.
         if preferred.name == host || holder == Some(&preferred.name) {
             *self = Self::default();
             return Participation::Takes;
         }
 
         let owns = holder == Some(host);
-        if owns && can_succeed {
+        if owns && can_hand_over {
             return self.fail_back(preferred.failback, now);
         }
         self.available_since = None;
 
-        // No failover should wait for a dead node.
-        if owns || (is_absent && holder.is_some()) {
+        // A standby gives the preferred node a head start, unless that would delay a failover for a node that is down.
+        if owns || (is_preferred_down && holder.is_some()) {
             Participation::Takes
         } else {
             Participation::Waits
@@ -65,10 +67,12 @@ impl Preference {
             return Participation::Takes;
         }
 
-        // The Lease is on offer for `RELEASE_DELAY`, and again after each `REBALANCE_BACKOFF`.
-        self.released.take_if(|released| now >= *released + REBALANCE_BACKOFF);
-        let released = *self.released.get_or_insert(now);
-        if now < released + RELEASE_DELAY { Participation::Leaves } else { Participation::Takes }
+        // The Lease is left to the preferred node for `RELEASE_DELAY`, and again after each `REBALANCE_BACKOFF`.
+        if self.released_at.is_some_and(|time| now >= time + REBALANCE_BACKOFF) {
+            self.released_at = None;
+        }
+        let released_at = *self.released_at.get_or_insert(now);
+        if now < released_at + RELEASE_DELAY { Participation::Leaves } else { Participation::Takes }
     }
 }
 
@@ -98,7 +102,8 @@ mod tests {
             (300, Some("n2"), true, Takes),
             (325, Some("n2"), true, Leaves),
         ] {
-            let situation = Situation { host: "n2", holder, is_absent: !is_up, can_succeed: is_up };
+            let situation =
+                Situation { host: "n2", holder, is_preferred_down: !is_up, can_hand_over: is_up };
             let now = start + Duration::from_secs(second);
             assert_eq!(
                 preference.participation(&preferred, situation, now),

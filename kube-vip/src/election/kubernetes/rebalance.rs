@@ -9,18 +9,18 @@ use kube_vip_kubernetes::nodes::Node;
 use tokio::time::Instant;
 
 use super::ServiceElection;
-use super::locality::{Locality, OwnLeases};
+use super::locality::{DedicatedLeases, Locality};
 use crate::election::shard_assignment::Held;
 use crate::election::{Placement, shard_assignment};
 use crate::sources::peer_annotation;
 
-/// A Lease must be surplus for this long before it is released, so that all nodes agree on its successor.
+/// A decision to leave a Lease must last this long before the release, so that all nodes agree on its successor.
 pub(super) const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 /// A released Lease that no other node took is kept for this long.
 pub(super) const REBALANCE_BACKOFF: Duration = Duration::from_secs(300);
 
-/// The same for its first return, whose cause may be a successor that was only starting.
+/// The shorter backoff after a Lease has returned for the first time, perhaps because its successor was only starting.
 const FIRST_BACKOFF: Duration = Duration::from_secs(10);
 
 /// The action for a Lease, before it is debounced.
@@ -36,11 +36,12 @@ pub(super) struct Rebalancer {
     services: ServiceElection,
     /// The peers that are silent or have lost the API server. Even a cordoned node is a better owner.
     pub(super) unfit_peers: BTreeSet<String>,
-    /// The time since which each held Lease has been surplus.
-    surplus_since: BTreeMap<LeaseName, Instant>,
+    /// The time since which this host has wanted to leave each Lease that it holds.
+    leaving_since: BTreeMap<LeaseName, Instant>,
     /// Released Leases that have no new holder yet.
     released: BTreeSet<LeaseName>,
-    keeps_until: BTreeMap<LeaseName, Instant>,
+    /// The time until which this host keeps each Lease that has returned to it after a release.
+    backoff_until: BTreeMap<LeaseName, Instant>,
 }
 
 impl Rebalancer {
@@ -48,9 +49,9 @@ impl Rebalancer {
         Self {
             services,
             unfit_peers: BTreeSet::new(),
-            surplus_since: BTreeMap::new(),
+            leaving_since: BTreeMap::new(),
             released: BTreeSet::new(),
-            keeps_until: BTreeMap::new(),
+            backoff_until: BTreeMap::new(),
         }
     }
 
@@ -59,25 +60,27 @@ impl Rebalancer {
     }
 
     pub(super) fn is_only_cordoned(&self) -> bool {
-        self.is_own_node(Node::is_only_cordoned)
+        self.own_node_satisfies(Node::is_only_cordoned)
     }
 
-    pub(super) fn is_spared(&self) -> bool {
-        self.is_own_node(|node| node.spared)
+    /// Whether this node should own Service addresses only as a last resort, for example because it is cordoned.
+    pub(super) fn is_last_resort(&self) -> bool {
+        self.own_node_satisfies(|node| node.spared)
     }
 
     /// Whether this host's Node satisfies `condition`; false while it is unknown.
-    fn is_own_node(&self, condition: impl Fn(&Node) -> bool) -> bool {
+    fn own_node_satisfies(&self, condition: impl Fn(&Node) -> bool) -> bool {
         let nodes = self.services.nodes.borrow();
         let Some(nodes) = nodes.as_ref() else { return false };
         nodes.get(&self.services.node).is_some_and(condition)
     }
 
-    /// Decides for each shard, and for each per-Service Lease in `own`, whether this host takes it, waits or leaves it.
-    /// Leaving is delayed, so that Leases do not flap. `holder` returns a Lease's current holder.
+    /// Decides for each shard, and for each Lease of a single Service or pool in `dedicated`, whether this host takes
+    /// it, waits or leaves it. Leaving is delayed, so that Leases do not flap. `holder` returns a Lease's current
+    /// holder.
     pub(super) fn participations(
         &mut self,
-        own: &OwnLeases,
+        dedicated: &DedicatedLeases,
         placement: &Placement,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Vec<(LeaseName, Participation)> {
@@ -88,11 +91,11 @@ impl Rebalancer {
         let min_delay = if eligible.contains(host) { RELEASE_DELAY } else { Duration::ZERO };
 
         let mut proposals = self.shard_proposals(&eligible, &holder);
-        for (lease, locality) in own {
+        for (lease, locality) in dedicated {
             let holder = holder(lease);
-            let held = (&*lease.name, holder.as_deref());
+            let name_and_holder = (&*lease.name, holder.as_deref());
             let (participation, delay) =
-                service_lease_participation(host, &eligible, held, locality, placement);
+                service_lease_participation(host, &eligible, name_and_holder, locality, placement);
             proposals.push(Proposal { lease: lease.clone(), holder, participation, delay });
         }
 
@@ -112,53 +115,62 @@ impl Rebalancer {
         eligible: &BTreeSet<&str>,
         holder: impl Fn(&LeaseName) -> Option<String>,
     ) -> Vec<Proposal> {
-        let shards: Vec<_> = self.leases().names().map(|lease| (holder(&lease), lease)).collect();
-        let held: Vec<Held<'_>> =
-            shards.iter().map(|(holder, lease)| (&*lease.name, holder.as_deref())).collect();
-        let participations =
-            shard_assignment::shard_participations(&self.services.node, eligible, &held);
+        let mut shards = Vec::new();
+        for lease in self.leases().names() {
+            let holder = holder(&lease);
+            shards.push((lease, holder));
+        }
+
+        let names_and_holders: Vec<Held<'_>> =
+            shards.iter().map(|(lease, holder)| (&*lease.name, holder.as_deref())).collect();
+        let participations = shard_assignment::shard_participations(
+            &self.services.node,
+            eligible,
+            &names_and_holders,
+        );
 
         let mut proposals = Vec::new();
-        for ((holder, lease), participation) in shards.into_iter().zip(participations) {
+        for ((lease, holder), participation) in shards.into_iter().zip(participations) {
             proposals.push(Proposal { lease, holder, participation, delay: Duration::ZERO });
         }
         proposals
     }
 
-    /// Notices when a Lease that this host has released returns to it, because no other node took it. The next release
-    /// is then postponed.
-    fn track_release(&mut self, lease: &LeaseName, holder: Option<&str>, now: Instant) {
+    /// Follows a Lease through its release by this host, given its current `holder`. If the Lease comes back because no
+    /// other node took it, the next release is postponed.
+    fn back_off_if_returned(&mut self, lease: &LeaseName, holder: Option<&str>, now: Instant) {
         if let Some(holder) = holder {
             let was_released = self.released.remove(lease);
             if was_released && holder == self.services.node {
                 self.back_off(lease, now);
             }
-        } else if self.surplus_since.contains_key(lease) {
-            // A release counts only now, because the Lease still names this host while it is under way.
+        } else if self.leaving_since.contains_key(lease) {
+            // This host wanted to leave the Lease, and it has no holder any more, so the release is complete.
             self.released.insert(lease.clone());
         }
     }
 
-    /// Delays the decision `participation` if it is to leave the Lease: this host keeps it until that decision has
-    /// stood for `delay`, and any backoff has passed. Other decisions apply at once.
+    /// Returns what this host does with a Lease now, given the `proposed` action. A proposal to leave the Lease applies
+    /// only once it has lasted for `delay`, and not soon after a release that no other node followed up. Until then,
+    /// this host keeps the Lease (`Takes`).
     fn debounce(
         &mut self,
         lease: &LeaseName,
         holder: Option<&str>,
-        participation: Participation,
+        proposed: Participation,
         delay: Duration,
         now: Instant,
     ) -> Participation {
-        self.track_release(lease, holder, now);
+        self.back_off_if_returned(lease, holder, now);
 
-        if participation != Participation::Leaves {
-            self.surplus_since.remove(lease);
-            return participation;
+        if proposed != Participation::Leaves {
+            self.leaving_since.remove(lease);
+            return proposed;
         }
 
-        let since = *self.surplus_since.entry(lease.clone()).or_insert(now);
-        let is_backing_off = self.keeps_until.get(lease).is_some_and(|until| now < *until);
-        if is_backing_off || now < since + delay {
+        let leaving_since = *self.leaving_since.entry(lease.clone()).or_insert(now);
+        let is_backing_off = self.backoff_until.get(lease).is_some_and(|until| now < *until);
+        if is_backing_off || now < leaving_since + delay {
             return Participation::Takes;
         }
         Participation::Leaves
@@ -166,15 +178,17 @@ impl Rebalancer {
 
     /// Keeps a Lease that has come back to this host for a while, and longer if it has recently done so before.
     fn back_off(&mut self, lease: &LeaseName, now: Instant) {
-        self.keeps_until.retain(|_, until| now < *until + REBALANCE_BACKOFF);
+        // An entry outlasts its backoff, so that a repeated return is recognised.
+        self.backoff_until.retain(|_, until| now < *until + REBALANCE_BACKOFF);
 
-        let has_returned_before = self.keeps_until.contains_key(lease);
+        let has_returned_before = self.backoff_until.contains_key(lease);
         let backoff = if has_returned_before { REBALANCE_BACKOFF } else { FIRST_BACKOFF };
-        self.keeps_until.insert(lease.clone(), now + backoff);
+        self.backoff_until.insert(lease.clone(), now + backoff);
     }
 
-    /// The nodes that may hold Service Leases: this one and its connected, ready peers. Nodes that should own addresses
-    /// only as a last resort (`spared`), such as cordoned ones, are left out.
+    /// The nodes that may hold Service Leases: this one and its connected, ready peers. Left out are nodes that should
+    /// own addresses only as a last resort (`spared`), such as cordoned ones, and `unfit_peers`, which are silent or
+    /// have lost the API server.
     fn eligible_nodes(&self, peers: &BTreeSet<String>) -> BTreeSet<String> {
         let ServiceElection { leases, node: host, nodes } = &self.services;
         let nodes = nodes.borrow();
@@ -188,7 +202,7 @@ impl Rebalancer {
             if let Some(node) = nodes.get(name)
                 && !node.spared
                 && !self.unfit_peers.contains(name)
-                && (name == host || is_ready_for(node, leases))
+                && (name == host || is_ready_with_same_shards(node, leases))
             {
                 eligible.insert(name.clone());
             }
@@ -198,7 +212,7 @@ impl Rebalancer {
 }
 
 /// Whether a node is ready, and its agent has the same number of shards.
-fn is_ready_for(node: &Node, shards: &Shards) -> bool {
+fn is_ready_with_same_shards(node: &Node, shards: &Shards) -> bool {
     node.ready && peer_annotation::services_leases(node) == Some(shards.number)
 }
 
@@ -228,11 +242,11 @@ fn service_lease_participation(
     locality: &Locality,
     placement: &Placement,
 ) -> (Participation, Duration) {
-    let (_, holder) = lease;
+    let (_name, holder) = lease;
     let pods = locality.pod_nodes(placement, holder);
     let pod_nodes = pods.as_ref().map(|pods| &pods.nodes);
 
-    // The holder competes with the best of the other nodes.
+    // The candidates are the holder and the best-ranked of the other nodes, if the Lease's node rules admit them.
     let others = eligible.iter().filter(|node| Some(**node) != holder);
     let best_other_rank = others.filter_map(|node| rank(node, locality, pod_nodes)).max();
     let mut candidates = eligible.clone();
@@ -247,7 +261,8 @@ fn service_lease_participation(
         return (participation, Duration::ZERO);
     }
 
-    // Only the eBPF programs keep connections across a handover.
+    // Fail back to a better node if the node rules ask for that. Connections survive the handover only if this node
+    // forwards them itself, not through the service proxy.
     let can_hand_over = holder == Some(host) && placement.forwards;
     if can_hand_over
         && let Some(delay) = locality.failback()
@@ -256,7 +271,7 @@ fn service_lease_participation(
         return (Participation::Leaves, delay);
     }
 
-    // Agents that start together have not connected yet, so a preferred node may be about to appear.
+    // Agents that start together have not connected yet, so give a preferred node time to appear and take a free Lease.
     if holder.is_none() && placement.peers.is_empty() && locality.prefers_other(host) {
         return (Participation::Waits, Duration::ZERO);
     }

@@ -1,6 +1,6 @@
 //! Connects [`kube_vip_kubernetes::ownership`] to the configuration, the electors and the fence, and runs its claimer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::IpAddr;
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tracing::{info, warn};
 
-use super::candidacy::Key;
+use super::candidacy::LeaseKey;
 use super::departures::Departures;
 use super::group::AgentGroup;
 use super::legacy::LegacyOwners;
@@ -69,21 +69,22 @@ impl RegistrySettings {
 }
 
 /// The registry as last seen. A successor inherits from it without the API server.
-type Recorded = watch::Receiver<Option<Option<Entries>>>;
+type LastSeen = watch::Receiver<Option<Option<Entries>>>;
 
 pub(super) struct Registry {
     pub(super) ownership: Shared<Fence>,
     pub(super) departures: Departures,
-    /// The last call of [`Self::leases_awaiting_handover`] has found any.
+    /// The last call of [`Self::track_pending_handovers`] has found any.
     awaits_handover: bool,
     node: Arc<str>,
+    /// This agent's name in the registry.
     claimant: String,
     lease_duration: Duration,
     main_lease: LeaseName,
     vips: Vips,
     config: watch::Sender<Config>,
-    wake: Arc<Notify>,
-    recorded: Recorded,
+    wake_claimer: Arc<Notify>,
+    last_seen: LastSeen,
     /// The current warning. The channel also signals changes of the grants.
     notice: watch::Receiver<Option<String>>,
     _task: JoinSet<()>,
@@ -100,21 +101,28 @@ impl Registry {
         links: watch::Receiver<Links>,
         group: Option<AgentGroup>,
     ) -> Self {
+        // The name of the Lease that stores the registry depends on the installation.
         settings.name.name = main.server.installation().store(REGISTRY);
-        let recorded = Store::new(main.server.clone(), settings.name.clone()).follow();
+        let last_seen = Store::new(main.server.clone(), settings.name.clone()).follow();
 
         let ownership = Shared::new(fence, main.timing);
         let api =
             RegistryApi::new(main.server.clone(), settings.name.clone(), main.timing.request());
+        // Entries name the node and the instance, because a node may run several agents.
         let claimant = format!("{}/{}", main.name, config.instance);
         let config = watch::Sender::new(config.clone());
         let legacy = LegacyOwners::new(settings, config.subscribe(), links, group);
         let claimer = Claimer::new(ownership.clone(), api, legacy, &claimant, main.timing);
 
-        let wake = Arc::new(Notify::new());
-        let (notices, notice) = watch::channel(None);
+        let wake_claimer = Arc::new(Notify::new());
+        let (notice_sender, notice) = watch::channel(None);
         let mut task = JoinSet::new();
-        task.spawn(run(claimer, ownership.clone(), Arc::clone(&wake), notices));
+        task.spawn(run_claimer(
+            claimer,
+            ownership.clone(),
+            Arc::clone(&wake_claimer),
+            notice_sender,
+        ));
 
         Self {
             ownership,
@@ -126,35 +134,28 @@ impl Registry {
             main_lease: main.lease.clone(),
             vips: Vips::default(),
             config,
-            wake,
-            recorded,
+            wake_claimer,
+            last_seen,
             notice,
             _task: task,
         }
     }
 
     /// Tells the ownership state which Lease each changed Service address now belongs to, and wakes the task that
-    /// claims addresses in the registry.
+    /// claims addresses in the registry. A removed address is tracked until its owner has given it up.
     pub(super) fn configure(&mut self, config: &Config) {
         self.config.send_replace(config.clone());
-        let old = std::mem::replace(&mut self.vips, config.vips.clone());
+        let old_vips = std::mem::replace(&mut self.vips, config.vips.clone());
 
         let mut ownership = self.ownership.lock();
-        for address in old.differences(&config.vips) {
-            let leases = if let Some(vip) = config.vips.get(address)
-                && vip.of_service
-                && let Owner::Lease { name, tied } = &vip.owner
-            {
-                Some((name.as_ref().unwrap_or(&self.main_lease), tied))
-            } else {
-                None
-            };
-            ownership.assign(*address, leases);
-            self.wake.notify_one();
+        for address in old_vips.differences(&config.vips) {
+            ownership.assign(*address, service_leases(&config.vips, address, &self.main_lease));
+            self.wake_claimer.notify_one();
 
             if config.vips.contains(address) {
                 self.departures.remove(address);
             } else {
+                // A dead owner never withdraws its claim, so the wait ends when its Lease would have expired.
                 self.departures.add(*address, Instant::now() + self.lease_duration);
             }
         }
@@ -172,12 +173,14 @@ impl Registry {
     }
 
     /// Returns those of the `unused` Leases under which a peer still claims an address that has moved to another Lease.
+    /// While there are any, [`Self::changed`] also reports changes of the peers' claims.
     ///
     /// If that peer dies, the address is free only once its old Lease is taken over or has expired.
-    pub(super) fn leases_awaiting_handover<'a>(
+    pub(super) fn track_pending_handovers<'a>(
         &mut self,
-        unused: impl Iterator<Item = &'a Key>,
-    ) -> Vec<Key> {
+        unused: impl Iterator<Item = &'a LeaseKey>,
+    ) -> Vec<LeaseKey> {
+        // Claims name their Lease, whereas the key of the main Lease is `None`.
         let mut keys_by_name = BTreeMap::new();
         for key in unused {
             keys_by_name.insert(key.clone().unwrap_or_else(|| self.main_lease.clone()), key);
@@ -200,7 +203,7 @@ impl Registry {
 
     /// The other agents' entries in the registry, as last seen.
     fn peer_claims(&mut self) -> Vec<Claim> {
-        match &*self.recorded.borrow_and_update() {
+        match &*self.last_seen.borrow_and_update() {
             Some(Some(Entries(annotations))) => claims_of_others(annotations, &self.claimant),
             Some(None) | None => Vec::new(),
         }
@@ -213,8 +216,8 @@ impl Registry {
             lease: lease.unwrap_or(&self.main_lease).clone(),
             node: Arc::clone(&self.node),
             ownership: self.ownership.clone(),
-            wake: Arc::clone(&self.wake),
-            recorded: self.recorded.clone(),
+            wake_claimer: Arc::clone(&self.wake_claimer),
+            last_seen: self.last_seen.clone(),
         }
     }
 
@@ -232,21 +235,33 @@ impl Registry {
         let awaits_peer = self.awaits_handover || !self.departures.is_empty();
         tokio::select! {
             Ok(()) = self.notice.changed() => {}
-            Ok(()) = self.recorded.changed(), if awaits_peer => {}
+            Ok(()) = self.last_seen.changed(), if awaits_peer => {}
             else => std::future::pending().await,
         }
     }
 }
 
+/// The Lease that decides who owns a Service's `address`, and the Leases of the other Services that share it. `None` if
+/// the address is no Service's, or is not elected through a Lease.
+fn service_leases<'a>(
+    vips: &'a Vips,
+    address: &IpAddr,
+    main_lease: &'a LeaseName,
+) -> Option<(&'a LeaseName, &'a BTreeSet<LeaseName>)> {
+    let vip = vips.get(address).filter(|vip| vip.of_service)?;
+    let Owner::Lease { name, tied: other_leases } = &vip.owner else { return None };
+    Some((name.as_ref().unwrap_or(main_lease), other_leases))
+}
+
 /// Keeps claiming this node's Service addresses in the address registry, with backoff while that is blocked. Never
 /// returns.
 ///
-/// `wake` starts the next round early. `notices` is sent the current warning whenever it, or the set of granted
+/// `wake_claimer` starts the next round early. `notices` is sent the current warning whenever it, or the set of granted
 /// addresses, has changed.
-async fn run(
+async fn run_claimer(
     mut claimer: Claimer<Fence, RegistryApi, LegacyOwners>,
     ownership: Shared<Fence>,
-    wake: Arc<Notify>,
+    wake_claimer: Arc<Notify>,
     notices: watch::Sender<Option<String>>,
 ) {
     let mut backoff = MIN_BACKOFF;
@@ -256,12 +271,14 @@ async fn run(
     loop {
         let outcome = claimer.round().await;
 
-        let notice = notice_filter.lasting(claimer.notice());
+        // A notice says why addresses are not claimed. It is reported only once it has lasted for a while.
+        let notice = notice_filter.update(claimer.notice());
         let is_new_notice = *notices.borrow() != notice;
         if is_new_notice {
             log_notice(notice.as_deref());
         }
 
+        // The map of grants is copy-on-write, so comparing pointers shows whether it was modified.
         let old_grants = std::mem::replace(&mut grants, ownership.lock().grants().clone());
         let have_grants_changed = !old_grants.ptr_eq(&grants);
         if is_new_notice || have_grants_changed {
@@ -277,7 +294,7 @@ async fn run(
             // Keep polling, because ownership can expire without an event.
             Outcome::Idle => MAX_BACKOFF,
         };
-        let _ = timeout(pause, wake.notified()).await;
+        let _ = timeout(pause, wake_claimer.notified()).await;
     }
 }
 
@@ -287,8 +304,9 @@ struct NoticeFilter {
 }
 
 impl NoticeFilter {
-    /// Returns `notice` if every round has had one for longer than [`REPORT_AFTER`].
-    fn lasting(&mut self, notice: Option<String>) -> Option<String> {
+    /// Records whether this round has a `notice`, and returns it if every round has had one for longer than
+    /// [`REPORT_AFTER`].
+    fn update(&mut self, notice: Option<String>) -> Option<String> {
         if notice.is_none() {
             self.last_without_notice = Instant::now();
         }
@@ -306,7 +324,8 @@ fn log_notice(notice: Option<&str>) {
 /// A random part of `backoff`, at least a quarter.
 fn with_jitter(backoff: Duration) -> Duration {
     let random = RandomState::new().hash_one(()) as u8;
-    backoff * u32::from(random | 0x40) / 256
+    // Setting the bit for 64 makes the fraction at least 64/256.
+    backoff * u32::from(random | 64) / 256
 }
 
 /// An elector's access to the state of its Lease.
@@ -314,25 +333,29 @@ pub(super) struct LeaseHandle {
     lease: LeaseName,
     node: Arc<str>,
     ownership: Shared<Fence>,
-    wake: Arc<Notify>,
-    recorded: Recorded,
+    wake_claimer: Arc<Notify>,
+    last_seen: LastSeen,
 }
 
 impl LeaseHandle {
-    /// Accepts an ownership `term` that the agents have agreed on without the API server. The Lease's addresses are
-    /// then taken from the last version of the registry that was seen.
+    /// Accepts an ownership `term` of the Lease object with this `uid`, which the agents have agreed on without the API
+    /// server. A new holder inherits the addresses that the last seen version of the registry lists for the Lease.
     pub(super) fn keep(&self, uid: &str, term: lease::Term) {
-        let last_seen = self.recorded.borrow();
-        let text = match &*last_seen {
-            Some(Some(Entries(all))) => Some(all.get(ANNOTATION).map_or("", String::as_str)),
-            // The registry does not exist.
+        let last_seen = self.last_seen.borrow();
+        let registry_text = match &*last_seen {
+            Some(Some(Entries(annotations))) => {
+                Some(annotations.get(ANNOTATION).map_or("", String::as_str))
+            }
+            // The registry does not exist, so this host takes all of the Lease's addresses.
             Some(None) => None,
-            // Nothing is inherited from a registry that was never read.
+            // The registry was never read. It counts as empty, so that this host inherits no address.
             None => Some(""),
         };
 
-        if self.ownership.lock().keep(&self.lease, uid, term, text) {
-            self.wake.notify_one();
+        let must_update_registry =
+            self.ownership.lock().keep(&self.lease, uid, term, registry_text);
+        if must_update_registry {
+            self.wake_claimer.notify_one();
         }
     }
 
@@ -340,19 +363,19 @@ impl LeaseHandle {
     /// its addresses if the registry must be updated.
     pub(super) fn offer(&self, uid: &str, term: lease::Term) {
         if self.ownership.lock().offer(&self.lease, uid, term) {
-            self.wake.notify_one();
+            self.wake_claimer.notify_one();
         }
     }
 
     pub(super) fn withdraw(&self) -> io::Result<()> {
         let result = self.ownership.lock().withdraw(&self.lease);
-        self.wake.notify_one();
+        self.wake_claimer.notify_one();
         result
     }
 
     pub(super) fn observe(&self, lease: &Snapshot) {
         if self.ownership.lock().observe(&self.lease, lease, &self.node) {
-            self.wake.notify_one();
+            self.wake_claimer.notify_one();
         }
     }
 

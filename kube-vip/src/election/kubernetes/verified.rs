@@ -25,7 +25,8 @@ impl Verified {
         }
     }
 
-    /// A legacy holder keeps no list, and a probe could not tell it from a foreign host.
+    /// Marks the addresses that the main Lease lists as having passed conflict detection. All count if Go kube-vip or
+    /// an older release holds it, because those keep no list, and a probe could not tell them from a foreign host.
     pub(super) fn observe(&self, lease: &Snapshot) {
         self.mark(|address| lease.is_legacy || lease.verified.contains(address));
     }

@@ -20,9 +20,9 @@ use crate::linux::boot_time;
 
 pub(super) struct Writer {
     fence: Fence,
-    held: Mutex<Held>,
+    state: Mutex<State>,
     /// After each acquisition, the VIPs stay disabled until no node with a different `svc_leases` is an owner.
-    guarded: bool,
+    is_guarded: bool,
     verified: Option<Verified>,
     /// Reads the agents that are listed on the main Lease.
     group: Option<AgentGroup>,
@@ -30,38 +30,53 @@ pub(super) struct Writer {
 }
 
 #[derive(Default)]
-struct Held {
+struct State {
     vips: CowSet<IpAddr>,
     registry: Option<LeaseHandle>,
     /// The current ownership term, with the UID of its Lease object.
     term: Option<(Term, String)>,
-    /// The Lease's record does not back the term.
-    is_kept: bool,
+    term_source: TermSource,
+    /// The UID of the last Lease object that was seen; empty if none was.
     last_uid: String,
+}
+
+/// What an ownership term is based on.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum TermSource {
+    /// The record in the API server or in etcd.
+    #[default]
+    Record,
+    /// An agreement among the agents, without the API server.
+    Agents,
 }
 
 /// An uninterrupted period in which this host holds the Lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Tenure {
     pub(super) number: u64,
-    pub(super) begun: bool,
+    /// This host still holds the Lease. Tracked only for a guarded writer.
+    pub(super) is_active: bool,
     /// The kernel may answer for the Lease's VIPs.
-    pub(super) open: bool,
+    pub(super) are_vips_enabled: bool,
 }
 
 impl Writer {
-    /// Creates a writer without VIPs. If it is `guarded`, the VIPs stay disabled after each acquisition of the Lease
-    /// until [`Self::open`] is called.
+    /// Creates a writer without VIPs. If it `is_guarded`, the VIPs stay disabled after each acquisition of the Lease
+    /// until [`Self::enable_vips`] is called.
     pub(super) fn new(
         fence: Fence,
-        guarded: bool,
+        is_guarded: bool,
         registry: Option<LeaseHandle>,
         verified: Option<Verified>,
         group: Option<AgentGroup>,
     ) -> Self {
-        let tenure = watch::Sender::new(Tenure { number: 0, begun: false, open: !guarded });
-        let held = Mutex::new(Held { registry, ..Held::default() });
-        Self { fence, held, guarded, verified, group, tenure }
+        let tenure = watch::Sender::new(Tenure {
+            number: 0,
+            is_active: false,
+            are_vips_enabled: !is_guarded,
+        });
+        let state = Mutex::new(State { registry, ..State::default() });
+        Self { fence, state, is_guarded, verified, group, tenure }
     }
 
     pub(super) fn vips(&self) -> CowSet<IpAddr> {
@@ -71,12 +86,12 @@ impl Writer {
     /// Replaces the Lease's VIPs. The kernel stops answering for removed ones at once, and starts for added ones if
     /// this host is the owner.
     pub(super) fn set_vips(&self, vips: CowSet<IpAddr>) -> io::Result<()> {
-        let mut held = self.lock();
-        let old = std::mem::replace(&mut held.vips, vips);
-        self.withdraw_all(old.difference(&held.vips))?;
+        let mut state = self.lock();
+        let old = std::mem::replace(&mut state.vips, vips);
+        self.withdraw_all(old.difference(&state.vips))?;
 
-        let Some((term, _)) = self.open_term(&held) else { return Ok(()) };
-        self.offer_all(held.vips.difference(&old), *term)
+        let Some((term, _uid)) = self.enabled_term(&state) else { return Ok(()) };
+        self.offer_all(state.vips.difference(&old), *term)
     }
 
     /// Detaches this writer from the address registry, so that an election that is still stopping cannot affect the
@@ -89,15 +104,15 @@ impl Writer {
 
     /// Lets the kernel answer for the VIPs, after a check has found that safe. `number` identifies the tenure, an
     /// uninterrupted period of holding the Lease, for which the check was made. Does nothing if that has ended.
-    pub(super) fn open(&self, number: u64) {
-        let held = self.lock();
-        let opened = self.tenure.send_if_modified(|tenure| {
-            let is_current = tenure.begun && tenure.number == number;
-            tenure.open |= is_current;
+    pub(super) fn enable_vips(&self, number: u64) {
+        let state = self.lock();
+        let is_enabled = self.tenure.send_if_modified(|tenure| {
+            let is_current = tenure.is_active && tenure.number == number;
+            tenure.are_vips_enabled |= is_current;
             is_current
         });
 
-        if opened && let Err(error) = self.publish_term(&held) {
+        if is_enabled && let Err(error) = self.publish_term(&state) {
             error!(%error, "failed to enable the VIPs of a Lease");
         }
     }
@@ -118,63 +133,65 @@ impl Writer {
         self.fence.withdraw_all(&vips).map_err(io::Error::other)
     }
 
-    fn open_term<'a>(&self, held: &'a Held) -> Option<&'a (Term, String)> {
-        let term = held.term.as_ref()?;
-        if self.tenure.borrow().open { Some(term) } else { None }
+    /// The current ownership term and the UID of its Lease object; `None` if there is none, or the VIPs are disabled.
+    fn enabled_term<'a>(&self, state: &'a State) -> Option<&'a (Term, String)> {
+        let term = state.term.as_ref()?;
+        if self.tenure.borrow().are_vips_enabled { Some(term) } else { None }
     }
 
     /// Passes the current ownership deadline to the kernel and to the address registry, if the VIPs are enabled.
-    fn publish_term(&self, held: &Held) -> io::Result<()> {
-        let Some((term, uid)) = self.open_term(held) else { return Ok(()) };
+    fn publish_term(&self, state: &State) -> io::Result<()> {
+        let Some((term, uid)) = self.enabled_term(state) else { return Ok(()) };
 
-        let result = self.offer_all(held.vips.iter(), *term);
-        match &held.registry {
-            Some(registry) if held.is_kept => registry.keep(uid, *term),
+        let result = self.offer_all(state.vips.iter(), *term);
+        match &state.registry {
+            Some(registry) if state.term_source == TermSource::Agents => registry.keep(uid, *term),
             Some(registry) => registry.offer(uid, *term),
             None => {}
         }
         result
     }
 
-    /// Records that this host owns the Lease until the end of `term`, and passes that on to the kernel. `is_kept` means
-    /// that the agents have agreed on it without the API server.
-    fn accept(&self, term: Term, is_kept: bool) -> io::Result<()> {
-        let mut held = self.lock();
-        let continues_tenure = held.term.as_ref().is_some_and(|(last, _)| last.until > now());
-        held.term = Some((term, held.last_uid.clone()));
-        held.is_kept = is_kept;
+    /// Records that this host owns the Lease until the end of `term`, and passes that on to the kernel and the address
+    /// registry if the VIPs are enabled.
+    fn accept_term(&self, term: Term, source: TermSource) -> io::Result<()> {
+        let mut state = self.lock();
+        let is_renewal = state.term.as_ref().is_some_and(|(last, _uid)| last.until > now());
+        state.term = Some((term, state.last_uid.clone()));
+        state.term_source = source;
 
         // After a gap in ownership, a shard's VIPs stay disabled until the number of shards has been checked again.
-        if self.guarded && !continues_tenure {
+        if self.is_guarded && !is_renewal {
             self.tenure.send_modify(|tenure| {
-                *tenure = Tenure { number: tenure.number + 1, begun: true, open: false };
+                *tenure =
+                    Tenure { number: tenure.number + 1, is_active: true, are_vips_enabled: false };
             });
         }
-        if is_kept {
-            self.open_without_api(&held);
+        if source == TermSource::Agents {
+            self.enable_vips_without_api(&state);
         }
 
-        self.publish_term(&held)
+        self.publish_term(&state)
     }
 
-    /// Enables the VIPs without the `svc_leases` check, which needs the API server. The registry still gives each
-    /// address to one Lease only.
-    fn open_without_api(&self, held: &Held) {
+    /// Enables the VIPs without checking for nodes with another number of shards (`svc_leases`), because that needs the
+    /// API server. The address registry still gives each address to one Lease only.
+    fn enable_vips_without_api(&self, state: &State) {
         self.tenure.send_if_modified(|tenure| {
-            let was_open = std::mem::replace(&mut tenure.open, true);
-            !was_open
+            let were_enabled = std::mem::replace(&mut tenure.are_vips_enabled, true);
+            !were_enabled
         });
 
-        let has_seen_lease = !held.last_uid.is_empty();
+        let has_seen_lease = !state.last_uid.is_empty();
         if !has_seen_lease && let Some(verified) = &self.verified {
-            // The Lease's list of VIPs that have passed conflict detection cannot be read. An earlier agent on this
-            // host has seen an owner, so all count as passed.
+            // The Lease lists the VIPs that have passed conflict detection, but it cannot be read. An earlier agent on
+            // this host has seen the Lease with an owner, so all its VIPs count as having passed.
             verified.mark(|_| true);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Held> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -184,30 +201,30 @@ impl kube_vip_kubernetes::Fence for Writer {
     }
 
     fn offer(&self, term: Term) -> io::Result<()> {
-        self.accept(term, false)
+        self.accept_term(term, TermSource::Record)
     }
 
     fn keep(&self, term: Term) -> io::Result<()> {
-        self.accept(term, true)
+        self.accept_term(term, TermSource::Agents)
     }
 
     /// Ends this host's ownership of all of the Lease's addresses: the Services' through the registry, and the control
     /// plane's directly in the kernel.
     fn withdraw(&self) -> io::Result<()> {
-        let mut held = self.lock();
-        held.term = None;
-        if self.guarded {
+        let mut state = self.lock();
+        state.term = None;
+        if self.is_guarded {
             self.tenure.send_modify(|tenure| {
-                tenure.begun = false;
-                tenure.open = false;
+                tenure.is_active = false;
+                tenure.are_vips_enabled = false;
             });
         }
 
-        let services = match &held.registry {
+        let services = match &state.registry {
             Some(registry) => registry.withdraw(),
             None => Ok(()),
         };
-        let control_plane = self.withdraw_all(held.vips.iter());
+        let control_plane = self.withdraw_all(state.vips.iter());
         control_plane.and(services)
     }
 
@@ -220,9 +237,9 @@ impl Observer for Writer {
     /// Passes a new version of the Lease to the address registry, and to the record of which VIPs have passed conflict
     /// detection.
     fn observe(&self, lease: &Snapshot) {
-        let mut held = self.lock();
-        held.last_uid.clone_from(&lease.uid);
-        if let Some(registry) = &held.registry {
+        let mut state = self.lock();
+        state.last_uid.clone_from(&lease.uid);
+        if let Some(registry) = &state.registry {
             registry.observe(lease);
         }
         if let Some(verified) = &self.verified {

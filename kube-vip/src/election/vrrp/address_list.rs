@@ -11,10 +11,16 @@ use kube_vip_vrrp::Advertisement;
 
 #[derive(Default)]
 pub(super) struct PeerList {
-    /// A peer whose list differs from this host's, and that list.
-    differing: Option<(IpAddr, Vec<IpAddr>)>,
+    differing: Option<DifferingList>,
     /// The last advertisement that was no repetition.
     last_original: Option<Arrival>,
+}
+
+/// A peer's list of VIPs that is not this host's.
+#[derive(Clone)]
+struct DifferingList {
+    source: IpAddr,
+    addresses: Vec<IpAddr>,
 }
 
 struct Arrival {
@@ -27,7 +33,7 @@ impl PeerList {
     /// Compares the VIP list in a peer's advertisement (`other`) with this host's `own`, and returns whether they
     /// differ. A differing list is remembered, so that advertisements can be repeated with it.
     ///
-    /// The peer's own repetitions, which carry this host's list, are ignored.
+    /// The peer may repeat its advertisements with this host's list in the same way. Those copies are ignored.
     pub(super) fn observe(
         &mut self,
         own: &Advertisement,
@@ -40,11 +46,13 @@ impl PeerList {
         }
 
         self.last_original = Some(Arrival { source, priority: other.priority, time: now });
-        self.differing.take_if(|(from, _)| *from == source);
 
         let differs = !is_same(&own.addresses, &other.addresses);
         if differs {
-            self.differing = Some((source, other.addresses.clone()));
+            self.differing = Some(DifferingList { source, addresses: other.addresses.clone() });
+        } else if self.differing.as_ref().is_some_and(|list| list.source == source) {
+            // The peer whose list differed has the same one now.
+            self.differing = None;
         }
         differs
     }
@@ -62,7 +70,7 @@ impl PeerList {
     ///
     /// Returns `None` if there is no such peer, or if its list has only unrelated addresses.
     pub(super) fn repetition(&self, own: &Advertisement) -> Option<Advertisement> {
-        let (_, addresses) = self.differing.clone()?;
+        let addresses = self.differing.clone()?.addresses;
         let is_related =
             addresses.is_empty() || addresses.iter().any(|address| own.addresses.contains(address));
         if !is_related || is_same(&own.addresses, &addresses) {

@@ -22,7 +22,7 @@ pub(super) struct Inputs {
     /// Where to advertise, or why that is impossible; `None` until the data plane is ready.
     pub(super) endpoint: Option<Result<Endpoint, String>>,
     /// The tracked interfaces that have no carrier.
-    pub(super) down: BTreeSet<String>,
+    pub(super) down_interfaces: BTreeSet<String>,
     /// A VIP of the group is assigned to an interface.
     pub(super) holds_vips: bool,
     pub(super) leaving: bool,
@@ -42,7 +42,7 @@ impl Inputs {
             options,
             is_cut_off: false,
             endpoint: None,
-            down: BTreeSet::new(),
+            down_interfaces: BTreeSet::new(),
             holds_vips: false,
             leaving: false,
             catching_up: false,
@@ -55,16 +55,17 @@ impl Inputs {
     /// Updates what a VRRP group needs to know of this host: which tracked interfaces are down, where it can advertise,
     /// whether the VIPs are assigned, and whether it is leaving.
     pub(super) fn observe(&mut self, config: &Config, eligibility: &Eligibility<'_>) {
-        self.down.clear();
+        self.down_interfaces.clear();
         for tracker in &self.group.track {
             if let Tracked::Interface(name) = &tracker.target
                 && live_link(name, eligibility).is_none()
             {
-                self.down.insert(name.clone());
+                self.down_interfaces.insert(name.clone());
             }
         }
 
         let interface = self.group.interface.as_ref().unwrap_or(&config.interface);
+        // A group may be configured to carry on while its own interface is down.
         self.is_cut_off =
             self.options.ignores_interface && live_link(interface, eligibility).is_none();
         self.endpoint = Some(endpoint(&self.group, &self.options, config, eligibility));
@@ -85,14 +86,14 @@ fn live_link<'a>(name: &String, eligibility: &Eligibility<'a>) -> Option<&'a Lin
     eligibility.links.get(name).filter(|link| link.up && link.carrier)
 }
 
-/// The link `name`, or an error if it is down. The `untracked` interface, whose state the group is configured to
-/// ignore, only has to exist.
+/// The link `name`, or an error if it is down. The `ignored_interface`, whose state the group is configured to ignore,
+/// only has to exist.
 fn usable_link<'a>(
     name: &String,
-    untracked: Option<&String>,
+    ignored_interface: Option<&String>,
     eligibility: &Eligibility<'a>,
 ) -> Result<&'a Link, String> {
-    if untracked == Some(name)
+    if ignored_interface == Some(name)
         && let Some(link) = eligibility.links.get(name)
     {
         return Ok(link);
@@ -109,30 +110,30 @@ fn endpoint(
 ) -> Result<Endpoint, String> {
     let name = group.interface.as_ref().unwrap_or(&config.interface);
     let name = primary_name(name, eligibility.links).unwrap_or(name);
-    let untracked = options.ignores_interface.then_some(name);
+    let ignored_interface = options.ignores_interface.then_some(name);
 
     for vip in &group.vips {
         let Some(interface) = config.interface_of(vip) else {
             return Err(format!("{vip} has no usable interface"));
         };
         // The interface of each VIP must be usable too.
-        usable_link(interface, untracked, eligibility)?;
+        usable_link(interface, ignored_interface, eligibility)?;
     }
 
-    let link = usable_link(name, untracked, eligibility)?;
+    let link = usable_link(name, ignored_interface, eligibility)?;
     let Some(source) = group.source.or_else(|| select_source(group, link, config)) else {
         return Err(format!("{name} has no address to advertise from"));
     };
 
-    let group = options.multicast_group.unwrap_or(kube_vip_vrrp::multicast_group(source));
-    Ok(Endpoint { interface: link.index, source, group })
+    let multicast_group = options.multicast_group.unwrap_or(kube_vip_vrrp::multicast_group(source));
+    Ok(Endpoint { interface: link.index, source, group: multicast_group })
 }
 
 /// Chooses the address of `link` from which advertisements are sent. It prefers the right scope (link-local or global),
 /// and then an address of `localPeer`.
 fn select_source(group: &Group, link: &Link, config: &Config) -> Option<IpAddr> {
     let is_ipv4 = group.is_ipv4();
-    // RFC 9568 §5.1.2.1. Unicast peers expect the scope of their own addresses.
+    // IPv6 advertisements come from a link-local address (RFC 9568 §5.1.2.1), unless a unicast peer has a global one.
     let wants_link_local = !is_ipv4 && group.peers.iter().all(|peer| is_link_local(*peer));
 
     let addresses = link.addresses.iter().map(IpNet::addr);
@@ -141,6 +142,7 @@ fn select_source(group: &Group, link: &Link, config: &Config) -> Option<IpAddr> 
     candidates.min_by_key(|address| {
         let has_wrong_scope = is_link_local(*address) != wants_link_local;
         let is_unlisted = !config.local_peer.addresses.contains(address);
+        // `false` sorts first.
         (has_wrong_scope, is_unlisted)
     })
 }

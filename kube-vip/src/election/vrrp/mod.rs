@@ -79,13 +79,16 @@ impl Groups {
         heartbeat: watch::Receiver<Instant>,
     ) -> anyhow::Result<Self> {
         let (wake, changed) = watch::channel(());
-        let is_discovered = config.election.vrrp().is_some_and(|vrrp| vrrp.discovered);
+        // Hosts that discover each other use a fixed seed for their load balancing tables, so that all agree on it.
+        let discovers_peers = config.election.vrrp().is_some_and(|vrrp| vrrp.discovered);
+        let seed = discovers_peers.then(|| plan::seed(b"vrrp"));
+
         Ok(Self {
             handles: Vec::new(),
             tasks: JoinSet::new(),
             context: runner::Context { fence, heartbeat, wake },
             changed,
-            seed: is_discovered.then(|| plan::seed(b"vrrp")),
+            seed,
             replication: None,
             board: sync_group::Board::default(),
             thread: RuntimeThread::spawn("vrrp").context("failed to start the thread for VRRP")?,
@@ -110,13 +113,16 @@ impl Groups {
             handle.update(|inputs| inputs.is_suspended = true);
         }
 
-        let mut all = Vec::new();
+        // Each task confirms the suspension by adding its state to its report.
+        let mut resumptions = Vec::new();
         for handle in &mut self.handles {
-            if let Ok(report) = handle.report.wait_for(|report| report.resumption.is_some()).await {
-                all.extend(report.resumption.as_deref().cloned());
+            if let Ok(report) = handle.report.wait_for(|report| report.resumption.is_some()).await
+                && let Some(resumption) = report.resumption.as_deref()
+            {
+                resumptions.push(resumption.clone());
             }
         }
-        all
+        resumptions
     }
 
     /// Speaks for this host again, because the successor has failed.
@@ -173,8 +179,8 @@ impl Groups {
     /// Updates, starts and stops the VRRP groups' tasks to match the configuration. In an upgrade, a new task continues
     /// from the old agent's state in `resumptions`.
     fn update_groups(&mut self, config: &Config, resumptions: &[Resumption]) {
-        // The handles that remain in `previous` are dropped, which ends their tasks.
-        let mut previous = std::mem::take(&mut self.handles);
+        // The handles that no group reuses are dropped at the end, which ends their tasks.
+        let mut old_handles = std::mem::take(&mut self.handles);
         let mut new_tasks = Vec::new();
 
         for (index, group) in config.election.vrrp_groups().iter().enumerate() {
@@ -183,21 +189,22 @@ impl Groups {
             }
 
             let options = config.features.host.groups.get(index).cloned().unwrap_or_default();
-            if let Some(position) = previous.iter().position(|handle| handle.continues_as(group)) {
-                let handle = previous.remove(position);
+            if let Some(position) = old_handles.iter().position(|old| old.is_same_group(group)) {
+                let handle = old_handles.remove(position);
                 handle.update(|inputs| {
                     inputs.group = group.clone();
                     inputs.options = options;
                 });
                 self.handles.push(handle);
             } else {
-                let resumption = resumptions.iter().find(|earlier| earlier.continues_as(group));
+                let resumption = resumptions.iter().find(|earlier| earlier.is_same_group(group));
                 let inputs = Inputs::new(group.clone(), options);
                 new_tasks.push(self.add_group(inputs, resumption.cloned().unwrap_or_default()));
             }
         }
 
-        // A resumed group acts at once, so the others of its sync group must have joined first.
+        // Spawn the tasks only after all groups have been added: one that resumes acts at once, and must see the other
+        // members of its sync group.
         for task in new_tasks {
             self.tasks.spawn_on(task, self.thread.handle());
         }
@@ -219,13 +226,13 @@ impl Groups {
         }
 
         resumption.restore(&mut inputs);
-        let (inputs, receiver) = watch::channel(inputs);
-        let first =
+        let (input_sender, input_receiver) = watch::channel(inputs);
+        let first_report =
             Report { state: resumption.state(), epoch: resumption.epoch, ..Report::default() };
-        let (sender, report) = watch::channel(first);
+        let (report_sender, report_receiver) = watch::channel(first_report);
 
-        self.handles.push(Handle { inputs, report });
-        runner::run(self.context.clone(), receiver, sender, member, resumption)
+        self.handles.push(Handle { inputs: input_sender, report: report_receiver });
+        runner::run(self.context.clone(), input_receiver, report_sender, member, resumption)
     }
 }
 
@@ -246,7 +253,7 @@ impl Handle {
     fn status(&self, config: &Config) -> VrrpStatus {
         let report = self.report.borrow().clone();
         let Inputs { group, is_drained, .. } = &*self.inputs.borrow();
-        let drained =
+        let drain_warning =
             is_drained.then(|| "this host is drained; run `kube-vip drain --undo`".to_owned());
 
         let mut track = Vec::new();
@@ -270,7 +277,7 @@ impl Handle {
             vips: group.vips.clone(),
             track,
             fault: report.fault,
-            warning: report.warning.or(drained),
+            warning: report.warning.or(drain_warning),
         }
     }
 
@@ -290,7 +297,7 @@ impl Handle {
 
     /// Whether `new` is this same group after a reload, so that its task can keep running. If it shares no VIP with
     /// this one, it must be elected again.
-    fn continues_as(&self, new: &Group) -> bool {
+    fn is_same_group(&self, new: &Group) -> bool {
         let old = &self.inputs.borrow().group;
         let is_same_router =
             old.id == new.id && old.interface == new.interface && old.is_ipv4() == new.is_ipv4();
@@ -367,13 +374,14 @@ impl Election for Groups {
 /// itself.
 fn host_id(config: &Config, source: IpAddr) -> Option<Symbol> {
     let peer = match &config.remote_peers[..] {
-        // The configuration has no link-local addresses, but with only one peer it must be that one.
+        // The configuration lists no link-local addresses, but if there is only one peer, it must be the sender.
         [only] if is_link_local(source) => Some(only),
         peers => peers.iter().find(|peer| has_address(config, peer, source)),
     };
 
     match peer {
         Some(peer) => Some(Symbol::from(&peer.id)),
+        // The address comes from the network, so it is interned under a quota, and gives `None` beyond that.
         None => Symbol::heard(&source.to_string(), "VRRP"),
     }
 }

@@ -53,13 +53,15 @@ impl Notifier {
     }
 }
 
-/// Runs each new list of commands in order, until the sender is dropped.
+/// Runs each new list of notify commands in order, until the sender is dropped. Then waits up to [`STOP_TIMEOUT`] for
+/// the commands that are still running.
 async fn run_pending(mut pending: watch::Receiver<Vec<Command>>) {
     let mut background = JoinSet::new();
     while pending.changed().await.is_ok() {
         let commands = pending.borrow_and_update().clone();
         for command in commands {
-            // A command with a timeout of its own is awaited to its end. Any other moves to the background if slow.
+            // A command with a timeout is awaited to its end. One without (`Duration::MAX`) continues in the background
+            // after `MAX_DELAY`, so that it cannot hold up the next one.
             let has_timeout = command.timeout != Duration::MAX;
             let max_wait = if has_timeout { Duration::MAX } else { MAX_DELAY };
 

@@ -29,19 +29,21 @@ impl Replication {
         let addresses = local.socket_addresses();
         let address = *addresses.first().context("a secret needs `localPeer` and `remotePeers`")?;
 
-        // Replication and the mesh need each other, so the sending side is filled in once the mesh listens.
-        let post = watch::Sender::new(None);
-        let peers = Peers::start(post.subscribe(), maps);
+        // The replication task (`Peers`) sends through the mesh of connections, and the mesh delivers to that task. So
+        // the task starts without a messenger, and gets one once the mesh listens.
+        let messenger = watch::Sender::new(None);
+        let peers = Peers::start(messenger.subscribe(), maps);
         let mesh = Mesh::listen_with(protection, &local.id, address, peers.receiver())
             .await
             .with_context(|| format!("failed to listen on {address} (localPeer)"))?;
-        post.send_replace(Some(mesh.post()));
+        messenger.send_replace(Some(mesh.post()));
 
         let mut replication = Self { mesh, secret };
         replication.configure(config, config);
         Ok((replication, peers))
     }
 
+    /// Applies a changed secret, and sets the peers to which flows are replicated.
     pub(super) fn configure(&mut self, before: &Config, config: &Config) {
         if let Some(source) = config.election.secret()
             && before.election.secret() != Some(source)

@@ -41,7 +41,7 @@ pub(crate) struct Resumption {
 }
 
 impl Resumption {
-    pub(super) fn continues_as(&self, group: &Group) -> bool {
+    pub(super) fn is_same_group(&self, group: &Group) -> bool {
         let shares_vip = group.vips.iter().any(|vip| self.vips.contains(vip));
         self.id == group.id && self.interface == group.interface && shares_vip
     }
@@ -51,7 +51,7 @@ impl Resumption {
     pub(super) fn restore(&self, inputs: &mut Inputs) {
         inputs.endpoint.clone_from(&self.endpoint);
         inputs.is_cut_off = self.is_cut_off;
-        inputs.down.clone_from(&self.down);
+        inputs.down_interfaces.clone_from(&self.down);
         inputs.holds_vips = self.holds_vips;
         inputs.is_drained = self.steering.is_drained();
     }

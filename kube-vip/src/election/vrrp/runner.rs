@@ -77,7 +77,7 @@ struct Runner {
     /// In the master's last advertisement.
     master_priority: Option<u8>,
     /// Where the previous agent has stopped, until the first step.
-    resumed: Option<(Position, Endpoint)>,
+    resume_point: Option<(Position, Endpoint)>,
     /// The end of the last lease that was offered.
     offered_until: Duration,
     /// The end of the previous agent's lease, which the fence knows only from the first plan on.
@@ -95,24 +95,24 @@ pub(super) async fn run(
     member: Member,
     resumption: Resumption,
 ) {
-    let first = inputs.borrow_and_update().clone();
+    let first_inputs = inputs.borrow_and_update().clone();
     let mut trackers = Trackers::new(resumption.results.clone());
     let mut notifier = Notifier::start(resumption.notified_state());
-    let mut runner = Runner::new(context, first, member);
+    let mut runner = Runner::new(context, first_inputs, member);
     runner.report = reports.borrow().clone();
     runner.resume(resumption);
 
     loop {
-        // During an upgrade, publish the state for the successor, and stay silent unless the successor fails.
+        // During an upgrade, publish the state for the new agent, and stay silent unless that agent fails.
         if runner.inputs.is_suspended {
             let resumption = Box::new(runner.resumption(notifier.state()));
             reports.send_modify(|report| report.resumption = Some(resumption));
 
-            let continued =
+            let resumed_inputs =
                 inputs.wait_for(|inputs| !inputs.is_suspended).await.map(|new| new.clone());
-            match continued {
+            match resumed_inputs {
                 Ok(new) => runner.set_inputs(new),
-                // The successor is a member of the group now.
+                // The upgrade has succeeded, so the new agent speaks for this host. Exit without resigning.
                 Err(_) => return notifier.finish().await,
             }
         }
@@ -120,13 +120,7 @@ pub(super) async fn run(
         runner.report.results = trackers.update(&runner.inputs);
         let pause = runner.step();
         runner.publish(&reports);
-
-        // Notify commands may expect the VIPs to be assigned or removed already, so they wait for that.
-        let is_master = runner.report.state == State::Master;
-        let addresses_match_state = runner.inputs.holds_vips == is_master;
-        if addresses_match_state {
-            notifier.update(&runner.inputs.group, runner.report.state, runner.report.priority);
-        }
+        runner.notify_when_applied(&mut notifier);
 
         let readable =
             OptionFuture::from(runner.session.as_ref().map(|(_, sockets)| sockets.readable()));
@@ -145,6 +139,7 @@ pub(super) async fn run(
         }
     }
 
+    // Leave the group, its checks and its sync group before the notify commands for `Stop` run.
     runner.leave();
     drop(trackers);
     drop(runner.member);
@@ -169,7 +164,7 @@ impl Runner {
             peer_list: PeerList::default(),
             steering: Steering::default(),
             master_priority: None,
-            resumed: None,
+            resume_point: None,
             offered_until: Duration::ZERO,
             inherited_until: None,
         }
@@ -180,7 +175,7 @@ impl Runner {
         self.steering = resumption.steering;
         self.steering.set_drained(self.inputs.is_drained, now());
         self.inherited_until = Some(resumption.offered_until);
-        self.resumed = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
+        self.resume_point = resumption.position.zip(resumption.endpoint.and_then(Result::ok));
     }
 
     /// Collects the state that the new agent needs in an upgrade. `notified` is the state for which the notify commands
@@ -195,7 +190,7 @@ impl Runner {
             vips: group.vips.clone(),
             endpoint: self.inputs.endpoint.clone(),
             is_cut_off: self.inputs.is_cut_off,
-            down: self.inputs.down.clone(),
+            down: self.inputs.down_interfaces.clone(),
             holds_vips: self.inputs.holds_vips,
             position: self.session.as_ref().map(|(router, _)| router.position()),
             epoch: self.report.epoch,
@@ -211,13 +206,15 @@ impl Runner {
     /// kernel of added and removed VIPs.
     fn set_inputs(&mut self, inputs: Inputs) {
         self.steering.set_drained(inputs.is_drained, now());
-        if let Some((_, order)) = inputs.order
+        // Orders are numbered, so a repeated `move` differs from the previous one too.
+        if let Some((_number, order)) = inputs.order
             && inputs.order != self.inputs.order
         {
             self.steering.begin(order, now());
         }
 
-        let old_vips = std::mem::replace(&mut self.inputs, inputs).group.vips;
+        let old_inputs = std::mem::replace(&mut self.inputs, inputs);
+        let old_vips = old_inputs.group.vips;
         if let Some(lease) = self.lease
             && old_vips != self.inputs.group.vips
         {
@@ -229,13 +226,13 @@ impl Runner {
     /// Runs the VRRP state machine once: updates the priority, handles the received advertisements and the timers, and
     /// reports the new state. Returns how long to wait before the next step.
     fn step(&mut self) -> Duration {
-        // A tracked check without a result yet counts as passing.
-        let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
-        let base_priority = self.inputs.group.effective_priority(passing);
+        // `move` and `drain` ("steering") adjust the priority that follows from the configuration and the checks.
+        let base_priority = self.base_priority();
         self.report.priority = self.steering.priority(base_priority);
         self.expire_warning();
 
-        let sync_group_readiness = self.member.others(self.inputs.options.sync_group.as_ref());
+        let sync_group_readiness =
+            self.member.worst_of_others(self.inputs.options.sync_group.as_ref());
         let (mut router, sockets) = match self.take_session() {
             Ok(session) => session,
             Err(reason) => {
@@ -246,11 +243,11 @@ impl Runner {
 
         self.resign_if_required(&mut router, &sockets, &sync_group_readiness);
 
-        // A timer may fire only if nothing had arrived by its deadline, so read the clock first.
+        // Read the clock before the queue, so that a timer fires only if no advertisement had arrived by its deadline.
         let started = now();
         let is_queue_empty = self.receive_packets(&mut router, &sockets);
-        let due_advertisement = router.poll(started);
-        self.apply(&mut router, &sockets, due_advertisement);
+        let priority_to_advertise = router.poll(started);
+        self.apply(&mut router, &sockets, priority_to_advertise);
 
         self.report_state(&router, sockets.endpoint.source, sync_group_readiness);
         self.steering.observe(self.role(&router), base_priority, &self.inputs.group, now());
@@ -260,6 +257,22 @@ impl Runner {
         if is_queue_empty { pause } else { Duration::ZERO }
     }
 
+    /// The configured priority with the weights of the tracked checks. One without a result yet counts as passing.
+    fn base_priority(&self) -> u8 {
+        let passing = self.report.results.iter().map(|result| !matches!(result, Some(Err(_))));
+        self.inputs.group.effective_priority(passing)
+    }
+
+    /// Queues the notify commands for the group's state once the VIPs are assigned or removed to match it, because the
+    /// commands may expect that.
+    fn notify_when_applied(&self, notifier: &mut Notifier) {
+        let is_master = self.report.state == State::Master;
+        let addresses_match_state = self.inputs.holds_vips == is_master;
+        if addresses_match_state {
+            notifier.update(&self.inputs.group, self.report.state, self.report.priority);
+        }
+    }
+
     /// Withdraws a warning that has not been repeated recently.
     fn expire_warning(&mut self) {
         if self.warned_at.elapsed() > WARNING_TTL.max(3 * self.inputs.group.interval) {
@@ -267,15 +280,18 @@ impl Runner {
         }
     }
 
-    /// A master resigns if the `others` in its sync group are not ready, or if it was ordered to yield.
+    /// Keeps the router from being master until the `others` in its sync group are ready to be master too. A master
+    /// resigns if they are not, or if `move` or `drain` has ordered it to yield.
     fn resign_if_required(&mut self, router: &mut Router, sockets: &Sockets, others: &Readiness) {
+        // If a master resigns, `hold` and `resign` return the priority that it must advertise.
         let waits_for_sync_group = *others != Readiness::Ready;
-        let mut resignation = router.hold(waits_for_sync_group, now());
+        let mut resignation_priority = router.hold(waits_for_sync_group, now());
         if self.steering.take_resignation(&self.inputs.group, now()) {
-            resignation = resignation.or(router.resign(now()));
+            resignation_priority = resignation_priority.or(router.resign(now()));
         }
-        if resignation.is_some() {
-            self.apply(router, sockets, resignation);
+
+        if resignation_priority.is_some() {
+            self.apply(router, sockets, resignation_priority);
         }
     }
 
@@ -289,21 +305,24 @@ impl Runner {
         }
     }
 
-    /// Passes the queued advertisements to the router. Returns whether the queue was emptied within [`RECEIVE_BUDGET`].
+    /// Passes the queued advertisements of other hosts to the router, and carries out its reaction to each. Returns
+    /// whether the queue was emptied within [`RECEIVE_BUDGET`].
     fn receive_packets(&mut self, router: &mut Router, sockets: &Sockets) -> bool {
         for _ in 0..RECEIVE_BUDGET {
             let Some(packet) = sockets.receive() else { return true };
-            if packet.source != sockets.endpoint.source
-                && let Some(received) = self.validate(&packet)
-            {
-                let reply = router.receive(received, now());
-                let is_from_master =
-                    router.state() == vrrp::State::Backup { master: Some(packet.source) };
-                if is_from_master {
-                    self.master_priority = Some(received.priority);
-                }
-                self.apply(router, sockets, reply);
+            let is_own_packet = packet.source == sockets.endpoint.source;
+            if is_own_packet {
+                continue;
             }
+            let Some(received) = self.validate(&packet) else { continue };
+
+            let priority_to_advertise = router.receive(received, now());
+            let is_from_master =
+                router.state() == vrrp::State::Backup { master: Some(packet.source) };
+            if is_from_master {
+                self.master_priority = Some(received.priority);
+            }
+            self.apply(router, sockets, priority_to_advertise);
         }
         false
     }
@@ -333,7 +352,7 @@ impl Runner {
         self.member.publish(self.inputs.options.sync_group.clone(), readiness);
     }
 
-    /// Leaves the group, and reports why.
+    /// Leaves the group, and reports the `reason` in the status and to the other groups of the sync group.
     fn deactivate(&mut self, reason: Inactive) {
         self.leave();
 
@@ -376,7 +395,7 @@ impl Runner {
                 Some(Err(error)) if tracker.weight == 0 => {
                     return Err(Inactive::Fault(format!("{} failed: {error}", tracker.name)));
                 }
-                // A tracker added by a reload does not depose a master.
+                // A host joins only once every tracker has a result. One that has joined stays when a reload adds one.
                 None if self.session.is_none() => return Err(Inactive::Starting),
                 _ => {}
             }
@@ -389,18 +408,9 @@ impl Runner {
     ///
     /// Fails with the reason if this host must not take part now.
     fn take_session(&mut self) -> Result<(Router, Sockets), Inactive> {
-        let resumed = self.resumed.take();
+        let resume_point = self.resume_point.take();
         let endpoint = self.check_eligibility()?;
-        let group = &self.inputs.group;
-        let preempt_delay = self.steering.preempt_delay(group);
-        let settings = Settings {
-            version: group.advertisement().version,
-            address: endpoint.source,
-            priority: self.report.priority,
-            interval: group.interval,
-            // Do not preempt before the master's NAT flows have been replicated here.
-            preempt_delay: if self.inputs.catching_up { None } else { preempt_delay },
-        };
+        let settings = self.router_settings(endpoint.source);
 
         let current = self.session.take_if(|(_, sockets)| sockets.endpoint == endpoint);
         if let Some((mut router, sockets)) = current {
@@ -408,18 +418,48 @@ impl Runner {
             return Ok((router, sockets));
         }
 
-        // The previous agent's position is valid only at the same endpoint. Otherwise this host starts afresh.
-        let resumed = resumed.filter(|(_, previous)| *previous == endpoint);
-        if resumed.is_none() {
+        // In an upgrade, the old agent's position in the protocol is valid only at the same endpoint.
+        let position = match resume_point {
+            Some((position, old_endpoint)) if old_endpoint == endpoint => Some(position),
+            _ => None,
+        };
+        self.open_session(endpoint, settings, position)
+    }
+
+    /// The settings of the VRRP state machine for a host that advertises from `address`.
+    fn router_settings(&self, address: IpAddr) -> Settings {
+        let group = &self.inputs.group;
+        let preempt_delay = self.steering.preempt_delay(group);
+        Settings {
+            version: group.advertisement().version,
+            address,
+            priority: self.report.priority,
+            interval: group.interval,
+            // Do not preempt before the master's NAT flows have been replicated here.
+            preempt_delay: if self.inputs.catching_up { None } else { preempt_delay },
+        }
+    }
+
+    /// Opens the sockets at `endpoint`, and creates the VRRP state machine. In an upgrade, that continues from the old
+    /// agent's `position`. Without one, this host first ends any earlier session and ownership, and starts as a backup.
+    fn open_session(
+        &mut self,
+        endpoint: Endpoint,
+        settings: Settings,
+        position: Option<Position>,
+    ) -> Result<(Router, Sockets), Inactive> {
+        if position.is_none() {
             self.leave();
         }
+
         let sockets = Sockets::open(endpoint).map_err(|error| {
             Inactive::Fault(format!("failed to open a VRRP socket on {}: {error}", endpoint.source))
         })?;
-
-        let Some((position, _)) = resumed else {
+        let Some(position) = position else {
             return Ok((Router::new(settings, now()), sockets));
         };
+
+        // A master takes over the old agent's ownership in the kernel.
         let router = Router::resume(settings, position);
         if let vrrp::State::Master(lease) = router.state() {
             self.offer(lease);
@@ -427,7 +467,8 @@ impl Runner {
         Ok((router, sockets))
     }
 
-    /// Decodes a packet; `None` unless it is an acceptable advertisement for this group.
+    /// Decodes a packet; `None` unless it is an acceptable advertisement for this group. Warns of one for this group
+    /// that is invalid, has other settings, or comes from an unknown host beyond the link.
     fn validate(&mut self, packet: &Packet) -> Option<Received> {
         let group = &self.inputs.group;
         let source = packet.source;
@@ -452,7 +493,8 @@ impl Runner {
     fn check_settings(&mut self, other: &Advertisement, source: IpAddr) -> Option<Received> {
         let own = self.inputs.group.advertisement();
 
-        // keepalived sends no password under `vrrp_strict`, whatever its file says, and discards ours.
+        // A password on only one side is tolerated, because keepalived sends none under `vrrp_strict`, whatever its
+        // file says. It then discards this host's advertisements.
         let only_one_has_password = own.password.is_some() != other.password.is_some();
         if let Some(mismatch) = Mismatch::between(&own, other) {
             let is_tolerated = mismatch == Mismatch::Password && only_one_has_password;
@@ -463,9 +505,10 @@ impl Runner {
         }
 
         let has_other_list = self.peer_list.observe(&own, other, source, now());
-        // A different address list is tolerated, so compare the other settings without it.
+        // A different list of VIPs is tolerated too, so compare the remaining settings with the lists made equal.
         let with_same_list = Advertisement { addresses: other.addresses.clone(), ..own };
         let mismatch = Mismatch::between(&with_same_list, other);
+
         if only_one_has_password {
             self.warn(format!(
                 "{source} has a different password, and one of the two is empty, so priorities do \
@@ -495,11 +538,13 @@ impl Runner {
         };
         if lease.is_none() {
             let has_ended = self.end_lease();
+            // Do not invite a takeover while the kernel may still answer for the VIPs.
             if !has_ended {
                 return;
             }
         }
 
+        // A failed send is ignored if the interface is down and the group tolerates that (`is_cut_off`).
         if let Some(priority) = priority
             && let Err(error) = self.advertise(sockets, priority)
             && !self.inputs.is_cut_off
@@ -516,7 +561,8 @@ impl Runner {
         if let Some(lease) = lease
             && self.lease != Some(lease)
         {
-            if self.lease.is_none() {
+            let has_become_master = self.lease.is_none();
+            if has_become_master {
                 self.report.epoch += 1;
             }
             self.offer(lease);
@@ -524,7 +570,7 @@ impl Runner {
     }
 
     /// Leaves the group: stops answering for the VIPs, and closes the sockets. A master also advertises that it stops,
-    /// but only if the kernel no longer answers for them.
+    /// so that a backup takes over at once, but only if the kernel no longer answers for the VIPs.
     fn leave(&mut self) {
         let has_lease_ended = self.end_lease();
         if let Some((router, sockets)) = self.session.take()
@@ -569,9 +615,8 @@ impl Runner {
     /// a takeover by advertising priority 0.
     fn end_lease(&mut self) -> bool {
         let inherited_until = self.inherited_until.take();
-        if inherited_until.is_some_and(|until| now() < until)
-            && let Err(error) = self.context.fence.end_left()
-        {
+        let has_inherited_lease = inherited_until.is_some_and(|until| now() < until);
+        if has_inherited_lease && let Err(error) = self.context.fence.end_left() {
             error!(%error, "failed to end the previous agent's VIP ownership");
             return false;
         }

@@ -105,7 +105,8 @@ impl Sockets {
         Ok(Self { endpoint, sender, receiver: poll(receiver)? })
     }
 
-    /// Sends to the peers, or by multicast if there are none. Fails only if every send does.
+    /// Sends `advertisement` to each of the `peers` except this host, or by multicast if there are none. Fails only if
+    /// every send does.
     pub(super) fn send(&self, advertisement: &Advertisement, peers: &[IpAddr]) -> io::Result<()> {
         let multicast = [self.endpoint.group];
         let destinations = if peers.is_empty() { &multicast } else { peers };
@@ -167,7 +168,8 @@ impl Sockets {
         })
     }
 
-    /// Raw IPv6 sockets deliver no header, so the destination and the hop limit come from control messages.
+    /// Reads one IPv6 packet. Raw IPv6 sockets deliver no header, so the destination and the hop limit come from
+    /// control messages. An undiminished hop limit shows that the packet has crossed no router.
     fn receive_v6(&self, buffer: &mut [u8; MAX_PACKET]) -> Option<Packet> {
         let mut control = nix::cmsg_space!(libc::in6_pktinfo, libc::c_int);
         let mut parts = [IoSliceMut::new(buffer)];

@@ -95,11 +95,15 @@ impl Steering {
         }
     }
 
-    /// Returns `true` once, when a yielding master should stop waiting to be preempted. Preemption is preferred,
-    /// because it leaves no gap. The peers are assumed to preempt if this host does.
+    /// Returns whether a master that `move` or `drain` has ordered to yield should resign now, and records that, so
+    /// that it is true only once per order.
+    ///
+    /// Being preempted leaves no gap, so the master first waits for that if the peers preempt. They are assumed to if
+    /// this host does.
     pub(super) fn take_resignation(&mut self, group: &Group, now: Duration) -> bool {
         let Some(pending) = &mut self.pending else { return false };
 
+        // If the peers preempt, give them time to do so.
         let mut resign_at = pending.since;
         let peers_preempt = group.preempt_delay == Some(Duration::ZERO);
         if peers_preempt {
@@ -115,35 +119,44 @@ impl Steering {
         true
     }
 
-    /// Advances a `move` after each step of the router. It adjusts the priority offset that keeps preemption from
-    /// undoing the move, and ends an order that is done or has timed out. `base` is the priority without the offset.
+    /// Advances a `move` after each step of the router, which is now in `role`. It ends an order that has timed out,
+    /// and adjusts the priority offset that keeps preemption from undoing a move. `base` is the priority without it.
     pub(super) fn observe(&mut self, role: Role, base: u8, group: &Group, now: Duration) {
         let timeout = MAX_INTERVALS * group.interval.max(Duration::from_secs(1));
         self.pending.take_if(|pending| now > pending.since + timeout);
 
-        let difference = |master: u8| i16::from(master) - i16::from(base);
         match (self.pending, role) {
+            (Some(pending), _) => self.advance_order(pending, role, base),
             // Without an order, an offset lasts only while it favours the current role.
             (None, Role::Master) => self.offset = self.offset.max(0),
             (None, Role::Backup(_)) => self.offset = self.offset.min(0),
+        }
+    }
 
-            // To take over, rise just above the master's priority.
-            (Some(Pending { order: MoveOrder::Take, .. }), Role::Backup(Some(master))) => {
-                self.offset = (difference(master) + 1).max(0);
+    /// Carries out a `pending` order to take or yield the master role, by choosing the offset that is added to the
+    /// `base` priority. Ends the order once it is done.
+    fn advance_order(&mut self, pending: Pending, role: Role, base: u8) {
+        match role {
+            Role::Backup(Some(master_priority)) => {
+                let offset_to_master = i16::from(master_priority) - i16::from(base);
+                match pending.order {
+                    // To take over, rise just above the master's priority.
+                    MoveOrder::Take => self.offset = (offset_to_master + 1).max(0),
+                    // Another host has taken over, so stay just below its priority.
+                    MoveOrder::Yield => {
+                        self.offset = (offset_to_master - 1).min(0);
+                        self.pending = None;
+                    }
+                }
             }
-            // After yielding, stay just below the new master's priority.
-            (Some(Pending { order: MoveOrder::Yield, .. }), Role::Backup(Some(master))) => {
-                self.offset = (difference(master) - 1).min(0);
-                self.pending = None;
-            }
-
-            // A master has either taken over, or is master again because no host took over after it resigned.
-            (Some(Pending { order, has_resigned, .. }), Role::Master) => {
-                if order == MoveOrder::Take || has_resigned {
+            // No master is known yet.
+            Role::Backup(None) => {}
+            Role::Master => {
+                // This host has either taken over, or is master again because no host took over after it resigned.
+                if pending.order == MoveOrder::Take || pending.has_resigned {
                     self.pending = None;
                 }
             }
-            (Some(_), Role::Backup(None)) => {}
         }
     }
 

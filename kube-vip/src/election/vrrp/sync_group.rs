@@ -55,8 +55,9 @@ impl Member {
         self.board.borrow().get(&self.key).map(|entry| entry.readiness.clone())
     }
 
-    /// The worst readiness among the other VRRP groups in `sync_group`. It is `Ready` if there are none.
-    pub(super) fn others(&mut self, sync_group: Option<&String>) -> Readiness {
+    /// The worst readiness among the other VRRP groups in `sync_group`; `Ready` if there are none. Marks the board as
+    /// seen, so that [`Self::changed`] waits for the next change.
+    pub(super) fn worst_of_others(&mut self, sync_group: Option<&String>) -> Readiness {
         let entries = self.changes.borrow_and_update();
         if sync_group.is_none() {
             return Readiness::Ready;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use futures_util::future::select_all;
 use tokio::sync::watch;
@@ -44,7 +45,7 @@ impl Trackers {
         }
 
         let check = match target.clone() {
-            Tracked::Interface(name) if inputs.down.contains(&name) => {
+            Tracked::Interface(name) if inputs.down_interfaces.contains(&name) => {
                 return Some(Err("link is down".to_owned()));
             }
             Tracked::Interface(_) => return Some(Ok(())),
@@ -59,10 +60,11 @@ impl Trackers {
             }
         };
 
-        let first = self.inherited.remove(&tracker.name).flatten();
-        let receiver = spawn_check(tracker.name.clone(), check, first.clone());
+        // After an upgrade, the check starts with the old agent's last result.
+        let inherited = self.inherited.remove(&tracker.name).flatten();
+        let receiver = spawn_check(tracker.name.clone(), check, inherited.clone());
         self.running.push((target.clone(), receiver));
-        first
+        inherited
     }
 
     /// Waits until the result of any tracked check has changed. Cancel safe.
@@ -97,9 +99,11 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         check.how.options.as_ref().is_some_and(|options| options.is_period_from_end);
     let mut prober = Prober::new(check);
 
+    // The threshold counts the results in a row. It is `None` until there is a result, which may be an old agent's.
     let inherited = results.borrow().clone();
     let mut threshold = inherited.map(|result| Threshold::new(result.is_ok(), fall, rise));
     let mut last_could_run = true;
+
     loop {
         let started = Instant::now();
         let result = match prober.probe().await {
@@ -115,21 +119,32 @@ async fn track(name: &str, check: &Check, results: &watch::Sender<TrackResult>) 
         };
         last_could_run = result.is_some();
 
-        let mut period = check.how.period;
-        if let Some(result) = result {
-            let has_passed = result.is_ok();
-            let has_changed = record_result(&mut threshold, has_passed, &check.how);
-            if has_changed {
-                publish(name, result, results);
-            }
-
-            let is_up = matches!(*results.borrow(), Some(Ok(())));
-            period = period_after(&check.how, is_up, has_passed);
-        }
-
+        let period = match result {
+            Some(result) => handle_result(name, result, &check.how, &mut threshold, results),
+            None => check.how.period,
+        };
         let period_start = if is_period_from_end { Instant::now() } else { started };
         sleep_until(period_start + period).await;
     }
+}
+
+/// Counts the `result` of the tracked check `name`, and publishes it if it changes the check's state. Returns the time
+/// until the next check, which depends on that state.
+fn handle_result(
+    name: &str,
+    result: Result<(), String>,
+    how: &HealthCheck,
+    threshold: &mut Option<Threshold>,
+    results: &watch::Sender<TrackResult>,
+) -> Duration {
+    let has_passed = result.is_ok();
+    let has_changed = record_result(threshold, has_passed, how);
+    if has_changed {
+        publish(name, result, results);
+    }
+
+    let is_up = matches!(*results.borrow(), Some(Ok(())));
+    period_after(how, is_up, has_passed)
 }
 
 /// Counts a result towards the `threshold`, and returns whether it is the first or changes the check's state.
@@ -154,8 +169,6 @@ fn publish(name: &str, result: Result<(), String>, results: &watch::Sender<Track
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use tokio::net::TcpListener;
     use tokio::time::timeout;
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Candidates;
 use crate::config::{Config, ServicePorts, Vip};
 use crate::election::kubernetes::ElectionStore;
-use crate::election::kubernetes::candidacy::Key;
+use crate::election::kubernetes::candidacy::{LeaseKey, MAIN_LEASE};
 use crate::election::kubernetes::candidate::Candidate;
 use crate::election::kubernetes::registry::Registry;
 use crate::election::{Election, Eligibility, LoopIteration, Placement, Priority, Summary};
@@ -25,39 +25,45 @@ const DEBOUNCE_FACTOR: u32 = 3;
 const MAX_DEBOUNCE: Duration = Duration::from_millis(50);
 
 impl Election for Candidates {
+    /// Applies a changed configuration. If it gives an address another Lease while the holder of its old one has
+    /// stopped answering, that move waits until the old Lease has failed over.
     fn configure(&mut self, before: &Config, config: &Config) {
         let has_silent_holder = |lease: Option<&LeaseName>| {
-            let holder = self.candidates.get(&lease.cloned()).and_then(Candidate::holder);
-            holder.is_some_and(|holder| self.silent_peers.contains(&holder))
+            let candidate = self.candidates.get(&lease.cloned());
+            candidate.is_some_and(|candidate| candidate.has_silent_holder(&self.silent_peers))
         };
-        self.postponed.add(&before.vips, &config.vips, has_silent_holder, Instant::now());
+        self.postponed.update(&before.vips, &config.vips, has_silent_holder, Instant::now());
         self.apply_config(config);
     }
 
-    /// Before each plan, brings the candidates in line with the registry of Service addresses. It may require
-    /// "companion" Leases, which follow the owner of their address.
+    /// Before each plan, resumes the postponed moves of addresses between Leases, and brings the candidates in line
+    /// with the registry of Service addresses.
     fn settle(&mut self, config: &Config) {
         self.resume_moves(config);
 
         let Some(registry) = &mut self.registry else { return };
         registry.update_departures();
 
+        // If several Services share an address, one's Lease decides its owner. The others' Leases are "companions",
+        // which should go to that owner too.
         let mut ownership = registry.ownership.lock();
         ownership.set_silent_peers(&self.silent_peers);
         ownership.refresh();
-        let mut participations = ownership.companion_parts();
+        let mut companions = ownership.companion_parts();
         drop(ownership);
 
-        // A Service's `leaseName` must not affect who holds a Lease that others depend on.
-        participations.retain(|lease, _| {
-            let is_shard_or_main = self.shared.contains(lease) || self.key(lease).is_none();
+        // A Service's `leaseName` may name a shard or the main Lease, but must not affect who holds those.
+        companions.retain(|lease, _| {
+            let is_shard_or_main = self.shards.contains(lease) || self.key(lease).is_none();
             !is_shard_or_main
         });
 
-        self.set_participations(participations);
+        self.set_participations(companions);
         self.sync_candidates(config);
     }
 
+    /// This host's role for each VIP. It follows from the role for the VIP's Lease, and from which Service addresses
+    /// the address registry has granted to this host.
     fn standings(&self, config: &Config) -> VipRoles {
         let mut cache = self.roles.lock().unwrap_or_else(PoisonError::into_inner);
         let grants = self.registry.as_ref().map(Registry::grants);
@@ -78,28 +84,30 @@ impl Election for Candidates {
         registry.departures.addresses()
     }
 
+    /// The state that is common to all Leases, for planning and for the status.
     fn summary(&self) -> Summary {
         let now = Instant::now();
-        let timeouts =
+        let carrier_timeouts =
             self.candidates.values().filter_map(|candidate| candidate.carrier.changes_in(now));
-        let departure =
+        let departure_timeout =
             self.registry.as_ref().and_then(|registry| registry.departures.changes_in(now));
 
         Summary {
             can_hand_over: self.candidates.values().any(Candidate::can_hand_over),
-            leads: self.candidates.get(&None).map(Candidate::owns),
-            // An epoch is the number of a Lease's transitions.
+            leads: self.candidates.get(&MAIN_LEASE).map(Candidate::owns),
+            // An epoch counts how often a Lease has changed hands, so the first owner's is zero.
             first_epoch: 0,
             seed: Some(plan::seed(self.candidacy.seed.as_bytes())),
             notice: self.shard_count_warning().or_else(|| self.registry.as_ref()?.notice()),
-            changes_in: timeouts.chain(departure).min(),
+            changes_in: carrier_timeouts.chain(departure_timeout).min(),
         }
     }
 
-    /// This host campaigns for a Lease only while it can serve at least one of the Lease's VIPs.
+    /// Decides for each Lease whether this host may own it: the host must not be leaving, and needs a working interface
+    /// for at least one of the Lease's VIPs.
     fn set_eligibility(&mut self, config: &Config, eligibility: Eligibility<'_>) {
-        // etcd needs the kernel fence, because peers take over as soon as the lease ends. A Kubernetes Lease leaves
-        // the owner time to step down.
+        // With etcd, peers take over as soon as the lease ends, so the kernel must enforce the deadline (`fenced`). A
+        // Kubernetes Lease leaves the owner time to step down.
         let needs_fence = matches!(self.candidacy.by, ElectionStore::Etcd { .. });
         self.is_eligible = (eligibility.fenced || !needs_fence) && !eligibility.leaving;
 
@@ -119,10 +127,10 @@ impl Election for Candidates {
     /// Gives other hosts a head start while this one still lacks the owner's flows. Also applies the local API server's
     /// health and the preferred node to the main Lease.
     fn set_priority(&mut self, config: &Config, priority: Priority<'_>) {
-        // Ignore `degraded`: if all candidates were degraded, all would wait for each other.
-        self.reserve = priority.catching_up;
+        // Running without eBPF (`degraded`) is ignored: if all hosts did, all would wait for each other.
+        self.is_reserve = priority.catching_up;
         for candidate in self.candidates.values() {
-            candidate.set_reserve(self.reserve);
+            candidate.set_reserve(self.is_reserve);
         }
 
         self.apply_server_health(config, priority);
@@ -139,7 +147,7 @@ impl Election for Candidates {
     }
 
     fn set_move_costs(&mut self, costs: MoveCosts, failover_delay: Duration) {
-        if let Some(group) = self.group() {
+        if let Some(group) = self.agent_group() {
             group.set_move_costs(&costs, failover_delay);
         }
         self.assignment.costs = Some(costs);
@@ -150,19 +158,21 @@ impl Election for Candidates {
     /// agent may soon be back. These are the ones whose move would end connections through the service proxy.
     fn expect_restart(&mut self, config: &Config) {
         let Some(costs) = &self.assignment.costs else { return };
-        // A kept Lease is one that this host owns without a record in the API server to back it.
-        let are_all_recorded = self.group().is_some_and(|group| group.report().kept == 0);
+
+        // The API server must have a record of every Lease that this host owns; `kept` counts those without one.
+        let are_all_recorded = self.agent_group().is_some_and(|group| group.report().kept == 0);
+        // The fence must be able to end the ownership in the kernel early, in case the agent does not come back.
         if self.failover_delay.is_zero() || !are_all_recorded || !self.fence.can_shorten() {
             return;
         }
 
-        // A route ends with the agent that announces it.
-        let routed = config.vips.records().filter(|vip| vip.is_routed());
-        let routed: BTreeSet<_> = routed.map(Vip::lease).collect();
+        // A Lease with a routed VIP is released anyway, because the route ends with the agent that announces it.
+        let routed_vips = config.vips.records().filter(|vip| vip.is_routed());
+        let routed_leases: BTreeSet<_> = routed_vips.map(Vip::lease).collect();
 
         for (lease, candidate) in &mut self.candidates {
             let is_proxied = matches!(costs.get(lease), Some(MoveCost::ProxiedPort(_)));
-            if is_proxied && candidate.owns() && !routed.contains(&lease.as_ref()) {
+            if is_proxied && candidate.owns() && !routed_leases.contains(&lease.as_ref()) {
                 candidate.restart_time = Some(self.failover_delay);
             }
         }
@@ -210,7 +220,7 @@ impl Election for Candidates {
 }
 
 /// Waits until the state of any candidate has changed. Cancel safe.
-async fn any_changed(candidates: &mut BTreeMap<Key, Candidate>) {
+async fn any_changed(candidates: &mut BTreeMap<LeaseKey, Candidate>) {
     if candidates.is_empty() {
         return std::future::pending().await;
     }

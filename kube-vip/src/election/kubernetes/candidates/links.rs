@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::Candidates;
 use crate::config::{Config, Owner, Vip};
 use crate::election::Eligibility;
+use crate::election::kubernetes::candidate::Candidate;
 use crate::election::kubernetes::group::AgentGroup;
 use crate::sources::preflight::primary_name;
 use crate::view::VipRole;
@@ -32,7 +33,8 @@ impl LeaseLinks<'_> {
         self.interfaces.len() > 1 && self.interfaces.values().any(|is_up| !is_up)
     }
 
-    /// The longest time for which one of the interfaces was dead before that was noticed.
+    /// If agents have found one of these interfaces dead although it has a carrier, for how long it had been dead by
+    /// then. Zero otherwise.
     fn detection_time(
         &self,
         group: Option<&AgentGroup>,
@@ -56,8 +58,8 @@ impl Candidates {
         let mut by_lease = self.links_by_lease(config, eligibility);
         let has_uplink = eligibility.has_carrier(&config.interface);
         let now = Instant::now();
-        let has_live_peer = self.group().is_some_and(AgentGroup::is_any_peer_alive);
-        let group = self.group().cloned();
+        let has_live_peer = self.agent_group().is_some_and(AgentGroup::is_any_peer_alive);
+        let group = self.agent_group().cloned();
 
         for (lease, candidate) in &mut self.candidates {
             let links = by_lease
@@ -67,22 +69,15 @@ impl Candidates {
 
             // If a move would end connections, a lost carrier is tolerated for the rest of the failover delay.
             let detection_time = links.detection_time(group.as_ref(), eligibility);
-            let delay = if self.assignment.has_cost(lease) {
+            let delay = if self.assignment.move_may_end_connections(lease) {
                 self.failover_delay.saturating_sub(detection_time)
             } else {
                 Duration::ZERO
             };
-            // An owner holds on for that long. A standby whose carrier returns waits as long for the owner's.
-            if owns {
-                candidate.carrier.min_timeout = delay;
-                candidate.carrier.return_delay = Duration::ZERO;
-            } else {
-                candidate.carrier.min_timeout = Duration::ZERO;
-                candidate.carrier.return_delay = delay;
-            }
+            candidate.carrier.set_failover_delay(delay, owns);
 
+            // Tell the other agents of a lost link. A handover gains nothing if all of them have lost one too.
             if let Some(group) = &group {
-                // A handover gains nothing if all other hosts have lost a link too.
                 let is_lost_everywhere =
                     group.share_lost_link(lease.as_ref(), links.has_lost_link());
                 if owns && is_lost_everywhere {
@@ -90,29 +85,23 @@ impl Candidates {
                 }
             }
 
-            let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
-            let carrier = &mut candidate.carrier;
-            let may_own = match links.has_carrier {
-                Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
-                None => false,
-            };
             let has_successor = owns && has_live_peer;
-            let hands_over = carrier.update_handover(&links.interfaces, has_successor, now);
-
-            // A stopping agent is not eligible, but keeps the Leases that it leaves to its successor.
-            let is_candidate = self.is_eligible || candidate.restart_time.is_some();
-            candidate.set_eligible(is_candidate && may_own && !hands_over);
+            let may_own = update_carrier(candidate, &links, has_successor, now);
+            // A stopping agent is not eligible, but keeps the Leases for which it expects to be restarted.
+            let is_competing = self.is_eligible || candidate.restart_time.is_some();
+            candidate.set_eligible(is_competing && may_own);
         }
     }
 
-    /// The state of each Lease's interfaces. The main Lease has the key `None`.
+    /// For each Lease, the interfaces of its VIPs and whether any has a carrier; `has_carrier` is `None` if this host
+    /// cannot serve the Lease. The main Lease has the key `None`.
     fn links_by_lease<'a>(
         &self,
         config: &'a Config,
         eligibility: &Eligibility<'_>,
     ) -> BTreeMap<Option<&'a LeaseName>, LeaseLinks<'a>> {
         let mut by_lease = BTreeMap::<_, LeaseLinks<'_>>::new();
-        for vip in elected(config) {
+        for vip in elected_vips(config) {
             let links = by_lease.entry(vip.lease()).or_default();
             if let Some(name) = config.interface_for(vip) {
                 let is_up = eligibility.has_carrier(name);
@@ -126,11 +115,12 @@ impl Candidates {
             by_lease.entry(vip.lease()).or_default().has_carrier = None;
         }
 
-        // A Service that waits for DHCP needs a node with its interface. It must not block a shared Lease.
+        // A Service that waits for an address from DHCP has no VIP yet, but needs a node with its interface. That
+        // applies only if it has a Lease of its own, because it must not block the other Services of a shard.
         for client in config.network.dhcp.values() {
             if let Some(lease) = &client.lease
                 && let Some(name) = &client.interface
-                && self.assignment.own.contains_key(lease)
+                && self.assignment.dedicated.contains_key(lease)
             {
                 let name = primary_name(name, eligibility.links).unwrap_or(name);
                 let links = LeaseLinks::without_addresses(eligibility.has_carrier(name));
@@ -141,13 +131,33 @@ impl Candidates {
     }
 }
 
+/// Records the state of a Lease's `links` in its `candidate`, and returns whether they let this host own the Lease.
+/// They normally do not once all have been down for a grace period, nor while the Lease is offered to a successor
+/// because one has failed.
+fn update_carrier(
+    candidate: &mut Candidate,
+    links: &LeaseLinks<'_>,
+    has_successor: bool,
+    now: Instant,
+) -> bool {
+    let has_other_owner = matches!(candidate.role(), VipRole::Follower { owner: Some(_) });
+    let carrier = &mut candidate.carrier;
+
+    let is_eligible = match links.has_carrier {
+        Some(is_up) => carrier.update_eligibility(is_up, has_other_owner, now),
+        None => false,
+    };
+    let is_handing_over = carrier.update_handover(&links.interfaces, has_successor, now);
+    is_eligible && !is_handing_over
+}
+
 /// Whether this host has an interface for one of the Lease's VIPs, or the Lease has no VIPs yet.
 pub(super) fn has_local_interface(config: &Config, lease: Option<&LeaseName>) -> bool {
-    let mut vips = elected(config).filter(|vip| vip.lease() == lease).peekable();
+    let mut vips = elected_vips(config).filter(|vip| vip.lease() == lease).peekable();
     vips.peek().is_none() || vips.any(|vip| config.interface_for(vip).is_some())
 }
 
 /// The records of VIPs that have one owner at a time.
-fn elected(config: &Config) -> impl Iterator<Item = &Vip> {
+fn elected_vips(config: &Config) -> impl Iterator<Item = &Vip> {
     config.vips.records().filter(|vip| vip.owner != Owner::Everyone)
 }

@@ -6,6 +6,7 @@ use tracing::warn;
 
 use super::Candidates;
 use crate::config::Config;
+use crate::election::kubernetes::candidacy::MAIN_LEASE;
 use crate::election::kubernetes::group::AgentGroup;
 use crate::election::kubernetes::preference::Situation;
 use crate::election::{Priority, local_server};
@@ -16,14 +17,15 @@ impl Candidates {
     /// plane's VIP. An owner whose server fails releases it.
     pub(super) fn apply_server_health(&mut self, config: &Config, priority: Priority<'_>) {
         let Some(check) = plan::local_server(config) else { return };
-        let Some(main) = self.candidates.get(&None) else { return };
+        let Some(main) = self.candidates.get(&MAIN_LEASE) else { return };
 
         // If all nodes announce the VIP, the health check controls each node's route instead.
         if config.routing.is_some() && config.vips.records().any(|vip| vip.needs_local_server) {
             return;
         }
 
-        if let Some(group) = self.group() {
+        // The agents tell each other whose server is unhealthy, so that they do not all wait for a better one.
+        if let Some(group) = self.agent_group() {
             group.announce_reserves();
         }
 
@@ -31,17 +33,19 @@ impl Candidates {
             health: priority.health.get(&check),
             is_unreachable: self.unreachable.contains(&check),
             owns: main.owns(),
-            reaches_api: self.group().is_none_or(AgentGroup::reaches_api),
-            has_better_peer: self.group().and_then(AgentGroup::has_better_owner),
+            reaches_api: self.agent_group().is_none_or(AgentGroup::reaches_api),
+            has_better_peer: self.agent_group().and_then(AgentGroup::has_better_owner),
             check_time: check.how.period + check.how.timeout,
         };
         let participation = self.server.participation(situation, Instant::now());
-        // With a preferred node, `apply_preference` passes the decision on.
+
+        // With a preferred node, `apply_preference` combines this decision with its own, and tells the candidate.
         if config.features.preferred_node.is_none() {
             main.set_participation(participation);
         }
 
-        if participation == Participation::Leaves && self.server_participation != participation {
+        let has_changed = self.server_participation != participation;
+        if has_changed && participation == Participation::Leaves {
             warn!(
                 "the local API server failed its health check; releasing the VIP to another node"
             );
@@ -53,15 +57,18 @@ impl Candidates {
     /// unhealthy, the decision that follows from that takes precedence.
     pub(super) fn apply_preference(&mut self, config: &Config) {
         let Some(preferred) = &config.features.preferred_node else { return };
-        let Some(main) = self.candidates.get(&None) else { return };
+        let Some(main) = self.candidates.get(&MAIN_LEASE) else { return };
 
         let holder = main.holder();
         let placement = &self.assignment.placement;
         let situation = Situation {
             host: self.candidacy.by.node(),
             holder: holder.as_deref(),
-            is_absent: self.group().is_some_and(|group| group.misses(&preferred.name)),
-            can_succeed: placement.forwards && placement.peers.contains(&preferred.name),
+            is_preferred_down: self
+                .agent_group()
+                .is_some_and(|group| group.misses(&preferred.name)),
+            // Connections survive a handover only if this node forwards them itself, and that node is its peer.
+            can_hand_over: placement.forwards && placement.peers.contains(&preferred.name),
         };
         let participation = self.preference.participation(preferred, situation, Instant::now());
 

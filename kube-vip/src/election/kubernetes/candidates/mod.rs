@@ -5,7 +5,6 @@ mod links;
 mod main_lease;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -16,11 +15,11 @@ use tokio::time::Instant;
 
 use self::links::has_local_interface;
 use super::assignment::Assignment;
-use super::candidacy::Key;
-use super::candidate::{Candidate, Guard, RequiredCount};
+use super::candidacy::{LeaseKey, MAIN_LEASE};
+use super::candidate::{Candidate, RequiredCount, ShardGuard};
 use super::group::{AgentGroup, GroupTasks};
-use super::groups::{Groups, RoleCache};
-use super::locality::own_leases;
+use super::groups::{LeaseVips, RoleCache};
+use super::locality::dedicated_leases;
 use super::postponed::PostponedMoves;
 use super::preference::Preference;
 use super::rebalance::Rebalancer;
@@ -43,15 +42,15 @@ pub struct Candidates {
     candidacy: Candidacy,
     fence: Fence,
     /// By Lease name; the main Lease has the key `None`.
-    candidates: BTreeMap<Key, Candidate>,
-    groups: Groups,
+    candidates: BTreeMap<LeaseKey, Candidate>,
+    lease_vips: LeaseVips,
     roles: Mutex<RoleCache>,
     registry: Option<Registry>,
     /// `None` with etcd or `vip_strictlease`.
     group: Option<GroupTasks>,
     verified: Verified,
     /// The Leases that Service addresses are spread over.
-    shared: BTreeSet<LeaseName>,
+    shards: BTreeSet<LeaseName>,
     assignment: Assignment,
     postponed: PostponedMoves,
     /// The configuration has changed since the Leases were last placed.
@@ -60,7 +59,8 @@ pub struct Candidates {
     link_down_policy: LinkDownPolicy,
     failover_delay: Duration,
     is_eligible: bool,
-    reserve: bool,
+    /// Other hosts get a head start for all Leases.
+    is_reserve: bool,
     /// Health history of this node's API server.
     server: LocalServer,
     /// The checks whose backend accepts no connections.
@@ -103,38 +103,32 @@ impl Candidates {
     ) -> anyhow::Result<Self> {
         // Revoke the ownership that a previous agent has left in the kernel.
         fence.end_left()?;
+
         let all_links = links.borrow().clone();
         let shared_watch = SharedWatch::default();
         let rebalancer = candidacy.services.clone().map(Rebalancer::new);
-        let shared =
+        let shards =
             candidacy.services.iter().flat_map(|services| services.leases.names()).collect();
 
-        // With Kubernetes Leases, watch the advertised number of shards, and start the registry of Service addresses.
-        let mut first_shard = None;
+        let first_shard = watch_shard_count(&candidacy, &shared_watch);
         let mut registry = None;
-        if let ElectionStore::Lease { settings: main, .. } = &candidacy.by {
-            if let Some(services) = &candidacy.services
-                && services.leases.number > 1
-            {
-                first_shard = Some(services.leases.follow(&shared_watch, &main.server));
-            }
-            if let Some(settings) = candidacy.registry.clone() {
-                let group = group.as_ref().map(|tasks| tasks.handle.clone());
-                registry =
-                    Some(Registry::start(settings, main, config, fence.clone(), links, group));
-            }
+        if let ElectionStore::Lease { settings: main, .. } = &candidacy.by
+            && let Some(settings) = candidacy.registry.clone()
+        {
+            let group = group.as_ref().map(|tasks| tasks.handle.clone());
+            registry = Some(Registry::start(settings, main, config, fence.clone(), links, group));
         }
 
         let mut candidates = Self {
             candidacy,
             fence,
             candidates: BTreeMap::new(),
-            groups: Groups::default(),
+            lease_vips: LeaseVips::default(),
             roles: Mutex::default(),
             registry,
             group,
             verified: Verified::default(),
-            shared,
+            shards,
             assignment: Assignment { rebalancer, ..Assignment::default() },
             postponed: PostponedMoves::default(),
             is_placement_due: true,
@@ -142,7 +136,7 @@ impl Candidates {
             link_down_policy,
             failover_delay: Duration::ZERO,
             is_eligible: true,
-            reserve: false,
+            is_reserve: false,
             server: LocalServer::default(),
             unreachable: BTreeSet::new(),
             silent_peers: BTreeSet::new(),
@@ -171,92 +165,107 @@ impl Candidates {
         Self::new(config, candidacy, fence, link_down_policy, links, heartbeat)
     }
 
-    fn key(&self, lease: &LeaseName) -> Key {
+    fn key(&self, lease: &LeaseName) -> LeaseKey {
         self.candidacy.by.key(lease.clone())
     }
 
-    /// Moves VIPs between Leases, and starts or stops candidates, without affecting other Leases.
+    /// Applies `config`, except for the moves of addresses that are postponed: moves VIPs between Leases, and starts or
+    /// stops candidates, without affecting other Leases.
     fn apply_config(&mut self, config: &Config) {
         let config = &*self.postponed.apply(config);
-        if let Some(group) = self.group() {
+        if let Some(group) = self.agent_group() {
             group.configure(config);
         }
-        self.groups.configure(&config.vips, self.registry.is_some());
+        self.lease_vips.configure(&config.vips, self.registry.is_some());
 
         // A VIP ends under its old Lease before it starts under the new one.
         for (lease, candidate) in &self.candidates {
-            candidate.keep_only(&self.groups.vips_of(lease));
+            candidate.keep_only(&self.lease_vips.vips_of(lease));
         }
         if let Some(registry) = &mut self.registry {
             registry.configure(config);
         }
-        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
-            self.verified.configure(self.groups.vips_of(&None).iter());
-        }
 
-        self.assignment.own = own_leases(config, &self.shared);
+        // The main Lease records which of its VIPs have passed conflict detection.
+        if matches!(self.candidacy.by, ElectionStore::Lease { .. }) {
+            let main_vips = self.lease_vips.vips_of(&MAIN_LEASE);
+            self.verified.configure(main_vips.iter());
+        }
+        self.update_assignment(config);
+
+        self.sync_candidates(config);
+        for (lease, candidate) in &self.candidates {
+            candidate.update_vips(self.lease_vips.vips_of(lease));
+        }
+    }
+
+    /// Updates what decides on which node each Service Lease belongs. Must run while the candidates of the previous
+    /// configuration still exist, because their holders show where the addresses are now.
+    fn update_assignment(&mut self, config: &Config) {
+        self.assignment.dedicated = dedicated_leases(config, &self.shards);
         self.assignment.incumbents.configure(
             &config.vips,
             |lease| self.candidates.get(&lease.cloned())?.holder(),
             Instant::now(),
         );
         self.is_placement_due = true;
-
-        self.sync_candidates(config);
-        for (lease, candidate) in &self.candidates {
-            candidate.update_vips(self.groups.vips_of(lease));
-        }
     }
 
-    /// Gives postponed addresses their new Leases, once their failover is complete.
+    /// Completes the moves of addresses to other Leases that were postponed because their owner had stopped answering.
+    /// A move proceeds once the address has a live owner under its old Lease again, or after a timeout.
     fn resume_moves(&mut self, config: &Config) {
         if self.postponed.is_empty() {
             return;
         }
 
         let grants = self.registry.as_ref().map(Registry::grants);
-        let has_live_owner = |address: &IpAddr, lease: Option<&LeaseName>| {
-            let Some(candidate) = self.candidates.get(&lease.cloned()) else { return false };
-            if candidate.owns() {
-                return grants.as_ref().is_none_or(|grants| grants.contains_key(address));
-            }
+        let is_any_resumed = self.postponed.resume(
+            |address, old_lease| {
+                let Some(candidate) = self.candidates.get(&old_lease.cloned()) else {
+                    return false;
+                };
+                if candidate.owns() {
+                    // This host answers for the address only once the address registry, if any, has granted it.
+                    grants.as_ref().is_none_or(|grants| grants.contains_key(address))
+                } else {
+                    candidate.is_held_by_live_peer(&self.silent_peers)
+                }
+            },
+            Instant::now(),
+        );
 
-            // A host is named as the holder while it is still taking the Lease over.
-            candidate.holder().is_some_and(|holder| {
-                holder != self.candidacy.by.node() && !self.silent_peers.contains(&holder)
-            })
-        };
-        if self.postponed.resume(has_live_owner, Instant::now()) {
+        if is_any_resumed {
             self.apply_config(config);
         }
     }
 
     /// The Leases for which this host must campaign: those that have VIPs or DHCP clients, all shards, and those that
-    /// the address registry needs. `None` is the main Lease.
-    fn wanted_leases(&mut self, config: &Config) -> BTreeSet<Key> {
-        let mut wanted: BTreeSet<Key> = self.groups.by_lease.keys().cloned().collect();
+    /// the address registry needs. The registry remembers whether any of them is needed only for a handover.
+    fn wanted_leases(&mut self, config: &Config) -> BTreeSet<LeaseKey> {
+        let mut wanted: BTreeSet<LeaseKey> = self.lease_vips.by_lease.keys().cloned().collect();
         if self.candidacy.always {
-            wanted.insert(None);
+            wanted.insert(MAIN_LEASE);
         }
         wanted.extend(config.network.dhcp.values().map(|client| client.lease.clone()));
 
         let is_sharded = self.first_shard.is_some();
         if is_sharded {
-            wanted.extend(self.shared.iter().map(|lease| self.key(lease)));
+            wanted.extend(self.shards.iter().map(|lease| self.key(lease)));
         }
         if let Some(registry) = &self.registry {
             wanted.extend(registry.ownership.lock().leases().map(|lease| self.key(lease)));
         }
 
+        // An unused Lease is still needed while a peer claims an address under it, in case that peer dies.
         if let Some(registry) = &mut self.registry {
             let unused = self.candidates.keys().filter(|lease| !wanted.contains(lease));
-            let awaited = registry.leases_awaiting_handover(unused);
+            let awaited = registry.track_pending_handovers(unused);
             wanted.extend(awaited);
         }
 
-        // Another load balancer may need the Services' usual Leases for itself.
+        // Leave the shards' Leases alone if another load balancer in the cluster uses them.
         if TakenLeases::of(config).services {
-            for lease in &self.shared {
+            for lease in &self.shards {
                 wanted.remove(&self.key(lease));
             }
         }
@@ -278,6 +287,7 @@ impl Candidates {
             let shards = self.assignment.rebalancer.as_ref().map(Rebalancer::leases);
             let mut store =
                 self.candidacy.by.clone().for_lease(lease.as_ref(), &self.shared_watch, shards);
+            // A Service's own Lease names the Service, so that Kubernetes deletes the two together.
             if let ElectionStore::Lease { settings, .. } = &mut store
                 && let Some(lease) = &lease
             {
@@ -292,16 +302,17 @@ impl Candidates {
 
     /// Stops the candidates whose Lease is not `wanted`. The main Lease and the shards are released; per-Service Leases
     /// are left to expire.
-    fn stop_unwanted(&mut self, wanted: &BTreeSet<Key>) {
+    fn stop_unwanted(&mut self, wanted: &BTreeSet<LeaseKey>) {
         let unwanted = self.candidates.extract_if(.., |lease, _| !wanted.contains(lease));
         for (lease, candidate) in unwanted {
             candidate.retire();
 
-            let is_main_or_shard = lease.is_none_or(|lease| self.shared.contains(&lease));
+            let is_main_or_shard = lease.is_none_or(|lease| self.shards.contains(&lease));
             if is_main_or_shard {
                 tokio::spawn(candidate.stop());
             } else {
-                // A legacy agent that still sees the Service would take a released Lease, and answer at once.
+                // A released Lease would go to any Go kube-vip or older agent that still sees the Service, and that
+                // agent would answer for the address at once.
                 candidate.abandon();
             }
         }
@@ -319,13 +330,15 @@ impl Candidates {
         let carrier = Carrier::new(self.link_down_policy);
         let is_eligible = self.is_eligible && has_local_interface(config, lease);
         let heartbeat = self.heartbeat.clone();
-        let group = self.group().map(AgentGroup::group);
+        let group = self.agent_group().map(AgentGroup::shared_group);
 
         let candidate =
             Candidate::start(store, writer, guard, carrier, is_eligible, heartbeat, group);
-        candidate.set_reserve(self.reserve);
-        if lease.is_some_and(|lease| !self.shared.contains(lease)) {
-            // Defer to other nodes until `assign_leases` knows where the Pods are.
+        candidate.set_reserve(self.is_reserve);
+
+        // For the Lease of a single Service or pool, defer to other nodes until `assign_leases` has placed it.
+        let is_dedicated = lease.is_some_and(|lease| !self.shards.contains(lease));
+        if is_dedicated {
             candidate.set_participation(Participation::Waits);
         }
         candidate
@@ -337,19 +350,20 @@ impl Candidates {
         let fence = self.fence.clone();
         let registry = self.registry.as_ref().map(|registry| registry.handle(lease));
 
-        // Only the main Lease lists the verified addresses and the agents.
-        if lease.is_some() {
-            return Writer::new(fence, is_guarded, registry, None, None);
-        }
-        Writer::new(fence, is_guarded, registry, Some(self.verified.clone()), self.group().cloned())
+        // Only the main Lease lists the addresses that have passed conflict detection, and the agents.
+        let is_main = lease.is_none();
+        let verified = is_main.then(|| self.verified.clone());
+        let group = if is_main { self.agent_group().cloned() } else { None };
+        Writer::new(fence, is_guarded, registry, verified, group)
     }
 
-    fn group(&self) -> Option<&AgentGroup> {
+    /// The connection to the other agents, which lets elections work without the API server.
+    fn agent_group(&self) -> Option<&AgentGroup> {
         self.group.as_ref().map(|tasks| &tasks.handle)
     }
 
     fn set_links(&self, config: &Config, links: &Links) {
-        if let Some(group) = self.group() {
+        if let Some(group) = self.agent_group() {
             group.set_links(self.candidates.keys().map(Option::as_ref), config, links);
         }
     }
@@ -364,7 +378,7 @@ impl Candidates {
 
     /// The checks that keep this host from overlapping with nodes that spread the Service addresses over another number
     /// of Leases (`svc_leases`). `None` unless the Lease in `store` is one of these shards.
-    fn shard_count_guard(&self, store: &ElectionStore) -> Option<Guard> {
+    fn shard_count_guard(&self, store: &ElectionStore) -> Option<ShardGuard> {
         let ElectionStore::Lease { settings, .. } = store else { return None };
         let leases = self.assignment.rebalancer.as_ref()?.leases();
         if !leases.names().any(|lease| lease == settings.lease) {
@@ -372,14 +386,16 @@ impl Candidates {
         }
 
         let timeout = settings.timing.request();
-        let inspector = ShardChecker::new(leases.clone(), settings.server.clone(), timeout);
+        let checker = ShardChecker::new(leases.clone(), settings.server.clone(), timeout);
+
+        // Any shard but the first may be held only while the first one advertises this host's number of shards.
         let required_count = match &self.first_shard {
             Some(first_shard) if settings.lease != leases.first => {
                 Some(RequiredCount { number: leases.number, first_shard: first_shard.clone() })
             }
             _ => None,
         };
-        Some(Guard { inspector, required_count })
+        Some(ShardGuard { checker, required_count })
     }
 
     /// Decides for each Service Lease whether this host takes, waits for or leaves it, and tells its candidate.
@@ -398,21 +414,22 @@ impl Candidates {
 
     /// The peers that this node must not leave its Leases to, because they are silent or have lost the API server.
     ///
-    /// This matters only on a "spared" node, such as a cordoned one, which owns addresses as a last resort. Any other
-    /// node competes anyway, and wins against those peers.
+    /// This matters only on a node that should own addresses as a last resort, such as a cordoned one. Any other node
+    /// competes anyway, and wins against those peers.
     fn unfit_peers(&self) -> BTreeSet<String> {
-        let is_spared = self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_spared);
-        if !is_spared {
+        let is_last_resort =
+            self.assignment.rebalancer.as_ref().is_some_and(Rebalancer::is_last_resort);
+        if !is_last_resort {
             return BTreeSet::new();
         }
-        let Some(group) = self.group() else { return BTreeSet::new() };
+        let Some(group) = self.agent_group() else { return BTreeSet::new() };
 
         let mut peers = self.assignment.placement.peers.clone();
-        peers.retain(|peer| self.silent_peers.contains(peer) || group.is_outdated(peer));
+        peers.retain(|peer| self.silent_peers.contains(peer) || group.peer_lacks_api(peer));
         peers
     }
 
-    /// A warning if the current holder's `svc_leases` differs from this node's.
+    /// A warning if the holder of the first shard uses another number of shards (`svc_leases`) than this node.
     fn shard_count_warning(&self) -> Option<String> {
         let number = self.assignment.rebalancer.as_ref()?.leases().number;
         let first_shard = self.first_shard.as_ref()?.borrow();
@@ -427,6 +444,20 @@ impl Candidates {
              {who} has svc_leases={other}; set the same on all nodes"
         ))
     }
+}
+
+/// Starts watching the number of shards that the first shard's Lease advertises. `None` unless this host spreads the
+/// Service addresses over several Kubernetes Leases.
+fn watch_shard_count(
+    candidacy: &Candidacy,
+    shared_watch: &SharedWatch,
+) -> Option<watch::Receiver<Option<ShardCount>>> {
+    let ElectionStore::Lease { settings: main, .. } = &candidacy.by else { return None };
+    let shards = &candidacy.services.as_ref()?.leases;
+    if shards.number <= 1 {
+        return None;
+    }
+    Some(shards.follow(shared_watch, &main.server))
 }
 
 /// Maps each per-Service Lease name to the Service's name and UID.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use kube_vip_kubernetes::annotation::{PEER, SERVICES_PEER};
 use kube_vip_kubernetes::lease::{Group, Message};
-use kube_vip_kubernetes::nodes::Nodes;
+use kube_vip_kubernetes::nodes::{Node, Nodes};
 use serde::{Deserialize, Serialize};
 
 use super::wire::{Envelope, Key, parse_key};
@@ -38,19 +38,23 @@ pub(super) struct Agent {
     /// Its addresses on the Leases' links.
     pub(super) macs: BTreeSet<Mac>,
     key: Key,
-    last: Option<LastMessage>,
+    last_message: Option<LastMessage>,
 }
 
 impl Agent {
     /// Remembers the agent's MAC addresses, which it lists in its verified messages. `source` is the Ethernet source of
     /// the frame, if the message came in one.
     fn learn_macs(&mut self, envelope: &Envelope<'_>, source: Option<Mac>) {
-        let macs = match (envelope.macs(), source) {
-            (Some(listed), _) => listed,
-            // Older versions list none, so the frame's source must do. Any neighbour could replay a message, so that
-            // counts only if an earlier message proves this one to be new.
-            (None, Some(source)) if self.last.is_some() => vec![source],
-            (None, _) => return,
+        let macs = if let Some(listed) = envelope.macs() {
+            listed
+        } else if let Some(source) = source
+            && self.last_message.is_some()
+        {
+            // Older versions list none, so the frame's source is used instead. That needs an earlier message, whose
+            // sequence number shows that this one is not a neighbour's replay.
+            vec![source]
+        } else {
+            return;
         };
 
         let room = MAX_MACS.saturating_sub(self.macs.len());
@@ -101,12 +105,12 @@ impl Directory {
         }
         let Some(key) = parse_key(&card.key) else { return };
 
-        let mut agent = Agent { card, is_expected, macs: BTreeSet::new(), key, last: None };
+        let mut agent = Agent { card, is_expected, macs: BTreeSet::new(), key, last_message: None };
         if let Some(previous) = self.agents.remove(node) {
             agent.macs = previous.macs;
             // Sequence numbers are comparable only under the same key.
             if previous.key == key {
-                agent.last = previous.last;
+                agent.last_message = previous.last_message;
             }
         }
         self.agents.insert(node.to_owned(), agent);
@@ -116,41 +120,47 @@ impl Directory {
         if self.has_services { SERVICES_PEER } else { PEER }
     }
 
-    /// Updates the agents from the annotations of the Nodes.
+    /// Updates the known agents from the annotations of the Nodes.
     ///
-    /// A stopping agent removes its annotation. Its key is retained, since it may start again during an API outage.
-    /// So is that of a deleted Node while it holds a Lease, since its host is usually switched off next.
+    /// A stopping agent removes its annotation, but stays known, since it may start again during an API outage. So does
+    /// the agent of a deleted Node while it holds a Lease (`is_holder`), since its host is usually switched off next.
     pub(super) fn read_nodes(&mut self, nodes: &Nodes, is_holder: impl Fn(&str) -> bool) {
         self.strict_node = None;
 
         // Only agents that serve Services are listed on Nodes. The others list themselves on the main Lease.
         if self.has_services {
-            self.agents.retain(|node, _| nodes.contains_key(node) || is_holder(node));
+            self.agents.retain(|name, _| nodes.contains_key(name) || is_holder(name));
+            // `read_node` marks those that should be running again.
             for agent in self.agents.values_mut() {
                 agent.is_expected = false;
             }
         }
 
-        for (node, object) in nodes {
-            let Some(text) = object.peers.get(self.annotation_name()) else { continue };
-            let Ok(PeerAnnotation { claims, port, .. }) = serde_json::from_str(text) else {
-                continue;
-            };
+        for (name, node) in nodes {
+            self.read_node(name, node);
+        }
+    }
 
-            // `claims` is the agent's public key. An agent without one sends no claims.
-            match claims {
-                None if *node != self.node => {
-                    self.agents.remove(node);
-                    // A node that is not ready has lost the API server too, so it takes no Lease.
-                    if object.ready && self.strict_node.is_none() {
-                        self.strict_node = Some(node.clone());
-                    }
-                }
-                Some(key) if self.has_services => {
-                    let card = Card { key, port, addresses: object.addresses.clone() };
-                    self.insert(node, card, object.ready);
-                }
-                _ => {}
+    /// Adds, updates or removes the agent of the Node `name`, according to the annotation that it has published there.
+    /// Does nothing without a valid annotation.
+    fn read_node(&mut self, name: &str, node: &Node) {
+        let Some(text) = node.peers.get(self.annotation_name()) else { return };
+        let Ok(PeerAnnotation { claims: public_key, port, .. }) = serde_json::from_str(text) else {
+            return;
+        };
+
+        if let Some(key) = public_key {
+            // Agents without Services publish their key on the main Lease instead.
+            if self.has_services {
+                let card = Card { key, port, addresses: node.addresses.clone() };
+                self.insert(name, card, node.ready);
+            }
+        } else if name != self.node {
+            // An agent without a key sends no claims, and takes any Lease that has expired. That does not matter if its
+            // Node is not ready, because it has then lost the API server too.
+            self.agents.remove(name);
+            if node.ready && self.strict_node.is_none() {
+                self.strict_node = Some(name.to_owned());
             }
         }
     }
@@ -161,14 +171,17 @@ impl Directory {
         if !cards.is_empty() {
             self.agents.retain(|node, _| cards.contains_key(node));
         }
+
+        // Every listed agent should be running.
+        let is_expected = true;
         for (node, card) in cards {
-            self.insert(node, card.clone(), true);
+            self.insert(node, card.clone(), is_expected);
         }
     }
 
     /// Passes the known agents to the election `group`, with the reason, if any, why it could not work without the API
     /// server.
-    pub(super) fn update(&self, group: &mut Group) {
+    pub(super) fn apply_to(&self, group: &mut Group) {
         let members = self.agents.iter().map(|(node, agent)| (node.clone(), agent.is_expected));
         group.set_members(members.collect());
 
@@ -177,6 +190,7 @@ impl Directory {
 
     /// Why the agents could not keep their VIPs while the API server is down; `None` if they can.
     fn obstacle(&self) -> Option<String> {
+        // Every other agent must take part in the exchange of claims.
         if let Some(node) = &self.strict_node {
             let name = self.annotation_name();
             return Some(format!(
@@ -184,6 +198,7 @@ impl Directory {
                  Node's annotation {name}"
             ));
         }
+
         if self.is_published {
             return None;
         }
@@ -204,22 +219,25 @@ impl Directory {
         let sender = self.agents.iter_mut().find(|(_, agent)| agent.key == *envelope.key);
         let (node, agent) = sender.ok_or(Rejection::Irrelevant)?;
 
-        if let Some(last) = &agent.last {
-            let is_duplicate =
-                last.signature == *envelope.signature && now < last.at + DUPLICATE_WINDOW;
+        if let Some(last_message) = &agent.last_message {
+            let is_duplicate = last_message.signature == *envelope.signature
+                && now < last_message.at + DUPLICATE_WINDOW;
             // Each message is sent both on the link and by UDP. The second copy shows that its path works, but its
             // claims were delivered with the first.
             if is_duplicate {
-                return Ok((node, Message::new(last.has_api, Vec::new())));
+                let claims = Vec::new();
+                return Ok((node, Message::new(last_message.has_api, claims)));
             }
-            if envelope.sequence <= last.sequence {
+
+            let is_replay = envelope.sequence <= last_message.sequence;
+            if is_replay {
                 return Err(Rejection::Irrelevant);
             }
         }
 
-        let message = envelope.open().ok_or(Rejection::Forged)?;
+        let message = envelope.verify().ok_or(Rejection::Forged)?;
         agent.learn_macs(&envelope, source);
-        agent.last = Some(LastMessage {
+        agent.last_message = Some(LastMessage {
             sequence: envelope.sequence,
             signature: *envelope.signature,
             has_api: message.has_api,

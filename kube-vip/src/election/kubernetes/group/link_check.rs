@@ -17,10 +17,10 @@ use crate::view::{Link, Mac};
 const ROUNDS: u32 = 3;
 const ROUND_TIME: Duration = Duration::from_millis(25);
 /// Neighbours are asked only in the first rounds of a check.
-const WITNESS_ROUNDS: u32 = 2;
+const NEIGHBOUR_ROUNDS: u32 = 2;
 
 /// Neighbours that are asked per round, until any host is heard.
-const WITNESSES: usize = 3;
+const NEIGHBOURS_PER_ROUND: usize = 3;
 
 /// The socket stays open this long after a check, so that a quiet link's first frame is noticed.
 const LINGER: Duration = Duration::from_secs(3);
@@ -45,11 +45,11 @@ pub(super) struct Outcome {
     pub(super) started: Duration,
     pub(super) answers: BTreeSet<Answer>,
     /// The addresses for which no probe could be sent, so that silence proves nothing.
-    pub(super) unasked: BTreeSet<IpAddr>,
+    pub(super) unprobed: BTreeSet<IpAddr>,
 }
 
 /// Another host whose frame has arrived.
-pub(super) enum Witness {
+pub(super) enum FrameSender {
     Gateway,
     Other,
 }
@@ -65,8 +65,11 @@ struct Check {
 }
 
 impl Check {
-    /// An owner's periodic check asks for one address per link. A check before a takeover asks for more, because a
-    /// frozen owner answers only for the addresses that the Lease had when it froze.
+    /// Prepares a check of who answers for a Lease's addresses (`all`). An owner's periodic check probes one address
+    /// per link.
+    ///
+    /// A check before a takeover adds an even sample of up to [`MAX_ADDRESSES`], because an owner whose agent has
+    /// frozen answers only for the addresses that the Lease had at that time.
     fn new(now: Duration, lease: LeaseId, all: &Addresses, is_periodic: bool) -> Self {
         let mut addresses = lowest_per_link(all);
         if !is_periodic {
@@ -78,7 +81,7 @@ impl Check {
             lease,
             started: now,
             answers: BTreeSet::new(),
-            unasked: addresses.keys().copied().collect(),
+            unprobed: addresses.keys().copied().collect(),
         };
         Self { outcome, addresses, round: 0, is_periodic, due: now }
     }
@@ -87,7 +90,8 @@ impl Check {
         self.round == ROUNDS && self.due <= now
     }
 
-    /// The addresses to ask for in this round. The first round has one per link, which is enough to find a live owner.
+    /// The addresses to probe in this round. The first round has one per link, which is enough to find a live owner.
+    /// The later rounds probe all of the check's addresses before a takeover, and none in an owner's periodic check.
     fn due_addresses(&self) -> Addresses {
         if self.round == 0 {
             lowest_per_link(&self.addresses)
@@ -98,17 +102,17 @@ impl Check {
         }
     }
 
-    /// Sends one round of ARP or neighbour discovery probes.
+    /// Sends one round of ARP or neighbour discovery probes, and records which addresses have been probed.
     fn send_probes(&mut self, socket: Option<&AsyncPacketSocket>, links: &[Link]) {
         for (address, index) in self.due_addresses() {
             let link = links.iter().find(|link| link.index == index && link.up && link.carrier);
-            let counts_as_asked = match link {
+            let counts_as_probed = match link {
                 Some(link) => send_probe(socket, link, address),
-                // On a link that is down, this host cannot become a second owner.
+                // No probe is needed on a link that is down, because this host cannot become a second owner there.
                 None => true,
             };
-            if counts_as_asked {
-                self.outcome.unasked.remove(&address);
+            if counts_as_probed {
+                self.outcome.unprobed.remove(&address);
             }
         }
     }
@@ -119,10 +123,9 @@ pub(super) struct LinkChecker {
     socket: Option<AsyncPacketSocket>,
     checks: Vec<Check>,
     closes_at: Duration,
-    heard_at: Duration,
-    /// The last neighbour that was heard, and when neighbours were last asked.
-    witness: Option<IpAddr>,
-    asked_at: Duration,
+    last_frame_at: Duration,
+    last_heard_neighbour: Option<IpAddr>,
+    neighbours_asked_at: Duration,
     gateways: BTreeSet<IpAddr>,
 }
 
@@ -138,7 +141,7 @@ impl LinkChecker {
     }
 
     /// Advances the checks of who answers for a Lease's addresses: sends the probes that are due on `links`, and
-    /// returns the outcomes of the checks that have finished. A check sends no more once a node has answered.
+    /// returns the outcomes of the checks that have finished. Without any check, it closes the socket after a while.
     pub(super) async fn poll(
         &mut self,
         links: &[Link],
@@ -151,32 +154,46 @@ impl LinkChecker {
             return Vec::new();
         }
 
-        self.listen(links);
+        self.keep_socket_open(links);
         let finished = self.checks.extract_if(.., |check| check.is_finished(now));
         let outcomes = finished.map(|check| check.outcome).collect();
 
-        let mut needs_neighbour_answer = false;
-        for check in self.checks.iter_mut().filter(|check| check.due <= now) {
-            if !check.outcome.answers.iter().any(&is_from_node) {
-                check.send_probes(self.socket.as_ref(), links);
-            }
+        // Unanswered probes prove nothing unless this host receives at all, which a neighbour's answer would show.
+        let needs_neighbour_answer = self.checks.iter().any(|check| {
+            let is_link_silent = self.last_frame_at < check.outcome.started;
+            check.due <= now && check.round < NEIGHBOUR_ROUNDS && is_link_silent
+        });
 
-            // Silence proves nothing unless this host receives at all, which a neighbour's answer would show.
-            let is_link_silent = self.heard_at < check.outcome.started;
-            needs_neighbour_answer |= check.round < WITNESS_ROUNDS && is_link_silent;
-            check.round += 1;
-            check.due = now + ROUND_TIME;
-        }
+        self.run_due_rounds(now, links, is_from_node);
 
-        if needs_neighbour_answer && self.asked_at + ROUND_TIME <= now {
-            self.asked_at = now;
+        if needs_neighbour_answer && self.neighbours_asked_at + ROUND_TIME <= now {
+            self.neighbours_asked_at = now;
             self.ask_neighbours(links, is_vip).await;
         }
         outcomes
     }
 
+    /// Runs the next round of each check that is due, and schedules the one after it. A check sends no more probes once
+    /// a node of the cluster has answered.
+    fn run_due_rounds(
+        &mut self,
+        now: Duration,
+        links: &[Link],
+        is_from_node: impl Fn(&Answer) -> bool,
+    ) {
+        for check in self.checks.iter_mut().filter(|check| check.due <= now) {
+            let has_node_answered = check.outcome.answers.iter().any(&is_from_node);
+            if !has_node_answered {
+                check.send_probes(self.socket.as_ref(), links);
+            }
+
+            check.round += 1;
+            check.due = now + ROUND_TIME;
+        }
+    }
+
     /// Opens the socket if necessary, and keeps it open for another [`LINGER`].
-    fn listen(&mut self, links: &[Link]) {
+    fn keep_socket_open(&mut self, links: &[Link]) {
         self.closes_at = now() + LINGER;
         if self.socket.is_some() || links.is_empty() {
             return;
@@ -195,7 +212,7 @@ impl LinkChecker {
         links: &[Link],
         is_excluded: impl Fn(&IpAddr) -> bool,
     ) -> Option<bool> {
-        self.listen(links);
+        self.keep_socket_open(links);
         // Without a socket, no answer could be heard.
         self.socket.as_ref()?;
         Some(self.ask_neighbours(links, is_excluded).await)
@@ -210,13 +227,14 @@ impl LinkChecker {
         }
     }
 
-    /// Sends ARP or neighbour discovery requests to up to [`WITNESSES`] neighbours, whose answers would prove that this
-    /// host receives on the link. Gateways come first, then the last neighbour heard, then resolved ones at random.
+    /// Sends ARP or neighbour discovery requests to up to [`NEIGHBOURS_PER_ROUND`] neighbours, whose answers would
+    /// prove that this host receives on the link.
     ///
     /// Returns whether a gateway or another resolved neighbour is known.
     async fn ask_neighbours(&mut self, links: &[Link], is_vip: impl Fn(&IpAddr) -> bool) -> bool {
         let Some(socket) = &self.socket else { return false };
 
+        // Collect the gateways and the kernel's other neighbours on these links.
         let mut known = neighbours::gateways().await.unwrap_or_default();
         self.gateways = known.iter().map(|gateway| gateway.address).collect();
         let others = neighbours::list().await.unwrap_or_default();
@@ -225,24 +243,24 @@ impl LinkChecker {
             find_link(links, neighbour.interface).is_some() && !is_vip(&neighbour.address)
         });
 
+        // Gateways come first, then the last neighbour heard, then resolved ones at random. `false` sorts first.
         let random = RandomState::new();
-        let last_heard = self.witness.take();
+        let last_heard = self.last_heard_neighbour.take();
         known.sort_by_key(|neighbour| {
             let is_gateway = self.gateways.contains(&neighbour.address);
             let is_last_heard = Some(neighbour.address) == last_heard;
             let tie_breaker = random.hash_one(neighbour.address);
-            // `false` sorts first.
             (!is_gateway, !is_last_heard, !neighbour.is_resolved, tie_breaker)
         });
 
-        for neighbour in known.iter().take(WITNESSES) {
+        for neighbour in known.iter().take(NEIGHBOURS_PER_ROUND) {
             let Some(link) = find_link(links, neighbour.interface) else { continue };
             let source = source_address(link, neighbour.address, &is_vip);
             let _ = socket.send(link.index, &frames::request(link.mac, source, neighbour.address));
         }
 
         known.iter().any(|neighbour| {
-            // A link-local address may be a peer's.
+            // A link-local address does not count, because it may belong to another node of the cluster.
             let is_third_host = neighbour.is_resolved && !is_ipv6_link_local(neighbour.address);
             self.gateways.contains(&neighbour.address) || is_third_host
         })
@@ -265,39 +283,42 @@ impl LinkChecker {
         interface: u32,
         frame: &[u8],
         links: &Links,
-    ) -> Option<Witness> {
+    ) -> Option<FrameSender> {
         // A switch port in hairpin mode returns this host's own frames.
         let (source, _) = frames::split(frame)?;
-        if is_own(links, source) {
+        if is_own_mac(links, source) {
             return None;
         }
-        self.heard_at = now();
+        self.last_frame_at = now();
 
-        let Some((address, mac)) = frames::claim(frame) else { return Some(Witness::Other) };
+        // The frame may say that the host `mac` has `address`.
+        let Some((address, mac)) = frames::claim(frame) else { return Some(FrameSender::Other) };
         if !address.is_unspecified() {
-            self.witness = Some(address);
+            self.last_heard_neighbour = Some(address);
         }
         self.record_answer(address, mac, Some(interface));
 
-        Some(if self.gateways.contains(&address) { Witness::Gateway } else { Witness::Other })
+        let is_gateway = self.gateways.contains(&address);
+        Some(if is_gateway { FrameSender::Gateway } else { FrameSender::Other })
     }
 
     /// Records, in each check that probes `address`, that the host `mac` has answered for it. `interface` is where the
-    /// answer arrived, if that is known.
+    /// answer arrived, if that is known; an answer on another link is ignored. The number of stored answers is limited.
     pub(super) fn record_answer(&mut self, address: IpAddr, mac: Mac, interface: Option<u32>) {
         const MAX_ANSWERS_PER_ADDRESS: usize = 64;
 
         for Check { outcome, addresses, .. } in &mut self.checks {
-            let Some(&probed) = addresses.get(&address) else { continue };
-            let is_same_link = interface.is_none_or(|index| index == probed);
+            let Some(&probed_on) = addresses.get(&address) else { continue };
+            let is_same_link = interface.is_none_or(|index| index == probed_on);
             let has_room = outcome.answers.len() < MAX_ANSWERS_PER_ADDRESS * addresses.len();
             if is_same_link && has_room {
-                outcome.answers.insert(Answer { mac, address, interface: probed });
+                outcome.answers.insert(Answer { mac, address, interface: probed_on });
             }
         }
     }
 }
 
+/// The lowest of the `addresses` on each interface.
 fn lowest_per_link(addresses: &Addresses) -> Addresses {
     let mut links = BTreeSet::new();
     let mut lowest = Addresses::new();
@@ -333,8 +354,9 @@ fn send_probe(socket: Option<&AsyncPacketSocket>, link: &Link, address: IpAddr) 
     socket.send(link.index, &frames::probe(link.mac, address)).is_ok()
 }
 
-/// The macvlan of a leased address does not count, because another owner would have the same MAC address.
-fn is_own(links: &Links, mac: Mac) -> bool {
+/// Whether `mac` belongs to an interface of this host. The macvlan of an address from DHCP does not count, because
+/// another owner would have the same MAC address.
+fn is_own_mac(links: &Links, mac: Mac) -> bool {
     links.values().any(|link| link.mac == mac && link.kind != "macvlan")
 }
 
@@ -355,7 +377,7 @@ mod tests {
             tokio::time::sleep(ROUND_TIME).await;
             outcomes = checker.poll(&links, |_| false, |_| true).await;
         }
-        assert_eq!(outcomes[0].unasked, [address].into());
+        assert_eq!(outcomes[0].unprobed, [address].into());
     }
 
     #[test]

@@ -18,7 +18,7 @@ const ROUND: Duration = cadence::rounds(0.9);
 const MISSED_ROUNDS: u32 = 3;
 
 /// The first two requests to the neighbours have this long for their answers.
-const FIRST_ROUND: Duration = cadence::RETRY.saturating_mul(2);
+const RETRY_INTERVAL: Duration = cadence::RETRY.saturating_mul(2);
 
 /// The mean time until [`MISSED_ROUNDS`] messages are missed.
 const SLOW_DETECTION_TIME: Duration = cadence::rounds(MISSED_ROUNDS as f64 - 0.5);
@@ -34,7 +34,7 @@ pub(super) struct LinkWatch {
     peers: BTreeMap<String, Peer>,
     /// The links on which all peers are lost.
     searches: BTreeMap<u32, Search>,
-    verdict: DeadLinks,
+    dead_links: DeadLinks,
 }
 
 #[derive(Default)]
@@ -47,8 +47,8 @@ struct Peer {
 #[derive(Default)]
 struct Port {
     /// The heartbeats that have since come by other links only, and when the last one was counted.
-    missed: u32,
-    counted: Duration,
+    missed_heartbeats: u32,
+    last_counted_at: Duration,
     /// Its probes here were answered since those on another link last failed. A returning host answers on its links
     /// at different times.
     trusts_probes: bool,
@@ -63,13 +63,21 @@ enum Presence {
     Absent,
 }
 
+/// The state of this host's connection to one link.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnPort {
+    Works,
+    Dead,
+    Unknown,
+}
+
 /// The search for any other host on a link.
 #[derive(Default)]
 struct Search {
     due: Duration,
-    unanswered: u32,
+    unanswered_requests: u32,
     has_neighbours: bool,
-    has_heard: bool,
+    is_answered: bool,
 }
 
 impl LinkWatch {
@@ -82,18 +90,18 @@ impl LinkWatch {
 
         let peer = self.peers.entry(node.to_owned()).or_default();
         peer.last_message = now;
-        for port in peer.ports.values_mut().filter(|port| port.counted + ROUND <= now) {
-            port.missed = port.missed.saturating_add(1);
-            port.counted = now;
+        for port in peer.ports.values_mut().filter(|port| port.last_counted_at + ROUND <= now) {
+            port.missed_heartbeats = port.missed_heartbeats.saturating_add(1);
+            port.last_counted_at = now;
         }
-        peer.ports.insert(link, Port { counted: now, ..Port::default() });
+        peer.ports.insert(link, Port { last_counted_at: now, ..Port::default() });
     }
 
     /// Records that some other host was heard on `link`, which shows that this host's own port there works.
     pub(super) fn hear_neighbour(&mut self, link: u32) {
         if let Some(search) = self.searches.get_mut(&link) {
-            search.has_heard = true;
-            search.unanswered = 0;
+            search.is_answered = true;
+            search.unanswered_requests = 0;
         }
     }
 
@@ -111,22 +119,24 @@ impl LinkWatch {
     pub(super) fn record_search(&mut self, now: Duration, link: u32, has_neighbours: bool) {
         let Some(search) = self.searches.get_mut(&link) else { return };
         search.has_neighbours |= has_neighbours;
-        search.unanswered = search.unanswered.saturating_add(1);
+        search.unanswered_requests = search.unanswered_requests.saturating_add(1);
 
-        let is_urgent = !search.has_heard && search.unanswered < MISSED_ROUNDS;
-        search.due = now + if is_urgent { FIRST_ROUND } else { ROUND };
+        // The first requests follow each other quickly, so that a dead port is noticed soon.
+        let is_urgent = !search.is_answered && search.unanswered_requests < MISSED_ROUNDS;
+        search.due = now + if is_urgent { RETRY_INTERVAL } else { ROUND };
     }
 
-    /// Estimates for how long this host's failed ports had been dead when that was noticed. It is zero if probes have
-    /// shown the failure, because they are much faster than missed heartbeats.
+    /// Estimates for how long this host's failed ports had been dead when that was noticed; zero if there are none. It
+    /// is also zero if the probes of a peer have shown the failure, because they are much faster than missed
+    /// heartbeats.
     pub(super) fn detection_time(&self) -> Duration {
-        if self.verdict.own.is_empty() {
+        if self.dead_links.own.is_empty() {
             return Duration::ZERO;
         }
 
         for peer in self.peers.values() {
             for (link, port) in &peer.ports {
-                if port.trusts_probes && self.verdict.own.contains(link) {
+                if port.trusts_probes && self.dead_links.own.contains(link) {
                     return Duration::ZERO;
                 }
             }
@@ -142,64 +152,81 @@ impl LinkWatch {
     /// interfaces in `links` are considered.
     ///
     /// `probes` returns a peer's probe results by interface, or `None` if the node has left.
-    pub(super) fn judge(
+    pub(super) fn update_dead_links(
         &mut self,
         now: Duration,
         links: &BTreeSet<u32>,
         probes: impl Fn(&str) -> Option<Probes>,
     ) -> &DeadLinks {
-        let mut by_link = BTreeMap::<u32, BTreeMap<String, Presence>>::new();
-        // Forget the peers that have left, and collect the presence of the others on each link.
+        let mut presence_by_link = BTreeMap::<u32, BTreeMap<String, Presence>>::new();
+        // Forget the peers that have left, and collect for each link whether the others are still reachable there.
         self.peers.retain(|node, peer| {
             let Some(probes) = probes(node) else { return false };
             let is_heard = now < peer.last_message + ROUND * (MISSED_ROUNDS + 1);
             peer.ports.retain(|link, _| links.contains(link));
             for (link, port) in &mut peer.ports {
                 let presence = port.update_presence(*link, &probes, is_heard);
-                by_link.entry(*link).or_default().insert(node.clone(), presence);
+                presence_by_link.entry(*link).or_default().insert(node.clone(), presence);
             }
             true
         });
 
-        self.searches.retain(|link, _| by_link.contains_key(link));
-        let previous = std::mem::take(&mut self.verdict);
-        for (link, peers) in by_link {
-            self.judge_link(link, &peers, &previous);
+        self.searches.retain(|link, _| presence_by_link.contains_key(link));
+        let previous = std::mem::take(&mut self.dead_links);
+        for (link, peers) in presence_by_link {
+            self.find_dead_ports(link, &peers, &previous);
         }
-        &self.verdict
+        &self.dead_links
     }
 
-    /// Decides who is at fault where `peers` are no longer heard on `link`, and adds that to the verdict. It is this
-    /// host's own port if no peer and no other neighbour is heard there, and otherwise the ports of the lost peers.
-    fn judge_link(&mut self, link: u32, peers: &BTreeMap<String, Presence>, previous: &DeadLinks) {
-        let lost = count_peers(peers, Presence::Lost);
-        let overdue = count_peers(peers, Presence::Overdue);
-        let mut own_port_works = count_peers(peers, Presence::Present) > 0;
-
-        let needs_search = !own_port_works && lost > 0;
-        // A new search waits until no peer is merely overdue.
-        let may_search = overdue == 0 || self.searches.contains_key(&link);
-
-        if !needs_search {
-            self.searches.remove(&link);
-        } else if may_search {
-            // No peer is heard here, so a search for other hosts must tell whose port has failed.
-            let search = self.searches.entry(link).or_default();
-            let has_timed_out = search.unanswered >= MISSED_ROUNDS;
-            // Without a third host, nothing tells which of two ports has failed.
-            let has_third_host = search.has_neighbours || lost > 1;
-            if has_timed_out && has_third_host {
-                self.verdict.own.insert(link);
-                return;
-            }
-            own_port_works = search.has_heard || has_timed_out;
+    /// Decides whose port has failed if some of the `peers` are no longer heard on `link`, and adds it to `dead_links`:
+    /// this host's own, or those of the lost peers. While that is undecided, the peers of the `previous` result stay.
+    fn find_dead_ports(
+        &mut self,
+        link: u32,
+        peers: &BTreeMap<String, Presence>,
+        previous: &DeadLinks,
+    ) {
+        let own_port = self.update_search(link, peers);
+        if own_port == OwnPort::Dead {
+            self.dead_links.own.insert(link);
+            return;
         }
 
         for (node, presence) in peers {
-            let is_peer_at_fault = own_port_works || previous.has_peer(node, link);
+            let is_peer_at_fault = own_port == OwnPort::Works || previous.has_peer(node, link);
             if *presence == Presence::Lost && is_peer_at_fault {
-                self.verdict.peers.entry(node.clone()).or_default().insert(link);
+                self.dead_links.peers.entry(node.clone()).or_default().insert(link);
             }
+        }
+    }
+
+    /// Returns what is known about this host's own port on `link`. If none of the `peers` is heard there, a search for
+    /// other hosts must tell; this starts and ends that search.
+    fn update_search(&mut self, link: u32, peers: &BTreeMap<String, Presence>) -> OwnPort {
+        let lost_peers = count_peers(peers, Presence::Lost);
+        let hears_peer = count_peers(peers, Presence::Present) > 0;
+        if hears_peer || lost_peers == 0 {
+            self.searches.remove(&link);
+            return if hears_peer { OwnPort::Works } else { OwnPort::Unknown };
+        }
+
+        // Start no new search while some peer is late but not yet lost.
+        let has_overdue_peer = count_peers(peers, Presence::Overdue) > 0;
+        if has_overdue_peer && !self.searches.contains_key(&link) {
+            return OwnPort::Unknown;
+        }
+
+        let search = self.searches.entry(link).or_default();
+        let has_timed_out = search.unanswered_requests >= MISSED_ROUNDS;
+        // With only one peer and no other host on the link, nothing tells which port has failed, so the peer is blamed.
+        let has_third_host = search.has_neighbours || lost_peers > 1;
+        if has_timed_out && has_third_host {
+            OwnPort::Dead
+        } else if search.is_answered || has_timed_out {
+            OwnPort::Works
+        } else {
+            OwnPort::Unknown
         }
     }
 }
@@ -224,24 +251,30 @@ impl Port {
 
         if probe_here == Liveness::Up {
             self.trusts_probes = true;
-            self.missed = 0;
+            self.missed_heartbeats = 0;
             return Presence::Present;
         }
-        let seems_gone = is_down_elsewhere || !is_heard;
-        if seems_gone && !is_up_elsewhere {
+
+        let may_host_be_down = is_down_elsewhere || !is_heard;
+        if may_host_be_down && !is_up_elsewhere {
+            // A returning host answers on its links at different times, so until it has answered here again, a failed
+            // probe does not show a dead port.
             self.trusts_probes = false;
             return Presence::Absent;
         }
 
-        // The verdict must outlast the probes, which end when the peer releases its Leases.
+        // Probes that fail only here show a dead port. That is stored as missed heartbeats, because the probes end when
+        // the peer releases its Leases.
         if probe_here == Liveness::Down && self.trusts_probes && is_up_elsewhere {
-            self.missed = MISSED_ROUNDS;
+            self.missed_heartbeats = MISSED_ROUNDS;
         }
 
         // One miss is normal: a heartbeat may have arrived on another link first.
-        if self.missed >= MISSED_ROUNDS {
+        let has_missed_heartbeats = self.missed_heartbeats > 1;
+        let is_probe_unanswered = probe_here != Liveness::Unknown;
+        if self.missed_heartbeats >= MISSED_ROUNDS {
             Presence::Lost
-        } else if probe_here != Liveness::Unknown || self.missed > 1 {
+        } else if is_probe_unanswered || has_missed_heartbeats {
             Presence::Overdue
         } else if is_heard {
             Presence::Present
@@ -298,18 +331,20 @@ mod tests {
                         self.watch.hear_neighbour(link);
                     }
                 }
-                self.watch.judge(self.now, &[SECOND].into(), probes);
+                self.watch.update_dead_links(self.now, &[SECOND].into(), probes);
                 self.now += Duration::from_millis(20);
             }
-            self.watch.verdict.clone()
+            self.watch.dead_links.clone()
         }
     }
 
     #[test]
     fn one_silent_peer_has_lost_its_own_port() {
-        let verdict = Host::beside(2).run(20, &[[Up, Down], [Up, Up]]);
+        let dead_links = Host::beside(2).run(20, &[[Up, Down], [Up, Up]]);
         assert!(
-            verdict.has_peer("0", SECOND) && verdict.peers.len() == 1 && verdict.own.is_empty()
+            dead_links.has_peer("0", SECOND)
+                && dead_links.peers.len() == 1
+                && dead_links.own.is_empty()
         );
     }
 
@@ -318,8 +353,8 @@ mod tests {
         let mut host = Host::beside(2);
         assert_eq!(host.run(100, &[[Up, Down]; 2]), DeadLinks::default());
 
-        let verdict = host.run(100, &[[Up, Down]; 2]);
-        assert!(verdict.own.contains(&SECOND) && verdict.peers.is_empty());
+        let dead_links = host.run(100, &[[Up, Down]; 2]);
+        assert!(dead_links.own.contains(&SECOND) && dead_links.peers.is_empty());
         assert_eq!(host.run(20, &[[Up, Up]; 2]), DeadLinks::default());
     }
 

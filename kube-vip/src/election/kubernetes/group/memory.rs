@@ -17,11 +17,11 @@ use crate::linux::{StateFile, beat, run_dir};
 
 /// The content of `INSTANCE.election.state`, format 1.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Memory {
+pub(super) struct SavedState {
     /// The private key. A new one could not be published without the API server.
     pub(super) seed: String,
     is_published: bool,
-    agents: BTreeMap<String, Agent>,
+    agents: BTreeMap<String, SavedAgent>,
     /// Each Lease's newest epoch, and whether this host owns it.
     leases: BTreeMap<u64, (u32, bool)>,
     /// When the current API outage began, since boot.
@@ -30,14 +30,14 @@ pub(super) struct Memory {
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Agent {
+struct SavedAgent {
     card: Card,
     is_expected: bool,
     /// The interfaces on which it was heard.
     links: Vec<u32>,
 }
 
-impl Memory {
+impl SavedState {
     /// The time until the next save, which is longer while a new agent could read the Leases from the API server.
     fn save_interval(&self) -> Duration {
         if self.is_published && self.outage.is_none() { ROUND } else { 2 * BEAT }
@@ -50,7 +50,7 @@ impl Memory {
         for (node, agent) in &self.agents {
             directory.insert(node, agent.card.clone(), agent.is_expected);
         }
-        directory.update(group);
+        directory.apply_to(group);
 
         group.restore_outage(self.outage);
         for (node, agent) in self.agents {
@@ -66,7 +66,7 @@ impl Memory {
     fn capture(seed: &str, directory: &Directory, group: &Group) -> Self {
         let mut agents = BTreeMap::new();
         for (node, agent) in &directory.agents {
-            let saved = Agent {
+            let saved = SavedAgent {
                 card: agent.card.clone(),
                 is_expected: agent.is_expected,
                 links: group.links_of(node),
@@ -89,31 +89,33 @@ impl Memory {
     }
 }
 
-/// Writes the group's state to `file` whenever it has changed, until `end` resolves, and once more then.
+/// Periodically writes the state of the agents' group, with the private key `seed`, to `file` if it has changed. When
+/// `stop` resolves, it does so once more and returns. Only the first failure is logged.
 pub(super) async fn save(
     shared: Arc<Shared>,
     file: StateFile,
     seed: String,
-    mut end: oneshot::Receiver<()>,
+    mut stop: oneshot::Receiver<()>,
 ) {
+    // Without a volume, the file would be lost with the container, and would put the private key on disk.
     if run_dir::lacks_volume() {
         return;
     }
 
-    let mut saved = Memory::default();
+    let mut saved = SavedState::default();
     let mut has_warned = false;
     loop {
         let deadline = beat::after(Instant::now(), saved.save_interval());
-        let is_last = timeout_at(deadline, &mut end).await.is_ok();
+        let is_stopping = timeout_at(deadline, &mut stop).await.is_ok();
 
-        let memory = {
+        let state = {
             let directory = shared.directory();
-            shared.group.with(|group| Memory::capture(&seed, &directory, group))
+            shared.group.with(|group| SavedState::capture(&seed, &directory, group))
         };
-        if memory != saved {
-            saved = memory.clone();
-            let writer = file.clone();
-            let result = tokio::task::spawn_blocking(move || writer.write(&memory)).await;
+        if state != saved {
+            saved = state.clone();
+            let task_file = file.clone();
+            let result = tokio::task::spawn_blocking(move || task_file.write(&state)).await;
             if let Ok(Err(error)) = result
                 && !has_warned
             {
@@ -123,7 +125,7 @@ pub(super) async fn save(
             }
         }
 
-        if is_last {
+        if is_stopping {
             return;
         }
     }

@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 
 use self::directory::{Card, Cards, Directory};
 use self::link_watch::LinkWatch;
-use self::memory::Memory;
+use self::memory::SavedState;
 use self::runner::Runner;
 #[cfg(feature = "testing")]
 pub use self::wire::claim;
@@ -129,16 +129,16 @@ fn now() -> Duration {
 }
 
 /// The previous agent's private key and state, or else a new key.
-fn load_or_generate(file: &StateFile) -> anyhow::Result<(wire::Key, Memory)> {
-    if let Ok((memory, _)) = file.read::<Memory>()
-        && let Some(seed) = wire::parse_key(&memory.seed)
+fn load_or_generate(file: &StateFile) -> anyhow::Result<(wire::Key, SavedState)> {
+    if let Ok((saved, _)) = file.read::<SavedState>()
+        && let Some(seed) = wire::parse_key(&saved.seed)
     {
-        return Ok((seed, memory));
+        return Ok((seed, saved));
     }
 
     let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok();
     let seed = random.context("failed to generate a key")?.expose();
-    Ok((seed, Memory::default()))
+    Ok((seed, SavedState::default()))
 }
 
 /// Opens the packet socket on which the agents broadcast their claims to Leases.
@@ -148,7 +148,8 @@ fn open_claim_socket() -> std::io::Result<AsyncPacketSocket> {
     AsyncPacketSocket::new(socket)
 }
 
-/// The interfaces on which each Lease's addresses are answered. Routed and tunnelled addresses need none.
+/// The Ethernet interfaces on which each Lease's addresses are answered. Routed and tunnelled addresses need none, so
+/// their Lease may have an empty set. A Lease with no address that this host can serve is left out.
 fn interfaces_by_lease<'a>(
     config: &'a Config,
     links: &Links,
@@ -159,9 +160,11 @@ fn interfaces_by_lease<'a>(
             Some(name) if !vip.is_routed() => ethernet_index(links, name),
             _ => None,
         };
-        let needs_no_interface = vip.is_routed() || config.wireguard.is_some();
-        if interface.is_some() || needs_no_interface {
-            by_lease.entry(vip.lease()).or_default().extend(interface);
+
+        if let Some(index) = interface {
+            by_lease.entry(vip.lease()).or_default().insert(index);
+        } else if vip.is_routed() || config.wireguard.is_some() {
+            by_lease.entry(vip.lease()).or_default();
         }
     }
     by_lease
@@ -184,36 +187,27 @@ impl GroupTasks {
         Membership { port, has_services, nodes }: Membership,
         connections: Connections,
     ) -> anyhow::Result<Self> {
+        // The saved state is valid only for the same node, main Lease and kind of agent.
         let scope = format!("{} {} {has_services}", main.name, main.lease);
         let file = StateFile::new(&run_dir(), &config.instance, "election", &scope);
-        let (seed, memory) = load_or_generate(&file)?;
+        let (seed, saved) = load_or_generate(&file)?;
+
         let signer = Signer::new(&seed).context("failed to derive a key")?;
         let mesh_keys = Keys::from_seed(&seed).context("failed to derive the replication key")?;
-        let frames = open_claim_socket()
+        let claim_socket = open_claim_socket()
             .context("failed to open a packet socket; add the capability NET_RAW")?;
 
-        let node = main.name.clone();
         let key = signer.public_key();
-        let mut directory = Directory::new(node.clone(), key.clone(), has_services);
-        let mut group = Group::new(node.clone());
-        memory.restore(&mut directory, &mut group);
-
-        let (claims, dropped_claims) = mpsc::channel(QUEUED_FRAMES);
-        let shared = Arc::new(Shared {
-            node,
-            key: key.clone(),
-            main_lease: main.lease.clone(),
+        let (dropped_claim_sender, dropped_claims) = mpsc::channel(QUEUED_FRAMES);
+        let shared = Arc::new(Shared::new(
+            config,
+            main,
             has_services,
-            directory: Mutex::new(directory),
-            group: SharedGroup::new(group),
-            config: watch::Sender::new(config.clone()),
-            interfaces: watch::Sender::default(),
-            cards: watch::Sender::default(),
-            dropped_claims: claims,
-            costs: watch::Sender::default(),
-            detection_time: watch::Sender::default(),
-            dead_links: connections.dead_links.subscribe(),
-        });
+            key.clone(),
+            saved,
+            dropped_claim_sender,
+            connections.dead_links.subscribe(),
+        ));
         shared.read_nodes(nodes.as_ref());
 
         let mut tasks = JoinSet::new();
@@ -231,8 +225,8 @@ impl GroupTasks {
             nodes,
             signer,
             link_watch: LinkWatch::default(),
-            monitored: BTreeMap::new(),
-            frames,
+            probed_nodes: BTreeMap::new(),
+            claim_socket,
             dropped_claims,
         };
         tasks.spawn(runner.run());
@@ -243,22 +237,24 @@ impl GroupTasks {
         Ok(Self { handle: AgentGroup { shared }, mesh_keys, stop_saver, saver, _tasks: tasks })
     }
 
-    /// Sends the last claims, and saves the state.
+    /// Waits up to [`FLUSH_TIMEOUT`] until this agent's last claims have been sent to the others, and then saves the
+    /// state for the next agent.
     pub(crate) async fn stop(self) {
         let flush = async {
-            while self.handle.group().with(|group| group.has_news()) {
+            while self.handle.shared_group().with(|group| group.has_news()) {
                 sleep(FLUSH_TIMEOUT / 10).await;
             }
         };
         let _ = timeout(FLUSH_TIMEOUT, flush).await;
 
+        // Dropping the sender makes the task save once more and end.
         drop(self.stop_saver);
         let _ = self.saver.await;
     }
 }
 
 impl AgentGroup {
-    pub(super) fn group(&self) -> &SharedGroup {
+    pub(super) fn shared_group(&self) -> &SharedGroup {
         &self.shared.group
     }
 
@@ -310,12 +306,14 @@ impl AgentGroup {
         self.shared.costs.send_replace(costs.clone());
     }
 
-    /// The Leases with VIPs that have a failover delay.
+    /// The Leases with VIPs whose owner may be silent for a while before it is replaced, each with that delay and, if
+    /// this host knows it, what a move would break.
     pub(crate) fn delayed_leases(&self) -> Vec<DelayedLease> {
         let vips = self.shared.config.borrow().vips.clone();
         let keys: BTreeSet<_> = vips.records().map(|vip| vip.lease().cloned()).collect();
 
         let mut delayed = Vec::new();
+        // The main Lease has the key `None`.
         for key in keys {
             let cost = self.shared.costs.borrow().get(&key).cloned();
             let name = key.unwrap_or_else(|| self.shared.main_lease.clone());
@@ -327,7 +325,7 @@ impl AgentGroup {
         delayed
     }
 
-    /// See [`Group::has_better_owner`]; for the main Lease.
+    /// Whether another agent has the API server and would take the main Lease at once; `None` if agents are not heard.
     pub(super) fn has_better_owner(&self) -> Option<bool> {
         let lease = LeaseId::of(&self.shared.main_lease);
         self.shared.group.with(|group| group.has_better_owner(now(), lease))
@@ -343,7 +341,7 @@ impl AgentGroup {
         let cards = roster::cards(annotations);
         let mut directory = self.shared.directory();
         directory.read_cards(&cards);
-        self.shared.group.with(|group| directory.update(group));
+        self.shared.group.with(|group| directory.apply_to(group));
         self.shared.cards.send_replace(Some(cards));
     }
 
@@ -357,7 +355,8 @@ impl AgentGroup {
         self.shared.directory().agents.values().any(|agent| agent.macs.contains(&mac))
     }
 
-    /// See [`LinkWatch::detection_time`]. Zero unless this interface is such a port.
+    /// If `interface` has failed with its carrier up, for how long it had been dead when that was noticed. Zero
+    /// otherwise.
     pub(super) fn dead_port_detection_time(&self, interface: u32) -> Duration {
         let is_dead = self.shared.dead_links.borrow().own.contains(&interface);
         if is_dead { *self.shared.detection_time.borrow() } else { Duration::ZERO }
@@ -383,7 +382,7 @@ impl AgentGroup {
     }
 
     /// Whether an agent is heard without the API server, while this one reaches it.
-    pub(super) fn is_outdated(&self, node: &str) -> bool {
+    pub(super) fn peer_lacks_api(&self, node: &str) -> bool {
         self.shared.group.with(|group| group.is_outdated(now(), node))
     }
 
@@ -433,6 +432,39 @@ impl AgentGroup {
 }
 
 impl Shared {
+    /// Creates the state that the group's tasks share, with the agents and Leases that the previous agent has `saved`.
+    /// `main` has the settings of the main Lease, and `key` is this agent's public key.
+    fn new(
+        config: &Config,
+        main: &Settings,
+        has_services: bool,
+        key: String,
+        saved: SavedState,
+        dropped_claims: mpsc::Sender<(IpAddr, Mac)>,
+        dead_links: watch::Receiver<DeadLinks>,
+    ) -> Self {
+        let node = main.name.clone();
+        let mut directory = Directory::new(node.clone(), key.clone(), has_services);
+        let mut group = Group::new(node.clone());
+        saved.restore(&mut directory, &mut group);
+
+        Self {
+            node,
+            key,
+            main_lease: main.lease.clone(),
+            has_services,
+            directory: Mutex::new(directory),
+            group: SharedGroup::new(group),
+            config: watch::Sender::new(config.clone()),
+            interfaces: watch::Sender::default(),
+            cards: watch::Sender::default(),
+            dropped_claims,
+            costs: watch::Sender::default(),
+            detection_time: watch::Sender::default(),
+            dead_links,
+        }
+    }
+
     fn directory(&self) -> MutexGuard<'_, Directory> {
         self.directory.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -446,6 +478,6 @@ impl Shared {
 
         let mut directory = self.directory();
         directory.read_nodes(nodes, |node| self.group.with(|group| group.is_holder(node)));
-        self.group.with(|group| directory.update(group));
+        self.group.with(|group| directory.apply_to(group));
     }
 }

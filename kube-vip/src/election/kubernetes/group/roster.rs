@@ -37,21 +37,22 @@ struct Roster<'a> {
     shared: &'a Shared,
     own_card: Card,
     /// When each listed agent was last heard, or else first listed.
-    heard: BTreeMap<String, Instant>,
+    last_heard: BTreeMap<String, Instant>,
     is_holder: bool,
 }
 
 impl Roster<'_> {
-    /// Updates this agent's card, when each `listed` agent was last heard, and whether this host is a holder.
+    /// Updates the addresses in this agent's card, when each of the agents that are `listed` on the main Lease was last
+    /// heard, and whether this host holds a Lease. A newly listed agent counts as just heard.
     fn refresh(&mut self, listed: &Cards) {
         self.own_card.addresses.clone_from(&self.shared.config.borrow().local_peer.addresses);
 
-        self.heard.retain(|name, _| listed.contains_key(name));
+        self.last_heard.retain(|name, _| listed.contains_key(name));
         self.shared.group.with(|group| {
             for name in listed.keys() {
-                let is_newly_listed = !self.heard.contains_key(name);
+                let is_newly_listed = !self.last_heard.contains_key(name);
                 if group.hears(now(), name) || is_newly_listed {
-                    self.heard.insert(name.clone(), Instant::now());
+                    self.last_heard.insert(name.clone(), Instant::now());
                 }
             }
             self.is_holder = group.holds_any();
@@ -63,7 +64,7 @@ impl Roster<'_> {
     fn amend(&self, mut cards: Cards) -> Cards {
         let node = &self.shared.node;
         if self.is_holder {
-            cards.retain(|name, _| name == node || !self.is_gone(name));
+            cards.retain(|name, _| name == node || !self.is_long_silent(name));
         }
         if cards.len() < MAX_CARDS || cards.contains_key(node) {
             cards.insert(node.clone(), self.own_card.clone());
@@ -71,31 +72,33 @@ impl Roster<'_> {
         cards
     }
 
-    fn is_gone(&self, node: &str) -> bool {
-        self.heard.get(node).is_some_and(|time| time.elapsed() > FORGET_AFTER)
+    fn is_long_silent(&self, node: &str) -> bool {
+        self.last_heard.get(node).is_some_and(|time| time.elapsed() > FORGET_AFTER)
     }
 }
 
 /// Keeps this agent's card, with its key and addresses, in an annotation of the main Lease. It writes whenever the
-/// Lease lacks the current card, or lists an agent that is gone.
+/// Lease lacks the current card, and the holder also removes the cards of agents that have long been silent.
 pub(super) async fn maintain(
     shared: Arc<Shared>,
     server: Access,
     lease: LeaseName,
     own_card: Card,
 ) {
-    let mut roster = Roster { shared: &shared, own_card, heard: BTreeMap::new(), is_holder: false };
-    let mut versions = shared.cards.subscribe();
-    versions.mark_changed();
+    let mut roster =
+        Roster { shared: &shared, own_card, last_heard: BTreeMap::new(), is_holder: false };
+    let mut listed_cards = shared.cards.subscribe();
+    listed_cards.mark_changed();
 
-    while versions.changed().await.is_ok() {
-        let Some(listed) = versions.borrow_and_update().clone() else { continue };
+    while listed_cards.changed().await.is_ok() {
+        let Some(listed) = listed_cards.borrow_and_update().clone() else { continue };
         roster.refresh(&listed);
         let is_up_to_date = roster.amend(listed.clone()) == listed;
         if is_up_to_date {
             continue;
         }
 
+        // The Lease may have changed since `listed` was read, so amend the cards that it has when it is written.
         let write = lease::annotate(&server, &lease, |annotations| {
             let amended = roster.amend(cards(annotations));
             if let Ok(text) = serde_json::to_string(&amended) {
@@ -106,7 +109,8 @@ pub(super) async fn maintain(
             debug!(%lease, %error, "failed to list this agent on the Lease");
         }
 
-        // Jitter separates agents that start together, and bounds the writes of two that share a name.
+        // The pause limits the writes if two agents share a node name and overwrite each other. Its jitter separates
+        // agents that start together.
         let jitter_percent = (RandomState::new().hash_one(()) % 100) as u32;
         sleep(RETRY_INTERVAL + RETRY_INTERVAL * jitter_percent / 100).await;
     }

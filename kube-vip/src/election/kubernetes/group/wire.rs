@@ -24,13 +24,14 @@ use crate::view::Mac;
 pub(super) const ETHERTYPE: u16 = 0x88b5;
 
 const PREFIX: [u8; 5] = *b"kvlc\x01";
-const HAS_API: u8 = 1;
+const FLAG_HAS_API: u8 = 1;
 /// A flag that earlier releases do not set.
-const LISTS_MACS: u8 = 2;
+const FLAG_LISTS_MACS: u8 = 2;
 const MAC_KIND: u8 = 128;
-const HEADER: usize = 48;
-const ENTRY: usize = 13;
-const SIGNATURE: usize = 64;
+const HEADER_LEN: usize = 48;
+const ENTRY_LEN: usize = 13;
+const MAC_PADDING_LEN: usize = 6;
+const SIGNATURE_LEN: usize = 64;
 
 /// Keeps a datagram within IPv6's minimum MTU.
 const MAX_ENTRIES: usize = 80;
@@ -47,18 +48,18 @@ pub(super) fn parse_key(text: &str) -> Option<Key> {
 }
 
 pub(super) struct Signer {
-    pair: Ed25519KeyPair,
+    key_pair: Ed25519KeyPair,
     sequence: u64,
 }
 
 impl Signer {
     pub(super) fn new(seed: &Key) -> Option<Self> {
-        let pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
-        Some(Self { pair, sequence: 0 })
+        let key_pair = Ed25519KeyPair::from_seed_unchecked(seed).ok()?;
+        Some(Self { key_pair, sequence: 0 })
     }
 
     pub(super) fn public_key(&self) -> String {
-        STANDARD.encode(self.pair.public_key())
+        STANDARD.encode(self.key_pair.public_key())
     }
 
     /// Encodes the claims in `message` and this host's `macs` as signed datagrams of at most [`MAX_ENTRIES`] entries
@@ -70,32 +71,42 @@ impl Signer {
             entries.put_u32(*epoch);
             entries.put_u8(*kind as u8);
         }
-        // A MAC address is padded to the size of a claim.
+        // A MAC address is padded to the size of a claim, and has a marker in place of the claim's kind.
         for Mac(octets) in macs {
             entries.put_slice(octets);
-            entries.put_bytes(0, 6);
+            entries.put_bytes(0, MAC_PADDING_LEN);
             entries.put_u8(MAC_KIND);
         }
 
         if entries.is_empty() {
             return vec![self.sign(message.has_api, &[])];
         }
-        entries.chunks(MAX_ENTRIES * ENTRY).map(|part| self.sign(message.has_api, part)).collect()
+        entries
+            .chunks(MAX_ENTRIES * ENTRY_LEN)
+            .map(|part| self.sign(message.has_api, part))
+            .collect()
     }
 
-    /// Builds one signed datagram from encoded `entries`.
+    /// Builds one datagram from a header, the encoded `entries` and a signature, and advances the sequence number.
+    /// `has_api` tells the receivers whether this agent reaches the API server.
     fn sign(&mut self, has_api: bool, entries: &[u8]) -> Vec<u8> {
-        // A key outlives its process, but not a reboot, so the time since boot keeps its sequence numbers rising.
+        // A restarted agent keeps its key until the next reboot, so the time since boot keeps the numbers rising.
         self.sequence = boot_time().max(self.sequence + 1);
 
+        let mut flags = FLAG_LISTS_MACS;
+        if has_api {
+            flags |= FLAG_HAS_API;
+        }
+        let entry_count = entries.len() / ENTRY_LEN;
+
         let mut bytes = PREFIX.to_vec();
-        bytes.put_u8(LISTS_MACS | if has_api { HAS_API } else { 0 });
-        bytes.put_u16((entries.len() / ENTRY) as u16);
-        bytes.put_slice(self.pair.public_key().as_ref());
+        bytes.put_u8(flags);
+        bytes.put_u16(entry_count as u16);
+        bytes.put_slice(self.key_pair.public_key().as_ref());
         bytes.put_u64(self.sequence);
         bytes.put_slice(entries);
 
-        let signature = self.pair.sign(&bytes);
+        let signature = self.key_pair.sign(&bytes);
         bytes.put_slice(signature.as_ref());
         bytes
     }
@@ -105,7 +116,7 @@ impl Signer {
 pub(super) struct Envelope<'a> {
     pub(super) key: &'a Key,
     pub(super) sequence: u64,
-    pub(super) signature: &'a [u8; SIGNATURE],
+    pub(super) signature: &'a [u8; SIGNATURE_LEN],
     flags: u8,
     signed: &'a [u8],
 }
@@ -120,7 +131,7 @@ impl<'a> Envelope<'a> {
         let (key, rest) = rest.split_first_chunk()?;
         let sequence = u64::from_be_bytes(*rest.first_chunk()?);
 
-        let signed_length = HEADER + ENTRY * usize::from(u16::from_be_bytes(entry_count));
+        let signed_length = HEADER_LEN + ENTRY_LEN * usize::from(u16::from_be_bytes(entry_count));
         let (signed, rest) = bytes.split_at_checked(signed_length)?;
         let signature = rest.first_chunk()?;
         Some(Self { key, sequence, signature, flags, signed })
@@ -128,7 +139,7 @@ impl<'a> Envelope<'a> {
 
     /// Verifies the signature with the key in the header, and decodes the message. Returns `None` if it is forged.
     /// Claims of unknown kinds are skipped.
-    pub(super) fn open(&self) -> Option<Message> {
+    pub(super) fn verify(&self) -> Option<Message> {
         UnparsedPublicKey::new(&ED25519, self.key).verify(self.signed, self.signature).ok()?;
 
         let mut claims = Vec::new();
@@ -140,18 +151,21 @@ impl<'a> Envelope<'a> {
                 claims.push((lease, Claim { kind, epoch }));
             }
         }
-        Some(Message::new(self.flags & HAS_API != 0, claims))
+
+        let has_api = self.flags & FLAG_HAS_API != 0;
+        Some(Message::new(has_api, claims))
     }
 
     /// The MAC addresses that the sender lists; `None` if it is an older version that lists none. Trust them only after
-    /// [`Self::open`] has succeeded.
+    /// [`Self::verify`] has succeeded.
     pub(super) fn macs(&self) -> Option<Vec<Mac>> {
-        if self.flags & LISTS_MACS == 0 {
+        if self.flags & FLAG_LISTS_MACS == 0 {
             return None;
         }
 
         let mut macs = Vec::new();
         for entry in self.entries() {
+            // An entry's last byte is its kind. One for a MAC address starts with that address.
             if entry.last() == Some(&MAC_KIND) {
                 macs.push(Mac(*entry.first_chunk()?));
             }
@@ -159,8 +173,9 @@ impl<'a> Envelope<'a> {
         Some(macs)
     }
 
-    fn entries(&self) -> &[[u8; ENTRY]] {
-        self.signed[HEADER..].as_chunks().0
+    fn entries(&self) -> &[[u8; ENTRY_LEN]] {
+        let (entries, _remainder) = self.signed[HEADER_LEN..].as_chunks();
+        entries
     }
 }
 
@@ -168,9 +183,9 @@ impl<'a> Envelope<'a> {
 #[cfg(feature = "testing")]
 pub fn claim(bytes: &[u8]) {
     if let Some(envelope) = Envelope::parse(bytes)
-        && let Some(message) = envelope.open()
+        && let Some(message) = envelope.verify()
     {
-        assert!(message.claims.len() * ENTRY < bytes.len());
+        assert!(message.claims.len() * ENTRY_LEN < bytes.len());
     }
 }
 
@@ -195,7 +210,7 @@ mod tests {
                 datagrams.iter().map(|it| Envelope::parse(it).unwrap()).collect();
             assert!(envelopes.is_sorted_by(|one, next| one.sequence < next.sequence));
             assert_eq!(format_key(envelopes[0].key), signer.public_key());
-            let read = envelopes.iter().flat_map(|it| it.open().unwrap().claims).collect();
+            let read = envelopes.iter().flat_map(|it| it.verify().unwrap().claims).collect();
             assert_eq!(Message::new(true, read), message(claims));
         }
     }
@@ -204,12 +219,12 @@ mod tests {
     fn any_changed_or_missing_byte_is_rejected() {
         let bytes =
             Signer::new(&[7; 32]).unwrap().encode(&message(2), &[Mac([2; 6])].into()).remove(0);
-        let open = |bytes: &[u8]| Envelope::parse(bytes)?.open();
-        assert_eq!(open(&bytes), Some(message(2)));
+        let verify = |bytes: &[u8]| Envelope::parse(bytes)?.verify();
+        assert_eq!(verify(&bytes), Some(message(2)));
         for at in 0..bytes.len() {
             let mut changed = bytes.clone();
             changed[at] ^= 1;
-            assert_eq!((open(&changed), open(&bytes[..at])), (None, None), "byte {at}");
+            assert_eq!((verify(&changed), verify(&bytes[..at])), (None, None), "byte {at}");
         }
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use super::directory::{Card, Rejection};
-use super::link_check::{Addresses, Answer, LinkChecker, Outcome, Witness};
+use super::link_check::{Addresses, Answer, FrameSender, LinkChecker, Outcome};
 use super::link_watch::LinkWatch;
 use super::wire::{ETHERTYPE, Signer};
 use super::{Connections, QUEUED_FRAMES, Shared, now};
@@ -48,8 +48,8 @@ pub(super) struct Runner {
     pub(super) signer: Signer,
     pub(super) link_watch: LinkWatch,
     /// The probed nodes, and when the group last asked for each.
-    pub(super) monitored: BTreeMap<String, Duration>,
-    pub(super) frames: AsyncPacketSocket,
+    pub(super) probed_nodes: BTreeMap<String, Duration>,
+    pub(super) claim_socket: AsyncPacketSocket,
     /// Claims that the eBPF programs have dropped before a packet socket could see them.
     pub(super) dropped_claims: mpsc::Receiver<(IpAddr, Mac)>,
 }
@@ -83,51 +83,58 @@ impl UdpSenders {
 }
 
 impl Runner {
-    /// The I/O loop of the agents' group: waits for a message from another agent, an ARP or neighbour discovery answer,
-    /// or a deadline, and then does the pending work. Never returns.
+    /// The I/O loop of the agents' group: waits for an event or a deadline, and then does the pending work. Never
+    /// returns.
     pub(super) async fn run(mut self) {
         let senders = UdpSenders::open();
         let mut checker = LinkChecker::default();
-        let mut frame = [0; FRAME_LEN];
-        let mut answer = [0; ANSWER_LEN];
         let mut next_review = Duration::ZERO;
         let mut is_review_postponed = true;
 
         loop {
-            let mut wake = self.next_deadline(&checker);
+            let mut deadline = self.next_deadline(&checker);
             if is_review_postponed {
-                wake = wake.min(next_review);
+                deadline = deadline.min(next_review);
             }
-
-            let nodes = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
-            tokio::select! {
-                Ok((interface, length)) = self.frames.receive(&mut frame) => {
-                    self.receive_frame(interface, &frame[..length]).await;
-                }
-                Some(datagram) = self.connections.datagrams.receive() => {
-                    self.receive(&datagram, None).await;
-                }
-                Some((interface, length)) = checker.receive(&mut answer) => {
-                    self.handle_link_frame(&mut checker, interface, &answer[..length]);
-                }
-                Some((address, mac)) = self.dropped_claims.recv() => {
-                    checker.record_answer(address, mac, None);
-                }
-                Ok(()) = self.connections.liveness.changed() => self.read_liveness(),
-                Some(Ok(())) = nodes => self.shared.read_nodes(self.nodes.as_ref()),
-                () = self.shared.group.rescheduled() => {}
-                () = sleep(wake.saturating_sub(now())) => {}
-            }
+            self.handle_next_event(&mut checker, deadline).await;
 
             let now = now();
-            self.poll_group(&mut checker, &senders, now).await;
+            self.poll_election(&mut checker, &senders, now).await;
             self.search_links(&mut checker).await;
 
             // Any event may change which nodes are probed and which links are dead. That review is rate limited.
             is_review_postponed = now < next_review;
             if !is_review_postponed {
-                next_review = self.review();
+                next_review = self.review_peers();
             }
+        }
+    }
+
+    /// Waits until `deadline` at most for one event, and handles it: a message from another agent, an ARP or neighbour
+    /// discovery answer, new probe results, or changed Nodes. Also returns when the election has new work.
+    async fn handle_next_event(&mut self, checker: &mut LinkChecker, deadline: Duration) {
+        let mut frame = [0; FRAME_LEN];
+        let mut answer = [0; ANSWER_LEN];
+        let nodes_changed = OptionFuture::from(self.nodes.as_mut().map(watch::Receiver::changed));
+
+        tokio::select! {
+            Ok((interface, length)) = self.claim_socket.receive(&mut frame) => {
+                self.receive_frame(interface, &frame[..length]).await;
+            }
+            Some(datagram) = self.connections.datagrams.receive() => {
+                self.receive_message(&datagram, None).await;
+            }
+            Some((interface, length)) = checker.receive(&mut answer) => {
+                self.handle_link_frame(checker, interface, &answer[..length]);
+            }
+            // The eBPF programs report the answers that they drop before a socket can see them.
+            Some((address, mac)) = self.dropped_claims.recv() => {
+                checker.record_answer(address, mac, None);
+            }
+            Ok(()) = self.connections.liveness.changed() => self.read_liveness(),
+            Some(Ok(())) = nodes_changed => self.shared.read_nodes(self.nodes.as_ref()),
+            () = self.shared.group.rescheduled() => {}
+            () = sleep(deadline.saturating_sub(now())) => {}
         }
     }
 
@@ -138,7 +145,12 @@ impl Runner {
 
     /// Advances the election: sends this agent's claims to Leases if they are due, and runs the requested checks of who
     /// answers for a Lease's addresses.
-    async fn poll_group(&mut self, checker: &mut LinkChecker, senders: &UdpSenders, now: Duration) {
+    async fn poll_election(
+        &mut self,
+        checker: &mut LinkChecker,
+        senders: &UdpSenders,
+        now: Duration,
+    ) {
         let (message, requests) = self.shared.group.with(|group| {
             let message = group.poll(now);
             (message, group.take_checks(now))
@@ -148,18 +160,21 @@ impl Runner {
             self.send(message, senders);
             self.align_heartbeat();
         }
+
+        // A takeover waits until all queued messages have been read, so that it overlooks no competing claim.
         if self.shared.group.with(|group| group.must_catch_up(now)) {
-            self.catch_up().await;
+            self.read_queued_messages().await;
         }
+
         self.run_checks(checker, now, requests).await;
     }
 
     /// Updates which nodes are probed and which links are dead, and reports conflicts. Returns the earliest time of the
     /// next review, which is later the longer this one took.
-    fn review(&mut self) -> Duration {
+    fn review_peers(&mut self) -> Duration {
         let start = now();
         self.update_probed_nodes();
-        self.judge_links();
+        self.update_dead_links();
         self.report_conflicts();
 
         let end = now();
@@ -174,19 +189,19 @@ impl Runner {
         self.shared.group.with(|group| group.align_heartbeat(next_round));
     }
 
-    /// Reads all queued messages from other agents, and tells the group. It waits for this before taking a Lease over,
-    /// so that it does not overlook the holder's latest claim.
-    async fn catch_up(&mut self) {
+    /// Reads all queued messages from other agents, and tells the election up to which time it has seen them. The
+    /// election waits for this before taking a Lease over, so that it does not overlook the holder's latest claim.
+    async fn read_queued_messages(&mut self) {
         let as_of = now();
 
         let mut frame = [0; FRAME_LEN];
         for _ in 0..BACKLOG {
-            let Ok((interface, length)) = self.frames.try_receive(&mut frame) else { break };
+            let Ok((interface, length)) = self.claim_socket.try_receive(&mut frame) else { break };
             self.receive_frame(interface, &frame[..length]).await;
         }
 
         for datagram in self.connections.datagrams.take_backlog() {
-            self.receive(&datagram, None).await;
+            self.receive_message(&datagram, None).await;
         }
 
         self.shared.group.with(|group| group.caught_up(as_of));
@@ -205,33 +220,34 @@ impl Runner {
         }
     }
 
-    /// Passes an ARP or neighbour discovery frame to the checks. One from another host shows that the link works.
+    /// Passes an ARP or neighbour discovery frame to the running checks, if it has arrived on an interface with VIPs. A
+    /// frame from another host also shows the election that this host receives on that link.
     fn handle_link_frame(&mut self, checker: &mut LinkChecker, interface: u32, frame: &[u8]) {
         if !self.shared.interfaces.borrow().contains(&interface) {
             return;
         }
 
-        let witness = checker.handle_frame(interface, frame, &self.connections.links.borrow());
-        let Some(witness) = witness else { return };
+        let sender = checker.handle_frame(interface, frame, &self.connections.links.borrow());
+        let Some(sender) = sender else { return };
 
         self.link_watch.hear_neighbour(interface);
-        self.shared.group.with(|group| match witness {
-            Witness::Gateway => group.hear_gateway(now()),
-            Witness::Other => group.hear_link(now()),
+        self.shared.group.with(|group| match sender {
+            FrameSender::Gateway => group.hear_gateway(now()),
+            FrameSender::Other => group.hear_link(now()),
         });
     }
 
     async fn receive_frame(&mut self, interface: u32, frame: &[u8]) {
         if let Some((source, payload)) = frames::split(frame) {
-            self.receive(payload, Some((interface, source))).await;
+            self.receive_message(payload, Some((interface, source))).await;
         }
     }
 
     /// Handles a message from another agent. `link` is the interface and Ethernet source of its frame, or `None` if it
     /// came by UDP.
-    async fn receive(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
+    async fn receive_message(&mut self, bytes: &[u8], link: Option<(u32, Mac)>) {
         let (interface, source) = link.unzip();
-        match self.deliver(bytes, interface, source) {
+        match self.deliver_message(bytes, interface, source) {
             Ok(node) => self.hear_peer(&node, interface),
             // The pause bounds the CPU time that a flood of forged signatures can take.
             Err(Rejection::Forged) => sleep(FORGERY_PAUSE).await,
@@ -240,7 +256,7 @@ impl Runner {
     }
 
     /// Passes an authentic message to the group, and returns its sender's name.
-    fn deliver(
+    fn deliver_message(
         &self,
         bytes: &[u8],
         interface: Option<u32>,
@@ -268,7 +284,7 @@ impl Runner {
                 recipients.push(SocketAddr::new(address, agent.card.port));
             }
         }
-        let links = self.links();
+        let links = self.vip_links();
         drop(directory);
         drop(config);
 
@@ -277,7 +293,7 @@ impl Runner {
         for datagram in self.signer.encode(message, &macs) {
             for link in &links {
                 let frame = frames::broadcast(link.mac, ETHERTYPE, &datagram);
-                let _ = self.frames.send(link.index, &frame);
+                let _ = self.claim_socket.send(link.index, &frame);
             }
             for recipient in &recipients {
                 senders.send_to(&datagram, *recipient);
@@ -286,7 +302,7 @@ impl Runner {
     }
 
     /// The interfaces on which the Leases' addresses are answered.
-    fn links(&self) -> Vec<Link> {
+    fn vip_links(&self) -> Vec<Link> {
         let all = self.connections.links.borrow();
         let used = self.shared.interfaces.borrow();
         all.values().filter(|link| used.contains(&link.index)).cloned().collect()
@@ -313,24 +329,26 @@ impl Runner {
 
         let is_vip = |address: &IpAddr| config.vips.contains(address);
         let is_from_node = |answer: &Answer| self.responder(&config, answer, now).is_some();
-        for outcome in checker.poll(&self.links(), is_vip, is_from_node).await {
+        for outcome in checker.poll(&self.vip_links(), is_vip, is_from_node).await {
             self.report_outcome(&config, &outcome, now);
         }
     }
 
-    /// Tells the group who has answered for a Lease's addresses in a finished check. Of several, the least known one
-    /// counts. If a probe could not be sent, anyone may have.
+    /// Tells the election who has answered for a Lease's addresses in a finished check. If both a live agent and
+    /// another node have, the latter counts. If nobody has but a probe could not be sent, the result is unknown.
     fn report_outcome(&self, config: &Config, outcome: &Outcome, now: Duration) {
+        // `Responder::Node` is greater than `Responder::Agent`.
         let answers = outcome.answers.iter();
         let mut responder = answers.filter_map(|answer| self.responder(config, answer, now)).max();
-        if responder.is_none() && !outcome.unasked.is_empty() {
+        if responder.is_none() && !outcome.unprobed.is_empty() {
             responder = Some(Responder::Unknown);
         }
 
         self.shared.group.with(|group| group.checked(outcome.lease, outcome.started, responder));
     }
 
-    /// Whether a live agent or another node has sent `answer`. `None` for a host outside the cluster.
+    /// Classifies the sender of `answer` by its MAC address: an agent whose messages arrive, or else a host that may be
+    /// a node of the cluster. `None` for a host outside the cluster.
     fn responder(&self, config: &Config, answer: &Answer, now: Duration) -> Option<Responder> {
         let directory = self.shared.directory();
         let agent = directory.agents.iter().find(|(_, agent)| agent.macs.contains(&answer.mac));
@@ -350,7 +368,8 @@ impl Runner {
         &self,
         config: &'a Config,
     ) -> impl Iterator<Item = (LeaseId, &'a IpAddr, &'a Vip)> {
-        let main = LeaseId::of(&self.shared.main_lease);
+        let main_id = LeaseId::of(&self.shared.main_lease);
+        // Many VIPs share a Lease, so each ID is computed only once.
         let mut ids = BTreeMap::<&LeaseName, LeaseId>::new();
 
         let vips =
@@ -358,13 +377,14 @@ impl Runner {
         vips.map(move |(address, vip)| {
             let id = match vip.lease() {
                 Some(name) => *ids.entry(name).or_insert_with(|| LeaseId::of(name)),
-                None => main,
+                None => main_id,
             };
             (id, address, vip)
         })
     }
 
-    /// The addresses that each requested Lease has on a link. Every request has an entry.
+    /// For the Lease of each request, its addresses that are announced on a link, each with the index of its interface.
+    /// Every request gets an entry, even an empty one.
     fn addresses_by_lease(
         &self,
         config: &Config,
@@ -387,37 +407,37 @@ impl Runner {
         by_lease
     }
 
-    /// Whether the sender of `answer` may be a node of the cluster. False only where the MAC addresses of all nodes are
-    /// known.
+    /// Whether the sender of `answer` may be a node of the cluster. It is if it has a peer's MAC address, and it may be
+    /// unless the MAC addresses of all nodes are known.
     fn may_be_node(&self, config: &Config, answer: &Answer) -> bool {
-        let Answer { mac, address, interface: link } = *answer;
-
+        // Look for the sender among the peers on the interface where the answer has arrived.
         let hops = self.connections.hops.borrow();
         let mut has_peer_on_link = false;
         for peer_address in config.remote_peers.iter().flat_map(|peer| &peer.addresses) {
             match hops.get(peer_address) {
-                Some(Hop::Neighbour { mac: peer_mac, interface }) if *interface == link => {
-                    if *peer_mac == mac {
+                Some(Hop::Neighbour { mac, interface }) if *interface == answer.interface => {
+                    if *mac == answer.mac {
                         return true;
                     }
                     has_peer_on_link = true;
                 }
-                Some(Hop::Unresolved { interface }) if *interface == link => {
+                Some(Hop::Unresolved { interface }) if *interface == answer.interface => {
                     has_peer_on_link = true;
                 }
                 _ => {}
             }
         }
 
-        let is_alone = self.nodes.is_some() && config.remote_peers.is_empty();
-        let knows_peers = has_peer_on_link || is_alone;
+        // The sender may still be a node if no peer is known on this link, or if some nodes run no agent.
+        let is_only_node = self.nodes.is_some() && config.remote_peers.is_empty();
+        let knows_peers = has_peer_on_link || is_only_node;
         let knows_all_nodes = knows_peers && config.features.agentless_nodes.is_empty();
         if !knows_all_nodes {
             return true;
         }
 
         // Whichever node owns an address with a macvlan answers with the macvlan's MAC address.
-        config.vips.macvlan(&address).is_some_and(|macvlan| Mac(macvlan.mac) == mac)
+        config.vips.macvlan(&answer.address).is_some_and(|macvlan| Mac(macvlan.mac) == answer.mac)
     }
 
     /// If another agent has answered for addresses of this host's Leases, asks the main loop to announce them again.

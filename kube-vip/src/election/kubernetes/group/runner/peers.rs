@@ -24,14 +24,14 @@ impl Runner {
     /// than [`LINGER_TIME`] ago.
     pub(super) fn update_probed_nodes(&mut self) {
         let now = now();
-        self.monitored.retain(|_, requested_at| now < *requested_at + LINGER_TIME);
+        self.probed_nodes.retain(|_, requested_at| now < *requested_at + LINGER_TIME);
         for node in self.shared.group.with(|group| group.monitored()) {
-            self.monitored.insert(node, now);
+            self.probed_nodes.insert(node, now);
         }
 
-        let hosts = self.monitored_addresses(now);
-        if self.connections.heartbeats.borrow().for_election != hosts {
-            self.connections.heartbeats.send_modify(|wanted| wanted.for_election = hosts);
+        let addresses = self.probed_addresses(now);
+        if self.connections.heartbeats.borrow().for_election != addresses {
+            self.connections.heartbeats.send_modify(|wanted| wanted.for_election = addresses);
             self.read_liveness();
         }
     }
@@ -40,14 +40,15 @@ impl Runner {
     ///
     /// A node that the group no longer asks for is included only if it has several links: it may have released its
     /// Leases because one has failed, which the probes are about to show.
-    fn monitored_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
+    fn probed_addresses(&self, now: Duration) -> BTreeSet<IpAddr> {
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
 
         let mut addresses = BTreeSet::new();
-        for (node, requested_at) in &self.monitored {
+        for (node, requested_at) in &self.probed_nodes {
             let Some(agent) = directory.agents.get(node) else { continue };
             let by_link = self.addresses_by_link(node, &agent.card, &config);
+            // The caller has just set the time of each node that is still requested to `now`.
             let is_still_requested = *requested_at == now;
             if is_still_requested || by_link.len() > 1 {
                 addresses.extend(primary_address(&agent.card, &config));
@@ -79,8 +80,14 @@ impl Runner {
         let config = self.shared.config.borrow();
         let Some(agent) = directory.agents.get(node) else { return };
         let primary = primary_address(&agent.card, &config);
-        let link = link.or_else(|| self.link_to(&primary?));
 
+        // A UDP message is taken to have come over the link that leads to the agent's primary address.
+        let link = match (link, primary) {
+            (None, Some(primary)) => self.link_to(&primary),
+            _ => link,
+        };
+
+        // The failure detector knows hosts by address, so credit the agent's address on that link.
         let address_on_link =
             link.and_then(|link| self.addresses_by_link(node, &agent.card, &config).remove(&link));
         if let Some(sender) = address_on_link.or(primary) {
@@ -88,6 +95,7 @@ impl Runner {
                 times.insert(sender, Instant::now());
             });
         }
+
         if let Some(link) = link {
             self.link_watch.hear_peer(now(), node, link);
         }
@@ -97,49 +105,49 @@ impl Runner {
     /// own port has failed, or those of the peers.
     pub(super) async fn search_links(&mut self, checker: &mut LinkChecker) {
         for index in self.link_watch.due_searches(now()) {
+            // Count the answers to the previous request first.
             self.read_answers(checker);
 
             let config = self.shared.config.borrow().clone();
             let peers = peer_addresses(&config);
-            let mut links = self.links();
+            let mut links = self.vip_links();
             links.retain(|link| link.index == index);
 
-            let search =
-                checker.search(&links, |ip| config.vips.contains(ip) || peers.contains(ip));
-            match search.await {
-                Some(has_neighbours) => self.link_watch.record_search(now(), index, has_neighbours),
-                None => {
-                    // A search that could not run proves nothing, so count it as answered.
-                    self.link_watch.record_search(now(), index, false);
-                    self.link_watch.hear_neighbour(index);
-                }
+            let is_excluded = |ip: &IpAddr| config.vips.contains(ip) || peers.contains(ip);
+            let result = checker.search(&links, is_excluded).await;
+
+            let has_neighbours = result == Some(true);
+            self.link_watch.record_search(now(), index, has_neighbours);
+            // A search that could not run proves nothing, so count it as answered.
+            if result.is_none() {
+                self.link_watch.hear_neighbour(index);
             }
         }
     }
 
     /// Decides which network ports, of this host or of its peers, have failed with their carrier up. Logs and publishes
     /// the result if it has changed.
-    pub(super) fn judge_links(&mut self) {
+    pub(super) fn update_dead_links(&mut self) {
         // The link watch is moved out for a moment, because the closure below borrows `self`.
-        let mut watch = std::mem::take(&mut self.link_watch);
+        let mut link_watch = std::mem::take(&mut self.link_watch);
         let links = self.shared.interfaces.borrow().clone();
         let directory = self.shared.directory();
         let config = self.shared.config.borrow();
 
-        let verdict = watch.judge(now(), &links, |node| {
+        let dead_links = link_watch.update_dead_links(now(), &links, |node| {
             let agent = directory.agents.get(node)?;
             Some(self.probe_results(node, &agent.card, &config))
         });
         drop(directory);
         drop(config);
 
-        if *verdict != *self.connections.dead_links.borrow() {
-            self.log_dead_links(verdict);
-            let verdict = verdict.clone();
-            self.shared.detection_time.send_replace(watch.detection_time());
-            self.connections.dead_links.send_replace(verdict);
+        if *dead_links != *self.connections.dead_links.borrow() {
+            self.log_dead_links(dead_links);
+            let dead_links = dead_links.clone();
+            self.shared.detection_time.send_replace(link_watch.detection_time());
+            self.connections.dead_links.send_replace(dead_links);
         }
-        self.link_watch = watch;
+        self.link_watch = link_watch;
     }
 
     /// The probe results of the agent on `node`, by the interface through which each of its addresses is reached.
@@ -156,11 +164,11 @@ impl Runner {
         probes
     }
 
-    fn log_dead_links(&self, verdict: &DeadLinks) {
-        if verdict.is_empty() {
+    fn log_dead_links(&self, dead_links: &DeadLinks) {
+        if dead_links.is_empty() {
             info!("all nodes are heard on all their links again");
         }
-        for problem in verdict.problems(&self.connections.links.borrow()) {
+        for problem in dead_links.problems(&self.connections.links.borrow()) {
             warn!("{problem}");
         }
     }
@@ -169,10 +177,10 @@ impl Runner {
     /// address, only interfaces that carry VIPs are included.
     fn addresses_by_link(&self, node: &str, card: &Card, config: &Config) -> BTreeMap<u32, IpAddr> {
         let primary = primary_address(card, config);
-        let further = config.link_addresses.get(node).into_iter().flatten();
+        let additional = config.link_addresses.get(node).into_iter().flatten();
 
         let mut addresses = BTreeMap::new();
-        for address in primary.iter().chain(&card.addresses).chain(further) {
+        for address in primary.iter().chain(&card.addresses).chain(additional) {
             let Some(link) = self.link_to(address) else { continue };
             if config.vips.contains(address) {
                 continue;
@@ -198,6 +206,6 @@ impl Runner {
 /// The addresses of all peers, on any link.
 fn peer_addresses(config: &Config) -> BTreeSet<&IpAddr> {
     let primary = config.remote_peers.iter().flat_map(|peer| &peer.addresses);
-    let further = config.link_addresses.values().flatten();
-    primary.chain(further).collect()
+    let additional = config.link_addresses.values().flatten();
+    primary.chain(additional).collect()
 }
